@@ -99,6 +99,10 @@ fn read_segment<D: Disk>(
         // What was torn was never acknowledged. Zeros take its place so that nothing of it is ever
         // mistaken for a record.
         wal.disk.write_at(&segment_name(number), end as u64, &vec![0; rest.len()])?;
+    }
+    if is_last {
+        // A process that was killed leaves what it never synced for the next one to read. That one tells
+        // others that it has it.
         wal.disk.sync(&segment_name(number))?;
     }
     wal.end = end as u64;

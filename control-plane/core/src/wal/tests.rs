@@ -10,6 +10,8 @@ use crate::wal::DiskError;
 struct Memory {
     files: BTreeMap<String, Vec<u8>>,
     fail_sync: bool,
+    /// Something was written since the last sync.
+    unsynced: bool,
 }
 
 impl Disk for Memory {
@@ -32,6 +34,7 @@ impl Disk for Memory {
         let file = self.files.get_mut(name).unwrap();
         let at = usize::try_from(offset).unwrap();
         file[at..at + bytes.len()].copy_from_slice(bytes);
+        self.unsynced = true;
         Ok(())
     }
 
@@ -39,6 +42,7 @@ impl Disk for Memory {
         if self.fail_sync {
             return Err(DiskError { what: "sync", name: name.into(), reason: "EIO".into() });
         }
+        self.unsynced = false;
         Ok(())
     }
 
@@ -224,4 +228,14 @@ fn a_failed_sync_is_final() {
     wal.disk_mut().fail_sync = false;
     assert_eq!(wal.sync(), Err(WalError::Poisoned));
     assert_eq!(wal.append(&record(3)), Err(WalError::Poisoned));
+}
+
+#[test]
+fn what_a_killed_process_had_not_synced_is_durable_before_anybody_relies_on_it() {
+    let (mut killed, _) = open(&log_of(3)).unwrap();
+    killed.append(&record(4)).unwrap();
+    assert!(killed.disk_mut().unsynced);
+    let (mut next, recovered) = open(killed.disk_mut()).unwrap();
+    assert_eq!(last_of(&recovered), 4);
+    assert!(!next.disk_mut().unsynced, "a power cut would take an acknowledged entry");
 }
