@@ -1,16 +1,24 @@
 //! The write-ahead log's files: real ones, in one directory that one process may hold at a time.
 //! Every new or removed name is made durable by a sync of the directory.
+//!
+//! Every answer waits for a sync of the log, and that for whatever else the disk was given. So large files are
+//! written in pieces, and other threads fill the next segment with zeros and give back the room of old files.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::thread::{self, JoinHandle};
 
 use rustix::fs::{FlockOperation, flock};
-use towline_control_core::wal::{Disk, DiskError};
+use towline_control_core::wal::{Disk, DiskError, SEGMENT_BYTES};
 
+/// Bytes of a new file between two syncs.
+const PIECE: usize = 1 << 20;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+/// The next segment, before it has a header and a name.
+const SPARE_FILE: &str = "spare.new";
 const LOCK_FILE: &str = "lock";
 
 /// Why the directory cannot be used.
@@ -57,6 +65,8 @@ pub struct FileDisk {
     dir: PathBuf,
     handle: File,
     open: BTreeMap<String, File>,
+    /// Makes [`SPARE_FILE`], from when a segment is half full.
+    spare: Option<JoinHandle<io::Result<File>>>,
 }
 
 impl FileDisk {
@@ -65,7 +75,9 @@ impl FileDisk {
         let failed = |source| OpenError::Io { path: dir.to_owned(), source };
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
         let handle = File::open(dir).map_err(failed)?;
-        Ok(Self { dir: dir.to_owned(), handle, open: BTreeMap::new() })
+        // A process that was killed may have left a name that is not durable yet.
+        handle.sync_all().map_err(failed)?;
+        Ok(Self { dir: dir.to_owned(), handle, open: BTreeMap::new(), spare: None })
     }
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
@@ -77,22 +89,66 @@ impl FileDisk {
     }
 
     fn create_durable(&mut self, name: &str, start: &[u8], size: u64) -> io::Result<()> {
-        let path = self.dir.join(name);
-        let new = self.dir.join(format!("{name}.new"));
-        let mut file =
-            OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&new)?;
-        file.write_all(start)?;
-        let mut left = size.saturating_sub(start.len() as u64);
-        while left > 0 {
-            let piece = usize::try_from(left).unwrap_or(usize::MAX).min(ZEROS.len());
-            file.write_all(&ZEROS[..piece])?;
-            left -= piece as u64;
-        }
+        let (new, file) = match self.take_spare(size) {
+            Some(file) => {
+                file.write_all_at(start, 0)?;
+                (self.dir.join(SPARE_FILE), file)
+            }
+            None => {
+                let new = self.dir.join(format!("{name}.new"));
+                let file = fill(&new, start, size)?;
+                (new, file)
+            }
+        };
         file.sync_all()?;
-        std::fs::rename(&new, &path)?;
+        std::fs::rename(new, self.dir.join(name))?;
         self.open.remove(name);
         self.handle.sync_all()
     }
+
+    fn make_spare(&mut self) {
+        if self.spare.is_none() {
+            let path = self.dir.join(SPARE_FILE);
+            let thread = thread::Builder::new().name("log-spare".into());
+            self.spare = thread.spawn(move || fill(&path, &[], SEGMENT_BYTES)).ok();
+        }
+    }
+
+    /// Waits for the spare, if one of this size was begun. One that failed has held nothing, and goes.
+    fn take_spare(&mut self, size: u64) -> Option<File> {
+        let made = self.spare.take_if(|_| size == SEGMENT_BYTES)?.join().ok().and_then(Result::ok);
+        if made.is_none() {
+            let _ = std::fs::remove_file(self.dir.join(SPARE_FILE));
+        }
+        made
+    }
+}
+
+impl Drop for FileDisk {
+    fn drop(&mut self) {
+        if self.take_spare(SEGMENT_BYTES).is_some() {
+            let _ = std::fs::remove_file(self.dir.join(SPARE_FILE));
+        }
+    }
+}
+
+/// Writes a file anew: `start`, and zeros up to `size`. All but its last piece is durable.
+fn fill(path: &Path, start: &[u8], size: u64) -> io::Result<File> {
+    let mut file =
+        OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
+    let size = usize::try_from(size).map_err(io::Error::other)?;
+    let zeros = (start.len()..size).step_by(ZEROS.len());
+    let zeros = zeros.map(|at| &ZEROS[..ZEROS.len().min(size - at)]);
+    let mut unsynced = 0;
+    for bytes in start.chunks(PIECE).chain(zeros) {
+        file.write_all(bytes)?;
+        unsynced += bytes.len();
+        if unsynced >= PIECE {
+            file.sync_data()?;
+            unsynced = 0;
+        }
+    }
+    Ok(file)
 }
 
 impl Disk for FileDisk {
@@ -121,6 +177,9 @@ impl Disk for FileDisk {
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        if offset > SEGMENT_BYTES / 2 {
+            self.make_spare();
+        }
         let written = self.file(name).and_then(|file| file.write_all_at(bytes, offset));
         written.map_err(|error| failed("write", name, &error))
     }
@@ -132,12 +191,61 @@ impl Disk for FileDisk {
 
     fn remove(&mut self, name: &str) -> Result<(), DiskError> {
         self.open.remove(name);
-        let removed =
-            std::fs::remove_file(self.dir.join(name)).and_then(|()| self.handle.sync_all());
+        let path = self.dir.join(name);
+        // Its room is given back by whoever closes it last: by this thread only if there is no other.
+        let last = File::open(&path);
+        let removed = std::fs::remove_file(path).and_then(|()| self.handle.sync_all());
+        let _ = thread::Builder::new().name("log-remove".into()).spawn(move || drop(last));
         removed.map_err(|error| failed("remove", name, &error))
     }
 }
 
 fn failed(what: &'static str, name: &str, error: &io::Error) -> DiskError {
     DiskError { what, name: name.to_owned(), reason: error.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_control_core::wal::Wal;
+    use towline_proto::v1::{LogEntry, WalRecord};
+
+    use super::*;
+
+    /// Writes entries of a mebibyte; returns how often the log went on in a spare.
+    fn write(wal: &mut Wal<FileDisk>, entries: u64) -> usize {
+        let mut taken = 0;
+        for index in 1..=entries {
+            let data = vec![7; 1 << 20].into();
+            let entries = vec![LogEntry { index, term: 1, data, ..Default::default() }];
+            let had = wal.disk_mut().spare.is_some();
+            wal.append(&WalRecord { entries, ..Default::default() }).unwrap();
+            wal.sync().unwrap();
+            taken += usize::from(had && wal.disk_mut().spare.is_none());
+        }
+        taken
+    }
+
+    fn open(dir: &Path) -> (Wal<FileDisk>, usize) {
+        let (wal, recovered) = Wal::open(FileDisk::open(dir).unwrap(), 1).unwrap();
+        (wal, recovered.entries.len())
+    }
+
+    #[test]
+    fn the_log_goes_on_in_segments_that_were_made_ahead() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(SPARE_FILE), "of a process that was killed").unwrap();
+        assert_eq!(write(&mut open(dir.path()).0, 42), 2);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 3, "no spare is left");
+        assert_eq!(open(dir.path()).1, 42);
+    }
+
+    #[test]
+    fn a_spare_that_cannot_be_made_harms_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut wal, _) = open(dir.path());
+        std::os::unix::fs::symlink("/dev/full", dir.path().join(SPARE_FILE)).unwrap();
+        write(&mut wal, 20);
+        drop(wal);
+        assert_eq!(open(dir.path()).1, 20);
+    }
 }

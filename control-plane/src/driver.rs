@@ -472,7 +472,8 @@ impl Driver {
                 inputs.push(Input::OpenSession(id, *node));
             }
             Message::Figures(reply) => {
-                let _ = reply.send(self.core.figures());
+                let figures = self.core.figures();
+                tokio::task::spawn_blocking(move || drop(reply.send(figures.count())));
             }
             Message::Time(reply) => {
                 let _ = reply.send(self.core.state().now_ms);

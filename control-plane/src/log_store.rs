@@ -13,6 +13,8 @@ use towline_proto::v1::{HardState, LogEntry, SnapshotRecord, WalRecord};
 
 /// Writes that may wait; a driver that is ahead by so many waits too.
 const QUEUE_MAX: usize = 1024;
+/// Whoever answers callers goes first, and snapshots still have a tenth as much of a busy processor.
+const SNAPSHOT_NICENESS: i32 = 10;
 
 /// What the driver wants written.
 #[derive(Debug)]
@@ -125,6 +127,8 @@ fn save<D: Disk>(
     saves: &mpsc::Receiver<Box<Unencoded>>,
     report: &(dyn Fn(Written) + Send + Sync),
 ) {
+    // Linux has one for each thread. Where it is refused, answers are only slower meanwhile.
+    let _ = rustix::process::nice(SNAPSHOT_NICENESS);
     while let Ok(snapshot) = saves.recv() {
         let snapshot = snapshot.encode();
         let written: Result<(), DiskError> = write_snapshot(&mut disk, &snapshot);

@@ -11,6 +11,10 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use towline_control_plane::{Config, offline, recovery, start};
 
+/// Records are many small allocations, made by one thread and freed by another: glibc took a fifth of all time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// One member of Towline's control plane.
 #[derive(Debug, Parser)]
 #[command(name = "towline-control-plane", version)]

@@ -123,6 +123,8 @@ pub struct ControlPlane {
     waiting: Vec<Expectant>,
     /// With the drain's number: sandboxes whose leave was proposed.
     leaving: BTreeMap<SandboxId, u64>,
+    /// Some node was drained at the last look, or nodes have changed since.
+    may_drain: bool,
     led: bool,
     /// It leads and has applied an entry of its own term, so its state holds all that was ever
     /// acknowledged. Before that it must not decide on it.
@@ -229,6 +231,7 @@ impl ControlPlane {
             replacing: BTreeMap::new(),
             waiting: Vec::new(),
             leaving: BTreeMap::new(),
+            may_drain: true,
             led: false,
             ready: false,
             early: Vec::new(),

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1;
 
 use crate::control_plane::ControlPlane;
 use crate::gpus::Gpus;
 use crate::resources::Resources;
 use crate::state::nodes::{limits_of, reserved_of};
+use crate::state::phase_among;
 use crate::state::sandboxes::phase_name;
+use crate::state::table::Table;
 
 /// One member's figures. What is not the member's own is as far as it has applied the log.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -39,11 +42,19 @@ pub struct Figures {
     pub sandboxes: BTreeMap<String, u64>,
 }
 
+/// The figures of one moment, before nodes and sandboxes are counted: that can be done while the state goes on.
+#[derive(Debug)]
+pub struct Uncounted {
+    figures: Figures,
+    nodes: Table<NodeId, v1::NodeRecord>,
+    sandboxes: Table<SandboxId, v1::SandboxRecord>,
+}
+
 impl ControlPlane {
-    /// Counts now.
-    pub fn figures(&self) -> Figures {
+    /// Those of now. It costs little however large the state is.
+    pub fn figures(&self) -> Uncounted {
         let status = self.status();
-        let mut figures = Figures {
+        let figures = Figures {
             leads: self.leads(),
             has_leader: status.leader != 0,
             term: status.term,
@@ -53,7 +64,16 @@ impl ControlPlane {
             ..Figures::default()
         };
         let state = self.state();
-        for node in state.nodes.iter().filter_map(|(_, record)| record.node.as_ref()) {
+        let (nodes, sandboxes) = (state.nodes.by_id.clone(), state.sandboxes.by_id.clone());
+        Uncounted { figures, nodes, sandboxes }
+    }
+}
+
+impl Uncounted {
+    /// Takes long for a large state.
+    pub fn count(self) -> Figures {
+        let Self { mut figures, nodes, sandboxes } = self;
+        for node in nodes.values().filter_map(|record| record.node.as_ref()) {
             let word = match (node.declared_lost, node.state()) {
                 (true, _) => "lost",
                 (false, v1::NodeState::Suspect) => "suspect",
@@ -70,8 +90,8 @@ impl ControlPlane {
             figures.reserved = figures.reserved.plus(but_gpus(reserved));
         }
         let mut phases: BTreeMap<v1::Phase, u64> = BTreeMap::new();
-        for (_, record) in state.sandboxes.after(None) {
-            *phases.entry(state.phase_of(record)).or_default() += 1;
+        for record in sandboxes.values() {
+            *phases.entry(phase_among(&nodes, record)).or_default() += 1;
         }
         figures.sandboxes =
             phases.into_iter().map(|(phase, count)| (phase_name(phase), count)).collect();

@@ -41,7 +41,7 @@ mod storage;
 mod watch;
 
 pub use control_plane::{Config, ControlPlane, Recovered};
-pub use figures::Figures;
+pub use figures::{Figures, Uncounted};
 pub use input::{Answer, Caller, Effect, Input, Now, Request, RequestId, Role, SessionId, WatchId};
 pub use refusal::{Refusal, RefusalKind};
 pub use resources::Resources;

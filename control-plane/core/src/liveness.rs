@@ -4,7 +4,7 @@
 //! every node a full lease from its own start: its predecessor may have just granted one. Left out:
 //! what becomes of a lost node's sandboxes (`control_plane::replacing`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
 use towline_proto::limits::{LEASE_MARGIN, NODE_LEASE};
@@ -26,12 +26,16 @@ fn patience(silence_ms: u64) -> u64 {
 }
 
 /// What the leader heard, on its own monotonic clock.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Liveness {
     leader_since_ms: u64,
     heard_ms: BTreeMap<NodeId, u64>,
     /// Transitions proposed and not yet applied.
     proposed: BTreeMap<NodeId, (u64, NodeState)>,
+    /// Those that were silent at the last look at all nodes.
+    silent: BTreeSet<NodeId>,
+    /// No transition is due before: a look at 10,000 nodes holds up everything for milliseconds.
+    next_look_ms: u64,
 }
 
 impl Liveness {
@@ -42,11 +46,25 @@ impl Liveness {
 
     pub(crate) fn heard(&mut self, node: NodeId, mono_ms: u64) {
         self.heard_ms.insert(node, mono_ms);
+        if self.silent.contains(&node) {
+            self.doubt();
+        }
+    }
+
+    /// Nodes may have changed: all are looked at the next time.
+    pub(crate) fn doubt(&mut self) {
+        self.next_look_ms = 0;
+    }
+
+    /// Whether none was silent when transitions were last asked for.
+    pub(crate) fn hears_all(&self) -> bool {
+        self.silent.is_empty()
     }
 
     /// What was heard of it so far does not count: it must register again.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.heard_ms.remove(&node);
+        self.doubt();
     }
 
     fn silence_ms(&self, node: NodeId, mono_ms: u64) -> u64 {
@@ -56,10 +74,26 @@ impl Liveness {
 
     /// Transitions to propose now, each once.
     pub(crate) fn transitions(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
-        let mut transitions = Vec::new();
+        if mono_ms < self.next_look_ms {
+            debug_assert_eq!(self.clone().look(state, mono_ms), [], "a look was due");
+            return Vec::new();
+        }
+        self.look(state, mono_ms)
+    }
+
+    fn look(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
+        let (mut transitions, mut longest_ms) = (Vec::new(), 0);
+        self.silent.clear();
+        self.proposed.retain(|id, _| state.nodes.get(*id).is_some());
         for (id, record) in state.nodes.iter() {
             let Some(node) = &record.node else { continue };
-            let to = match (node.state(), self.silence_ms(id, mono_ms) > patience(LEASE_MS)) {
+            let silence_ms = self.silence_ms(id, mono_ms);
+            if is_silent(record) {
+                self.silent.insert(id);
+            } else {
+                longest_ms = longest_ms.max(silence_ms);
+            }
+            let to = match (node.state(), silence_ms > patience(LEASE_MS)) {
                 (NodeState::Ready, true) => NodeState::Suspect,
                 (NodeState::Suspect, false) if self.heard_ms.contains_key(&id) => NodeState::Ready,
                 _ => {
@@ -75,6 +109,9 @@ impl Liveness {
                 expect_epoch: node.epoch,
                 state: to.into(),
             });
+        }
+        if self.proposed.is_empty() {
+            self.next_look_ms = mono_ms + patience(LEASE_MS).saturating_sub(longest_ms);
         }
         transitions
     }

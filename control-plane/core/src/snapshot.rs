@@ -2,6 +2,7 @@
 //! file in the tests; a reader refuses what is newer than itself.
 
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::outcome::What;
 use towline_proto::v1::{
@@ -26,8 +27,11 @@ use crate::state::tokens::token_id;
 /// priorities, quotas. 9: labels of nodes. 10: who was shut out. 11: labels that operators gave nodes.
 pub const VERSION: u32 = 11;
 
-/// Records that are encoded at once.
-const PIECE: usize = 256;
+/// The fields of `StateSnapshot` that hold the large tables. Their records are written and read one by one: as
+/// one message they would be in memory twice.
+const SANDBOXES: u32 = 5;
+const NODES: u32 = 6;
+const DEDUP: u32 = 10;
 
 /// The state of one moment. Taking it costs little however large the state is; encoding it can wait, and be
 /// done elsewhere while the state goes on.
@@ -93,18 +97,9 @@ impl Frozen {
     pub fn encode(&self) -> Vec<u8> {
         let whole = StateSnapshot { version: self.version(), ..self.small.clone() };
         let mut bytes = whole.encode_to_vec();
-        pieces(&mut bytes, self.sandboxes.values(), |piece| StateSnapshot {
-            sandboxes: piece,
-            ..StateSnapshot::default()
-        });
-        pieces(&mut bytes, self.nodes.values(), |piece| StateSnapshot {
-            nodes: piece,
-            ..StateSnapshot::default()
-        });
-        pieces(&mut bytes, self.dedup.values(), |piece| StateSnapshot {
-            dedup: piece,
-            ..StateSnapshot::default()
-        });
+        self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
+        self.nodes.values().for_each(|it| message::encode(NODES, it, &mut bytes));
+        self.dedup.values().for_each(|it| message::encode(DEDUP, it, &mut bytes));
         bytes
     }
 
@@ -137,20 +132,6 @@ impl Frozen {
         let revoked = if self.small.revoked.is_empty() { 1 } else { 10 };
         let rest = self.dedup.values().map(answered).chain([small, revoked]);
         sandboxes.chain(nodes).chain(rest).max().unwrap_or(1)
-    }
-}
-
-fn pieces<'a, R: Clone + 'a>(
-    bytes: &mut Vec<u8>,
-    mut records: impl Iterator<Item = &'a R>,
-    message: impl Fn(Vec<R>) -> StateSnapshot,
-) {
-    loop {
-        let piece: Vec<R> = records.by_ref().take(PIECE).cloned().collect();
-        if piece.is_empty() {
-            return;
-        }
-        bytes.extend(message(piece).encode_to_vec());
     }
 }
 
@@ -207,17 +188,40 @@ fn version_of_node(record: &NodeRecord) -> u32 {
 /// Decodes a state; `index` is only for the message.
 pub fn decode(index: u64, bytes: &[u8]) -> Result<State, Halt> {
     let refuse = |reason: String| Halt::Snapshot { index, reason };
-    let snapshot = StateSnapshot::decode(bytes).map_err(|error| refuse(error.to_string()))?;
+    let (snapshot, records) = split(bytes).map_err(|error| refuse(error.to_string()))?;
     if snapshot.version == 0 || snapshot.version > VERSION {
         return Err(refuse(format!(
             "its version is {}, and this build reads up to {VERSION}: upgrade this member",
             snapshot.version
         )));
     }
-    from_message(snapshot).map_err(|refusal| refuse(refusal.message))
+    from_message(snapshot, &records).map_err(|refusal| refuse(refusal.message))
 }
 
-fn from_message(snapshot: StateSnapshot) -> Result<State, Refusal> {
+/// A record of a large table that is not decoded yet: its field, and its length and bytes.
+type Encoded<'a> = (u32, &'a [u8]);
+
+/// All but the large tables, and where their records are.
+fn split(mut bytes: &[u8]) -> Result<(StateSnapshot, Vec<Encoded<'_>>), prost::DecodeError> {
+    let (mut small, mut records) = (StateSnapshot::default(), Vec::new());
+    while !bytes.is_empty() {
+        let with_key = bytes;
+        let (field, kind) = decode_key(&mut bytes)?;
+        let value = bytes;
+        skip_field(kind, field, &mut bytes, DecodeContext::default())?;
+        match field {
+            SANDBOXES | NODES | DEDUP => records.push((field, &value[..value.len() - bytes.len()])),
+            _ => small.merge(&with_key[..with_key.len() - bytes.len()])?,
+        }
+    }
+    Ok((small, records))
+}
+
+fn record<R: Message + Default>(bytes: &[u8]) -> Result<R, Refusal> {
+    R::decode_length_delimited(bytes).map_err(|error| Refusal::invalid(error.to_string()))
+}
+
+fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<State, Refusal> {
     let mut state = State {
         cluster_id: snapshot.cluster_id,
         revision: snapshot.revision,
@@ -225,17 +229,15 @@ fn from_message(snapshot: StateSnapshot) -> Result<State, Refusal> {
         forgotten: snapshot.forgotten,
         ..State::default()
     };
-    for record in snapshot.sandboxes {
-        state.sandboxes.insert(record)?;
-    }
-    for record in snapshot.nodes {
-        state.nodes.insert(record)?;
+    for (field, bytes) in records {
+        match *field {
+            SANDBOXES => drop(state.sandboxes.insert(record(bytes)?)?),
+            NODES => drop(state.nodes.insert(record(bytes)?)?),
+            _ => state.dedup.insert(record(bytes)?),
+        }
     }
     for token in snapshot.tokens {
         state.tokens.by_id.insert(token_id(&token.id)?, token);
-    }
-    for record in snapshot.dedup {
-        state.dedup.insert(record);
     }
     let projects = snapshot.projects.into_iter().map(|project| (project.name.clone(), project));
     state.projects.by_name = projects.collect();

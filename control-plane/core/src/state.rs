@@ -212,17 +212,6 @@ impl State {
         Ok(Done::Admitted { role, project })
     }
 
-    /// The phase that people see, which is `unknown` where its node is silent.
-    pub fn phase_of(&self, record: &v1::SandboxRecord) -> v1::Phase {
-        let Some(sandbox) = &record.sandbox else { return v1::Phase::Unspecified };
-        let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
-        let silent = node.and_then(|id| self.nodes.get(id)).is_some_and(nodes::is_silent);
-        if silent && sandboxes::is_moving(sandbox) {
-            return v1::Phase::Unknown;
-        }
-        sandbox.observed.as_ref().map(v1::Observed::phase).unwrap_or_default()
-    }
-
     /// The sandbox as people see it: what its silent node last said of it is `unknown`.
     pub fn view(&self, record: &v1::SandboxRecord) -> v1::Sandbox {
         let mut sandbox = record.sandbox.clone().unwrap_or_default();
@@ -251,4 +240,18 @@ impl State {
         sandbox.since_ms = sandbox.since_ms.max(node.since_ms);
         sandbox
     }
+}
+
+/// The phase that people see, which is `unknown` where its node is silent.
+pub(crate) fn phase_among(
+    nodes: &table::Table<NodeId, v1::NodeRecord>,
+    record: &v1::SandboxRecord,
+) -> v1::Phase {
+    let Some(sandbox) = &record.sandbox else { return v1::Phase::Unspecified };
+    let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
+    let silent = node.and_then(|id| nodes.get(&id)).is_some_and(nodes::is_silent);
+    if silent && sandboxes::is_moving(sandbox) {
+        return v1::Phase::Unknown;
+    }
+    sandbox.observed.as_ref().map(v1::Observed::phase).unwrap_or_default()
 }

@@ -132,8 +132,16 @@ impl Storage for LogStorage {
         }
         let start = usize::try_from(low - self.base.0 - 1).unwrap_or(usize::MAX);
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
-        let mut found: Vec<Entry> = self.entries.iter().skip(start).take(count).cloned().collect();
-        util::limit_size(&mut found, max_size.into());
+        // A member that is far behind asks for all the rest each time, and gets a part.
+        let (max_size, mut bytes) = (max_size.into(), 0);
+        let may_fit = |entry: &&Entry| {
+            let before = bytes;
+            bytes += entry.data.len() as u64;
+            max_size.is_none_or(|most| before <= most)
+        };
+        let asked = self.entries.iter().skip(start).take(count);
+        let mut found: Vec<Entry> = asked.take_while(may_fit).cloned().collect();
+        util::limit_size(&mut found, max_size);
         Ok(found)
     }
 

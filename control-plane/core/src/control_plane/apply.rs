@@ -8,12 +8,16 @@ use crate::input::{Answer, Effect};
 use crate::invariants;
 use crate::planted::{Planted, is_planted};
 use crate::proposals::Waiter;
+use crate::random::mix;
 use crate::ranking::Ranking;
 use crate::reconcile::{Session, directive, must_reset};
 use crate::refusal::Refusal;
 use crate::replica::Committed;
 use crate::snapshot::{self, Frozen, Unencoded};
 use crate::state::Done;
+
+/// Records of a state that is written down in a moment.
+const FEW_RECORDS: usize = 10_000;
 
 impl ControlPlane {
     pub(super) fn drive(&mut self, effects: &mut Vec<Effect>) -> Result<(), Halt> {
@@ -47,6 +51,7 @@ impl ControlPlane {
         let leads = self.replica.leads();
         if leads && !self.led {
             self.liveness.lead(self.now.mono_ms);
+            self.may_drain = true;
             self.early.extend(self.questions.take_for_leader());
         }
         if !leads && self.led {
@@ -81,6 +86,10 @@ impl ControlPlane {
         let batch = command::decode(entry.index, &entry.data)?;
         let (results, changes) = self.state.apply(&batch);
         self.images_moved |= batch.commands.iter().any(moves_images);
+        if !batch.commands.iter().all(is_of_sandboxes) {
+            self.liveness.doubt();
+            self.may_drain = true;
+        }
         self.revoked_untold |= changes.revoked;
         self.applied = entry.index;
         match waiters {
@@ -214,12 +223,28 @@ impl ControlPlane {
         let bytes_due = self.replica.log_bytes() >= SNAPSHOT_BYTES
             && entries >= self.config.snapshot_entries / 10;
         let due = entries >= self.config.snapshot_entries || bytes_due;
-        if !due || self.saving.is_some() {
+        let records = self.state.sandboxes.len() + self.state.dedup.by_key.len();
+        let worth = log_worth_a_snapshot(records, mix(self.config.member) ^ self.saved);
+        if !due || self.saving.is_some() || self.replica.log_bytes() < worth {
             return;
         }
         self.saving = Some(self.applied);
         effects.push(Effect::SaveSnapshot(self.freeze()));
     }
+}
+
+/// Bytes of log for which it pays to write down so many records: about a tenth of what those take (Ongaro,
+/// 2014, section 5.1.2). A little more or less by `chance`, so that a majority is seldom at it together.
+fn log_worth_a_snapshot(records: usize, chance: u64) -> usize {
+    records.saturating_sub(FEW_RECORDS) * (24 + (mix(chance) % 16) as usize)
+}
+
+/// Whether it changes nothing of nodes but what is reserved on them. Nearly all commands are of these.
+fn is_of_sandboxes(command: &v1::Command) -> bool {
+    matches!(
+        command.what,
+        Some(What::CreateSandbox(_) | What::ReportObserved(_) | What::SetDesired(_))
+    )
 }
 
 /// Whether other nodes may have to keep images after it.
@@ -250,5 +275,18 @@ fn to_answer(done: Done) -> Answer {
         Done::Project(project) => Answer::Project(project),
         Done::Admitted { role, project } => Answer::Admitted { role, project },
         Done::Node { .. } | Done::Nothing => Answer::Done,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_state_is_written_down_seldom_and_not_by_all_members_at_once() {
+        assert_eq!(log_worth_a_snapshot(FEW_RECORDS, 7), 0);
+        let large = [1, 2, 3].map(|member| log_worth_a_snapshot(500_000, mix(member)));
+        assert!(large.iter().all(|bytes| (10 << 20..20 << 20).contains(bytes)), "{large:?}");
+        assert!(large.iter().any(|bytes| *bytes != large[0]));
     }
 }

@@ -23,11 +23,12 @@ const LEAVING_MAX: usize = 100;
 
 impl ControlPlane {
     pub(super) fn drain(&mut self) {
-        if !self.ticks.is_multiple_of(LOOK_TICKS) || self.floor() < DRAINS {
+        if !self.may_drain || !self.ticks.is_multiple_of(LOOK_TICKS) || self.floor() < DRAINS {
             return;
         }
         let drained = |(id, record)| Some((id, *drain_of(record).filter(|_| is_ready(record))?));
         let drained: Vec<(NodeId, Drain)> = self.state.nodes.iter().filter_map(drained).collect();
+        self.may_drain = !drained.is_empty();
         for (node, drain) in drained {
             let there: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
             let mut left = LEAVING_MAX;

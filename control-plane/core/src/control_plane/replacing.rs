@@ -23,7 +23,7 @@ const NO_ROOM_MAX: usize = 16;
 
 impl ControlPlane {
     pub(super) fn replace_lost(&mut self) {
-        if !self.ticks.is_multiple_of(LOOK_TICKS) {
+        if !self.ticks.is_multiple_of(LOOK_TICKS) || self.liveness.hears_all() {
             return;
         }
         let mut without_room = 0;

@@ -116,11 +116,15 @@ pub(super) fn decode_record(bytes: &[u8]) -> Option<Record<'_>> {
 }
 
 pub(super) fn encode_snapshot(snapshot: &SnapshotRecord) -> Vec<u8> {
-    let payload = snapshot.encode_to_vec();
-    let mut bytes = SNAPSHOT_MAGIC.to_vec();
-    bytes.extend((payload.len() as u64).to_le_bytes());
-    bytes.extend(crc32c::crc32c(&payload).to_le_bytes());
-    bytes.extend(payload);
+    let length = snapshot.encoded_len();
+    let mut bytes = Vec::with_capacity(20 + length);
+    bytes.extend(SNAPSHOT_MAGIC);
+    bytes.extend((length as u64).to_le_bytes());
+    bytes.extend([0; 4]);
+    // In its place: it may have hundreds of megabytes.
+    snapshot.encode(&mut bytes).expect("a vector has room");
+    let crc = crc32c::crc32c(&bytes[20..]);
+    bytes[16..20].copy_from_slice(&crc.to_le_bytes());
     bytes
 }
 
