@@ -17,6 +17,7 @@
 //! - **Contended**, others fill the queue, and who did not would get nothing: the window grows and
 //!   shrinks as Cubic's does (RFC 9438), but not for losses that chance explains.
 //! - **Drain** halves what is on its way. It shows the path's own delay, and whether a queue is ours.
+//! - A delay that is the same whatever is sent is no queue: the path has become longer, and is measured anew.
 //!
 //! It decides from what it is told, without a clock or sockets; [`controller`] puts it into quinn.
 //! `tests/congestion` plays it on simulated links, beside Cubic. Decision 0029 says more.
@@ -26,6 +27,7 @@ pub(crate) mod controller;
 mod cubic;
 mod delays;
 mod delivery;
+mod level;
 
 use std::time::Duration;
 
@@ -33,6 +35,7 @@ use chance::Chance;
 use cubic::Cubic;
 use delays::Delays;
 use delivery::Delivery;
+use level::Level;
 
 /// Sent at once on a new path, in packets; quinn paces them.
 pub(crate) const INITIAL_PACKETS: u16 = 32;
@@ -60,6 +63,7 @@ pub struct Congestion {
     delivery: Delivery,
     delays: Delays,
     chance: Chance,
+    level: Level,
     /// The window at the start and while contended.
     cubic: Cubic,
     rounds: u64,
@@ -104,6 +108,7 @@ impl Congestion {
             delivery: Delivery::default(),
             delays: Delays::default(),
             chance: Chance::default(),
+            level: Level::default(),
             cubic: Cubic::new(f64::from(INITIAL_PACKETS) * mtu),
             rounds: 0,
             steady_since: 0,
@@ -296,7 +301,11 @@ impl Congestion {
         let steady = self.phase == Phase::Steady && self.rounds > self.steady_since + 4;
         let least = self.delays.end_round(steady);
         let queue = least - self.delays.floor;
+        if !self.trickles() {
+            self.level.note(queue, self.delivery.last_round());
+        }
         match self.phase {
+            _ if self.is_longer() => self.start_again(now, least),
             Phase::Start => self.start_round(now, rate, queue),
             Phase::Steady if self.contended => self.contended_round(now),
             Phase::Steady => self.alone_round(now, rate, queue),
@@ -310,6 +319,28 @@ impl Congestion {
         }
         self.round_lost = 0.0;
         self.limited = false;
+    }
+
+    /// Of a single packet the other end tells late: a trickle says nothing of a queue.
+    fn trickles(&self) -> bool {
+        self.limited && self.delivery.last_round() <= LEAST_PACKETS * self.mtu
+    }
+
+    /// Whether what looks like a queue is another route, a VPN or another cell.
+    fn is_longer(&self) -> bool {
+        let rate = self.alone_rate.max(self.delivery.rate());
+        !self.trickles() && self.level.is_no_queue(rate)
+    }
+
+    /// Finds out what a path of this delay holds, from what it has just carried.
+    fn start_again(&mut self, now: f64, floor: f64) {
+        let window = self.held().max(self.delivery.last_round());
+        self.silent();
+        self.cubic.window = window.max(self.cubic.window);
+        self.delays.set_floor(now, floor);
+        self.delays.expect_dip(now, floor);
+        self.level.forget();
+        (self.strange_rounds, self.best_rate, self.drained_at) = (0, 0.0, now);
     }
 
     /// A single late round can be a hiccup of a wireless link.
@@ -336,9 +367,7 @@ impl Congestion {
     fn alone_round(&mut self, now: f64, rate: f64, queue: f64) {
         self.alone_rate = self.alone_rate.max(rate);
         let ours = (self.delays.floor / 4.0).min(0.01) + 0.001 + 8.0 * self.mtu / self.alone_rate;
-        // Of a single packet the other end tells late: a trickle says nothing of a queue.
-        let trickles = self.limited && self.delivery.last_round() <= LEAST_PACKETS * self.mtu;
-        if !trickles {
+        if !self.trickles() {
             self.strange_rounds = if queue > ours { self.strange_rounds + 1 } else { 0 };
         }
         let rate = self.delivery.rate();
@@ -357,7 +386,10 @@ impl Congestion {
 
     fn contended_round(&mut self, now: f64) {
         let every = (30.0 * self.delays.smoothed).max(DRAIN_EVERY_S);
-        if self.drain_due(now, every) || now - self.drained_at > 2.0 * every {
+        let is_due = self.drain_due(now, every) || now - self.drained_at > 2.0 * every;
+        // With less on its way it shows whether what has come so suddenly is a queue at all.
+        let is_sudden = !self.trickles() && self.level.has_jumped();
+        if is_due || is_sudden && now - self.alone_at > DOUBT_S {
             self.phase = Phase::Drain(None);
         }
     }

@@ -113,6 +113,20 @@ fn it_follows_a_link_that_changes() {
     }
 }
 
+/// Another route, or a VPN: the addresses stay, and so does the connection.
+#[test]
+fn a_path_that_becomes_longer_is_not_taken_for_a_queue() {
+    for (round_trip_ms, loss_percent) in [(30.0, 0.0), (80.0, 0.0), (80.0, 1.0)] {
+        let before = link(100.0, 20.0, 4.0, loss_percent);
+        let link = Link { then: Some((8.0, 100.0, round_trip_ms)), ..before };
+        // Measured from the moment of the change.
+        let ours = play(&link, &[(Kind::Ours, 0.0)], 38.0);
+        show(&format!("then {round_trip_ms} ms"), &link, &ours);
+        assert!(ours.mbit[0] > 95.0, "{:?}", ours.mbit);
+        assert!(ours.queued_ms(0.5) < 8.0, "{} ms", ours.queued_ms(0.5));
+    }
+}
+
 /// Keystrokes for a while, with a wireless link's hiccups, and then a file.
 #[test]
 fn a_trickle_before_leaves_the_start_as_quick_as_it_is() {
