@@ -23,6 +23,9 @@ use crate::{FrameReader, FrameWriter};
 
 /// How long what came before a reset may take to be written: its reader may never read again.
 const RESET_DRAIN_MAX: Duration = Duration::from_secs(2);
+/// After each of so many first reads the link has its turn. Else the beginning of a long answer would wait until
+/// a whole window of it is read.
+const FIRST_READS: u32 = 16;
 
 /// Memory that several pipes share; beyond the bound each is held to little.
 #[derive(Debug)]
@@ -137,6 +140,7 @@ impl Pipe {
 
     async fn read_all(&self, mut from: impl AsyncRead + Unpin) {
         let mut buffer = BytesMut::new();
+        let mut first_reads = 0..FIRST_READS;
         loop {
             let room = |inner: &mut Inner| Some(inner.state.room()).filter(|&room| room > 0);
             let room = self.until(room).await.min(DATA_CHUNK_MAX);
@@ -147,6 +151,9 @@ impl Pipe {
                 Ok(_) => {
                     let bytes = buffer.split().freeze();
                     self.change(|inner| inner.state.on_read(bytes));
+                    if first_reads.next().is_some() {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 Err(_) => return self.change(|inner| inner.state.on_local_reset()),
             }
