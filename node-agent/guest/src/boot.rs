@@ -38,6 +38,9 @@ const PCI_DEVICES: &str = "/sys/bus/pci/devices";
 const AUTOPROBE: &str = "/sys/bus/virtio/drivers_autoprobe";
 /// Descriptors that the agent may have open: a stream of each client and an exec's pipes.
 const FILES_MAX: u64 = 65_536;
+/// Directories that may be watched. The kernel's own bound goes by memory, and a large folder has more: some
+/// 15,000 with 2 GiB. Only those cost any that are.
+const WATCHES_MAX: &str = "1048576";
 
 /// Whose kernel the guest runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +79,8 @@ pub fn prepare() -> io::Result<()> {
     mount("cgroup2", Path::new("/sys/fs/cgroup"), "cgroup2", cgroup, "")?;
     // Nothing here could answer the kernel's wish for a further module: asking costs a process each.
     fs::write("/proc/sys/kernel/modprobe", "\n")?;
+    // A kernel without inotify has no such file.
+    let _ = fs::write("/proc/sys/fs/inotify/max_user_watches", WATCHES_MAX);
     let has_pci = fs::read_dir(PCI_DEVICES).is_ok_and(|mut devices| devices.next().is_some());
     let other_bus: &[&str] = if has_pci { &MMIO_MODULES } else { &PCI_MODULES };
     load_modules(|name| !LATE_MODULES.contains(&name) && !other_bus.contains(&name))?;

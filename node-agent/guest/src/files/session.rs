@@ -97,15 +97,18 @@ impl Session {
     }
 
     fn answer_all(&mut self, wire: &mut Wire, ops: &mut Ops) -> Result<(), Fault> {
+        // Until the tree is looked at, the kernel may not tell again: its queue may be full.
+        let mut has_changed = false;
         loop {
+            if ops.are_finished() && std::mem::take(&mut has_changed) {
+                self.news(wire)?;
+            }
             if self.live && ops.are_finished() && wire.is_quiet() {
                 self.turn.pass();
             }
             match wire.next()? {
                 None => return Ok(()),
-                // A barrier is on its way, which will tell.
-                Some(Input::Changed) if !ops.are_finished() => wire.looked(Duration::ZERO, false),
-                Some(Input::Changed) => self.news(wire)?,
+                Some(Input::Changed) => has_changed = true,
                 Some(Input::Frame(frame)) if ops.takes(&frame) => {
                     // Whoever has the folder may rely on it to stay as it is.
                     self.turn.index()?;

@@ -67,6 +67,22 @@ async fn edits_go_over_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn edits_come_back_after_more_went_up_than_the_kernel_keeps_events() {
+    let pair = Pair::new();
+    // It keeps 16,384 unless it is told otherwise, and wakes nobody for those beyond.
+    for number in 0..17_000 {
+        fs::File::create(pair.laptop().join(number.to_string())).unwrap();
+    }
+    // Many frames follow the last event.
+    fs::write(pair.laptop().join("long"), vec![1; 32 << 20]).unwrap();
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    fs::write(pair.guest().join("made"), "there").unwrap();
+    eventually("this machine sees it", || pair.laptop().join("made").exists()).await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_being_written_comes_when_it_is_whole() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
