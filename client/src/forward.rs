@@ -15,7 +15,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::stream_open::Kind;
@@ -26,6 +26,7 @@ use crate::daemon::client::OpenError;
 use crate::env_vars;
 use crate::error::Failure;
 use crate::ids;
+use crate::network::Pauses;
 use crate::output::{Printer, human};
 use crate::tunnel::guest::{Guest, Opener, open_failed};
 use crate::tunnel::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
@@ -38,8 +39,8 @@ const CONNECTIONS_MAX: usize = 256;
 const HELD_MAX: usize = 4 << 20;
 /// Bound on one attempt to open the listener, and on the agent's own answer.
 const OPEN_MAX: Duration = Duration::from_secs(30);
-/// First and longest pause before a broken listener is taken up again.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Longest pause before a broken listener is taken up again.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// `sun_path` has 108 bytes with the final NUL.
 const PATH_MAX: usize = 107;
 
@@ -248,7 +249,6 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut link: Li
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let memory = Memory::new(HELD_MAX);
     let mut connections = JoinSet::new();
-    let mut pause = PAUSES.0;
     loop {
         while let Ok(Some(frame)) = link.reader.next().await {
             while connections.try_join_next().is_some() {}
@@ -263,12 +263,13 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut link: Li
                 });
             }
         }
+        let (mut pauses, mut began) = (Pauses::up_to(PAUSE_MAX), Instant::now());
         loop {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSES.1);
+            pauses.after(began).await;
+            began = Instant::now();
             match listen(&opener, &open, service).await {
                 Ok((again, _)) => {
-                    (link, pause) = (again, PAUSES.0);
+                    link = again;
                     break;
                 }
                 Err(error) => tracing::debug!(%error, "not listened for again"),

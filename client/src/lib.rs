@@ -19,6 +19,7 @@ pub mod ids;
 pub mod local_image;
 mod memory;
 pub mod nearest;
+mod network;
 pub mod operator;
 pub mod output;
 pub mod parse;

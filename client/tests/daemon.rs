@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use towline_client::daemon::DaemonFailure;
 use towline_client::daemon::client::{OpenError, OpenedStream};
 use towline_client::session::Session;
+use towline_link::endpoint::CLOSE_GOING_AWAY;
 use towline_link::status::RpcError;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::SandboxId;
@@ -239,6 +240,20 @@ async fn a_node_that_was_restarted_elsewhere_is_found_again() {
     let mut stream = setup.open().await.unwrap();
     echo(&mut stream, b"after").await;
     assert_eq!(setup.cluster.world.links.load(Ordering::Relaxed), 2);
+    setup.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_comes_back_while_the_control_plane_says_nothing() {
+    let setup = setup().await;
+    let world = &setup.cluster.world;
+    let mut stream = setup.open().await.unwrap();
+    echo(&mut stream, b"before").await;
+    world.is_mute.store(true, Ordering::SeqCst);
+    world.last_link.lock().unwrap().take().unwrap().close(CLOSE_GOING_AWAY, "");
+    assert!(broke(&mut stream).await);
+    echo(&mut setup.open().await.unwrap(), b"after").await;
+    assert_eq!(world.tickets_issued.load(Ordering::Relaxed), 1);
     setup.end().await;
 }
 

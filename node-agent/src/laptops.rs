@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use towline_images::Digest;
+use towline_images::local::{Ahead, Server};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::SandboxId;
@@ -61,6 +62,7 @@ struct Streams {
 #[derive(Debug)]
 struct Asked {
     manifest: Digest,
+    ahead: Mutex<Ahead>,
     questions: mpsc::Sender<Question>,
 }
 
@@ -99,7 +101,7 @@ impl Laptops {
                 let laptop = self.of(sandbox);
                 let LinkStream { reader, writer } = &mut stream;
                 tokio::select! {
-                    () = laptop.ask_over(manifest, reader, writer) => return,
+                    () = laptop.ask_over(manifest, &open.profile, reader, writer) => return,
                     refused = until_refused(dir, epoch, open) => refused,
                 }
             }
@@ -150,6 +152,19 @@ impl Laptop {
         streams.open.last().map(|stream| stream.manifest)
     }
 
+    /// What a guest that reads this will read next, by the laptop's access profile. Nothing while that is away.
+    pub(crate) fn after(
+        &self,
+        server: &Server,
+        read: LocalContentWanted,
+    ) -> Vec<LocalContentWanted> {
+        let (streams, manifest) = (self.streams.borrow(), server.manifest().digest());
+        let stream = streams.open.iter().rfind(|stream| stream.manifest == manifest);
+        let Some(stream) = stream else { return Vec::new() };
+        let mut ahead = stream.ahead.lock().unwrap_or_else(PoisonError::into_inner);
+        ahead.after(read, |wanted| server.block_len(wanted))
+    }
+
     /// Asks for a block, as of this manifest.
     pub(crate) async fn ask(
         &self,
@@ -186,6 +201,7 @@ impl Laptop {
     async fn ask_over<R, W>(
         &self,
         manifest: Digest,
+        profile: &[LocalContentWanted],
         reader: &mut FrameReader<R>,
         writer: &mut FrameWriter<W>,
     ) where
@@ -193,8 +209,9 @@ impl Laptop {
         W: AsyncWrite + Unpin,
     {
         let (questions, mut waiting) = mpsc::channel(ASKED_MAX);
+        let ahead = Mutex::new(Ahead::new(profile));
         self.streams.send_modify(|streams| {
-            streams.open.push(Asked { manifest, questions: questions.clone() });
+            streams.open.push(Asked { manifest, ahead, questions: questions.clone() });
         });
         // Dropped before the questions that wait: whoever asks again does not ask here.
         let _open = Open { laptop: self, questions };
@@ -249,7 +266,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::path::Path;
 
-    use towline_images::local::{self, BLOCK, Server, unpack};
+    use towline_images::local::{self, BLOCK, unpack};
     use towline_node_core::{Assignment, Record, Rest};
     use towline_proto::v1::{Desired, DesiredSandbox};
 
@@ -275,7 +292,7 @@ mod tests {
         let (read, write) = tokio::io::split(near);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let manifest = server.manifest().digest();
-        let node = laptop.ask_over(manifest, &mut reader, &mut writer);
+        let node = laptop.ask_over(manifest, &[], &mut reader, &mut writer);
         let (read, write) = tokio::io::split(far);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let daemon = async {
@@ -343,7 +360,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let store = crate::store::Store::open(data.path()).unwrap();
         let dir = store.sandbox(SandboxId::from_bytes([1; 16]));
-        let open = LocalImageOpen { manifest: Digest::of(b"it").to_string() };
+        let open = LocalImageOpen { manifest: Digest::of(b"it").to_string(), profile: Vec::new() };
         let code = |epoch| check(&dir, epoch, &open).unwrap_err().code;
         assert_eq!(code(2), StreamErrorCode::NotRunning);
         let desired = DesiredSandbox {

@@ -1,17 +1,20 @@
 //! Serves a guest's Fuse stream from its local image: FUSE_REQUEST frames in, FUSE_ANSWER frames
 //! out, in any order, a bounded number at once. Files are read from this machine, on blocking
-//! threads; those of a laptop elsewhere are had from there, and kept for the next time. What people
-//! should know (a file changed on the laptop) is left in `notices`, the newest only.
+//! threads; those of a laptop elsewhere are had from there, ahead of the guest where its access
+//! profile tells, and kept for the next time. What people should know (a file changed on the laptop)
+//! is left in `notices`, the newest only.
 //!
 //! What may be read, and that nothing else can be named, is the affair of `towline-images`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
+use tokio_stream::wrappers::ReceiverStream;
 use towline_images::Digest;
 use towline_images::local::{BLOCK, Manifest, Part, ProjectKept, Server, unpack};
 use towline_proto::frame::{Frame, FrameKind};
@@ -22,6 +25,10 @@ use crate::laptops::Laptop;
 
 /// Requests of one guest that are worked on at once. Each may hold an answer of 1 MiB.
 const REQUESTS_MAX: usize = 16;
+/// Blocks that are fetched ahead at once: the laptop takes the guest's own questions beside them.
+const AHEAD_MAX: usize = 32;
+/// Blocks that wait for that. Others are fetched when they are read.
+const AHEAD_WAITING_MAX: usize = 256;
 /// The largest manifest that a laptop may send: of some seven hundred thousand files.
 const MANIFEST_MAX: usize = 64 << 20;
 /// Blocks of it that are asked for at once.
@@ -54,18 +61,29 @@ pub(crate) async fn serve<R, W>(
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
 {
-    let answer = |frame| answer(Arc::clone(&image), notices.clone(), frame);
-    answer_each(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer).await;
+    let (ahead, wanted) = mpsc::channel(AHEAD_WAITING_MAX);
+    let fetch = |wanted| image.fetch_ahead(wanted);
+    let answer = |frame| answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame);
+    tokio::select! {
+        _ = answer_each(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer) => {}
+        () = ReceiverStream::new(wanted).for_each_concurrent(AHEAD_MAX, fetch) => {}
+    }
 }
 
 async fn answer(
     image: Arc<LocalImage>,
     notices: watch::Sender<String>,
+    ahead: mpsc::Sender<LocalContentWanted>,
     request: Frame,
 ) -> Option<Frame> {
     let lent = image.lent.as_ref();
     let answer = match lent.and_then(|lent| Some((lent, image.server.part(&request.body)?))) {
-        Some((lent, part)) => Some(lent.read(&image.server, &part).await),
+        Some((lent, part)) => {
+            for next in part.blocks().flat_map(|read| lent.laptop.after(&image.server, read)) {
+                let _ = ahead.try_send(next);
+            }
+            Some(lent.read(&image.server, &part).await)
+        }
         None => {
             let image = Arc::clone(&image);
             spawn_blocking(move || image.server.handle(&request.body)).await.ok()?
@@ -81,6 +99,15 @@ async fn answer(
 impl LocalImage {
     pub(crate) fn new(server: Server, lent: Option<Lent>) -> Self {
         Self { server, lent }
+    }
+
+    /// Has a block kept before it is read. What goes wrong is told when it is, if ever.
+    async fn fetch_ahead(&self, wanted: LocalContentWanted) {
+        let Some(lent) = &self.lent else { return };
+        let (name, kept) = (self.server.name_of(&lent.owner, wanted), lent.kept.clone());
+        if !spawn_blocking(move || kept.knows(&name)).await.unwrap_or_default() {
+            let _ = lent.block(&self.server, wanted).await;
+        }
     }
 }
 

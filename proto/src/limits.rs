@@ -58,6 +58,9 @@ pub const PATH_DEPTH_MAX: usize = 128;
 /// Bytes of one path component, as Linux bounds them.
 pub const PATH_COMPONENT_MAX: usize = 255;
 
+/// Blocks in the access profile of a lent system.
+pub const PROFILE_BLOCKS_MAX: usize = 16_384;
+
 /// Longest life of a ticket.
 pub const TICKET_LIFE_MAX: Duration = Duration::from_secs(600);
 

@@ -4,6 +4,8 @@
 //! What may be read is the manifest's say, and `towline-images` reads it. Beside each manifest is
 //! noted whose it is while it is lent, so that the next daemon goes on.
 
+mod profile;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,14 +14,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use towline_images::Digest;
 use towline_images::local::{self, LocalError, Server};
 use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::limits::PROFILE_BLOCKS_MAX;
 use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{LocalImageOpen, StreamError, StreamErrorCode, StreamOpen};
+use towline_proto::v1::{
+    LocalContentWanted, LocalImageOpen, StreamError, StreamErrorCode, StreamOpen,
+};
 use towline_streams::{FrameReader, FrameWriter, answer_each};
 
 use super::clusters::Clusters;
@@ -27,12 +32,15 @@ use super::failure::DaemonFailure;
 use super::ports::Scope;
 use super::request;
 use crate::config::write_private;
+use crate::env_vars;
 use crate::local_image::MANIFEST;
+use crate::network::Pauses;
+use profile::Profile;
 
 /// Questions of one node that are answered at once; each holds a block.
 const ANSWERED_MAX: usize = 32;
-/// First and longest pause between two streams.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
+/// Longest pause between two streams.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long a node that refuses is asked again: it may not know yet that the sandbox shall run.
 const REFUSED_MAX: Duration = Duration::from_secs(60);
 /// How long one that is out of reach is dialled, after it was of use or asked for.
@@ -170,7 +178,7 @@ async fn lend_while_wanted(
     server: &Arc<Server>,
     mut asked: watch::Receiver<Instant>,
 ) -> bool {
-    let (mut pause, mut used, mut anew) = (PAUSES.0, Instant::now(), false);
+    let (mut pauses, mut used, mut anew) = (Pauses::up_to(PAUSE_MAX), Instant::now(), false);
     loop {
         let began = Instant::now();
         let ended = Box::pin(lend_once(clusters, scope, server, anew)).await;
@@ -193,9 +201,12 @@ async fn lend_while_wanted(
             tracing::info!(sandbox = %scope.sandbox, why, "this system is not lent any more");
             return failure.is_some_and(|failure| failure.code != StreamErrorCode::Internal);
         }
-        pause = if began.elapsed() > PAUSES.1 { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
-        if timeout(pause, asked.changed()).await.is_ok() {
-            pause = PAUSES.0;
+        if began.elapsed() > PAUSE_MAX {
+            pauses.reset();
+        }
+        tokio::select! {
+            () = pauses.after(began) => {}
+            _ = asked.changed() => pauses.reset(),
         }
     }
 }
@@ -209,19 +220,26 @@ async fn lend_once(
 ) -> Result<(), DaemonFailure> {
     let cluster = clusters.get(&scope.config, &scope.context).await?;
     let manifest = server.manifest().digest().to_string();
-    let kind = Some(Kind::LocalImage(LocalImageOpen { manifest }));
+    let cache = env_vars::cache_dir()
+        .map_err(|error| DaemonFailure::new(StreamErrorCode::Internal, error.to_string()))?;
+    let profile = Profile::of(&cache, &scope.context, Arc::clone(server));
+    let kind = Some(Kind::LocalImage(LocalImageOpen { manifest, profile: profile.blocks().await }));
     let open = StreamOpen { kind, ..Default::default() };
     let (mut stream, _lease) = request::dial_sandbox(&cluster, scope.sandbox, &open, anew).await?;
-    let last = answer(server, &mut stream.reader, &mut stream.writer).await;
+    let (noted, asked) = mpsc::channel(PROFILE_BLOCKS_MAX);
+    // It ends by itself after the stream, and the next one does not wait for that.
+    tokio::spawn(profile.record(asked));
+    let last = answer(server, &noted, &mut stream.reader, &mut stream.writer).await;
     match last.and_then(|frame| frame.decode::<StreamError>().ok()) {
         Some(refused) => Err(DaemonFailure::new(refused.code(), refused.message)),
         None => Ok(()),
     }
 }
 
-/// Answers a node until the stream ends, or it says something else.
+/// Answers a node until the stream ends, or it says something else. What it asks for is `noted`.
 async fn answer<R, W>(
     server: &Arc<Server>,
+    noted: &mpsc::Sender<LocalContentWanted>,
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
 ) -> Option<Frame>
@@ -231,8 +249,12 @@ where
 {
     let answer = |frame: Frame| {
         let server = Arc::clone(server);
+        let wanted = frame.decode().ok();
+        if let Some(wanted) = wanted {
+            let _ = noted.try_send(wanted);
+        }
         async move {
-            let wanted = frame.decode().ok()?;
+            let wanted = wanted?;
             let content = spawn_blocking(move || server.lend(wanted)).await.ok()?;
             Some(Frame::message(FrameKind::LocalContent, &content))
         }
@@ -243,7 +265,7 @@ where
 #[cfg(test)]
 mod tests {
     use towline_proto::ids::SandboxId;
-    use towline_proto::v1::{LocalContent, LocalContentWanted};
+    use towline_proto::v1::LocalContent;
 
     use super::*;
 
@@ -260,7 +282,8 @@ mod tests {
         let (near, far) = tokio::io::duplex(1 << 20);
         let (read, write) = tokio::io::split(near);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
-        let answering = answer(&server, &mut reader, &mut writer);
+        let (noted, mut asked) = mpsc::channel(1);
+        let answering = answer(&server, &noted, &mut reader, &mut writer);
         let (read, write) = tokio::io::split(far);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let node = async {
@@ -274,6 +297,7 @@ mod tests {
         };
         let (last, content) = tokio::join!(answering, node);
         assert_eq!(local::unpack(&content, None).unwrap(), built.manifest.bytes());
+        assert_eq!(asked.try_recv(), Ok(LocalContentWanted::default()));
         let last: StreamError = last.unwrap().decode().unwrap();
         assert_eq!(last.code(), StreamErrorCode::NotRunning);
     }

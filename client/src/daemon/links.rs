@@ -16,6 +16,7 @@ use towline_link::endpoint::{CLOSE_DONE, CLOSE_GOING_AWAY, LinkClient, LinkConne
 use towline_proto::ids::NodeId;
 use towline_proto::v1::ListNodesRequest;
 
+use crate::network;
 use crate::session::{Client, Session};
 
 /// A person waits for this.
@@ -94,9 +95,10 @@ impl Links {
         if let Some(link) = current.as_ref().filter(|link| !link.connection.is_closed()) {
             return Ok(link.lease());
         }
-        let connection = self.connect(endpoint, name).await?;
+        let connection = network::insist(|| self.connect(endpoint, name)).await?;
         let link = Link { connection, uses: Arc::default() };
         let lease = link.lease();
+        tokio::spawn(follow_network(link.connection.clone()));
         tokio::spawn(watch(Arc::downgrade(self), (node, endpoint.to_owned()), link.clone()));
         *current = Some(link);
         Ok(lease)
@@ -141,6 +143,16 @@ impl Links {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Arc<Slot>>> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Says something whenever this machine may have another address: the node sends to the old one until then.
+async fn follow_network(connection: LinkConnection) {
+    loop {
+        tokio::select! {
+            _ = connection.closed() => return,
+            () = network::changed() => connection.probe(),
+        }
     }
 }
 

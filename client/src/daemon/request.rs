@@ -6,6 +6,7 @@
 //! more than once therefore; everything that it opens is idempotent by its ids.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use super::copy::{copy_both, is_gone};
 use super::failure::DaemonFailure;
 use super::links::{Lease, Links};
 use super::tickets::{CALL, Target, Ticket, Tickets};
+use crate::network;
 use crate::session::Session;
 
 /// Bytes of a client that are kept until the node's first frame.
@@ -42,6 +44,8 @@ const TICKET_PAUSES: [Duration; 4] = [
 ];
 /// Bound on opening a stream of a link that is up.
 const OPEN_MAX: Duration = Duration::from_secs(5);
+/// How long the control plane has to say where a node is, before that is also dialled where it was.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// One cluster as the daemon knows it.
 #[derive(Debug)]
@@ -217,8 +221,7 @@ fn control_plane(cluster: &Cluster, error: towline_link::status::RpcError) -> Da
     DaemonFailure::from_control_plane(&cluster.session.context().endpoint, error)
 }
 
-/// Opens the stream and says OPEN. A kept ticket is used only over a link that is up already; a
-/// new link is made only to where the control plane says now that the node is.
+/// Opens the stream and says OPEN. A kept ticket is used at once only over a link that is up already.
 async fn dial(
     cluster: &Cluster,
     target: Target,
@@ -234,14 +237,46 @@ async fn dial(
             Err(error) => tracing::debug!(%error, ?target, "kept link is of no use"),
         }
     }
-    let ticket = match (cluster.tickets.fetch(target).await, kept) {
-        (Ok(ticket), _) => ticket,
-        // Without a control plane a ticket is good as long as it says.
-        (Err(failure), Some(kept)) if failure.retry => kept,
-        (Err(failure), _) => return Err(failure),
-    };
-    let lease = cluster.links.get(ticket.node, &ticket.endpoint, &ticket.name).await?;
+    let (lease, ticket) = Box::pin(find_way(cluster, target, kept)).await?;
     say_open(lease, &ticket, open).await
+}
+
+/// A link to where the control plane says now that the target is. While that says nothing, the node is dialled
+/// where it was: its answer is the first sign of a network that is back.
+async fn find_way(
+    cluster: &Cluster,
+    target: Target,
+    kept: Option<Ticket>,
+) -> Result<(Lease, Ticket), DaemonFailure> {
+    let link = |ticket: Ticket| async move {
+        let lease = cluster.links.get(ticket.node, &ticket.endpoint, &ticket.name).await?;
+        Ok::<_, DaemonFailure>((lease, ticket))
+    };
+    let ask = || network::insist(move || cluster.tickets.fetch(target));
+    let Some(last) = cluster.tickets.last(target) else { return link(ask().await?).await };
+    let mut asking = pin!(ask());
+    let mut as_before = Box::pin(async {
+        network::pause(HEAD_START).await;
+        let (lease, _) = link(last).await?;
+        match kept {
+            // Without a control plane a ticket is good as long as it says.
+            Some(kept) => Ok((lease, kept)),
+            None => link(ask().await?).await,
+        }
+    });
+    let ticket = tokio::select! {
+        asked = &mut asking => match asked {
+            Err(failure) if failure.retry => return as_before.await,
+            asked => asked?,
+        },
+        found = &mut as_before => match found {
+            Ok(found) => return Ok(found),
+            Err(_) => asking.await?,
+        },
+    };
+    // It has the turn to dial that node.
+    drop(as_before);
+    link(ticket).await
 }
 
 async fn say_open(

@@ -77,6 +77,11 @@ impl Tickets {
         Some(ticket)
     }
 
+    /// The last one, good or not: it says where the target was.
+    pub(super) fn last(&self, target: Target) -> Option<Ticket> {
+        self.lock().get(&target).cloned()
+    }
+
     /// Asks for a new one.
     pub(super) async fn fetch(&self, target: Target) -> Result<Ticket, DaemonFailure> {
         let request = match target {

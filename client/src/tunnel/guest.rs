@@ -38,6 +38,9 @@ pub struct Guest<'a> {
     env: &'a Env,
     daemon: DaemonClient,
     sandbox: v1::OpenSandboxStream,
+    /// Whom the name meant when a stream was first opened. Later ones need no control plane then, and never go
+    /// to another sandbox that has the name by now.
+    found: OnceCell<SandboxId>,
     cluster: OnceCell<Cluster>,
 }
 
@@ -75,7 +78,7 @@ impl<'a> Guest<'a> {
 
     fn new(env: &'a Env, context: &str, sandbox: v1::OpenSandboxStream) -> anyhow::Result<Self> {
         let daemon = DaemonClient::new(Place::discover()?, context)?;
-        Ok(Self { env, daemon, sandbox, cluster: OnceCell::new() })
+        Ok(Self { env, daemon, sandbox, found: OnceCell::new(), cluster: OnceCell::new() })
     }
 
     /// The daemon that carries the streams.
@@ -93,12 +96,24 @@ impl<'a> Guest<'a> {
 
     /// Opens a stream of any kind.
     pub async fn open(&self, kind: Kind) -> Result<OpenedStream, OpenError> {
-        open(&self.daemon, &self.sandbox, kind).await
+        let opened = open(&self.daemon, &self.which(), kind).await?;
+        if let Some(id) = opened.sandbox_id {
+            let _ = self.found.set(id);
+        }
+        Ok(opened)
+    }
+
+    fn which(&self) -> v1::OpenSandboxStream {
+        let mut which = self.sandbox.clone();
+        if let Some(id) = self.found.get() {
+            which.sandbox_id = id.to_vec();
+        }
+        which
     }
 
     /// What opens streams to the same sandbox for a task of its own.
     pub fn opener(&self) -> Opener {
-        Opener { daemon: self.daemon.clone(), sandbox: self.sandbox.clone() }
+        Opener { daemon: self.daemon.clone(), sandbox: self.which() }
     }
 
     /// Opens a stream to a node's image store with a ticket that was got for this one purpose.
@@ -127,9 +142,10 @@ impl<'a> Guest<'a> {
         cluster::ensure(self.env, Start::UnlessDown).await?;
         let cluster = self.cluster().await?;
         let look = async {
-            match self.sandbox.sandbox_id.is_empty() {
-                false => sandbox::by_id(cluster, &self.sandbox.sandbox_id).await,
-                true => sandbox::find(cluster, &self.sandbox.sandbox_name).await.map(Some),
+            let which = self.which();
+            match which.sandbox_id.is_empty() {
+                false => sandbox::by_id(cluster, &which.sandbox_id).await,
+                true => sandbox::find(cluster, &which.sandbox_name).await.map(Some),
             }
         };
         tokio::time::timeout(bound, look).await?

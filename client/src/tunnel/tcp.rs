@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::TCP_FIRST_BYTES_MAX;
 use towline_proto::v1::{self, StreamErrorCode, tcp_open::How};
 use towline_streams::{Attachment, FrameReader, FrameWriter, Memory, Over, Pipe, Socket};
+
+use crate::network::Pauses;
 
 /// How long a connection is tried that is not there yet: longer than a restart of all on the way.
 const CONNECT_MAX: Duration = Duration::from_secs(600);
@@ -23,8 +25,8 @@ const RESUME_MAX: Duration = Duration::from_secs(60 * 60);
 const NOT_RUNNING_MAX: Duration = Duration::from_secs(20);
 /// Bound on one attempt to open the stream and hear the answer.
 const OPEN_MAX: Duration = Duration::from_secs(30);
-/// First and longest pause between attempts.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Longest pause between attempts.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// What a connection goes to.
 #[derive(Debug, Clone)]
@@ -134,7 +136,7 @@ impl<'a> Session<'a> {
     async fn run<D: Dialer>(&mut self, dialer: &D) -> Ended {
         let mut deadline = Instant::now() + CONNECT_MAX;
         let mut not_running = None;
-        let mut pause = PAUSES.0;
+        let mut pauses = Pauses::up_to(PAUSE_MAX);
         let mut anew = false;
         loop {
             let began = Instant::now();
@@ -144,7 +146,8 @@ impl<'a> Session<'a> {
                     let over = self.pipe.carry(attachment, reader, writer).await;
                     // From its break on, however long it held.
                     deadline = Instant::now() + self.patience;
-                    (not_running, pause) = (None, PAUSES.0);
+                    not_running = None;
+                    pauses.reset();
                     let stop = self.left(over);
                     if matches!(stop, Stop::Ended(Ended::Closed)) {
                         let _ = timeout(OPEN_MAX, stream.writer.finish()).await;
@@ -172,9 +175,7 @@ impl<'a> Session<'a> {
             if Instant::now() >= deadline || !self.connected && self.pipe.is_local_ended() {
                 return Ended::Lost(why);
             }
-            // Who has waited for an answer that long need not wait again.
-            sleep(if began.elapsed() > PAUSES.1 { PAUSES.0 } else { pause }).await;
-            pause = (pause * 2).min(PAUSES.1);
+            pauses.after(began).await;
         }
     }
 
@@ -316,7 +317,7 @@ mod tests {
                 let mut writer = FrameWriter::new(far);
                 let connected = v1::TcpConnected::default();
                 writer.send_message(FrameKind::TcpConnected, &connected).await.unwrap();
-                sleep(PATIENCE + PATIENCE / 5).await;
+                tokio::time::sleep(PATIENCE + PATIENCE / 5).await;
             });
             let (read, write) = split(near);
             let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));

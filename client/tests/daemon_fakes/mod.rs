@@ -47,6 +47,8 @@ pub(crate) struct World {
     /// Where the node is, and where the control plane says that it is.
     pub(crate) node_endpoint: Mutex<String>,
     pub(crate) link_endpoint: Mutex<String>,
+    /// The control plane takes requests for tickets and never answers.
+    pub(crate) is_mute: AtomicBool,
     pub(crate) tickets_issued: AtomicU32,
     /// What the node takes for the sandboxes' epoch.
     pub(crate) node_epoch: AtomicU32,
@@ -55,6 +57,7 @@ pub(crate) struct World {
     /// What the control plane writes into tickets.
     pub(crate) epoch: AtomicU32,
     pub(crate) links: AtomicU32,
+    pub(crate) last_link: Mutex<Option<LinkConnection>>,
     pub(crate) opens: Mutex<Vec<StreamOpen>>,
     pub(crate) broken: AtomicU32,
     /// The relay is there and carries nothing.
@@ -79,11 +82,13 @@ impl Cluster {
             refusal: Mutex::default(),
             node_endpoint: Mutex::default(),
             link_endpoint: Mutex::default(),
+            is_mute: AtomicBool::default(),
             tickets_issued: AtomicU32::default(),
             node_epoch: AtomicU32::default(),
             gone: AtomicBool::default(),
             epoch: AtomicU32::default(),
             links: AtomicU32::default(),
+            last_link: Mutex::default(),
             opens: Mutex::default(),
             broken: AtomicU32::default(),
             drop_packets: AtomicBool::default(),
@@ -142,6 +147,7 @@ impl Cluster {
                 links.spawn(async move {
                     let link = handshake.finish().await.unwrap();
                     world.links.fetch_add(1, Ordering::Relaxed);
+                    *world.last_link.lock().unwrap() = Some(link.clone());
                     serve_link(link, world, verifier).await;
                 });
             }
@@ -378,6 +384,9 @@ impl rpc::ControlPlane for FakeControlPlane {
         &self,
         request: tonic::Request<IssueTicketRequest>,
     ) -> Answer<IssueTicketResponse> {
+        if self.world.is_mute.load(Ordering::SeqCst) {
+            return std::future::pending().await;
+        }
         if let Some(refusal) = self.world.refusal.lock().unwrap().clone() {
             return Err(refusal.into());
         }

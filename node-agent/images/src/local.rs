@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags};
 
+mod ahead;
 mod files;
 mod fuse;
 mod kept;
@@ -25,6 +26,7 @@ pub mod rules;
 mod server;
 mod walk;
 
+pub use ahead::Ahead;
 pub use kept::{Kept, ProjectKept};
 pub use lent::{BLOCK, unpack};
 pub use manifest::Manifest;

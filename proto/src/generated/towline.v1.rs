@@ -2343,11 +2343,14 @@ pub struct FuseOpen {}
 /// ---- local image (laptop to node) ----
 /// The node asks by LOCAL_CONTENT_WANTED frames, several at a time. Each is answered by LOCAL_CONTENT, in
 /// any order.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LocalImageOpen {
     /// Digest of its manifest: `sha256:…`.
     #[prost(string, tag = "1")]
     pub manifest: ::prost::alloc::string::String,
+    /// The access profile: what earlier sandboxes have read, in that order. What is beyond 16,384 is ignored.
+    #[prost(message, repeated, tag = "2")]
+    pub profile: ::prost::alloc::vec::Vec<LocalContentWanted>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocalContentWanted {
@@ -2937,6 +2940,20 @@ pub struct LendSystem {
     /// Absolute path of the image's manifest, in a folder of the sandbox's own.
     #[prost(bytes = "vec", tag = "2")]
     pub manifest: ::prost::alloc::vec::Vec<u8>,
+}
+/// A file of the daemon's: what the nodes of a cluster have asked for of this machine's system, in that order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessProfile {
+    #[prost(message, repeated, tag = "1")]
+    pub blocks: ::prost::alloc::vec::Vec<AccessedBlock>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessedBlock {
+    /// Below the root: places in a manifest are others in the next one.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub block: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DaemonStatusRequest {}

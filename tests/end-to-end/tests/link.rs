@@ -19,6 +19,8 @@ const VIM: &str = "/usr/bin/vim.tiny";
 const GIT: &str = "/usr/bin/git";
 /// Longer than a packet is tried again at once, shorter than anybody gives up.
 const AWAY: Duration = Duration::from_secs(8);
+/// Longer than a link outlives.
+const LONG_AWAY: Duration = Duration::from_secs(45);
 const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512m", "--disk", "2g"];
 
 /// A laptop and a node on a network, and an image with these files of this machine.
@@ -40,6 +42,32 @@ fn cut(fleet: &Fleet) {
 fn heal(fleet: &Fleet) {
     fleet.lan().heal("laptop", NODE);
     fleet.lan().heal(NODE, "laptop");
+}
+
+#[test]
+fn a_command_and_its_folder_come_back_without_the_control_plane() {
+    let fleet = match fleet("base:1", &[]) {
+        Ok(fleet) => fleet,
+        Err(why) => skipped!("{why}"),
+    };
+    let (laptop, folder) = (&fleet.laptop, fleet.laptop.folder("project"));
+    let run = ["run", "--isolation", "process", "--image", "base:1", "--name", "it"];
+    laptop
+        .tow_in(&folder, run.iter().chain(&SHAPE).chain(&["--", "sh", "-c", ":"]))
+        .finish(BOOT)
+        .ok();
+    // By its name only, which the control plane knows.
+    let script = "echo > begun; until cat edited 2> /dev/null; do sleep 1; done";
+    let at = folder.display().to_string();
+    let waiting = laptop.tow(["exec", "--no-sync", "-w", &at, "it", "--", "sh", "-c", script]);
+    wait_for("the command to begin", SHORT, || folder.join("begun").exists().then_some(()));
+    fleet.lan().cut("laptop", "m1");
+    cut(&fleet);
+    std::fs::write(folder.join("edited"), "meanwhile").unwrap();
+    std::thread::sleep(LONG_AWAY);
+    heal(&fleet);
+    assert_eq!(waiting.finish(SHORT).ok().out(), "meanwhile");
+    fleet.lan().heal("laptop", "m1");
 }
 
 #[test]

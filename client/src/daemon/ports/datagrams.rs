@@ -26,6 +26,7 @@ use super::Scope;
 use super::dial::{self, Way};
 use crate::daemon::clusters::Clusters;
 use crate::daemon::failure::DaemonFailure;
+use crate::network::Pauses;
 use crate::tunnel::tcp::Stream;
 
 /// Flows of one port. Beyond them the one that was silent longest ends: a resolver asks each
@@ -36,8 +37,10 @@ const WAITING_MAX: usize = 128;
 const WAITING_BYTES_MAX: usize = 128 << 10;
 /// Silence after which a flow is forgotten, as NATs do. The guest agent waits longer.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// First and longest pause before another stream is opened for a flow.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Longest pause before another stream is opened for a flow.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Before a socket that failed is read again.
+const READ_AGAIN: Duration = Duration::from_millis(50);
 /// How long a sandbox is asked whether it takes datagrams.
 const CHECK_MAX: Duration = Duration::from_secs(5);
 
@@ -75,7 +78,7 @@ pub(super) async fn serve(socket: UdpSocket, way: Way, slots: Arc<Semaphore>) {
             Ok((len, peer)) => flows.take(peer, Bytes::copy_from_slice(&buffer[..len])),
             Err(error) => {
                 tracing::warn!(%error, "no datagram received");
-                sleep(PAUSES.0).await;
+                sleep(READ_AGAIN).await;
             }
         }
     }
@@ -145,7 +148,7 @@ impl Flow {
 
     /// Carries datagrams over one stream after another; none is opened without need.
     async fn carry(&self) -> Infallible {
-        let mut pause = PAUSES.0;
+        let mut pauses = Pauses::up_to(PAUSE_MAX);
         loop {
             let first = self.waiting.next().await;
             let began = Instant::now();
@@ -154,16 +157,14 @@ impl Flow {
                 // Maybe it was for the ticket.
                 ended = self.carry_over_one(first, true).await;
             }
-            pause = match ended {
-                Ok(()) => PAUSES.0,
+            match ended {
+                Ok(()) => pauses.reset(),
                 Err(reason) => {
                     let Way { port, scope, .. } = &self.way;
                     tracing::debug!(port, sandbox = %scope.sandbox, reason, "datagrams lost");
-                    // Who has waited for an answer that long need not wait again.
-                    if began.elapsed() > PAUSES.1 { PAUSES.0 } else { (pause * 2).min(PAUSES.1) }
                 }
-            };
-            sleep(pause).await;
+            }
+            pauses.after(began).await;
         }
     }
 

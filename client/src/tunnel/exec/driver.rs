@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
@@ -23,10 +23,13 @@ use super::output::{Output, Written};
 use super::signals::{Received, Signals};
 use super::stdin;
 use crate::error::{Exit, Failure};
+use crate::network;
 use crate::tunnel::terminal::{self, RawMode};
 
 /// Bound on one attempt to open the stream and hear STARTED.
 const OPEN_MAX: Duration = Duration::from_secs(30);
+/// An attempt that fails later than this has heard nothing from anybody.
+const SILENCE: Duration = Duration::from_secs(3);
 /// How long a command may live on after nobody reads its output any more.
 const DEAF_MAX: Duration = Duration::from_secs(5);
 /// How long the last acknowledgement may take.
@@ -178,6 +181,9 @@ struct Session<'a, D> {
     away: Option<Away>,
     /// A signal came while there was no stream.
     signalled: bool,
+    /// The last attempt has: the network may be back at any moment. The next one follows at once, and whether
+    /// the sandbox is gone is asked beside it.
+    met_silence: bool,
 }
 
 impl<'a, D: Dialer> Session<'a, D> {
@@ -200,6 +206,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             begun: false,
             away: None,
             signalled: false,
+            met_silence: false,
             io,
         })
     }
@@ -236,7 +243,16 @@ impl<'a, D: Dialer> Session<'a, D> {
     async fn dial(&mut self) -> Result<Wire, Stop> {
         let dialer = self.dialer;
         let dialing = tokio::time::timeout(OPEN_MAX, dialer.dial(self.client.open()));
-        match self.meanwhile(Box::pin(dialing)).await.map_err(Stop::Ended)? {
+        let (began, asks) = (Instant::now(), self.met_silence);
+        let dialing = async {
+            tokio::select! {
+                dialled = dialing => Ok(dialled),
+                Verdict::Gone(error) = async { dialer.verdict().await }, if asks => Err(Stop::Failed(error)),
+            }
+        };
+        let dialled = self.meanwhile(Box::pin(dialing)).await.map_err(Stop::Ended)??;
+        self.met_silence = !matches!(dialled, Ok(Ok(_))) && began.elapsed() > SILENCE;
+        match dialled {
             Ok(Ok(wire)) => {
                 self.asked += 1;
                 Ok(wire)
@@ -258,7 +274,10 @@ impl<'a, D: Dialer> Session<'a, D> {
         let new = || Away::new(now, runs, terminal::is_watched());
         let away = self.away.get_or_insert_with(new);
         // It begins now: asking takes long where there is no link, and one may be back by then.
-        let pause = away.failed(now, refused, &why.to_string()).map(sleep);
+        let pause = away.failed(now, refused, &why.to_string()).map(network::pause);
+        if self.met_silence && pause.is_some() {
+            return Ok(None);
+        }
         let dialer = self.dialer;
         match self.meanwhile(Box::pin(dialer.verdict())).await {
             Ok(Verdict::MayComeBack) => {}

@@ -26,8 +26,8 @@ use super::engine::{Direction, Engine, Pace};
 use super::link::{self, Next, Receiver, Sender, SyncError};
 use super::state::Store;
 use super::{Progress, Report, Target};
-use crate::memory;
 use crate::output::human;
+use crate::{memory, network};
 
 /// How often a barrier is begun anew when its stream breaks.
 const ATTEMPTS: u32 = 5;
@@ -92,7 +92,7 @@ pub trait Opener: Send + Sync + 'static {
     /// To it.
     type Writer: AsyncWrite + Unpin + Send;
 
-    /// Opens one; `anew`: the last one was of no use.
+    /// Opens one; `anew`: the last one was refused.
     fn open(
         &self,
         open: FilesOpen,
@@ -212,8 +212,10 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
         // Who asks from now on wants what is here then.
         engine.look_anew();
     }
-    let mut broken = Broken::default();
+    let (mut broken, mut began) = (Broken::default(), Instant::now());
     loop {
+        // Only a refusal speaks against the ticket, which commands and ports need to come back, too.
+        let mut anew = false;
         let (NoStream { error, retry }, patience) = match opened {
             Ok(Stream { reader, writer, held }) => {
                 let waiting = std::mem::take(&mut asks);
@@ -223,6 +225,7 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
                 engine = ended.engine;
                 asks = ended.asks;
                 let Err(error) = ended.why else { return };
+                anew = matches!(error, SyncError::Refused { .. });
                 if let Some(held) = ended.held {
                     broken.answered(held);
                 }
@@ -253,20 +256,21 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
                 let folder = target.folder.display();
                 return tracing::info!(%folder, "the sandbox is not looked for any longer");
             }
-            // Whoever asks now does not wait for the pause to end.
-            match tokio::time::timeout(pause, asked.recv()).await {
-                Ok(Some(ask)) => {
+            // Who has waited for an answer need not wait again, nor whoever asks now.
+            tokio::select! {
+                () = network::pause(pause.saturating_sub(began.elapsed())) => {}
+                ask = asked.recv() => {
+                    let Some(ask) = ask else { return };
                     (ask.progress)(broken.text());
                     asks.push_back(ask);
                 }
-                Ok(None) => return,
-                Err(_) => {}
             }
         } else {
             asks.iter().for_each(|ask| (ask.progress)(broken.text()));
             tokio::time::sleep(pause).await;
         }
-        opened = open(&opener, broken.times > 0).await;
+        began = Instant::now();
+        opened = open(&opener, anew).await;
     }
 }
 

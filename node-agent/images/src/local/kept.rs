@@ -112,6 +112,11 @@ impl ProjectKept {
         Some(bytes)
     }
 
+    /// Whether there is content of this name, whole or not.
+    pub fn knows(&self, name: &Digest) -> bool {
+        self.folder.join(KNOWN).join(name.hex()).exists()
+    }
+
     /// Content by a name that it was given.
     pub fn known(&self, name: &Digest) -> Option<Vec<u8>> {
         let link = fs::read_link(self.folder.join(KNOWN).join(name.hex())).ok()?;

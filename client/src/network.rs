@@ -1,0 +1,162 @@
+//! Waiting for a network that is away. The kernel tells when this machine gets an address or a route
+//! (rtnetlink(7)), and whoever waits tries again at once.
+//!
+//! That only makes waits shorter: where nothing is told, they end by their time.
+
+use std::os::fd::OwnedFd;
+use std::sync::Once;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use rustix::io::Errno;
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+/// An address and its routes come one after the other.
+const TOGETHER: Duration = Duration::from_millis(20);
+/// Attempts of one caller, however often the network changes.
+const ATTEMPTS_MAX: usize = 4;
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+
+static CHANGED: Notify = Notify::const_new();
+
+/// Returns when this machine's addresses or routes have changed.
+pub(crate) async fn changed() {
+    static LISTENING: Once = Once::new();
+    LISTENING.call_once(|| {
+        let thread = std::thread::Builder::new().name("network".into());
+        if let Err(error) = subscribe().and_then(|socket| thread.spawn(move || listen(&socket))) {
+            tracing::debug!(%error, "changes of the network are not heard of");
+        }
+    });
+    CHANGED.notified().await;
+}
+
+/// Waits so long from now, or until the network has changed.
+pub(crate) fn pause(most: Duration) -> impl Future<Output = ()> {
+    let waiting = timeout(most, changed());
+    async { waiting.await.unwrap_or_default() }
+}
+
+/// Makes an attempt, and another one beside it when the network has changed: the first may have sent into the
+/// void, and wait for seconds. Fails when all have.
+pub(crate) async fn insist<T, E, F>(attempt: impl Fn() -> F) -> Result<T, E>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let mut attempts = FuturesUnordered::from_iter([attempt()]);
+    let mut made = 1;
+    loop {
+        tokio::select! {
+            Some(ended) = attempts.next() => {
+                if ended.is_ok() || attempts.is_empty() {
+                    return ended;
+                }
+            }
+            () = changed(), if made < ATTEMPTS_MAX => {
+                attempts.push(attempt());
+                made += 1;
+            }
+        }
+    }
+}
+
+/// The pauses between attempts: each twice as long as the one before, up to a bound.
+#[derive(Debug)]
+pub(crate) struct Pauses {
+    next: Duration,
+    longest: Duration,
+}
+
+impl Pauses {
+    pub(crate) fn up_to(longest: Duration) -> Self {
+        Self { next: FIRST_PAUSE, longest }
+    }
+
+    /// Something has worked.
+    pub(crate) fn reset(&mut self) {
+        self.next = FIRST_PAUSE;
+    }
+
+    /// Waits after an attempt that `began` then. Who has waited for its answer need not wait again.
+    pub(crate) async fn after(&mut self, began: Instant) {
+        let left = self.next.saturating_sub(began.elapsed());
+        self.next = (self.next * 2).min(self.longest);
+        pause(left.max(FIRST_PAUSE)).await;
+    }
+}
+
+fn subscribe() -> std::io::Result<OwnedFd> {
+    let groups = libc::RTMGRP_IPV4_IFADDR
+        | libc::RTMGRP_IPV4_ROUTE
+        | libc::RTMGRP_IPV6_IFADDR
+        | libc::RTMGRP_IPV6_ROUTE;
+    let (family, flags) = (AddressFamily::NETLINK, SocketFlags::CLOEXEC);
+    let socket = rustix::net::socket_with(family, SocketType::RAW, flags, None)?;
+    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, groups.cast_unsigned()))?;
+    Ok(socket)
+}
+
+/// What has changed does not matter, nor that more has than the kernel kept.
+fn listen(socket: &OwnedFd) {
+    let hears = |flags| {
+        let heard = rustix::net::recv(socket, &mut [0u8; 16], flags);
+        matches!(heard, Ok(_) | Err(Errno::INTR | Errno::NOBUFS))
+    };
+    while hears(RecvFlags::empty()) {
+        std::thread::sleep(TOGETHER);
+        while hears(RecvFlags::DONTWAIT) {}
+        CHANGED.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::FutureExt as _;
+    use rustix::thread::UnshareFlags;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_attempt_that_hears_nothing_gets_another_one_beside_it() {
+        let made = Cell::new(0);
+        let mut insisting = Box::pin(insist(|| async {
+            match made.replace(made.get() + 1) {
+                0 => std::future::pending().await,
+                1 => Err("there is no route yet"),
+                _ => Ok(()),
+            }
+        }));
+        while (&mut insisting).now_or_never().map(Result::unwrap).is_none() {
+            CHANGED.notify_waiters();
+        }
+        assert_eq!(made.get(), 3);
+        assert_eq!(insist(|| async { Err::<(), _>("refused") }).await, Err("refused"));
+    }
+
+    #[tokio::test]
+    #[expect(
+        unsafe_code,
+        clippy::print_stderr,
+        reason = "a network of its own, or why there is none"
+    )]
+    async fn a_new_address_ends_a_pause() {
+        // SAFETY: only the table of descriptors is unsafe to leave.
+        if let Err(error) = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) } {
+            return eprintln!("SKIPPED: no network namespace: {error}");
+        }
+        // Another test of this process may have begun to listen outside.
+        let socket = subscribe().unwrap();
+        std::thread::spawn(move || listen(&socket));
+        let mut waiting = Box::pin(pause(Duration::from_secs(3600)));
+        assert!((&mut waiting).now_or_never().is_none());
+        let add = ["address", "add", "192.0.2.1/24", "dev", "lo"];
+        assert!(std::process::Command::new("ip").args(add).status().unwrap().success());
+        timeout(Duration::from_secs(60), waiting).await.expect("the pause goes on");
+    }
+}
