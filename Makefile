@@ -62,9 +62,9 @@ bench-save: release ## Measure tow save beside tar, zstd, umoci and buildah
 	$(TARGET)/release/towline-node-agent prepare
 	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --save
 
-bench-control: release ## Measure the control plane beside etcd, with up to 10,000 hollow nodes
+bench-control: release ## Measure the control plane beside etcd, with up to 10,000 hollow nodes (a part: ARGS='--parts scale')
 	@tests/setup/packages.sh bench
-	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --control
+	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --control $(ARGS)
 
 bench-link: release ## Measure files and ports over an emulated link, beside rsync and ssh (a part: ARGS='--only files')
 	@tests/setup/packages.sh bench

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use clap::ValueEnum;
 use tonic::transport::Channel;
 use towline_end_to_end::cluster::SHORT;
 use towline_end_to_end::{Cluster, Fleet, On};
@@ -29,17 +30,51 @@ const IMAGE: &str = "hollow:1";
 /// Bound of every wait for what 10,000 nodes take long to do.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// All figures of the control plane.
-pub(crate) fn measure(bin_dir: &Path, nodes: usize, sandboxes: usize) -> anyhow::Result<Vec<Row>> {
+/// What is measured of it, and how.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ControlArgs {
+    /// Only these parts of it; the table is not written
+    #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "control")]
+    pub(crate) parts: Vec<Part>,
+    /// Hollow nodes of the largest cluster
+    #[arg(long, default_value_t = 10_000)]
+    control_nodes: usize,
+    /// Sandboxes of the largest cluster
+    #[arg(long, default_value_t = 300_000)]
+    control_sandboxes: usize,
+}
+
+/// What can be measured alone, in the table's order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Part {
+    /// Placement alone, on one core
+    Decisions,
+    /// How well GPUs are shared out
+    Gpus,
+    /// Durable changes, beside etcd
+    Puts,
+    /// Leaders and nodes that die
+    Losses,
+    /// The largest cluster
+    Scale,
+}
+
+/// Measures all of it, or the parts that are asked for.
+pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<Row>> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let rows = [
-        told(decisions::measure()?),
-        told(gpus::measure()?),
-        told(puts::measure(bin_dir, &runtime)?),
-        told(losses::measure(bin_dir, &runtime)?),
-        told(scale::measure(bin_dir, &runtime, nodes, sandboxes)?),
-    ];
-    Ok(rows.concat())
+    let is_asked = |part: &&Part| args.parts.is_empty() || args.parts.contains(part);
+    let (nodes, sandboxes) = (args.control_nodes, args.control_sandboxes);
+    let mut rows = Vec::new();
+    for part in Part::value_variants().iter().filter(is_asked) {
+        rows.extend(told(match part {
+            Part::Decisions => decisions::measure(),
+            Part::Gpus => gpus::measure(),
+            Part::Puts => puts::measure(bin_dir, &runtime),
+            Part::Losses => losses::measure(bin_dir, &runtime),
+            Part::Scale => scale::measure(bin_dir, &runtime, nodes, sandboxes),
+        }?));
+    }
+    Ok(rows)
 }
 
 /// Three members without a node yet.

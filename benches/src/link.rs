@@ -46,9 +46,6 @@ pub(crate) struct LinkArgs {
     /// Only these parts of it; the table is not written
     #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "link")]
     pub(crate) only: Vec<Part>,
-    /// Edits among 1,000,000 files too, which takes long
-    #[arg(long, requires = "link")]
-    million: bool,
     /// Minutes for which it goes away
     #[arg(long, value_name = "MINUTES", default_value_t = 1)]
     away: u64,
@@ -71,6 +68,8 @@ pub(crate) enum Part {
     Large,
     /// 37,000 files that a sandbox makes
     Install,
+    /// Edits among 1,000,000 files
+    Million,
     /// A link that goes away and comes back
     Away,
 }
@@ -85,6 +84,7 @@ impl Part {
             Self::Edits => edits::measure(bench),
             Self::Large => large::measure(bench),
             Self::Install => install::measure(bench),
+            Self::Million => large::million(bench),
             Self::Away => away::measure(bench),
         }
     }
@@ -96,13 +96,33 @@ struct Bench<'a> {
     ssh: &'a Ssh<'a>,
     /// Of ours; peers run once.
     runs: usize,
-    million: bool,
     away: Duration,
+}
+
+/// What the laptop has sent to others.
+struct Sent {
+    bytes: u64,
+    packets: u64,
 }
 
 impl Bench<'_> {
     fn lan(&self) -> &Lan {
         self.fleet.lan()
+    }
+
+    fn sent(&self) -> std::io::Result<Sent> {
+        // Of the network that this very thread is on.
+        let text =
+            self.lan().on(LAPTOP, || std::fs::read_to_string("/proc/thread-self/net/dev"))?;
+        let sum = |column| {
+            let devices = text.lines().filter_map(|line| line.split_once(':'));
+            let others = devices.filter(|(name, _)| name.trim() != "lo");
+            others
+                .filter_map(|(_, it)| it.split_whitespace().nth(column)?.parse::<u64>().ok())
+                .sum()
+        };
+        // After the eight counts of what was received.
+        Ok(Sent { bytes: sum(8), packets: sum(9) })
     }
 
     /// Runs of what takes long.
@@ -137,8 +157,7 @@ pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<Vec<Row>> {
     Busybox::find().map_err(anyhow::Error::msg)?.import(&fleet.laptop);
     let ssh = Ssh::between(fleet.laptop.root(), fleet.lan(), LAPTOP, NODE)?;
     let away = Duration::from_secs(60 * args.away);
-    let (runs, million) = (args.link_runs, args.million);
-    let bench = Bench { fleet: &fleet, ssh: &ssh, runs, million, away };
+    let bench = Bench { fleet: &fleet, ssh: &ssh, runs: args.link_runs, away };
     let mut rows = Vec::new();
     for part in Part::value_variants() {
         if args.only.is_empty() || args.only.contains(part) {

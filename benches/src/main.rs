@@ -57,18 +57,15 @@ struct Args {
     /// Only the control plane, beside etcd
     #[arg(long)]
     control: bool,
+    /// How that is measured.
+    #[command(flatten)]
+    of_control: control::ControlArgs,
     /// Only files, ports and keystrokes over an emulated link, beside rsync and ssh
     #[arg(long)]
     link: bool,
     /// How that is measured.
     #[command(flatten)]
     on_link: link::LinkArgs,
-    /// Hollow nodes of the largest cluster
-    #[arg(long, default_value_t = 10_000)]
-    control_nodes: usize,
-    /// Sandboxes of the largest cluster
-    #[arg(long, default_value_t = 300_000)]
-    control_sandboxes: usize,
     /// Transfers through the node and direct ones, alternating
     #[arg(long, default_value_t = 7)]
     egress_runs: usize,
@@ -92,6 +89,10 @@ struct Row {
     met: bool,
 }
 
+impl Row {
+    const NO_GOAL: &str = "for information";
+}
+
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the table is what it is for")]
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
@@ -104,10 +105,11 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     if args.control {
-        let rows = control::measure(&bin_dir, args.control_nodes, args.control_sandboxes)?;
+        let rows = control::measure(&bin_dir, &args.of_control)?;
         let table = table(&rows, None);
         println!("{table}");
-        return if args.write { write(&table, "make bench-control") } else { Ok(()) };
+        let writes = args.write && args.of_control.parts.is_empty();
+        return if writes { write(&table, "make bench-control") } else { Ok(()) };
     }
     if args.link {
         let table = table(&link::measure(&args.on_link)?, None);
@@ -208,7 +210,11 @@ fn table(rows: &[Row], vmm: Option<&str>) -> String {
     let mut text = format!("{}\n\n", machine::describe(vmm));
     text += "| figure | goal | measured | met |\n|---|---|---|---|\n";
     for row in rows {
-        let met = if row.met { "yes" } else { "**no**" };
+        let met = match row.met {
+            _ if row.goal == Row::NO_GOAL => "-",
+            true => "yes",
+            false => "**no**",
+        };
         text += &format!("| {} | {} | {} | {met} |\n", row.what, row.goal, row.measured);
     }
     text

@@ -17,7 +17,7 @@ use crate::Row;
 use crate::stats::{ms, percentile};
 
 const BATCH: usize = 500;
-/// So long callers make sandboxes one by one, while snapshots are taken.
+/// So long callers make sandboxes one by one, at least, and until the leader has written a snapshot.
 const WATCHED: Duration = Duration::from_secs(30);
 
 pub(crate) fn measure(
@@ -28,7 +28,7 @@ pub(crate) fn measure(
 ) -> anyhow::Result<Vec<Row>> {
     let fleet = members(bin_dir)?;
     let sockets = MEMBERS.map(|member| fleet.admin_socket(member));
-    let (name, filled, lags, calls, hollow) = runtime.block_on(async {
+    let (name, filled, lags, calls, known, hollow) = runtime.block_on(async {
         let hollow = Hollow::start(&sockets, nodes).await?;
         let (name, mut client) = leader(&fleet).await?;
         put_image(&mut client).await?;
@@ -39,14 +39,15 @@ pub(crate) fn measure(
         }
         let filled = began.elapsed();
         let (lags, calls) = watch(&fleet.admin_socket(name)).await?;
-        anyhow::Ok((name, filled, lags, calls, hollow))
+        let known = revision(&fleet.admin_socket(name), None).await?;
+        anyhow::Ok((name, filled, lags, calls, known, hollow))
     })?;
     let mib = resident_mib(fleet.pid(name));
     let restart = runtime.block_on(async {
         fleet.kill(name);
         let began = Instant::now();
         fleet.start_member(name);
-        while rpc::connect_unix(&fleet.admin_socket(name)).await.is_err() {
+        while revision(&fleet.admin_socket(name), Some(known)).await.is_err() {
             anyhow::ensure!(began.elapsed() < PATIENCE, "the member does not come back");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -60,13 +61,14 @@ pub(crate) fn measure(
             what: "10,000 nodes with 300,000 sandboxes: memory of the leader",
             goal: "≤ 2 GB",
             measured: format!(
-                "{mib} MiB ({nodes} nodes, {sandboxes} sandboxes, made in {:.0} s)",
-                filled.as_secs_f64()
+                "{mib} MiB ({nodes} nodes, {sandboxes} sandboxes made in {:.0} s, and {} more)",
+                filled.as_secs_f64(),
+                calls.len()
             ),
             met: mib * 1024 * 1024 <= 2_000_000_000,
         },
         Row {
-            what: "there: a killed member, until it answers again",
+            what: "there: a killed member, until it answers with all that it knew",
             goal: "≤ 5 s",
             measured: format!("{:.1} s", restart.as_secs_f64()),
             met: restart <= Duration::from_secs(5),
@@ -91,6 +93,20 @@ pub(crate) fn measure(
     ])
 }
 
+/// How much a member knows, once that is at least so much.
+async fn revision(socket: &Path, minimum_revision: Option<u64>) -> anyhow::Result<u64> {
+    let mut client = rpc::control_plane(rpc::connect_unix(socket).await?);
+    let page = v1::ListSandboxesRequest { limit: 1, minimum_revision, ..Default::default() };
+    Ok(client.list_sandboxes(page).await?.into_inner().revision)
+}
+
+/// The log index of the newest snapshot of the member that has this socket.
+fn newest_snapshot(socket: &Path) -> anyhow::Result<u64> {
+    let names = std::fs::read_dir(socket.with_file_name("log"))?.flatten();
+    let index = |name: &str| u64::from_str_radix(name.strip_prefix("snapshot-")?, 16).ok();
+    Ok(names.filter_map(|entry| index(entry.file_name().to_str()?)).max().unwrap_or(0))
+}
+
 type Moments = Arc<Mutex<BTreeMap<Vec<u8>, Instant>>>;
 
 /// Makes sandboxes one by one and watches all: how late events come after the answers, and how long the
@@ -98,8 +114,8 @@ type Moments = Arc<Mutex<BTreeMap<Vec<u8>, Instant>>>;
 async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> {
     let mut client = rpc::control_plane(rpc::connect_unix(socket).await?);
     // From now on: all that there was before is not told.
-    let page = v1::ListSandboxesRequest { limit: 1, ..Default::default() };
-    let after_revision = client.list_sandboxes(page).await?.into_inner().revision;
+    let after_revision = revision(socket, None).await?;
+    let status = client.get_cluster_status(v1::GetClusterStatusRequest {}).await?.into_inner();
     let mut events = client.watch(v1::WatchRequest { after_revision }).await?.into_inner();
     let (answered, told): (Moments, Moments) = Default::default();
     let noted = Arc::clone(&told);
@@ -112,7 +128,7 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
         }
     });
     let channel = rpc::connect_unix(socket).await?;
-    let calls = drive(4, WATCHED, |_| {
+    let call = |_| {
         let client = rpc::control_plane(channel.clone());
         let answered = Arc::clone(&answered);
         move || {
@@ -125,8 +141,15 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
                 Ok(())
             }
         }
-    });
-    let calls = calls.await?;
+    };
+    let (began, mut calls) = (Instant::now(), Vec::new());
+    let mut is_written = false;
+    while began.elapsed() < WATCHED || !is_written {
+        anyhow::ensure!(began.elapsed() < 2 * PATIENCE, "the leader takes no snapshot");
+        // One more second, in which the older one is removed.
+        is_written = newest_snapshot(socket)? > status.applied_index;
+        calls.extend(drive(4, Duration::from_secs(1), call).await?);
+    }
     tokio::time::sleep(Duration::from_secs(2)).await;
     watcher.abort();
     let told = told.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -27,6 +27,8 @@ const NOTE: &str = "note";
 /// What was seen on one link, in seconds.
 struct Seen {
     ours: f64,
+    /// Megabytes that it sent, with all headers.
+    sent_mb: f64,
     /// A command that sees one edit.
     edit: f64,
     peers: Vec<(&'static str, Took)>,
@@ -39,6 +41,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let all = [RSYNC, TAR, UNISON].into_iter().filter(Peer::is_here).collect::<Vec<_>>();
     let clear = bench.on_each(0, |bench| look(bench, &sources, &all, bench.runs))?;
     let again = again(bench, &sources)?;
+    let emulated = emulated(bench, &sources)?;
     let fast = [RSYNC, TAR];
     let lossy = bench.on_each(LOSSY, |bench| look(bench, &sources, &fast, bench.runs))?;
     let big = bench.on_each(LOSSY, |bench| look(bench, &big, &fast, bench.few_runs()))?;
@@ -49,24 +52,35 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         &clear,
         GOAL_S,
     );
+    let (mb, sent) = (sources.bytes as f64 / 1e6, clear[0].sent_mb);
+    first_copy.measured += &format!("; {mb:.1} MB, {sent:.1} on the link");
     if !UNISON.is_here() {
         first_copy.measured += "; unison is not installed";
     }
     Ok(vec![
         first_copy,
         again,
-        first("the same with 1 % of packets lost", "≤ 2.5 / 3.5 s", &lossy, GOAL_LOSSY_S),
+        emulated,
+        first(
+            "10,000 source files with 1 % of packets lost",
+            "≤ 2.5 / 3.5 s",
+            &lossy,
+            GOAL_LOSSY_S,
+        ),
         first("a file of 200 MB with 1 % lost", "≤ 19 / 25 s", &big, GOAL_BIG_S),
         edit(&clear, &edits),
     ])
 }
 
 fn look(bench: &Bench<'_>, folder: &Folder, peers: &[Peer], runs: usize) -> anyhow::Result<Seen> {
+    let before = bench.sent()?.bytes;
     let runs = (0..runs).map(|_| ours(bench, folder)).collect::<anyhow::Result<Vec<_>>>()?;
+    let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / runs.len() as f64;
     let (first, edits): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
     let peers = peers.iter().map(|peer| Ok((peer.name, peer.copy(bench, folder)?)));
     Ok(Seen {
         ours: median(&first).as_secs_f64(),
+        sent_mb,
         edit: median(&edits).as_secs_f64(),
         peers: peers.collect::<anyhow::Result<_>>()?,
     })
@@ -74,8 +88,25 @@ fn look(bench: &Bench<'_>, folder: &Folder, peers: &[Peer], runs: usize) -> anyh
 
 /// What the first command in an empty sandbox takes, and one that sees an edit.
 fn ours(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration, Duration)> {
+    folders::sandbox(&bench.fleet.laptop, &folder.path, NAME, SIZE);
+    two_commands(bench, folder)
+}
+
+/// The same once in a microVM.
+fn emulated(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Row> {
+    bench.become_like(ROUND_TRIPS[0], 0);
+    folders::isolated_by("vm", &bench.fleet.laptop, &folder.path, NAME, ["1", "512m", "1g"]);
+    let (first, edit) = two_commands(bench, folder)?;
+    Ok(Row {
+        what: "the same files into a microVM, once, 20 ms; then a command that sees an edit",
+        goal: Row::NO_GOAL,
+        measured: format!("{:.1} s; {:.2} s", first.as_secs_f64(), edit.as_secs_f64()),
+        met: true,
+    })
+}
+
+fn two_commands(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration, Duration)> {
     let laptop = &bench.fleet.laptop;
-    folders::sandbox(laptop, &folder.path, NAME, SIZE);
     let sees = |text: &str| {
         fs::write(folder.path.join(NOTE), text)?;
         let start = Instant::now();

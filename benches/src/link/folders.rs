@@ -8,6 +8,9 @@ use towline_end_to_end::Cluster;
 use towline_end_to_end::cluster::BOOT;
 
 const SOURCES: usize = 10_000;
+/// What they have together, and how far the first of them may be ahead of their share.
+const SOURCES_BYTES: u64 = 97_600_000;
+const AHEAD_BYTES: u64 = 300_000;
 const BIG: usize = 200_000_000;
 /// Small files that share a directory.
 const TOGETHER: usize = 25;
@@ -18,7 +21,8 @@ pub(super) struct Folder {
     pub(super) bytes: u64,
 }
 
-/// The first files of this machine's crates: real sources, which whoever builds this has.
+/// The first files of this machine's crates: real sources, which whoever builds this has. Which crates those
+/// are differs, so files are passed over that would make the folder larger than the one that the goals are for.
 pub(super) fn sources(to: &Path) -> anyhow::Result<Folder> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
@@ -42,10 +46,11 @@ fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow
         if *left == 0 || stays.into_iter().any(|end| name.to_string_lossy().ends_with(end)) {
             continue;
         }
+        let share = SOURCES_BYTES / SOURCES as u64 * (SOURCES - *left) as u64 + AHEAD_BYTES;
         let (from, to) = (entry.path(), to.join(name));
         if entry.file_type()?.is_dir() {
             copy(&from, &to, folder, left)?;
-        } else if entry.file_type()?.is_file() {
+        } else if entry.file_type()?.is_file() && folder.bytes + entry.metadata()?.len() <= share {
             folder.bytes += fs::copy(&from, &to)?;
             *left -= 1;
         }
@@ -80,7 +85,18 @@ pub(super) fn small(path: &Path, count: usize) -> anyhow::Result<()> {
 
 /// Makes an empty sandbox for a folder, with these CPUs, this memory and this disk.
 pub(super) fn sandbox(laptop: &Cluster, folder: &Path, name: &str, size: [&str; 3]) {
-    let create = ["create", "--quiet", "--isolation", "process", "--image", "base:1"];
+    isolated_by("process", laptop, folder, name, size);
+}
+
+/// The same with any isolation.
+pub(super) fn isolated_by(
+    isolation: &str,
+    laptop: &Cluster,
+    folder: &Path,
+    name: &str,
+    size: [&str; 3],
+) {
+    let create = ["create", "--quiet", "--isolation", isolation, "--image", "base:1"];
     let [cpus, memory, disk] = size;
     let size = ["--cpus", cpus, "--memory", memory, "--disk", disk, "--name", name];
     laptop.tow_in(folder, create.iter().chain(&size)).finish(BOOT).ok();

@@ -1,14 +1,13 @@
 //! What a folder of 100,000 files costs: how long an edit among them takes to be seen, memory, and packets
-//! while nobody edits anything. And edits among a million files, where that is asked for.
+//! while nobody edits anything. And edits among a million files.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use towline_end_to_end::process::Process;
 
 use super::attached::Attached;
-use super::{Bench, LAPTOP, ROUND_TRIPS, edits, folders};
+use super::{Bench, ROUND_TRIPS, edits, folders};
 use crate::Row;
 use crate::idle::pss_kib;
 use crate::many::switches;
@@ -36,14 +35,16 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let mut rows = edits::among(bench, &attached, what)?;
     rows.extend(at_rest(bench)?);
     attached.end();
-    if bench.million {
-        let folder = laptop.root().join("work/million");
-        folders::small(&folder, 10 * FILES)?;
-        let attached = Attached::new(bench, &folder, "million", SIZES[1])?;
-        let what = "an edit among 1,000,000 files is seen in the sandbox";
-        rows.extend(edits::among(bench, &attached, what)?);
-        attached.end();
-    }
+    Ok(rows)
+}
+
+pub(super) fn million(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
+    let folder = bench.fleet.laptop.root().join("work/million");
+    folders::small(&folder, 10 * FILES)?;
+    let attached = Attached::new(bench, &folder, "million", SIZES[1])?;
+    let rows =
+        edits::among(bench, &attached, "an edit among 1,000,000 files is seen in the sandbox")?;
+    attached.end();
     Ok(rows)
 }
 
@@ -60,10 +61,10 @@ fn at_rest(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     };
     bench.become_like(ROUND_TRIPS[0], 0);
     std::thread::sleep(SETTLE);
-    let (sent_before, woken_before) = (sent(bench)?, of_each(switches));
+    let (sent_before, woken_before) = (bench.sent()?.packets, of_each(switches));
     std::thread::sleep(WINDOW);
     let a_second = |after: u64, before| after.saturating_sub(before) as f64 / WINDOW.as_secs_f64();
-    let sent = a_second(sent(bench)?, sent_before);
+    let sent = a_second(bench.sent()?.packets, sent_before);
     let woken = of_each(switches);
     let woken = [0, 1].map(|side| a_second(woken[side], woken_before[side]));
     let mb = of_each(pss_kib).map(|kib| kib as f64 * 1024e-6);
@@ -88,15 +89,4 @@ fn at_rest(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
 
 fn is_tow(process: &Process) -> bool {
     process.command_line.split(' ').next().is_some_and(|program| program.ends_with("/tow"))
-}
-
-/// Packets that the laptop has sent to others.
-fn sent(bench: &Bench<'_>) -> anyhow::Result<u64> {
-    // Of the network that this very thread is on.
-    let text = bench.lan().on(LAPTOP, || fs::read_to_string("/proc/thread-self/net/dev"))?;
-    let devices = text.lines().filter_map(|line| line.split_once(':'));
-    let others = devices.filter(|(name, _)| name.trim() != "lo");
-    // After the eight counts of what was received, and the bytes.
-    let packets = others.filter_map(|(_, counts)| counts.split_whitespace().nth(9));
-    Ok(packets.filter_map(|packets| packets.parse::<u64>().ok()).sum())
 }
