@@ -22,8 +22,6 @@ pub enum Content {
     Base,
     /// These.
     Known(ContentId),
-    /// The same on both sides, by size and a modification time to the nanosecond.
-    Paired,
     /// Perhaps changed since the ancestor, and not read.
     Unread,
 }
@@ -162,7 +160,7 @@ fn equal(laptop: &What, guest: &What) -> Option<bool> {
             match (a, b) {
                 _ if a_size != b_size => Some(false),
                 (Content::Known(a), Content::Known(b)) => Some(a == b),
-                (Content::Base, Content::Base) | (Content::Paired, Content::Paired) => Some(true),
+                (Content::Base, Content::Base) => Some(true),
                 _ => None,
             }
         }

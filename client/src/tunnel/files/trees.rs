@@ -54,11 +54,11 @@ impl Trees {
                 trees.bases.insert(path.clone(), node(&base.laptop, content));
             }
             if let Some(here) = here {
-                let content = content(here, base.map(|base| &base.laptop), there);
+                let content = content(here, base.map(|base| &base.laptop));
                 trees.laptop.insert(path.clone(), node(here, content));
             }
             if let Some(there) = there {
-                let content = content(there, base.map(|base| &base.guest), here);
+                let content = content(there, base.map(|base| &base.guest));
                 trees.guest.insert(path, node(there, content));
             }
         }
@@ -106,23 +106,13 @@ fn node(entry: &Entry, content: Content) -> Node {
     Node { what, mode: entry.mode }
 }
 
-/// What is known of a file's bytes without reading them. Times to the nanosecond come from an
-/// earlier barrier that was cut, which set one of them; whole seconds may come from an archive, and files
-/// that were written in one tick of a clock that both sides share have its time, and prove nothing.
-fn content(entry: &Entry, base: Option<&Entry>, other: Option<&Entry>) -> Content {
-    let paired = |other: &Entry| {
-        other.kind == entry.kind
-            && other.stamp.size == entry.stamp.size
-            && other.stamp.mtime_ns == entry.stamp.mtime_ns
-            && entry.stamp.mtime_ns % 1_000_000_000 != 0
-            && [entry, other].iter().any(|side| side.stamp.ctime_ns != side.stamp.mtime_ns)
-    };
+/// What is known of a file's bytes without reading them. That the other side's has the same size and time proves
+/// nothing: both may have been written in one tick of a clock, or have been given that time.
+fn content(entry: &Entry, base: Option<&Entry>) -> Content {
     if base.is_some_and(|base| entry.has_content_of(base)) {
         Content::Base
     } else if let Some(id) = entry.content() {
         Content::Known(id)
-    } else if base.is_none() && other.is_some_and(paired) {
-        Content::Paired
     } else {
         Content::Unread
     }

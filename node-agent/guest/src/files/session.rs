@@ -29,6 +29,9 @@ use crate::refusal::Refusal;
 /// How often what takes long says that it goes on.
 const STILL_AT_IT: Duration = Duration::from_secs(2);
 
+/// Bytes of a file that may take long to read.
+const LONG: u64 = 1 << 20;
+
 /// Files of one request that are flushed one by one before they are read; more are flushed together.
 const FLUSHED_ALONE: usize = 32;
 
@@ -331,7 +334,9 @@ impl Session {
             if let Some(entry) =
                 entry.as_mut().filter(|entry| request.contents && entry.kind == Kind::File)
             {
-                entry.learn(content_of(&self.root, &path).ok().flatten());
+                let waiting = (self.live && entry.stamp.size > LONG).then_some(wire);
+                let read = still_at_it(waiting, FilesKind::News, || content_of(&self.root, &path));
+                entry.learn(read.ok().flatten());
             }
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
         }

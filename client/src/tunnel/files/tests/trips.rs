@@ -20,10 +20,23 @@ use crate::tunnel::files::Direction;
 const FILES: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
+async fn new_files_of_one_size_and_time_that_differ_are_a_conflict() {
+    let pair = Pair::new();
+    let time = UNIX_EPOCH + Duration::new(1_600_000_000, 123_456_789);
+    for (side, text) in [(pair.laptop(), "mine"), (pair.guest(), "your")] {
+        fs::write(side.join("f"), text).unwrap();
+        fs::File::options().write(true).open(side.join("f")).unwrap().set_modified(time).unwrap();
+    }
+    let report = pair.pull().await;
+    assert_eq!(report.conflicts.len(), 1, "{report:?}");
+    assert_eq!(read(&pair.laptop().join(&report.conflicts[0].1)), "your");
+    assert_eq!(read(&pair.guest().join("f")), "mine");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn files_are_compared_together_and_what_changes_meanwhile_is_not_missed() {
     let pair = Pair::new();
     for number in 0..FILES {
-        // In whole seconds, which prove nothing of what a file holds.
         let time = UNIX_EPOCH + Duration::from_secs(1_600_000_000 + number as u64);
         for side in [pair.laptop(), pair.guest()] {
             let path = side.join(format!("f{number:02}"));
