@@ -17,8 +17,8 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use towline_proto::v1::StreamErrorCode;
 
-use crate::accept_queue;
 use crate::refusal::Refusal;
+use crate::sock_diag;
 
 /// Bound on connecting, waiting for room with it: about as long as the kernel would go on itself.
 const CONNECT_MAX: Duration = Duration::from_secs(120);
@@ -91,7 +91,7 @@ impl Dialler {
 /// Waits until the accept queue has room. A port where nothing listens has: it refuses by itself. So
 /// has one whose queue the kernel does not tell of.
 async fn room(address: SocketAddr) {
-    while let Ok(Some(queue)) = accept_queue::of(address) {
+    while let Ok(Some(queue)) = sock_diag::accept_queue(address) {
         if queue.has_room() {
             return;
         }
@@ -140,7 +140,7 @@ mod tests {
     async fn many_connections_wait_for_room_and_none_is_lost() {
         let listener = listener();
         let address = listener.local_addr().unwrap();
-        match accept_queue::of(address) {
+        match sock_diag::accept_queue(address) {
             Ok(Some(queue)) => assert_eq!((queue.waiting, queue.len), (0, QUEUE)),
             other => {
                 eprintln!("SKIPPED: this kernel does not tell of accept queues: {other:?}");
@@ -165,7 +165,7 @@ mod tests {
         sleep(10 * ROOM_TICK).await;
         assert_eq!(connected.load(Ordering::SeqCst), QUEUE as usize);
         for _ in 0..CONNECTIONS {
-            assert!(accept_queue::of(address).unwrap().unwrap().waiting <= QUEUE);
+            assert!(sock_diag::accept_queue(address).unwrap().unwrap().waiting <= QUEUE);
             let (mut stream, _) = listener.accept().await.unwrap();
             let number = stream.read_u8().await.unwrap();
             stream.write_all(&[number]).await.unwrap();
@@ -200,7 +200,7 @@ mod tests {
         let listener = socket.listen(QUEUE).unwrap();
         let port = listener.local_addr().unwrap().port();
         for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
-            match accept_queue::of(SocketAddr::new(ip, port)) {
+            match sock_diag::accept_queue(SocketAddr::new(ip, port)) {
                 Ok(queue) => assert_eq!(queue.map(|queue| queue.len), Some(QUEUE), "{ip}"),
                 Err(error) => {
                     eprintln!("SKIPPED: this kernel does not tell of accept queues: {error}");

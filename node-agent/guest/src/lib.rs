@@ -4,7 +4,6 @@
 //! and `root` build what the workload sees, `workload` holds its processes, `exec` runs commands,
 //! `serve` tells streams apart. Nothing here trusts the workload, and nothing outside trusts this.
 
-mod accept_queue;
 pub mod agent;
 pub mod boot;
 mod changes;
@@ -30,6 +29,7 @@ pub mod root;
 pub mod serve;
 pub mod settings;
 pub mod shutdown;
+mod sock_diag;
 pub mod tcp;
 pub mod udp;
 pub mod vsock;

@@ -1,10 +1,10 @@
-//! Which TCP ports are listened on in the sandbox, and by whom: the kernel's own tables, and the
+//! Which TCP ports are listened on in the sandbox, and by whom: what the kernel lists, and the
 //! descriptors of each process. Reads only; bounded by what a list is good for.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{ListeningPort, PortList};
 use towline_streams::{FrameReader, FrameWriter};
+
+use crate::sock_diag;
 
 /// Listeners that a list tells of.
 const PORTS_MAX: usize = 1024;
@@ -74,6 +76,17 @@ fn list(proc: &Path, except: Option<u32>) -> PortList {
 
 /// The listening sockets, by port and address.
 fn sockets(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
+    let Ok(found) = sock_diag::listeners(PORTS_MAX) else { return in_tables(proc) };
+    let key = |address: SocketAddr| match address.ip() {
+        IpAddr::V4(ip) => (address.port(), ip.octets().to_vec()),
+        IpAddr::V6(ip) => (address.port(), ip.octets().to_vec()),
+    };
+    found.into_iter().map(|(address, inode)| (key(address), inode)).collect()
+}
+
+/// The same where the kernel has no socket diagnostics. For these it goes through all connections of the
+/// machine.
+fn in_tables(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
     let mut found = BTreeMap::new();
     for (table, len) in [("net/tcp", 4), ("net/tcp6", 16)] {
         // A kernel without IPv6 has no second table.
@@ -177,6 +190,8 @@ mod tests {
         assert_eq!(found.address, [127, 0, 0, 1]);
         assert_eq!(found.pid, std::process::id());
         assert!(!found.process.is_empty());
+        let key = (port, found.address.clone());
+        assert_eq!(in_tables(Path::new(PROC))[&key], sockets(Path::new(PROC))[&key]);
         drop(listener);
         let gone = super::list(Path::new(PROC), None);
         assert!(!gone.ports.iter().any(|found| found.port == u32::from(port)));

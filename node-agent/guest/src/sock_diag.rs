@@ -1,8 +1,9 @@
-//! How full the accept queue of a listening socket is, from the kernel's socket diagnostics
-//! (sock_diag(7)): one question and its answer.
+//! What the kernel's socket diagnostics (sock_diag(7)) say of TCP's listeners: which there are, and how
+//! full the accept queue of one is.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
 use rustix::net::netlink::SOCK_DIAG;
@@ -10,18 +11,27 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 const NLM_F_REQUEST: u16 = 1;
+const NLM_F_DUMP: u16 = 0x300;
 const INET: u8 = 2;
 const INET6: u8 = 10;
 const IPPROTO_TCP: u8 = 6;
 const TCP_LISTEN: u8 = 10;
 /// `struct nlmsghdr`, then `struct inet_diag_req_v2`.
 const REQUEST_LEN: usize = 16 + 56;
+/// The kernel makes no longer part of a list.
+const DUMP_LEN: usize = 32 << 10;
 /// Where the answer has what, from its `struct nlmsghdr` on.
+const KIND_AT: usize = 4;
 const ERROR_AT: usize = 16;
+const FAMILY_AT: usize = 16;
 const STATE_AT: usize = 17;
+const PORT_AT: usize = 20;
+const ADDRESS_AT: usize = 24;
 const RQUEUE_AT: usize = 72;
 const WQUEUE_AT: usize = 76;
+const INODE_AT: usize = 84;
 
 /// The accept queue of a listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,21 +54,74 @@ impl AcceptQueue {
 /// The queue of what listens there, also of a listener on all addresses; `None` where nothing does,
 /// or a connection would meet something else than a listener of this network namespace. An error
 /// where the kernel cannot say.
-pub(crate) fn of(address: SocketAddr) -> io::Result<Option<AcceptQueue>> {
+pub(crate) fn accept_queue(address: SocketAddr) -> io::Result<Option<AcceptQueue>> {
+    let socket = ask(&request(address, NLM_F_REQUEST))?;
+    let mut answer = [0; 4096];
+    let (len, _) = rustix::net::recv(&socket, &mut answer[..], RecvFlags::empty())?;
+    read(answer.get(..len).unwrap_or_default())
+}
+
+/// The listeners of this network namespace with their inodes, at most so many. An error where the kernel
+/// cannot say.
+pub(crate) fn listeners(max: usize) -> io::Result<Vec<(SocketAddr, u64)>> {
+    let (mut found, mut answer) = (Vec::new(), vec![0; DUMP_LEN]);
+    for any in [IpAddr::from([0u8; 4]), IpAddr::from([0u8; 16])] {
+        let socket = ask(&request(SocketAddr::new(any, 0), NLM_F_REQUEST | NLM_F_DUMP))?;
+        let mut goes_on = true;
+        while goes_on && found.len() < max {
+            let (len, _) = rustix::net::recv(&socket, &mut answer[..], RecvFlags::empty())?;
+            goes_on = read_listeners(&answer[..len], &mut found)?;
+        }
+    }
+    found.truncate(max);
+    Ok(found)
+}
+
+/// Reads one part of a list; false when it was the last.
+fn read_listeners(mut answer: &[u8], found: &mut Vec<(SocketAddr, u64)>) -> io::Result<bool> {
+    loop {
+        let len = (u32::from_ne_bytes(field(answer, 0)?) as usize).next_multiple_of(4);
+        let message = answer.split_off(..len).ok_or_else(strange)?;
+        match u16::from_ne_bytes(field(message, KIND_AT)?) {
+            SOCK_DIAG_BY_FAMILY => {}
+            NLMSG_DONE if field(message, ERROR_AT)? == [0; 4] => return Ok(false),
+            _ => return Err(strange()),
+        }
+        let ip = match field(message, FAMILY_AT)? {
+            [INET] => IpAddr::from(field::<4>(message, ADDRESS_AT)?),
+            _ => IpAddr::from(field::<16>(message, ADDRESS_AT)?).to_canonical(),
+        };
+        let port = u16::from_be_bytes(field(message, PORT_AT)?);
+        found.push(((ip, port).into(), u32::from_ne_bytes(field(message, INODE_AT)?).into()));
+        if answer.is_empty() {
+            return Ok(true);
+        }
+    }
+}
+
+fn field<const N: usize>(message: &[u8], at: usize) -> io::Result<[u8; N]> {
+    message.get(at..).and_then(<[u8]>::first_chunk).copied().ok_or_else(strange)
+}
+
+fn strange() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a strange answer of the kernel")
+}
+
+/// Returns where the answer comes.
+fn ask(request: &[u8]) -> io::Result<OwnedFd> {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::DGRAM,
         SocketFlags::CLOEXEC,
         Some(SOCK_DIAG),
     )?;
-    rustix::net::send(&socket, &request(address), SendFlags::empty())?;
-    let mut answer = [0; 4096];
-    let (len, _) = rustix::net::recv(&socket, &mut answer[..], RecvFlags::empty())?;
-    read(answer.get(..len).unwrap_or_default())
+    rustix::net::send(&socket, request, SendFlags::empty())?;
+    Ok(socket)
 }
 
-/// Asks for the one socket that a connection to this address, from anywhere, would meet.
-fn request(address: SocketAddr) -> Vec<u8> {
+/// Asks for the one socket that a connection to this address, from anywhere, would meet; or, for a list, for
+/// all listeners of its family.
+fn request(address: SocketAddr, flags: u16) -> Vec<u8> {
     let (family, octets) = match address.ip() {
         IpAddr::V4(ip) => (INET, ip.octets().to_vec()),
         IpAddr::V6(ip) => (INET6, ip.octets().to_vec()),
@@ -66,12 +129,12 @@ fn request(address: SocketAddr) -> Vec<u8> {
     let mut message = Vec::with_capacity(REQUEST_LEN);
     message.extend(u32::try_from(REQUEST_LEN).unwrap_or(0).to_ne_bytes());
     message.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    message.extend(NLM_F_REQUEST.to_ne_bytes());
+    message.extend(flags.to_ne_bytes());
     // Sequence and port: one question, to the kernel.
     message.extend([0; 8]);
-    // No extensions, in any state.
+    // No extensions, and the states that a list has.
     message.extend([family, IPPROTO_TCP, 0, 0]);
-    message.extend(u32::MAX.to_ne_bytes());
+    message.extend((1u32 << TCP_LISTEN).to_ne_bytes());
     // The socket: its ports in network order, its addresses, any device, any cookie.
     message.extend(address.port().to_be_bytes());
     message.extend([0; 2]);
@@ -83,18 +146,13 @@ fn request(address: SocketAddr) -> Vec<u8> {
 }
 
 fn read(answer: &[u8]) -> io::Result<Option<AcceptQueue>> {
-    let strange = || io::Error::new(io::ErrorKind::InvalidData, "a strange answer of the kernel");
-    let number = |at: usize| {
-        let bytes = answer.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(u32::from_ne_bytes).ok_or_else(strange)
-    };
-    let kind = answer.get(4..6).and_then(|kind| kind.try_into().ok()).map(u16::from_ne_bytes);
-    match kind {
-        Some(SOCK_DIAG_BY_FAMILY) if answer.get(STATE_AT) == Some(&TCP_LISTEN) => {
+    let number = |at| field(answer, at).map(u32::from_ne_bytes);
+    match u16::from_ne_bytes(field(answer, KIND_AT)?) {
+        SOCK_DIAG_BY_FAMILY if answer.get(STATE_AT) == Some(&TCP_LISTEN) => {
             Ok(Some(AcceptQueue { waiting: number(RQUEUE_AT)?, len: number(WQUEUE_AT)? }))
         }
-        Some(SOCK_DIAG_BY_FAMILY) => Ok(None),
-        Some(NLMSG_ERROR) => {
+        SOCK_DIAG_BY_FAMILY => Ok(None),
+        NLMSG_ERROR => {
             let error = number(ERROR_AT)?.cast_signed().checked_neg().ok_or_else(strange)?;
             match Errno::from_raw_os_error(error) {
                 Errno::NOENT => Ok(None),
@@ -138,5 +196,19 @@ mod tests {
         let has_room = |waiting, len| AcceptQueue { waiting, len }.has_room();
         assert!(has_room(0, 0) && !has_room(1, 0));
         assert!(has_room(4, 5) && !has_room(5, 5) && !has_room(6, 5));
+    }
+
+    #[test]
+    fn listeners_of_both_families_are_listed_over_many_answers() {
+        let bind = |address| std::net::TcpListener::bind(address).ok();
+        let ours: Vec<_> =
+            ["127.0.0.1:0", "[::1]:0"].repeat(200).into_iter().filter_map(bind).collect();
+        let found = listeners(usize::MAX).unwrap();
+        let is_found = |one: &&std::net::TcpListener| {
+            found.contains(&(one.local_addr().unwrap(), rustix::fs::fstat(one).unwrap().st_ino))
+        };
+        // A list is no snapshot: where others stop listening between its parts, it may pass over one.
+        assert!(ours.iter().filter(is_found).count() > ours.len() - 10);
+        assert_eq!(listeners(7).unwrap().len(), 7);
     }
 }
