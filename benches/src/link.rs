@@ -19,7 +19,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use towline_end_to_end::Fleet;
 use towline_end_to_end::busybox::Busybox;
-use towline_end_to_end::lan::{Lan, Link};
+use towline_end_to_end::lan::{Lan, Link, Sent};
 
 use crate::Row;
 use crate::peer::Ssh;
@@ -99,30 +99,13 @@ struct Bench<'a> {
     away: Duration,
 }
 
-/// What the laptop has sent to others.
-struct Sent {
-    bytes: u64,
-    packets: u64,
-}
-
 impl Bench<'_> {
     fn lan(&self) -> &Lan {
         self.fleet.lan()
     }
 
     fn sent(&self) -> std::io::Result<Sent> {
-        // Of the network that this very thread is on.
-        let text =
-            self.lan().on(LAPTOP, || std::fs::read_to_string("/proc/thread-self/net/dev"))?;
-        let sum = |column| {
-            let devices = text.lines().filter_map(|line| line.split_once(':'));
-            let others = devices.filter(|(name, _)| name.trim() != "lo");
-            others
-                .filter_map(|(_, it)| it.split_whitespace().nth(column)?.parse::<u64>().ok())
-                .sum()
-        };
-        // After the eight counts of what was received.
-        Ok(Sent { bytes: sum(8), packets: sum(9) })
+        self.lan().sent(LAPTOP)
     }
 
     /// Runs of what takes long.

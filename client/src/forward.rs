@@ -4,6 +4,8 @@
 //! The guest is hostile: it can make connections to what was named and to nothing else, a bounded number
 //! at once. What is said on them is between it and the service, as with `ssh -A` and `ssh -R`.
 
+mod datagrams;
+
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -30,6 +32,7 @@ use crate::network::Pauses;
 use crate::output::{Printer, human};
 use crate::tunnel::guest::{Guest, Opener, open_failed};
 use crate::tunnel::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
+use datagrams::Datagrams;
 
 /// The variable by which programs find the agent, here and in the sandbox.
 const VARIABLE: &str = "SSH_AUTH_SOCK";
@@ -57,7 +60,7 @@ pub struct ForwardArgs {
     /// Let the command use something of this machine's while it runs
     #[arg(long, value_name = "WHAT", value_enum)]
     pub forward: Vec<What>,
-    /// Let the command use this machine's port HERE, at PORT of the sandbox's own localhost
+    /// Let the command use this machine's port HERE, at PORT of the sandbox's own localhost; PORT/udp for UDP
     #[arg(long, value_name = "[HERE:]PORT", value_parser = parse_reverse)]
     pub reverse: Vec<Reverse>,
 }
@@ -69,15 +72,19 @@ pub struct Reverse {
     here: u16,
     /// On the sandbox's loopback.
     there: u16,
+    is_udp: bool,
 }
 
-/// Parses `PORT` or `HERE:PORT`: as with `-p`, this machine's comes first.
+/// Parses `PORT` or `HERE:PORT`, with `/udp` or `/tcp` if wanted: as with `-p`, this machine's comes first.
 fn parse_reverse(text: &str) -> Result<Reverse, String> {
     let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0);
-    let (here, there) = text.split_once(':').unwrap_or((text, text));
-    match (port(here), port(there)) {
-        (Some(here), Some(there)) => Ok(Reverse { here, there }),
-        _ => Err(format!("`{text}` is not a port: write for example 5432, or 5432:15432")),
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (here, there) = ports.split_once(':').unwrap_or((ports, ports));
+    match (port(here), port(there), protocol) {
+        (Some(here), Some(there), "tcp" | "udp") => {
+            Ok(Reverse { here, there, is_udp: protocol == "udp" })
+        }
+        _ => Err(format!("`{text}` is not a port: write for example 5432, 5432:15432 or 53/udp")),
     }
 }
 
@@ -92,6 +99,9 @@ impl Service {
     fn listener(self) -> Listener {
         match self {
             Self::SshAgent => Listener::SshAgent(SshAgentListener {}),
+            Self::Port(port) if port.is_udp => {
+                Listener::UdpPort(PortListener { port: port.there.into() })
+            }
             Self::Port(port) => Listener::Port(PortListener { port: port.there.into() }),
         }
     }
@@ -120,9 +130,9 @@ impl Forwarding {
 }
 
 impl ForwardArgs {
-    /// Ports of this machine that the command is given.
+    /// TCP ports of this machine that the command is given.
     pub fn ports_here(&self) -> BTreeSet<u32> {
-        self.reverse.iter().map(|port| port.here.into()).collect()
+        self.reverse.iter().filter(|port| !port.is_udp).map(|port| port.here.into()).collect()
     }
 
     /// Refuses what cannot work before anything is started.
@@ -148,7 +158,9 @@ impl ForwardArgs {
         for port in &self.reverse {
             begin(guest.opener(), Service::Port(*port), &mut tasks).await?;
             // It may come later, and is asked for with each connection.
-            if let Err(error) = service(port.here).await {
+            if !port.is_udp
+                && let Err(error) = service(port.here).await
+            {
                 printer.warning(format!("port {} of this machine: {error}", port.here));
             }
         }
@@ -196,14 +208,19 @@ async fn begin(
     let (id, listener) = (ids::random::<16>()?.to_vec(), Some(service.listener()));
     let open = ForwardOpen { forward_id: id, listener };
     let (link, path) = listen(&opener, &open, service).await?;
-    tasks.spawn(serve(opener, open, service, link));
+    match service {
+        Service::Port(port) if port.is_udp => {
+            tasks.spawn(serve_datagrams(opener, open, port, link))
+        }
+        Service::Port(_) | Service::SshAgent => tasks.spawn(serve(opener, open, service, link)),
+    };
     Ok(path)
 }
 
-/// A stream that announces connections; nothing is said on it but its end.
+/// A stream that announces connections, or carries datagrams.
 struct Link {
     reader: FrameReader<OwnedReadHalf>,
-    _writer: FrameWriter<OwnedWriteHalf>,
+    writer: FrameWriter<OwnedWriteHalf>,
 }
 
 /// Makes the listener in the sandbox, or takes it up; returns where it is.
@@ -216,7 +233,7 @@ async fn listen(
         let stream = opener.open(Kind::Forward(open.clone())).await.map_err(open_failed)?;
         let (mut reader, writer) = (stream.reader, stream.writer);
         let first = reader.next().await?;
-        anyhow::Ok((first, Link { reader, _writer: writer }))
+        anyhow::Ok((first, Link { reader, writer }))
     };
     let failed = |what: &str| Failure::new(format!("{}: {what}", service.name()));
     let late = |_| failed("the sandbox did not listen for it in time");
@@ -254,8 +271,10 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut link: Li
             while connections.try_join_next().is_some() {}
             let accepted = frame.is(FrameKind::ForwardAccepted);
             let accepted = accepted.then(|| frame.decode::<v1::ForwardAccepted>().ok()).flatten();
-            // Too many: whoever connected waits for its end.
-            if let (Some(accepted), Ok(slot)) = (accepted, Arc::clone(&slots).try_acquire_owned()) {
+            // Too many: it waits until another one has ended.
+            if let Some(accepted) = accepted
+                && let Ok(slot) = Arc::clone(&slots).acquire_owned().await
+            {
                 let (opener, memory) = (opener.clone(), Arc::clone(&memory));
                 connections.spawn(async move {
                     carry(&opener, service, accepted.connection_id, &memory).await;
@@ -263,17 +282,27 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut link: Li
                 });
             }
         }
-        let (mut pauses, mut began) = (Pauses::up_to(PAUSE_MAX), Instant::now());
-        loop {
-            pauses.after(began).await;
-            began = Instant::now();
-            match listen(&opener, &open, service).await {
-                Ok((again, _)) => {
-                    link = again;
-                    break;
-                }
-                Err(error) => tracing::debug!(%error, "not listened for again"),
-            }
+        link = listen_again(&opener, &open, service).await;
+    }
+}
+
+/// The same for datagrams.
+async fn serve_datagrams(opener: Opener, open: ForwardOpen, port: Reverse, mut link: Link) {
+    let mut datagrams = Datagrams::new(port.here);
+    loop {
+        datagrams.carry(&mut link.reader, &mut link.writer).await;
+        link = listen_again(&opener, &open, Service::Port(port)).await;
+    }
+}
+
+async fn listen_again(opener: &Opener, open: &ForwardOpen, service: Service) -> Link {
+    let (mut pauses, mut began) = (Pauses::up_to(PAUSE_MAX), Instant::now());
+    loop {
+        pauses.after(began).await;
+        began = Instant::now();
+        match listen(opener, open, service).await {
+            Ok((again, _)) => return again,
+            Err(error) => tracing::debug!(%error, "not listened for again"),
         }
     }
 }
@@ -347,9 +376,12 @@ mod tests {
 
     #[test]
     fn a_reverse_port_names_this_machine_first() {
-        assert_eq!(parse_reverse("5432"), Ok(Reverse { here: 5432, there: 5432 }));
-        assert_eq!(parse_reverse("1:65535"), Ok(Reverse { here: 1, there: 65535 }));
-        for wrong in ["", "0", "65536", "1:", ":1", "1:2:3", "localhost:1", "-1"] {
+        assert_eq!(parse_reverse("5432"), Ok(Reverse { here: 5432, there: 5432, is_udp: false }));
+        assert_eq!(
+            parse_reverse("1:65535/udp"),
+            Ok(Reverse { here: 1, there: 65535, is_udp: true })
+        );
+        for wrong in ["", "0", "65536", "1:", ":1", "1:2:3", "localhost:1", "-1", "1/", "1/sctp"] {
             assert!(parse_reverse(wrong).unwrap_err().contains("is not a port"), "{wrong}");
         }
     }

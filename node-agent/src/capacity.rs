@@ -5,7 +5,7 @@
 //! their disks are sparse; what that may cost is a slow sandbox, or one that meets a full disk.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -43,7 +43,7 @@ pub fn sockets_max() -> usize {
 pub fn capacity(config: &Config) -> io::Result<Capacity> {
     let cpus = machine_cpus()?.saturating_mul(CPU_OVERSUBSCRIPTION);
     let percent = if config.embedded { EMBEDDED_MEMORY_PERCENT } else { NODE_MEMORY_PERCENT };
-    let disk = disk_mib(&config.data_dir)?;
+    let disk = disk_mib(&config.data_dir)?.saturating_sub(config.chunk_store_mib);
     let factor = if config.embedded { EMBEDDED_DISK_OVERSUBSCRIPTION } else { 1 };
     Ok(Capacity {
         cpus: config.cpus.unwrap_or(cpus),
@@ -65,18 +65,21 @@ fn memory_mib() -> io::Result<u64> {
     kib.map(|kib| kib >> 10).ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))
 }
 
-/// What is free, and what our sandboxes hold already: both can be promised.
+/// What is free, and what our sandboxes and the chunk store hold already.
 fn disk_mib(data_dir: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(data_dir)?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize) >> 20;
-    Ok(free + used_mib(&data_dir.join("sandboxes")))
+    let within = |folder| {
+        let entries = std::fs::read_dir(data_dir.join(folder)).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path())
+    };
+    let disks = within("sandboxes").map(|sandbox| sandbox.join(crate::store::UPPER));
+    Ok(free + used_mib(disks.chain(within(crate::chunks::FOLDER))))
 }
 
-fn used_mib(sandboxes: &Path) -> u64 {
+fn used_mib(files: impl Iterator<Item = PathBuf>) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let Ok(entries) = std::fs::read_dir(sandboxes) else { return 0 };
-    let disks = entries.flatten().map(|entry| entry.path().join(crate::store::UPPER));
-    disks.filter_map(|disk| Some(disk.metadata().ok()?.blocks() * 512)).sum::<u64>() >> 20
+    files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum::<u64>() >> 20
 }
 
 /// Time since the machine was booted, sleep included.

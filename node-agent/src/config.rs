@@ -27,6 +27,8 @@ pub const HELPER_VARIABLE: &str = "TOWLINE_HELPER";
 const LEASE_S: std::ops::RangeInclusive<u64> = 10..=3600;
 /// Most guests of one image and shape that wait.
 const READY_GUESTS_MAX: usize = 64;
+/// The chunk store where the file does not say.
+const CHUNK_STORE_MIB: u64 = 2048;
 /// Least limits of a VM's disks.
 const DISK_MIB_S_MIN: u32 = 4;
 const DISK_IOPS_MIN: u32 = 100;
@@ -50,6 +52,7 @@ const KEYS: &[&str] = &[
     "memory_mib",
     "cpus",
     "disk_mib",
+    "chunk_store_mib",
     "accel",
     "vmm",
     "cloud_hypervisor",
@@ -143,6 +146,8 @@ pub struct Config {
     pub cpus: Option<u32>,
     /// Disk to promise, instead of what is free.
     pub disk_mib: Option<u64>,
+    /// Disk for what laptops have sent of their folders; 0: nothing is kept.
+    pub chunk_store_mib: u64,
     /// KVM or emulation.
     pub accel: AccelChoice,
     /// What runs VMs.
@@ -212,6 +217,7 @@ struct File {
     memory_mib: Option<u64>,
     cpus: Option<u32>,
     disk_mib: Option<u64>,
+    chunk_store_mib: Option<u64>,
     accel: Option<String>,
     vmm: Option<String>,
     cloud_hypervisor: Option<PathBuf>,
@@ -267,6 +273,8 @@ impl Config {
         };
         let listen = file.link_listen.as_deref().unwrap_or("127.0.0.1:0");
         let metrics = file.metrics_listen.as_deref().map(|text| address("metrics_listen", text));
+        // On the laptop itself there is no link to spare.
+        let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
         Ok(Self {
             name,
             data_dir: file.data_dir.ok_or_else(|| missing("data_dir"))?,
@@ -284,6 +292,7 @@ impl Config {
             memory_mib: file.memory_mib,
             cpus: file.cpus,
             disk_mib: file.disk_mib,
+            chunk_store_mib: file.chunk_store_mib.unwrap_or(chunk_store_mib),
             accel: match file.accel.as_deref() {
                 None | Some("auto") => AccelChoice::Auto,
                 Some("kvm") => AccelChoice::Kvm,

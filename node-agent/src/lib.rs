@@ -11,6 +11,7 @@
 //! the next one takes them up again.
 
 pub mod capacity;
+pub mod chunks;
 pub mod cleaning;
 pub mod config;
 pub mod disks;
@@ -256,6 +257,7 @@ pub async fn run(
         Arc::clone(&images),
         Arc::clone(&feeds),
         Arc::clone(&store),
+        chunks::Chunks::open(&config.data_dir, config.chunk_store_mib),
     );
     let (wishes, wanted) = templates::wishes();
     let ready = Arc::new(ReadyGuests::new(config.ready_guests, &store, &config.cache_dir));

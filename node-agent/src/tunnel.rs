@@ -1,7 +1,7 @@
 //! The node's end of the link: laptops' streams, each let in by its ticket and then only copied.
 //!
 //! A stream's first frame carries the ticket, which the guest never sees. What the guest has no part
-//! in is served here: pings, feeds and image imports.
+//! in is served here: pings, feeds, image imports, and what the chunk store has of a folder.
 
 mod carried;
 mod stalled;
@@ -24,11 +24,13 @@ use towline_link::ticket::{
 use towline_link::trace::{self, Step};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::image_ref::Source;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{ImagesCollected, LayerOpen, NodeRegistered, StreamErrorCode, StreamOpen};
-use towline_streams::{Priority as GuestPriority, splice};
+use towline_streams::{FrameReader, FrameWriter, Priority as GuestPriority, splice};
 
+use crate::chunks::{Access, Chunks};
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
 use crate::guests::Guests;
@@ -73,6 +75,7 @@ pub struct Tunnel {
     pulls: Pulls,
     saves: Saves,
     sandboxes: Arc<Store>,
+    chunks: Option<Chunks>,
     exports: Semaphore,
     pushes: Pushes,
 }
@@ -85,6 +88,7 @@ impl Tunnel {
         images: Arc<Images>,
         feeds: Arc<Feeds>,
         sandboxes: Arc<Store>,
+        chunks: Option<Chunks>,
     ) -> Arc<Self> {
         let imports = Arc::new(Semaphore::new(IMPORTS_MAX));
         let pulls = Pulls::new(&images, Arc::clone(&imports));
@@ -105,6 +109,7 @@ impl Tunnel {
             pushes,
             saves,
             sandboxes,
+            chunks,
         })
     }
 
@@ -230,7 +235,7 @@ impl Tunnel {
                     | Kind::Diff(_),
                 ),
                 TicketTarget::Sandbox(sandbox),
-            ) => match self.to_guest(sandbox, checked.epoch, open, stream, stalled).await {
+            ) => match self.to_guest(sandbox, &checked, open, stream, stalled).await {
                 Ok(()) => return,
                 Err((refused, mut stream)) => {
                     return streams::refuse(&mut stream.writer, &refused).await;
@@ -370,12 +375,12 @@ impl Tunnel {
     async fn to_guest(
         &self,
         sandbox: SandboxId,
-        epoch: u64,
+        ticket: &CheckedTicket,
         mut open: StreamOpen,
         stream: LinkStream,
         stalled: Stalled,
     ) -> Result<(), (Refused, LinkStream)> {
-        let pass = match self.gates.enter(sandbox, epoch) {
+        let pass = match self.gates.enter(sandbox, ticket.epoch) {
             Ok(pass) => pass,
             Err(refused) => return Err((refused, stream)),
         };
@@ -393,24 +398,44 @@ impl Tunnel {
             Some(Kind::Exec(_)) => follow("guest exec", &mut open),
             _ => Step::default(),
         };
+        let chunks = match &open.kind {
+            Some(Kind::Files(files)) if files.chunks => self.chunks_of(sandbox, ticket),
+            _ => None,
+        };
         let open = Frame::message(FrameKind::Open, &StreamOpen { ticket: Vec::new(), ..open });
         let (from_laptop, rest, to_laptop) = stream.into_io();
         let guarded = pass.guard(to_laptop);
         let copy = async {
             send.write_all(&open.to_bytes()).await?;
+            if let Some(chunks) = chunks {
+                let from_laptop = FrameReader::with_buffer(from_laptop, rest);
+                let (to_laptop, to_guest) = (FrameWriter::new(guarded), FrameWriter::new(send));
+                let carry = chunks.carry(from_laptop, to_laptop, FrameReader::new(recv), to_guest);
+                return Box::pin(carry).await;
+            }
             send.write_all(&rest).await?;
             send.flush().await?;
-            splice(from_laptop, guarded, recv, send).await
+            splice(from_laptop, guarded, recv, send).await.map(|_| ())
         };
         tokio::select! {
             result = copy => match result {
-                Ok((up, down)) => tracing::debug!(%sandbox, up, down, "stream ended"),
+                Ok(()) => tracing::debug!(%sandbox, "stream ended"),
                 Err(error) => tracing::debug!(%sandbox, %error, "stream broke"),
             },
             // Dropping the copy resets both of its streams.
             () = pass.revoked() => tracing::debug!(%sandbox, "stream ended with its sandbox"),
         }
         Ok(())
+    }
+
+    /// What a files stream has of the chunk store. An older control plane names no project.
+    fn chunks_of(&self, sandbox: SandboxId, ticket: &CheckedTicket) -> Option<Access> {
+        let chunks = self.chunks.as_ref()?;
+        let project = self.sandboxes.sandbox(sandbox).record()?.assignment.project;
+        if project.is_empty() {
+            return None;
+        }
+        chunks.access(sandbox, &project, &ticket.identity.to_string())
     }
 
     async fn check(
@@ -466,6 +491,9 @@ fn priority(kind: Option<&Kind>) -> GuestPriority {
             | Kind::Save(_)
             | Kind::Layer(_),
         ) => GuestPriority::Bulk,
+        Some(Kind::Forward(open)) if matches!(open.listener, Some(Listener::UdpPort(_))) => {
+            GuestPriority::Interactive
+        }
         Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Egress(_)) => GuestPriority::Interactive,
         Some(
             Kind::Control(_)

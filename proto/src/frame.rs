@@ -122,6 +122,16 @@ pub enum FrameKind {
     LocalContentWanted = 140,
     /// `LocalContent`.
     LocalContent = 141,
+    /// Empty: the node has a chunk store. Again every now and then, while frames come that way.
+    ChunksReady = 150,
+    /// `ChunksOffer`.
+    ChunksOffer = 151,
+    /// `ChunksHave`.
+    ChunksHave = 152,
+    /// The kind and the body of a frame, which may be a packed one; an empty one ends a run of them.
+    ChunksRest = 153,
+    /// `ForwardDatagram`.
+    ForwardDatagram = 160,
 }
 
 /// One frame.

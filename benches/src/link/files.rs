@@ -9,7 +9,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 
 use super::folders::{self, Folder};
 use super::peers::{self, Peer, RSYNC, TAR, Took, UNISON, UPDATE};
-use super::{Bench, LOSSY, ROUND_TRIPS, pair};
+use super::{Bench, LOSSY, NODE, ROUND_TRIPS, pair};
 use crate::Row;
 use crate::stats::median;
 
@@ -74,7 +74,11 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
 
 fn look(bench: &Bench<'_>, folder: &Folder, peers: &[Peer], runs: usize) -> anyhow::Result<Seen> {
     let before = bench.sent()?.bytes;
-    let runs = (0..runs).map(|_| ours(bench, folder)).collect::<anyhow::Result<Vec<_>>>()?;
+    let unseen = |_| {
+        bench.fleet.empty_chunk_store(NODE);
+        ours(bench, folder)
+    };
+    let runs = (0..runs).map(unseen).collect::<anyhow::Result<Vec<_>>>()?;
     let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / runs.len() as f64;
     let (first, edits): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
     let peers = peers.iter().map(|peer| Ok((peer.name, peer.copy(bench, folder)?)));
@@ -95,6 +99,7 @@ fn ours(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration, Duratio
 /// The same once in a microVM.
 fn emulated(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Row> {
     bench.become_like(ROUND_TRIPS[0], 0);
+    bench.fleet.empty_chunk_store(NODE);
     folders::isolated_by("vm", &bench.fleet.laptop, &folder.path, NAME, ["1", "512m", "1g"]);
     let (first, edit) = two_commands(bench, folder)?;
     Ok(Row {
@@ -120,20 +125,18 @@ fn two_commands(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration,
     Ok(took)
 }
 
-/// The same files into a second sandbox of their folder. No node keeps what folders hold, so all of them go
-/// over the link again.
+/// The same files into a second sandbox of their folder: the node has them in its chunk store.
 fn again(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Row> {
-    let laptop = &bench.fleet.laptop;
     bench.become_like(ROUND_TRIPS[0], 0);
-    folders::sandbox(laptop, &folder.path, "earlier", SIZE);
-    laptop.sh(&folder.path, ":").ok();
+    ours(bench, folder)?;
+    let before = bench.sent()?.bytes;
     let runs = (0..bench.runs).map(|_| Ok(ours(bench, folder)?.0));
     let took = median(&runs.collect::<anyhow::Result<Vec<_>>>()?);
-    laptop.tow(["rm", "--force", "earlier"]).finish(SHORT).ok();
+    let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / bench.runs as f64;
     Ok(Row {
         what: "the same files into a second sandbox of the folder, 20 ms",
         goal: "≤ 0.4 s",
-        measured: format!("{:.2} s", took.as_secs_f64()),
+        measured: format!("{:.2} s; {sent_mb:.1} MB on the link", took.as_secs_f64()),
         met: took <= GOAL_AGAIN,
     })
 }

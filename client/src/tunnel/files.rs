@@ -12,6 +12,7 @@ mod link;
 mod live;
 mod lookup;
 mod moving;
+mod offers;
 mod one_way;
 mod report;
 mod staged;

@@ -6,6 +6,8 @@
 //! time to come back, a client that leaves ends them. Connections that wait to be taken are bounded in
 //! number and time.
 
+mod datagrams;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,7 +19,7 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{
@@ -26,11 +28,14 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::refusal::Refusal;
+use datagrams::Datagrams;
 
 /// Listeners at once.
 const FORWARDS_MAX: usize = 64;
-/// Connections of one listener that wait to be taken.
-const WAITING_MAX: usize = 32;
+/// Connections that one stream has announced and that wait to be taken; and those that wait behind them, in
+/// the kernel.
+const WAITING_MAX: usize = 64;
+const BACKLOG: u32 = 4096;
 /// How long a connection waits to be taken, and a listener for its client to come back.
 const TAKE_MAX: Duration = Duration::from_secs(60);
 /// The socket's name in its folder.
@@ -42,7 +47,7 @@ type Key = [u8; 16];
 #[derive(Debug, Default)]
 pub struct Forwards {
     listeners: Mutex<BTreeMap<Key, Arc<Forward>>>,
-    waiting: Mutex<BTreeMap<Key, Waiting>>,
+    waiting: Mutex<BTreeMap<Key, (Waiting, OwnedSemaphorePermit)>>,
 }
 
 /// A connection that waits to be taken.
@@ -55,9 +60,15 @@ pub(crate) enum Waiting {
 /// One listener.
 #[derive(Debug)]
 struct Forward {
-    inlet: Inlet,
+    listening: Listening,
     /// Counts the clients' streams: the newest serves it.
     stream: watch::Sender<u64>,
+}
+
+#[derive(Debug)]
+enum Listening {
+    Connections(Inlet),
+    Datagrams(Datagrams),
 }
 
 /// Where connections come in.
@@ -89,14 +100,14 @@ impl Forwards {
             Refusal::new(StreamErrorCode::NotFound, "nobody waits with this connection any more")
         };
         let key = Key::try_from(id).map_err(|_| gone())?;
-        lock(&self.waiting).remove(&key).ok_or_else(gone)
+        lock(&self.waiting).remove(&key).map(|(connection, _)| connection).ok_or_else(gone)
     }
 
     /// The listener of an id, made if it is not there.
     fn listen(
         &self,
         key: Key,
-        bind: impl FnOnce() -> Result<Inlet, Refusal>,
+        bind: impl FnOnce() -> Result<Listening, Refusal>,
     ) -> Result<Arc<Forward>, Refusal> {
         let mut listeners = lock(&self.listeners);
         if let Some(forward) = listeners.get(&key) {
@@ -106,7 +117,7 @@ impl Forwards {
             let text = format!("the sandbox has {FORWARDS_MAX} forwarded sockets already");
             return Err(Refusal::new(StreamErrorCode::Limit, text));
         }
-        let forward = Arc::new(Forward { inlet: bind()?, stream: watch::Sender::new(0) });
+        let forward = Arc::new(Forward { listening: bind()?, stream: watch::Sender::new(0) });
         listeners.insert(key, Arc::clone(&forward));
         Ok(forward)
     }
@@ -146,12 +157,7 @@ impl Inlet {
     }
 
     fn port(port: u16) -> io::Result<Self> {
-        let first = bind(Ipv4Addr::LOCALHOST.into(), port)?;
-        let second = match bind(Ipv6Addr::LOCALHOST.into(), port) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
-            // A kernel without IPv6.
-            second => second.ok(),
-        };
+        let (first, second) = on_loopbacks(|address| bind(address, port))?;
         Ok(Self::Port { first, second })
     }
 
@@ -173,12 +179,32 @@ impl Inlet {
     }
 }
 
+/// Listens on a port that the laptop has named.
+fn on_port<T>(wanted: u32, bind: impl FnOnce(u16) -> io::Result<T>) -> Result<T, Refusal> {
+    let port = u16::try_from(wanted).ok().filter(|port| *port > 0);
+    let port =
+        port.ok_or_else(|| Refusal::invalid(format!("{wanted} is no port; 1 to 65535 are")))?;
+    bind(port).map_err(|error| {
+        Refusal::io(format!("cannot listen on port {port} in the sandbox"), &error)
+    })
+}
+
+/// Listens on both loopbacks, IPv4 first.
+fn on_loopbacks<T>(bind: impl Fn(IpAddr) -> io::Result<T>) -> io::Result<(T, Option<T>)> {
+    let first = bind(Ipv4Addr::LOCALHOST.into())?;
+    match bind(Ipv6Addr::LOCALHOST.into()) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
+        // A kernel without IPv6.
+        second => Ok((first, second.ok())),
+    }
+}
+
 /// A listener that the workload's programs reach, whatever was there a moment ago.
 fn bind(address: IpAddr, port: u16) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(SocketAddr::new(address, port))?;
-    socket.listen(u32::try_from(WAITING_MAX).unwrap_or(u32::MAX))
+    socket.listen(BACKLOG)
 }
 
 impl Drop for Folder {
@@ -224,20 +250,30 @@ where
 {
     let key = Key::try_from(&open.forward_id[..])
         .map_err(|_| Refusal::invalid("a forward's id has 16 bytes"))?;
-    let forward = forwards.listen(key, || inlet(open.listener.as_ref(), run, user))?;
+    let forward = forwards.listen(key, || listen(open.listener.as_ref(), run, user))?;
     let mut stream = 0;
     forward.stream.send_modify(|newest| {
         *newest += 1;
         stream = *newest;
     });
-    let path = match &forward.inlet {
-        Inlet::Socket { path, .. } => path.clone(),
-        Inlet::Port { .. } => Vec::new(),
+    let path = match &forward.listening {
+        Listening::Connections(Inlet::Socket { path, .. }) => path.clone(),
+        Listening::Connections(Inlet::Port { .. }) | Listening::Datagrams(_) => Vec::new(),
     };
     let listening = ForwardListening { path };
-    let left = match writer.send_message(FrameKind::ForwardListening, &listening).await {
-        Ok(()) => announce(forwards, &forward, stream, reader, writer).await,
-        Err(error) => Err(error),
+    let serving = async {
+        writer.send_message(FrameKind::ForwardListening, &listening).await?;
+        match &forward.listening {
+            Listening::Connections(inlet) => announce(forwards, inlet, reader, writer).await,
+            Listening::Datagrams(port) => port.carry(reader, writer).await,
+        }
+    };
+    // A newer stream serves the listener: this one only has not noticed yet.
+    let mut newest = forward.stream.subscribe();
+    let left = tokio::select! {
+        biased;
+        _ = newest.wait_for(|newest| *newest != stream) => Err(io::ErrorKind::ConnectionAborted.into()),
+        left = serving => left,
     };
     if left.is_ok() {
         forwards.end(&key, stream);
@@ -252,18 +288,16 @@ where
     Ok(())
 }
 
-fn inlet(listener: Option<&Listener>, run: &Path, user: &User) -> Result<Inlet, Refusal> {
+fn listen(listener: Option<&Listener>, run: &Path, user: &User) -> Result<Listening, Refusal> {
     match listener {
         Some(Listener::SshAgent(_)) => Inlet::socket(run, user)
+            .map(Listening::Connections)
             .map_err(|error| Refusal::io("cannot make the forwarded socket", &error)),
         Some(Listener::Port(wanted)) => {
-            let port = u16::try_from(wanted.port).ok().filter(|port| *port > 0);
-            let port = port.ok_or_else(|| {
-                Refusal::invalid(format!("{} is no port; 1 to 65535 are", wanted.port))
-            })?;
-            Inlet::port(port).map_err(|error| {
-                Refusal::io(format!("cannot listen on port {port} in the sandbox"), &error)
-            })
+            on_port(wanted.port, Inlet::port).map(Listening::Connections)
+        }
+        Some(Listener::UdpPort(wanted)) => {
+            on_port(wanted.port, Datagrams::bind).map(Listening::Datagrams)
         }
         None => {
             let text = "the guest agent does not know this kind of forward: it is older than `tow`";
@@ -275,8 +309,7 @@ fn inlet(listener: Option<&Listener>, run: &Path, user: &User) -> Result<Inlet, 
 /// Announces connections until the client leaves (`Ok`) or the stream breaks.
 async fn announce<R, W>(
     forwards: &Arc<Forwards>,
-    forward: &Forward,
-    stream: u64,
+    inlet: &Inlet,
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
 ) -> io::Result<()>
@@ -284,18 +317,10 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let (send, mut queue) = mpsc::channel::<Key>(WAITING_MAX);
+    let places = Arc::new(Semaphore::new(WAITING_MAX));
     let accept = async {
-        loop {
-            let connection = forward.inlet.accept().await?;
-            // Full: whoever connected sees its end.
-            if let Ok(permit) = send.try_reserve() {
-                permit.send(wait(forwards, connection)?);
-            }
-        }
-    };
-    let tell = async {
-        while let Some(id) = queue.recv().await {
+        while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+            let id = wait(forwards, inlet.accept().await?, place)?;
             let accepted = ForwardAccepted { connection_id: id.to_vec() };
             let frame = Frame::message(FrameKind::ForwardAccepted, &accepted);
             timeout(TAKE_MAX, writer.send(&frame)).await.map_err(io::Error::other)??;
@@ -306,29 +331,26 @@ where
         while reader.next().await?.is_some() {}
         Ok(())
     };
-    // A newer stream serves the listener: this one only has not noticed yet.
-    let mut newest = forward.stream.subscribe();
     tokio::select! {
         biased;
-        _ = newest.wait_for(|newest| *newest != stream) => Err(io::ErrorKind::ConnectionAborted.into()),
         left = left => left,
         broke = accept => broke,
-        broke = tell => broke,
     }
 }
 
 /// Keeps a connection until it is taken, for a while.
-fn wait(forwards: &Arc<Forwards>, connection: Waiting) -> io::Result<Key> {
+fn wait(
+    forwards: &Arc<Forwards>,
+    connection: Waiting,
+    place: OwnedSemaphorePermit,
+) -> io::Result<Key> {
     let id: Key = random()?;
-    let mut waiting = lock(&forwards.waiting);
-    if waiting.len() < WAITING_MAX * 2 {
-        waiting.insert(id, connection);
-        let forwards = Arc::clone(forwards);
-        tokio::spawn(async move {
-            tokio::time::sleep(TAKE_MAX).await;
-            lock(&forwards.waiting).remove(&id);
-        });
-    }
+    lock(&forwards.waiting).insert(id, (connection, place));
+    let forwards = Arc::clone(forwards);
+    tokio::spawn(async move {
+        tokio::time::sleep(TAKE_MAX).await;
+        lock(&forwards.waiting).remove(&id);
+    });
     Ok(id)
 }
 

@@ -1,23 +1,16 @@
 //! Flows of datagrams from the laptop to a port in the sandbox, each with a socket of its own, so
 //! that what the server says finds its way back.
 //!
-//! Only the sandbox's loopbacks can be reached. On which of the two a server listens is known only
-//! by what the other one refuses: that is sent again. What else cannot be passed on is lost, as on
-//! any way.
+//! Only the sandbox's loopbacks can be reached.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::limits::DATAGRAM_MAX;
 use towline_proto::v1::{EgressOpened, StreamErrorCode, UdpOpen};
-use towline_streams::{FrameReader, FrameWriter};
+use towline_streams::{FrameReader, FrameWriter, Loopback};
 
 use crate::refusal::Refusal;
 
@@ -25,8 +18,6 @@ use crate::refusal::Refusal;
 const FLOWS_MAX: usize = 512;
 /// Silence after which a flow is forgotten. The laptop does that earlier, so that it loses nothing.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// A datagram is refused at most here, there, and here again.
-const TRIES: usize = 3;
 
 /// Bounds how many flows there are at once.
 #[derive(Debug)]
@@ -72,33 +63,22 @@ where
         let text = format!("the sandbox has {FLOWS_MAX} forwarded flows of datagrams already");
         Refusal::new(StreamErrorCode::Limit, text)
     })?;
-    let mut local = Local::new(port)
-        .await
+    let mut local = Loopback::connect(port)
         .map_err(|error| Refusal::io(format!("cannot reach UDP port {port}"), &error))?;
     // A client that is gone already is noticed below.
     let _ = writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await;
-    let mut buffer = Vec::<u8>::with_capacity(DATAGRAM_MAX);
     let mut deadline = Instant::now() + IDLE_MAX;
     loop {
-        buffer.clear();
         tokio::select! {
             frame = reader.next() => match frame {
-                Ok(Some(frame)) if frame.is(FrameKind::EgressDatagram) => {
-                    local.send(frame.body).await;
-                }
+                Ok(Some(frame)) if frame.is(FrameKind::EgressDatagram) => local.send(frame.body),
                 Ok(Some(frame)) => {
                     let text = format!("a frame of kind {} is no datagram", frame.kind);
                     return Err(Refusal::invalid(text));
                 }
                 Ok(None) | Err(_) => return Ok(()),
             },
-            received = local.socket.recv_buf(&mut buffer) => {
-                if received.is_err() {
-                    local.turn().await;
-                    continue;
-                }
-                local.unanswered = None;
-                let datagram = Bytes::copy_from_slice(&buffer);
+            datagram = local.receive() => {
                 let frame = Frame::raw(FrameKind::EgressDatagram, datagram);
                 if writer.send(&frame).await.is_err() {
                     return Ok(());
@@ -110,66 +90,15 @@ where
     }
 }
 
-/// A flow's end in the sandbox, at one of its loopbacks.
-struct Local {
-    ip: IpAddr,
-    port: u16,
-    socket: UdpSocket,
-    /// What was sent last, until something is answered or it was sent to the other loopback, too.
-    unanswered: Option<Bytes>,
-}
-
-impl Local {
-    async fn new(port: u16) -> io::Result<Self> {
-        let ip = IpAddr::from(Ipv4Addr::LOCALHOST);
-        Ok(Self { ip, port, socket: connect(ip, port).await?, unanswered: None })
-    }
-
-    async fn send(&mut self, datagram: Bytes) {
-        for _ in 0..TRIES {
-            match self.socket.send(&datagram).await {
-                // Said of the one before; this one was not sent.
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    self.turn().await;
-                }
-                // One too long for the way is lost.
-                Ok(_) | Err(_) => break,
-            }
-        }
-        self.unanswered = Some(datagram);
-    }
-
-    /// Goes to the other loopback, with what this one refused.
-    async fn turn(&mut self) {
-        let refused = self.unanswered.take();
-        let ip: IpAddr = match self.ip {
-            IpAddr::V4(_) => Ipv6Addr::LOCALHOST.into(),
-            IpAddr::V6(_) => Ipv4Addr::LOCALHOST.into(),
-        };
-        // There may be no IPv6.
-        let Ok(socket) = connect(ip, self.port).await else { return };
-        (self.ip, self.socket) = (ip, socket);
-        if let Some(datagram) = refused {
-            let _ = self.socket.send(&datagram).await;
-        }
-    }
-}
-
-async fn connect(ip: IpAddr, port: u16) -> io::Result<UdpSocket> {
-    let mut socket = UdpSocket::bind((ip, 0)).await?;
-    if socket.local_addr()?.port() == port {
-        // It would talk to itself. The next one gets another port, as this one is still there.
-        socket = UdpSocket::bind((ip, 0)).await?;
-    }
-    socket.connect((ip, port)).await?;
-    Ok(socket)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
     use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex, split};
+    use tokio::net::UdpSocket;
     use tokio::task::JoinHandle;
     use tokio::time::timeout;
+    use towline_proto::limits::DATAGRAM_MAX;
     use towline_proto::v1::StreamError;
 
     use super::*;

@@ -4,12 +4,13 @@
 //! of a file's bytes), [`decide`] and [`reconcile`] (pure: three trees in, a plan out), [`guard`]
 //! and [`classes`] (what does not travel), [`ways`] (what goes one way only), [`wire`] and [`packed`]
 //! (frames, and how they are compressed), [`tree`] (the only part that touches a file system),
-//! [`copy`] (archives, `tow cp`'s).
+//! [`chunks`] (frames without what the node has), [`copy`] (archives, `tow cp`'s).
 //! Leaves streams, sessions and saved state to the two ends.
 //!
 //! The invariant: nothing that a sandbox says makes the laptop lose an edit, write outside the
 //! folder, or take over a file that could run code there.
 
+pub mod chunks;
 pub mod classes;
 pub mod content;
 pub mod copy;

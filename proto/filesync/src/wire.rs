@@ -88,6 +88,9 @@ pub enum WireError {
     /// A compressed frame.
     #[error("a compressed frame {0}")]
     Packed(&'static str),
+    /// An offer of chunks, or what follows it.
+    #[error("chunks of files: {0}")]
+    Chunks(&'static str),
 }
 
 /// One change that the laptop asks for.
@@ -236,7 +239,9 @@ fn bounded(items: usize) -> Result<(), WireError> {
 /// Feeds a stranger's bytes to every decoder; for fuzzing. What decodes must encode to the same.
 pub fn fuzz(bytes: &[u8]) {
     let mut buffer = BytesMut::from(bytes);
+    let mut node = crate::chunks::Assembler::default();
     while let Ok(Some(frame)) = towline_proto::frame::decode(&mut buffer) {
+        crate::chunks::fuzz(&mut node, &frame);
         if is(&frame, FilesKind::Packed)
             && let Ok(mut unpacker) = Unpacker::new()
         {

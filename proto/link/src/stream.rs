@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 pub use quinn::RecvStream as LinkRecv;
 use quinn::VarInt;
 use tokio::io::AsyncWrite;
+use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::stream_open::Kind;
 use towline_streams::{FrameReader, FrameWriter};
 
@@ -56,6 +57,9 @@ impl Priority {
                 | Kind::Save(_)
                 | Kind::Layer(_),
             ) => Self::Bulk,
+            Some(Kind::Forward(open)) if matches!(open.listener, Some(Listener::UdpPort(_))) => {
+                Self::Tcp
+            }
             Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Egress(_)) => Self::Tcp,
             Some(
                 Kind::Control(_)

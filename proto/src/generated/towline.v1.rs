@@ -1722,7 +1722,7 @@ pub struct ForwardOpen {
     /// Unguessable, 16 bytes; names the listener.
     #[prost(bytes = "vec", tag = "1")]
     pub forward_id: ::prost::alloc::vec::Vec<u8>,
-    #[prost(oneof = "forward_open::Listener", tags = "2, 3")]
+    #[prost(oneof = "forward_open::Listener", tags = "2, 3, 4")]
     pub listener: ::core::option::Option<forward_open::Listener>,
 }
 /// Nested message and enum types in `ForwardOpen`.
@@ -1735,6 +1735,9 @@ pub mod forward_open {
         /// A port on the sandbox's loopbacks.
         #[prost(message, tag = "3")]
         Port(super::PortListener),
+        /// The same for UDP: FORWARD_DATAGRAM frames go both ways on this stream.
+        #[prost(message, tag = "4")]
+        UdpPort(super::PortListener),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1755,6 +1758,15 @@ pub struct ForwardListening {
 pub struct ForwardAccepted {
     #[prost(bytes = "vec", tag = "1")]
     pub connection_id: ::prost::alloc::vec::Vec<u8>,
+}
+/// One that came to a UDP listener, or an answer. What is on a stream that breaks is lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForwardDatagram {
+    /// Who in the sandbox sent it, or is answered: `address:port`. To the laptop it only names a flow.
+    #[prost(string, tag = "1")]
+    pub peer: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub payload: ::prost::alloc::vec::Vec<u8>,
 }
 /// ---- copy (laptop to guest) ----
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2383,6 +2395,9 @@ pub struct FilesOpen {
     pub session_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint32, tag = "2")]
     pub protocol: u32,
+    /// For the node: the laptop leaves out what its chunk store has (files.proto).
+    #[prost(bool, tag = "3")]
+    pub chunks: bool,
 }
 /// ---- image import ----
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3275,6 +3290,29 @@ pub struct FilesResult {
     pub entry: ::core::option::Option<Entry>,
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
+}
+/// Stretches of a frame's body, in order; they do not overlap.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChunksOffer {
+    #[prost(message, repeated, tag = "1")]
+    pub chunks: ::prost::alloc::vec::Vec<Chunk>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Chunk {
+    /// Bytes between the chunk before, or the body's beginning, and this one.
+    #[prost(uint32, tag = "1")]
+    pub gap: u32,
+    #[prost(uint32, tag = "2")]
+    pub size: u32,
+    /// Of its bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub blake3: ::prost::alloc::vec::Vec<u8>,
+}
+/// One for each chunk of the offer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunksHave {
+    #[prost(bool, repeated, tag = "1")]
+    pub have: ::prost::alloc::vec::Vec<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesBarrier {

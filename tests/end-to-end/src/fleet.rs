@@ -121,6 +121,15 @@ impl Fleet {
         self.dir(member).join("admin.sock")
     }
 
+    /// Has a node forget what it has seen of folders.
+    #[track_caller]
+    pub fn empty_chunk_store(&self, node: &str) {
+        let store = self.dir(node).join("chunks");
+        if store.exists() {
+            std::fs::remove_dir_all(store).expect("a chunk store is removed");
+        }
+    }
+
     /// The process of a server.
     pub fn pid(&self, name: &str) -> u32 {
         self.processes()[name].id()
@@ -302,12 +311,18 @@ impl Fleet {
     /// Lets the laptop's user in, as `user` or `operator`, and makes that the current context.
     #[track_caller]
     pub fn log_in(&self, context: &str, role: &str) {
+        self.log_in_with(context, role, &[]);
+    }
+
+    /// The same with more flags for `tow login`.
+    #[track_caller]
+    pub fn log_in_with(&self, context: &str, role: &str, flags: &[&str]) {
         let token = self.laptop.root().join(format!("{context}.token"));
         self.token(&["token", "create", "--role", role], &token);
         let members = self.members();
         let endpoints: Vec<String> = members.iter().map(|member| self.endpoint(member)).collect();
         let token = token.display().to_string();
-        let login = ["login", "--name", context, "--token-file", &token];
+        let login = [&["login", "--name", context, "--token-file", &token], flags].concat();
         let endpoints = endpoints.iter().map(String::as_str);
         self.laptop.tow(login.into_iter().chain(endpoints)).finish(SHORT).ok();
     }

@@ -20,6 +20,15 @@ pub struct Lan {
     machines: BTreeMap<String, (String, String)>,
 }
 
+/// What a machine has sent to others.
+#[derive(Debug, Clone, Copy)]
+pub struct Sent {
+    /// With all headers.
+    pub bytes: u64,
+    /// In so many packets.
+    pub packets: u64,
+}
+
 impl Lan {
     /// Makes them. `Err` says what is missing on this machine.
     pub fn new(machines: &[&str]) -> Result<Self, String> {
@@ -88,6 +97,21 @@ impl Lan {
     /// Does something on a machine's network, on a thread of its own.
     pub fn on<T: Send>(&self, machine: &str, what: impl FnOnce() -> T + Send) -> T {
         switch::within(self.netns(machine), what).expect("its network namespace")
+    }
+
+    /// What a machine has sent until now.
+    pub fn sent(&self, machine: &str) -> std::io::Result<Sent> {
+        // Of the network that this very thread is on.
+        let text = self.on(machine, || std::fs::read_to_string("/proc/thread-self/net/dev"))?;
+        let sum = |column| {
+            let devices = text.lines().filter_map(|line| line.split_once(':'));
+            let others = devices.filter(|(name, _)| name.trim() != "lo");
+            others
+                .filter_map(|(_, it)| it.split_whitespace().nth(column)?.parse::<u64>().ok())
+                .sum()
+        };
+        // After the eight counts of what was received.
+        Ok(Sent { bytes: sum(8), packets: sum(9) })
     }
 
     /// Has TCP between the machines use this congestion control, whatever this machine's own is.

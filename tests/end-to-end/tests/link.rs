@@ -71,6 +71,33 @@ fn a_command_and_its_folder_come_back_without_the_control_plane() {
 }
 
 #[test]
+fn a_node_is_sent_a_persons_files_once() {
+    const SIZE: u64 = 8 << 20;
+    let fleet = match fleet("base:1", &[]) {
+        Ok(fleet) => fleet,
+        Err(why) => skipped!("{why}"),
+    };
+    let (laptop, folder) = (&fleet.laptop, fleet.laptop.folder("project"));
+    let make = format!("head -c {SIZE} /dev/urandom > data && sha256sum data > sum");
+    assert!(laptop.command("sh", &folder).args(["-c", &make]).status().unwrap().success());
+    let sent = || fleet.lan().sent("laptop").unwrap().bytes;
+    let new_sandbox = || {
+        let before = sent();
+        let run = ["run", "--isolation", "process", "--image", "base:1", "--name", "it"];
+        let check = ["--", "busybox", "sha256sum", "-c", "sum"];
+        laptop.tow_in(&folder, run.iter().chain(&SHAPE).chain(&check)).finish(BOOT).ok();
+        laptop.tow(["rm", "--force", "it"]).finish(SHORT).ok();
+        sent() - before
+    };
+    assert!(new_sandbox() > SIZE);
+    assert!(new_sandbox() < SIZE / 8);
+    fleet.empty_chunk_store(NODE);
+    assert!(new_sandbox() > SIZE);
+    fleet.log_in_with("another", "user", &["--user", "bob"]);
+    assert!(new_sandbox() > SIZE, "nobody learns what others have sent");
+}
+
+#[test]
 fn an_editor_in_a_sandbox_looks_and_works_as_one_here_though_the_link_goes_away() {
     if !in_path("tmux") {
         skipped!("tmux is not installed: make test installs it");

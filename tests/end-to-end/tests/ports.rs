@@ -256,6 +256,16 @@ for port in sys.argv[1:]:
         print(type(error).__name__)
 ";
 
+/// Makes more connections at once than are carried at once, and counts the right answers.
+const CROWD: &str = "
+import socket
+crowd = [socket.create_connection(('127.0.0.1', 15432), 60) for _ in range(600)]
+for number, one in enumerate(crowd):
+    one.sendall(b'%d' % number)
+    one.shutdown(socket.SHUT_WR)
+print(sum(one.makefile().read() == f'you said {number}' for number, one in enumerate(crowd)))
+";
+
 #[test]
 fn a_service_of_this_machine_answers_in_the_sandbox_while_it_is_asked_for() {
     let cluster = match Cluster::up() {
@@ -268,9 +278,11 @@ fn a_service_of_this_machine_answers_in_the_sandbox_while_it_is_asked_for() {
     std::thread::spawn(move || {
         for stream in service.incoming() {
             let (mut stream, mut said) = (stream.unwrap(), String::new());
-            // The one that only looks whether there is a service says nothing.
-            stream.read_to_string(&mut said).unwrap();
-            let _ = write!(stream, "you said {said}");
+            std::thread::spawn(move || {
+                // The one that only looks whether there is a service says nothing.
+                stream.read_to_string(&mut said).unwrap();
+                let _ = write!(stream, "you said {said}");
+            });
         }
     });
     let nobody = {
@@ -286,6 +298,8 @@ fn a_service_of_this_machine_answers_in_the_sandbox_while_it_is_asked_for() {
     assert!(["heard ", "heard", "ConnectionResetError", "BrokenPipeError"].contains(&&*heard[1]));
     assert_eq!(heard[2], "ConnectionRefusedError");
     assert!(done.err().contains(&format!("port {nobody} of this machine")), "{}", done.err());
+    let crowd = ["run", "--reverse", &port, "--", "python3", "-c", CROWD];
+    assert_eq!(cluster.tow_in(&folder, crowd).finish(BOOT).ok().out(), "600");
 
     let without = cluster.tow_in(&folder, ["run"].iter().chain(&ask)).finish(BOOT).ok();
     assert_eq!(without.out().lines().next(), Some("ConnectionRefusedError"));
@@ -298,6 +312,43 @@ fn a_service_of_this_machine_answers_in_the_sandbox_while_it_is_asked_for() {
     });
     let refused = cluster.tow_in(&folder, run.iter().chain(&ask)).finish(BOOT).expect(125);
     assert!(refused.err().contains("port 15432 in the sandbox"), "{}", refused.err());
+}
+
+/// Asks from both loopbacks at once, with the shortest and the longest datagram.
+const UDP_CLIENT: &str = "
+import socket
+both = [socket.socket(family, socket.SOCK_DGRAM) for family in (socket.AF_INET, socket.AF_INET6)]
+for one, host in zip(both, ('127.0.0.1', '::1')):
+    one.settimeout(60)
+    one.connect((host, 5353))
+for size in (0, 1, 65507):
+    for one, byte in zip(both, (b'a', b'b')):
+        one.send(byte * size)
+    print([one.recv(65535) for one in both] == [b'A' * size, b'B' * size])
+";
+
+#[test]
+fn a_udp_service_of_this_machine_answers_each_who_asks_in_the_sandbox() {
+    let cluster = match Cluster::up() {
+        Ok(cluster) => cluster,
+        Err(why) => skipped!("{why}"),
+    };
+    let folder = cluster.folder("reverse");
+    let service = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let port = format!("{}:5353/udp", service.local_addr().unwrap().port());
+    std::thread::spawn(move || {
+        let mut said = vec![0; 65_535];
+        while let Ok((len, peer)) = service.recv_from(&mut said) {
+            service.send_to(&said[..len].to_ascii_uppercase(), peer).unwrap();
+        }
+    });
+    let ask = |flags: &[&str]| {
+        let line = [&["run"], flags, &["--", "python3", "-c", UDP_CLIENT]].concat();
+        cluster.tow_in(&folder, line).finish(BOOT)
+    };
+    assert_eq!(ask(&["--reverse", &port]).ok().out(), "True\nTrue\nTrue");
+    let without = ask(&[]).expect(1);
+    assert!(without.err().contains("ConnectionRefusedError"), "{}", without.err());
 }
 
 #[test]

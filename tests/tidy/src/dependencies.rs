@@ -27,6 +27,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &[
             "towline-node-core",
             "towline-node-helper",
+            "towline-filesync",
             "towline-images",
             "towline-link",
             "towline-streams",

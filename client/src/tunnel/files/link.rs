@@ -7,15 +7,17 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
+use std::sync::mpsc as blocking;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use towline_filesync::chunks::OFFERS_MAX;
 use towline_filesync::packed::{Packer, Unpacker};
 use towline_filesync::tree::Listing;
-use towline_filesync::wire::{self, FilesKind, WireError};
+use towline_filesync::wire::{self, FilesKind, PAGE_ENTRIES_MAX, WireError};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{self, StreamError, StreamErrorCode};
 use towline_streams::{Alarm, FrameReader, FrameWriter};
@@ -155,6 +157,10 @@ pub(super) struct Receiver {
     news_bytes: usize,
     has_changed: bool,
     ends: bool,
+    /// The node has a chunk store.
+    has_store: bool,
+    /// Who makes offers to it now, and how many of them it has answered.
+    offering: Option<(blocking::SyncSender<v1::ChunksHave>, u64)>,
 }
 
 /// The sending half; cheap to clone.
@@ -170,20 +176,60 @@ impl Receiver {
     /// The next answer; an ERROR frame ends the work with what it says.
     pub(super) fn next(&mut self, doing: &'static str) -> Result<Frame, SyncError> {
         loop {
-            let next = async { tokio::time::timeout(SILENCE_MAX, self.inputs.recv()).await };
-            let input = match self.handle.block_on(next) {
-                Ok(Some(input)) => input,
-                Ok(None) => return Err(SyncError::Cut { doing, source: None }),
-                Err(_) => {
-                    let text = format!("nothing came for {SILENCE_MAX:?}");
-                    let source = Some(io::Error::new(io::ErrorKind::TimedOut, text));
-                    return Err(SyncError::Cut { doing, source });
-                }
-            };
+            let input = self.input(doing)?;
             if let Some(frame) = self.sort(input, doing)? {
                 self.answers += 1;
                 return Ok(frame);
             }
+        }
+    }
+
+    /// Whatever comes next while something is waited for.
+    fn input(&mut self, doing: &'static str) -> Result<Input, SyncError> {
+        let next = async { tokio::time::timeout(SILENCE_MAX, self.inputs.recv()).await };
+        match self.handle.block_on(next) {
+            Ok(input) => input.ok_or(SyncError::Cut { doing, source: None }),
+            Err(_) => {
+                let text = format!("nothing came for {SILENCE_MAX:?}");
+                let source = Some(io::Error::new(io::ErrorKind::TimedOut, text));
+                Err(SyncError::Cut { doing, source })
+            }
+        }
+    }
+
+    /// Where the node's answers to offers come from now on, whenever this reads the stream; `None` where it
+    /// has no chunk store.
+    pub(super) fn begin_offers(&mut self) -> Option<blocking::Receiver<v1::ChunksHave>> {
+        let (answer, answers) = self.has_store.then(|| blocking::sync_channel(OFFERS_MAX))?;
+        self.offering = Some((answer, 0));
+        Some(answers)
+    }
+
+    /// Reads until so many offers are answered. The sandbox has answered all that was sent before them.
+    pub(super) fn until_answered(&mut self, offers: u64) -> Result<(), SyncError> {
+        let doing = "asking its node";
+        while self.offering.as_ref().is_some_and(|(_, answered)| *answered < offers) {
+            let input = self.input(doing)?;
+            if let Some(frame) = self.sort(input, doing)? {
+                return Err(unasked(&frame));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whoever waits for another answer to an offer hears that none comes.
+    pub(super) fn end_offers(&mut self) {
+        self.offering = None;
+    }
+
+    fn pass_on_have(&mut self, frame: &Frame) -> Result<(), SyncError> {
+        let offering = self.offering.as_mut().filter(|_| frame.body.len() <= PAGE_ENTRIES_MAX);
+        let (answer, answered) = offering.ok_or_else(|| unasked(frame))?;
+        *answered += 1;
+        match answer.try_send(frame.decode().map_err(WireError::from)?) {
+            Err(blocking::TrySendError::Full(_)) => Err(unasked(frame)),
+            // Whoever has given up says why.
+            Ok(()) | Err(blocking::TrySendError::Disconnected(_)) => Ok(()),
         }
     }
 
@@ -243,10 +289,7 @@ impl Receiver {
         };
         match self.sort(input, doing)? {
             None => Ok(true),
-            Some(frame) => {
-                let text = format!("it sent a frame of kind {} that nobody asked for", frame.kind);
-                Err(SyncError::Protocol(text))
-            }
+            Some(frame) => Err(unasked(&frame)),
         }
     }
 
@@ -274,6 +317,13 @@ impl Receiver {
                 code: error.code(),
                 message: printable(&error.message),
             });
+        }
+        if frame.is(FrameKind::ChunksReady) {
+            self.has_store = true;
+            return Ok(None);
+        }
+        if frame.is(FrameKind::ChunksHave) {
+            return self.pass_on_have(&frame).map(|()| None);
         }
         if wire::is(&frame, FilesKind::Packed) {
             let unpacker = match self.unpacker.take() {
@@ -388,12 +438,17 @@ impl Sender {
 
     /// Sends a frame.
     pub(super) fn frame(&self, frame: Frame) -> Result<(), SyncError> {
-        let doing = "sending to it";
         let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
         let frame = match &mut *packer {
             Some(packer) => packer.pack(&frame).map_err(SyncError::local("compress a file"))?,
             None => frame,
         };
+        self.as_it_is(frame)
+    }
+
+    /// Sends a frame that is not compressed for the sandbox.
+    pub(super) fn as_it_is(&self, frame: Frame) -> Result<(), SyncError> {
+        let doing = "sending to it";
         let send = async { tokio::time::timeout(SILENCE_MAX, self.frames.send(frame)).await };
         match self.handle.block_on(send) {
             Ok(Ok(())) => Ok(()),
@@ -431,6 +486,8 @@ where
         news_bytes: 0,
         has_changed: false,
         ends: false,
+        has_store: false,
+        offering: None,
     };
     let work = tokio::task::spawn_blocking(move || work(sender, receiver));
     let feed = async {
@@ -477,6 +534,10 @@ where
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         },
     }
+}
+
+fn unasked(frame: &Frame) -> SyncError {
+    SyncError::Protocol(format!("it sent a frame of kind {} that nobody asked for", frame.kind))
 }
 
 fn forever() -> impl Future<Output = ()> {

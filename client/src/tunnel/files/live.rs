@@ -229,6 +229,10 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
                 if let Some(held) = ended.held {
                     broken.answered(held);
                 }
+                if ended.barriers > 0 {
+                    // The next one has all of its attempts.
+                    broken.times = 0;
+                }
                 let patience = match error.is_not_running() {
                     true => Some(NOT_RUNNING_MAX),
                     false => ended.held.map(|_| FAILING_MAX),
@@ -288,7 +292,8 @@ async fn look_ahead(mut engine: Engine, progress: Progress) -> Engine {
 
 async fn open<O: Opener>(opener: &O, anew: bool) -> Result<Stream<O::Reader, O::Writer>, NoStream> {
     let session_id = session_id().map_err(|error| NoStream { error, retry: false })?;
-    let opened = opener.open(FilesOpen { session_id, protocol: GUEST_PROTOCOL }, anew).await;
+    let open = FilesOpen { session_id, protocol: GUEST_PROTOCOL, chunks: true };
+    let opened = opener.open(open, anew).await;
     opened.map_err(|NoStream { error, retry }| {
         let error = error.context("could not open a stream for the folder's files");
         NoStream { error, retry }
@@ -381,23 +386,31 @@ struct Ended {
     why: Result<(), SyncError>,
     /// For how long the sandbox answered; `None`: not at all.
     held: Option<Duration>,
+    /// How many were made.
+    barriers: u64,
 }
 
 /// Keeps both sides alike over one stream, until it breaks or nobody wants it any more.
 fn follow(mut engine: Engine, asks: VecDeque<Ask>, out: &Sender, mut incoming: Receiver) -> Ended {
     asks.into_iter().rev().for_each(|ask| incoming.put_back(ask));
     let began = Instant::now();
-    let why = serve(&mut engine, out, &mut incoming);
+    let mut barriers = 0;
+    let why = serve(&mut engine, out, &mut incoming, &mut barriers);
     let held = match &why {
         _ if incoming.answers() > 0 => Some(began.elapsed()),
         // Whoever refuses the greeting is there, however long that took.
         Err(error @ SyncError::Refused { .. }) if !error.is_not_running() => Some(Duration::ZERO),
         _ => None,
     };
-    Ended { engine, asks: incoming.into_asks(), why, held }
+    Ended { engine, asks: incoming.into_asks(), why, held, barriers }
 }
 
-fn serve(engine: &mut Engine, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
+fn serve(
+    engine: &mut Engine,
+    out: &Sender,
+    incoming: &mut Receiver,
+    barriers: &mut u64,
+) -> Result<(), SyncError> {
     engine.greet(out, incoming)?;
     if incoming.is_unasked() && !engine.is_live {
         // It would hold the sandbox's folder until the stream ends.
@@ -425,6 +438,7 @@ fn serve(engine: &mut Engine, out: &Sender, incoming: &mut Receiver) -> Result<(
                         return Err(error);
                     }
                 }
+                *barriers += 1;
                 waits = false;
                 if !engine.is_live {
                     // It holds the sandbox's folder until the stream ends.

@@ -18,6 +18,8 @@ pub(super) struct Moving {
     done: Amount,
     /// Bytes of the file that is under way.
     part: u64,
+    /// Bytes that were counted and have not left yet.
+    waiting: u64,
     began: Instant,
     told: Instant,
 }
@@ -34,7 +36,7 @@ impl Moving {
     pub(super) fn new(progress: &Progress, files: usize, bytes: u64) -> Self {
         let (all, now) = (Amount { files, bytes }, Instant::now());
         let (done, progress) = (Amount::default(), progress.clone());
-        let moving = Self { progress, all, done, part: 0, began: now, told: now };
+        let moving = Self { progress, all, done, part: 0, waiting: 0, began: now, told: now };
         moving.tell();
         moving
     }
@@ -53,6 +55,12 @@ impl Moving {
         self.tell_again();
     }
 
+    /// So many of the bytes until now have not left yet.
+    pub(super) fn waiting(&mut self, bytes: u64) {
+        self.waiting = bytes;
+        self.tell_again();
+    }
+
     fn tell_again(&mut self) {
         if self.told.elapsed() >= TELL {
             self.told = Instant::now();
@@ -61,7 +69,7 @@ impl Moving {
     }
 
     fn tell(&self) {
-        let bytes = self.done.bytes.saturating_add(self.part);
+        let bytes = self.done.bytes.saturating_add(self.part).saturating_sub(self.waiting);
         let done = Amount { bytes, ..self.done };
         (self.progress)(line(done, self.all, self.began.elapsed()));
     }

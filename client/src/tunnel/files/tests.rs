@@ -1,5 +1,6 @@
 //! Both ends in one process over an in-memory stream, each with a real tree of its own.
 
+mod chunks;
 mod churn;
 mod faults;
 mod git;

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::mpsc;
 
 use prost::Message as _;
+use towline_filesync::chunks::Chunked;
 use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{Reading, Root, Scan};
 use towline_filesync::ways::Way;
@@ -20,6 +21,7 @@ use super::down::nonsense;
 use super::engine::{Engine, content_id};
 use super::link::{Receiver, Sender, SyncError, printable};
 use super::moving::Moving;
+use super::offers::Outlet;
 
 /// Changes in one frame.
 const OPS: usize = 1024;
@@ -27,6 +29,9 @@ const OPS: usize = 1024;
 /// To read a file of this size may take a while in which nothing of it is sent: its zeros are not, nor what the
 /// sandbox has.
 const LONG: u64 = 1 << 20;
+
+/// Before a file of this size it is worth a round trip to send all that was offered.
+const VERY_LONG: u64 = 64 << 20;
 
 /// One change for the sandbox.
 #[derive(Debug, Clone)]
@@ -64,6 +69,8 @@ enum Sent {
     Raced(TreePath),
     /// It cannot be read here: no answer comes.
     Failed(TreePath, String),
+    /// An offer to the node's chunk store.
+    Offer,
 }
 
 impl Engine {
@@ -86,26 +93,34 @@ impl Engine {
         let begun = std::mem::take(&mut self.parts_there);
         let root = self.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let (tell, sent) = mpsc::channel();
+        let out = Outlet::new(out.clone(), incoming.begin_offers());
         std::thread::scope(|scope| {
-            let out = out.clone();
             let sending = scope.spawn(move || {
                 let page = v1::FilesOps::default();
                 Uploader { root, begun, out, tell, moving, page, bytes: 0 }.send_all(jobs)
             });
-            // Dropped as soon as this fails, which stops the sending thread.
-            let sent = sent;
-            let mut answers = Results { incoming, page: Vec::new().into_iter(), ended: false };
-            for sent in &sent {
-                self.take_result(sent, &mut answers)?;
-            }
-            if self.is_live {
-                answers.end()?;
-            }
+            let taken = self.take_results(sent, incoming);
+            // Without that, and without `sent`, the sending thread stops.
+            incoming.end_offers();
+            taken?;
             match sending.join() {
                 Ok(sent) => sent,
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         })
+    }
+
+    fn take_results(
+        &mut self,
+        sent: mpsc::Receiver<Sent>,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let page = Vec::new().into_iter();
+        let mut answers = Results { incoming, page, offers: 0, ended: false };
+        for sent in sent {
+            self.take_result(sent, &mut answers)?;
+        }
+        if self.is_live { answers.end() } else { Ok(()) }
     }
 
     /// Removals from the leaves up, then the rest downwards, branches last.
@@ -179,6 +194,10 @@ impl Engine {
             Sent::Failed(path, message) => {
                 self.report.failed.push((path, message));
                 return Ok(());
+            }
+            Sent::Offer => {
+                answers.offers += 1;
+                return answers.incoming.until_answered(answers.offers);
             }
             Sent::Job(sent) => *sent,
         };
@@ -257,7 +276,7 @@ struct Uploader {
     root: Root,
     /// What the sandbox has of files since an earlier stream.
     begun: BTreeMap<TreePath, Beginning>,
-    out: Sender,
+    out: Outlet,
     tell: mpsc::Sender<Sent>,
     moving: Moving,
     page: v1::FilesOps,
@@ -276,7 +295,22 @@ impl Uploader {
             }
         }
         self.page.last = true;
-        self.out.send(FilesKind::Ops, &std::mem::take(&mut self.page))
+        self.frame(Chunked::ops(&self.page))?;
+        self.drain()?;
+        self.out.end()
+    }
+
+    fn frame(&mut self, frame: Chunked) -> Result<(), SyncError> {
+        if self.out.send(frame)? {
+            // The receiving end is gone only when the barrier failed; then no answer comes.
+            let _ = self.tell.send(Sent::Offer);
+            self.moving.waiting(self.out.waiting());
+        }
+        Ok(())
+    }
+
+    fn drain(&mut self) -> Result<(), SyncError> {
+        self.out.drain(|bytes| self.moving.waiting(bytes))
     }
 
     fn send(&mut self, job: Job) -> Result<Sent, SyncError> {
@@ -308,6 +342,9 @@ impl Uploader {
             // That may take longer than the answers to what waits here are waited for.
             self.flush()?;
         }
+        if job.bytes() >= VERY_LONG {
+            self.drain()?;
+        }
         let read = self.open(&root, &job.path).and_then(|reading| {
             reading.blocks(|now, offset, block| {
                 if now.stamp.size <= BLOCK as u64 {
@@ -323,7 +360,7 @@ impl Uploader {
                 };
                 let sent = sent.and_then(|()| match block {
                     [] => Ok(()),
-                    block => self.out.frame(wire::data(offset, block)),
+                    block => self.frame(Chunked::data(offset, block)),
                 });
                 sent.map_err(|error| {
                     broken = Some(error);
@@ -336,7 +373,7 @@ impl Uploader {
         }
         let whole = read.as_ref().is_ok_and(|read| !read.changed);
         if streamed {
-            self.out.send(FilesKind::OpEnd, &v1::FilesEnd { whole, entry: None })?;
+            self.frame(wire::frame(FilesKind::OpEnd, &v1::FilesEnd { whole, entry: None }).into())?;
         }
         match read {
             // It was announced, so an answer comes: that nothing was changed.
@@ -385,7 +422,7 @@ impl Uploader {
     fn flush(&mut self) -> Result<(), SyncError> {
         self.bytes = 0;
         let page = std::mem::take(&mut self.page);
-        if page.ops.is_empty() { Ok(()) } else { self.out.send(FilesKind::Ops, &page) }
+        if page.ops.is_empty() { Ok(()) } else { self.frame(Chunked::ops(&page)) }
     }
 }
 
@@ -393,6 +430,8 @@ impl Uploader {
 struct Results<'a> {
     incoming: &'a mut Receiver,
     page: std::vec::IntoIter<v1::FilesResult>,
+    /// How many the node was made until now.
+    offers: u64,
     ended: bool,
 }
 

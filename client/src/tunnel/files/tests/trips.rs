@@ -119,7 +119,7 @@ struct Greeted(Ends);
 impl Greeted {
     async fn new(root: &Path) -> Self {
         let (near, far) = duplex(64 << 10);
-        let open = FilesOpen { session_id: vec![1; 16], protocol: GUEST_PROTOCOL };
+        let open = FilesOpen { session_id: vec![1; 16], protocol: GUEST_PROTOCOL, chunks: false };
         serve(root.to_owned(), open, far);
         let mut greeted = Self(framed(near));
         let hello =

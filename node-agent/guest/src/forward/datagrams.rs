@@ -1,0 +1,73 @@
+//! A UDP port of the sandbox's loopbacks that leads to the laptop (`--reverse PORT/udp`).
+//!
+//! Each datagram goes with its sender's address, and each answer comes with it, so nothing is remembered
+//! here. What the link does not take waits in the socket, where the kernel bounds it.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UdpSocket;
+use towline_proto::frame::FrameKind;
+use towline_proto::limits::DATAGRAM_MAX;
+use towline_proto::v1::ForwardDatagram;
+use towline_streams::{FrameReader, FrameWriter};
+
+/// The port on both loopbacks, as far as the kernel has them.
+#[derive(Debug)]
+pub(super) struct Datagrams {
+    first: UdpSocket,
+    second: Option<UdpSocket>,
+}
+
+impl Datagrams {
+    pub(super) fn bind(port: u16) -> io::Result<Self> {
+        let (first, second) = super::on_loopbacks(|address: IpAddr| {
+            let socket = std::net::UdpSocket::bind((address, port))?;
+            socket.set_nonblocking(true)?;
+            UdpSocket::from_std(socket)
+        })?;
+        Ok(Self { first, second })
+    }
+
+    /// Carries datagrams until the client leaves (`Ok`) or the stream breaks.
+    pub(super) async fn carry(
+        &self,
+        reader: &mut FrameReader<impl AsyncRead + Unpin>,
+        writer: &mut FrameWriter<impl AsyncWrite + Unpin>,
+    ) -> io::Result<()> {
+        tokio::select! {
+            biased;
+            left = self.answer(reader) => left,
+            broke = self.tell(writer) => broke,
+        }
+    }
+
+    async fn tell(&self, writer: &mut FrameWriter<impl AsyncWrite + Unpin>) -> io::Result<()> {
+        let second = self.second.as_ref().unwrap_or(&self.first);
+        let (mut one, mut other) = (vec![0; DATAGRAM_MAX], vec![0; DATAGRAM_MAX]);
+        loop {
+            let ((len, peer), buffer) = tokio::select! {
+                received = self.first.recv_from(&mut one) => (received?, &one),
+                received = second.recv_from(&mut other) => (received?, &other),
+            };
+            let datagram =
+                ForwardDatagram { peer: peer.to_string(), payload: buffer[..len].to_vec() };
+            writer.send_message(FrameKind::ForwardDatagram, &datagram).await?;
+        }
+    }
+
+    async fn answer(&self, reader: &mut FrameReader<impl AsyncRead + Unpin>) -> io::Result<()> {
+        while let Some(frame) = reader.next().await? {
+            if frame.is(FrameKind::ForwardDatagram)
+                && let Ok(ForwardDatagram { peer, payload }) = frame.decode()
+                && let Ok(peer) = peer.parse::<SocketAddr>()
+            {
+                let socket = self.second.as_ref().filter(|_| peer.is_ipv6()).unwrap_or(&self.first);
+                // One too long for the way is lost.
+                let _ = socket.send_to(&payload, peer).await;
+            }
+        }
+        Ok(())
+    }
+}
