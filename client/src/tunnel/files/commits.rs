@@ -100,10 +100,18 @@ impl Engine {
             }
         }
         let mut back = BTreeSet::new();
+        let unread = || SyncError::local("look at the folder's rules");
         for (by, paths) in kept {
-            let lets = listing.lets_through(&self.root, &by);
-            if !lets.map_err(SyncError::local("look at the folder's rules"))? {
-                back.extend(paths);
+            if listing.lets_through(&self.root, &by).map_err(unread())? {
+                continue;
+            }
+            let is_by_rules = |path: TreePath| head.kept_back.contains(&path);
+            let was_ignored = ancestors(&by).any(is_by_rules) || is_by_rules(by);
+            for path in paths {
+                // What goes up although git does not track it, does not go because of a commit.
+                if was_ignored || listing.would_stay(&self.root, &path).map_err(unread())? {
+                    back.insert(path);
+                }
             }
         }
         self.report.kept_back = back.iter().cloned().collect();
@@ -111,22 +119,46 @@ impl Engine {
     }
 
     /// A sandbox that changes ignore rules, or commits what they keep from it, must not thereby get that.
-    pub(super) fn note_rule_changes(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) {
+    /// `kept_back`: what is listed here and does not go up.
+    pub(super) fn note_rule_changes(
+        &mut self,
+        steps: &BTreeMap<TreePath, Step>,
+        here: &Scan,
+        kept_back: BTreeSet<TreePath>,
+    ) {
         let head = &mut self.state.head;
-        let has_rules = |path: &TreePath| {
-            path.name() == b".gitignore" || path.as_bytes() == b".git/info/exclude"
-        };
         let goes = |step: &Step| matches!(step, Step::ToGuest(_) | Step::RemoveGuest);
         if steps.iter().any(|(path, step)| goes(step) && has_rules(path)) {
             head.kept_back.clear();
         }
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
         if steps.iter().any(|(path, step)| comes(step) && has_rules(path)) {
-            head.kept_back.extend(here.ignored().cloned());
+            let ours = here.ignored().filter(|path| !self.arrived.contains(*path));
+            head.kept_back.extend(ours.cloned().chain(kept_back));
         }
         // Any `git reset` here would track what is in its commits.
         if steps.iter().any(|(path, step)| comes(step) && guard::waits_for_git(path)) {
             head.committed.extend(here.secrets().chain(here.ignored()).cloned());
         }
     }
+}
+
+/// Changes of ignore rules that must not overtake removals which wait: what they ignore would stay for good.
+pub(super) fn rules_behind_removals(
+    steps: &BTreeMap<TreePath, Step>,
+    waiting: &BTreeSet<TreePath>,
+) -> Vec<TreePath> {
+    let waits = |removal: Step| waiting.iter().any(|path| steps.get(path) == Some(&removal));
+    let (here, there) = (waits(Step::RemoveLaptop), waits(Step::RemoveGuest));
+    let is_behind = |step: &Step| match step {
+        Step::ToLaptop(_) => here,
+        Step::ToGuest(_) => there,
+        _ => false,
+    };
+    let behind = steps.iter().filter(|(path, step)| is_behind(step) && has_rules(path));
+    behind.map(|(path, _)| path.clone()).collect()
+}
+
+fn has_rules(path: &TreePath) -> bool {
+    path.name() == b".gitignore" || path.as_bytes() == b".git/info/exclude"
 }

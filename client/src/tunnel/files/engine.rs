@@ -26,6 +26,7 @@ use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
 use super::Progress;
+use super::commits::rules_behind_removals;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, Wish};
 use super::lookup::lookup;
@@ -130,6 +131,8 @@ pub(super) struct Engine {
     pub(super) unlisted: BTreeMap<TreePath, (Stamp, u32)>,
     /// What this side had at the last look, and did not list.
     pub(super) made: BTreeMap<TreePath, Option<Stamp>>,
+    /// What came new from the sandbox and has not been listed here since.
+    pub(super) arrived: BTreeSet<TreePath>,
 }
 
 impl Engine {
@@ -169,6 +172,7 @@ impl Engine {
             own_modes: BTreeMap::new(),
             unlisted: BTreeMap::new(),
             made: BTreeMap::new(),
+            arrived: BTreeSet::new(),
         })
     }
 
@@ -642,10 +646,13 @@ impl Engine {
         let unsettled = trees::unsettled(suspects, self.listings(listing.scan()));
         self.suspects = Some(unsettled.clone());
         let mut excluded = self.excluded(&unsettled, listing.scan(), pace, out, incoming)?;
-        let unsynced = || excluded.iter().filter(|path| !self.raced.contains(*path));
+        self.look_at_arrived(listing.scan());
+        let is_open = |path: &TreePath| self.raced.contains(path) || self.arrived.contains(path);
+        let unsynced = || excluded.iter().filter(|path| !is_open(path));
         self.store.note_ahead(&mut self.state, unsynced())?;
         unsynced().for_each(|path| self.state.bases.remove(path));
-        excluded.extend(self.kept_back(&unsettled, listing)?);
+        let kept_back = self.kept_back(&unsettled, listing)?;
+        excluded.extend(kept_back.iter().cloned());
         self.read_touched(&unsettled, listing);
         let mut steps = self.plan(&unsettled, listing.scan(), &excluded, pace);
         let compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
@@ -666,7 +673,8 @@ impl Engine {
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
         let stayed = self.state.head.committed.clone();
-        self.note_rule_changes(&steps, here);
+        self.note_rule_changes(&steps, here, kept_back);
+        self.note_arriving(&steps, here);
         self.store.note_ahead(&mut self.state, moving)?;
         self.note_held(&steps);
         self.settle(&steps, here);
@@ -710,8 +718,11 @@ impl Engine {
             (Pace::Quiet, Step::RemoveLaptop) => is_much,
             _ => false,
         };
-        let waiting: BTreeSet<TreePath> =
+        let mut waiting: BTreeSet<TreePath> =
             steps.iter().filter(|(path, step)| waits(path, step)).map(|(p, _)| p.clone()).collect();
+        if !matches!(pace, Pace::Settle(_)) {
+            waiting.extend(rules_behind_removals(steps, &waiting));
+        }
         steps.retain(|path, _| !waiting.contains(path));
         self.put_off = waiting;
     }

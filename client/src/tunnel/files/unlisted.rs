@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use towline_filesync::reconcile::Step;
 use towline_filesync::tree::Scan;
-use towline_filesync::{Stamp, TreePath};
+use towline_filesync::{Kind, Stamp, TreePath};
 
 use super::engine::{Engine, Pace};
 use super::link::{Receiver, Sender, SyncError};
@@ -19,6 +20,27 @@ use super::trees;
 const LISTS: u32 = 3;
 
 impl Engine {
+    /// Remembers what is about to come new.
+    pub(super) fn note_arriving(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) {
+        let coming = steps.iter().filter(|(_, step)| matches!(step, Step::ToLaptop(_)));
+        let new = coming.map(|(path, _)| path).filter(|path| !here.entries.contains_key(*path));
+        self.arrived.extend(new.cloned());
+    }
+
+    /// A file may come before the rule is gone that ignores it here. It is the sandbox's, and keeps its
+    /// ancestor, for as long as that lists it and nobody here touches it.
+    pub(super) fn look_at_arrived(&mut self, here: &Scan) {
+        self.arrived.retain(|path| {
+            let Some(base) = self.state.bases.get(path) else { return false };
+            let now = || self.root.look(path).ok().flatten();
+            !here.entries.contains_key(path)
+                && self.state.guest.contains_key(path)
+                && now().is_some_and(|now| {
+                    now.kind != Kind::Directory && now.stamp == base.laptop.stamp
+                })
+        });
+    }
+
     /// What is left alone on both sides, because one of them has it but does not list it.
     pub(super) fn excluded(
         &mut self,

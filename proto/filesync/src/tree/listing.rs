@@ -107,9 +107,11 @@ impl Listing {
         Ok(lets.unwrap_or(false))
     }
 
-    /// Whether a file at a path would stay on this side if git did not track it. None has to be there.
+    /// Whether what is at a path would stay on this side if git did not track it; where nothing is, a file.
     pub fn would_stay(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
-        let class = self.ask_rules(root, path, |rules| rules.class_untracked(path, false))?;
+        let is_directory = self.scan.entries.get(path).is_some_and(|it| it.kind == Kind::Directory);
+        let class =
+            self.ask_rules(root, path, |rules| rules.class_untracked(path, is_directory))?;
         Ok(class != Some(Class::Sync))
     }
 

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::support::{Pair, read, write};
+use super::support::{Pair, barrier, eventually, read, write};
+use crate::tunnel::files::Direction;
 
 /// Runs git as nobody in particular; what it said.
 fn git(folder: &Path, arguments: &[&str]) -> String {
@@ -264,4 +265,58 @@ async fn loose_objects_go_when_they_are_packed_and_count_for_nothing() {
     }
     assert!(pair.pull().await.held.len() >= 110);
     assert!(laptop.join("f7").exists());
+}
+
+/// As in projects that once wrote their Makefile by hand.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_one_branch_tracks_and_another_ignores_follows_whoever_changes_between_them() {
+    let Some(pair) = repository().await else { return };
+    let (here, there) = (pair.laptop(), pair.guest());
+    let branches = [("old", "Makefile", "old"), ("older", "Makefile", "older")];
+    for (branch, file, text) in branches.into_iter().chain([("new", ".gitignore", "Makefile\n")]) {
+        git(here, &["checkout", "--quiet", "-b", branch, "main"]);
+        write(&here.join(file), text);
+        git(here, &["add", "."]);
+        git(here, &["commit", "--quiet", "-m", branch]);
+    }
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    let moves = [(there, "old"), (here, "older"), (there, "new"), (here, "old"), (here, "new")];
+    for (side, branch) in moves.repeat(2) {
+        git(side, &["checkout", "--quiet", branch]);
+        // Not all at once, as a barrier would bring it.
+        let head = |side: &Path| read(&side.join(".git/HEAD"));
+        eventually("the other side follows", || head(here) == head(there)).await;
+        assert_eq!(barrier(&live.asker(), Direction::Down).await.lines(), Vec::<String>::new());
+        for side in [here, there] {
+            let makefile = fs::read_to_string(side.join("Makefile")).ok();
+            assert_eq!(makefile.as_deref(), Some(branch).filter(|branch| *branch != "new"));
+            assert_eq!(git(side, &["--no-optional-locks", "status", "--porcelain"]), "");
+        }
+    }
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_the_file() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&laptop.join(".gitignore"), "notes\nplanted\n");
+    write(&laptop.join("notes"), "mine");
+    pair.push().await;
+    let live = pair.keep(pair.opener());
+    write(&guest.join("notes"), "bait");
+    git(guest, &["add", "--force", "."]);
+    git(guest, &["commit", "--quiet", "-m", "bait"]);
+    write(&guest.join("planted"), "bait");
+    git(guest, &["add", "--force", "."]);
+    barrier(&live.asker(), Direction::Down).await;
+    write(&laptop.join("planted"), "mine by now");
+    git(laptop, &["reset", "--quiet"]);
+    barrier(&live.asker(), Direction::Up).await;
+    write(&guest.join(".gitignore"), "");
+    barrier(&live.asker(), Direction::Down).await;
+    assert_eq!(barrier(&live.asker(), Direction::Up).await.kept_back.len(), 2);
+    assert_eq!(["notes", "planted"].map(|path| read(&guest.join(path))), ["bait", "bait"]);
+    live.end().await;
 }
