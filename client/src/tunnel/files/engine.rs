@@ -645,6 +645,7 @@ impl Engine {
         let suspects = self.one_way.join(self.suspects.take(), pace);
         let unsettled = trees::unsettled(suspects, self.listings(listing.scan()));
         self.suspects = Some(unsettled.clone());
+        self.list_left_behind(&unsettled, listing, out, incoming)?;
         let mut excluded = self.excluded(&unsettled, listing.scan(), pace, out, incoming)?;
         self.look_at_arrived(listing.scan());
         let is_open = |path: &TreePath| self.raced.contains(path) || self.arrived.contains(path);

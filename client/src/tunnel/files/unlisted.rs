@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_filesync::reconcile::Step;
-use towline_filesync::tree::Scan;
+use towline_filesync::tree::{Listing, Scan};
 use towline_filesync::{Kind, Stamp, TreePath};
 
 use super::engine::{Engine, Pace};
@@ -39,6 +39,38 @@ impl Engine {
                     now.kind != Kind::Directory && now.stamp == base.laptop.stamp
                 })
         });
+    }
+
+    /// Lists a synced file again that one side has removed, and that the other one has ignored since and not
+    /// touched: removals wait, and git's index does not. Else it would stay for good.
+    pub(super) fn list_left_behind(
+        &mut self,
+        unsettled: &BTreeSet<TreePath>,
+        listing: &mut Listing,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let lists = [&listing.scan().entries, &self.state.guest];
+        let is_in_no_list = |path: &&TreePath| {
+            self.state.bases.get(*path).is_some_and(|base| base.laptop.kind == Kind::File)
+                && lists.iter().all(|list| {
+                    !list.contains_key(*path)
+                        && path.parent().is_none_or(|it| list.contains_key(&it))
+                })
+        };
+        let paths: Vec<TreePath> = unsettled.iter().filter(is_in_no_list).cloned().collect();
+        lookup(&paths, false, out, incoming, |path, there, incoming| {
+            let Some(base) = self.state.bases.get(&path) else { return };
+            match (self.root.look(&path), there) {
+                (Ok(Some(here)), None) if here.is_version(&base.laptop) => {
+                    listing.record(&path, Some(&here));
+                }
+                (Ok(None), Some(there)) if there.is_version(&base.guest) => {
+                    self.answered(&path, Some(&there), incoming);
+                }
+                _ => {}
+            }
+        })
     }
 
     /// What is left alone on both sides, because one of them has it but does not list it.

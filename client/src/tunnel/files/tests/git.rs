@@ -320,3 +320,26 @@ async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_t
     assert_eq!(["notes", "planted"].map(|path| read(&guest.join(path))), ["bait", "bait"]);
     live.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ignored_file_that_git_removes_goes_and_one_that_it_only_forgets_stays() {
+    let Some(pair) = repository().await else { return };
+    let (here, there) = (pair.laptop(), pair.guest());
+    write(&here.join(".gitignore"), "*.made\n");
+    for name in ["0.made", "1.made", "2.made", "3.made"] {
+        write(&here.join(name), name);
+    }
+    git(here, &["add", "--force", "."]);
+    git(here, &["commit", "--quiet", "-m", "ignored and tracked"]);
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    for (side, goes, stays) in [(here, "0.made", "1.made"), (there, "2.made", "3.made")] {
+        git(side, &["rm", "--quiet", goes]);
+        git(side, &["rm", "--quiet", "--cached", stays]);
+        git(side, &["commit", "--quiet", "-m", "no more"]);
+        eventually(goes, || !here.join(goes).exists() && !there.join(goes).exists()).await;
+        barrier(&live.asker(), Direction::Down).await;
+        assert_eq!([here, there].map(|side| read(&side.join(stays))), [stays; 2]);
+    }
+    live.end().await;
+}
