@@ -126,9 +126,14 @@ impl Engine {
         here: &Scan,
         kept_back: BTreeSet<TreePath>,
     ) {
-        let head = &mut self.state.head;
+        let (head, bases) = (&mut self.state.head, &self.state.bases);
         let goes = |step: &Step| matches!(step, Step::ToGuest(_) | Step::RemoveGuest);
-        if steps.iter().any(|(path, step)| goes(step) && has_rules(path)) {
+        // That rules go up is not enough: a sandbox can say that it never had them.
+        let is_edited = |path: &TreePath| {
+            let now = here.entries.get(path);
+            bases.get(path).is_some_and(|base| now.is_none_or(|it| !it.survived_as(&base.laptop)))
+        };
+        if steps.iter().any(|(path, step)| goes(step) && has_rules(path) && is_edited(path)) {
             head.kept_back.clear();
         }
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
@@ -159,6 +164,7 @@ pub(super) fn rules_behind_removals(
     behind.map(|(path, _)| path.clone()).collect()
 }
 
-fn has_rules(path: &TreePath) -> bool {
+/// Whether git reads from a file what to ignore.
+pub(super) fn has_rules(path: &TreePath) -> bool {
     path.name() == b".gitignore" || path.as_bytes() == b".git/info/exclude"
 }

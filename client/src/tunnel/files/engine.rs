@@ -26,7 +26,7 @@ use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
 use super::Progress;
-use super::commits::rules_behind_removals;
+use super::commits::{has_rules, rules_behind_removals};
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, Wish};
 use super::lookup::lookup;
@@ -695,7 +695,10 @@ impl Engine {
             let Some(base) = self.state.bases.get(&path) else { continue };
             let is = |now: Option<&Entry>, then| now.is_some_and(|now| now.is_version(then));
             let laptop = is(here.entries.get(&path), &base.laptop);
-            if !laptop && !is(self.state.guest.get(&path), &base.guest) {
+            // On the sandbox's word alone, rules that it wrote here would pass for the user's.
+            let is_believed = self.state.head.kept_back.is_empty() || !has_rules(&path);
+            let guest = is_believed && is(self.state.guest.get(&path), &base.guest);
+            if !laptop && !guest {
                 self.state.bases.remove(&path);
             }
         }

@@ -204,6 +204,28 @@ async fn secrets_stay_even_when_the_sandbox_changes_the_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rules_that_a_sandbox_wrote_and_then_lacks_are_not_the_users() {
+    let pair = Pair::new();
+    write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
+    write(&pair.laptop().join(".gitignore"), "/notes\n");
+    write(&pair.laptop().join("notes"), "mine");
+    pair.push().await;
+    write(&pair.guest().join(".gitignore"), "# nothing\n");
+    pair.pull().await;
+    fs::remove_dir_all(pair.guest()).unwrap();
+    fs::create_dir(pair.guest()).unwrap();
+    pair.push().await;
+    let report = pair.push().await;
+    assert_eq!(read(&pair.guest().join(".gitignore")), "# nothing\n", "the new tree is filled");
+    assert!(!pair.guest().join("notes").exists(), "{report:?}");
+
+    write(&pair.laptop().join(".gitignore"), "# nothing, and I mean it\n");
+    pair.push().await;
+    pair.push().await;
+    assert_eq!(read(&pair.guest().join("notes")), "mine", "the user has edited them");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn huge_and_sparse_files_cost_what_they_hold() {
     let pair = Pair::new();
     let huge = fs::File::create(pair.laptop().join("huge")).unwrap();
