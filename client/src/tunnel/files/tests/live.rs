@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::Notify;
 
 use towline_filesync::TreePath;
@@ -179,6 +180,31 @@ async fn an_edit_that_is_taken_back_after_the_daemon_died_stays_taken_back() {
             ("first".into(), "first".into())
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_that_a_sandbox_takes_back_after_the_daemon_died_are_not_the_users() {
+    let pair = Pair::new();
+    let (here, there) = (pair.laptop().join("d"), pair.guest().join("d"));
+    write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
+    write(&here.join(".gitignore"), "/notes\n");
+    write(&here.join("notes"), "mine");
+    pair.push().await;
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    // With its directory a file can be put aside and back, and look untouched.
+    let aside = pair.guest().with_file_name("aside");
+    write(&aside.join(".gitignore"), "");
+    let swap = || renameat_with(CWD, &there, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
+    swap();
+    eventually("the rules come", || text(here.join(".gitignore")).as_deref() == Some("")).await;
+    let killed = pair.saved_state();
+    live.end().await;
+    pair.restore_state(killed);
+    swap();
+    pair.push().await;
+    let report = pair.push().await;
+    assert!(!there.join("notes").exists(), "{report:?}");
 }
 
 /// What a command in the foreground asks for when its daemon died.
