@@ -24,6 +24,9 @@ finish() {
   status=$?
   tow rm zlib-demo >/dev/null 2>&1 || true
   tow down >/dev/null 2>&1 || true
+  # The demo's own daemon would wait half an hour for more work.
+  daemon=$(tow doctor 2>&1 | sed -n 's/.*daemon.*, pid \([0-9]*\),.*/\1/p')
+  [ -z "$daemon" ] || kill "$daemon" || true
   rm -rf "$runtime"
   [ "$status" = 0 ] || echo "the demo failed (exit $status); logs are under $demo/data/towline" >&2
 }
