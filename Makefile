@@ -68,6 +68,7 @@ bench-control: release ## Measure the control plane beside etcd, with up to 10,0
 
 bench-link: release ## Measure files and ports over an emulated link, beside rsync and ssh (a part: ARGS='--only files')
 	@tests/setup/packages.sh bench
+	$(TARGET)/release/towline-node-agent prepare
 	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --link $(ARGS)
 
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Measure with a real Cloud Hypervisor, nested
