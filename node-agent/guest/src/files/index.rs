@@ -40,6 +40,10 @@ pub(super) fn of(root: &Path) -> Arc<tokio::sync::Mutex<Index>> {
     static TREES: Mutex<BTreeMap<PathBuf, Arc<tokio::sync::Mutex<Index>>>> =
         Mutex::new(BTreeMap::new());
     let mut trees = TREES.lock().unwrap_or_else(PoisonError::into_inner);
+    if !trees.contains_key(root) {
+        // Each holds an inotify instance, of which a user has 128 on most systems.
+        trees.retain(|root, _| root.exists());
+    }
     let tree = trees.entry(root.to_owned()).or_insert_with(|| Arc::new(Index::fresh().into()));
     Arc::clone(tree)
 }

@@ -43,6 +43,10 @@ fn random_work_on_both_sides_ends_alike_and_loses_nothing() {
         drop(replay);
     }
     assert!(written > 0);
+    let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let open = open.filter_map(|fd| fs::read_link(fd.path()).ok());
+    let watching = open.filter(|what| what == Path::new("anon_inode:inotify")).count();
+    assert!(watching < 64, "{watching} inotify instances: later seeds and other tests get none");
 }
 
 /// Says which seed it was, if it fails.
