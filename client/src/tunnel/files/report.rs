@@ -42,7 +42,7 @@ pub struct Report {
     pub failed: Vec<(TreePath, String)>,
     /// What did not stop changing.
     pub unsettled: Vec<TreePath>,
-    /// Edits here are seen by commands only: the system watches too few directories.
+    /// Edits here are seen by commands only: the system watches too few directories, or none.
     pub unwatched: bool,
     /// Something that should be here by now is only in the sandbox.
     pub only_there: bool,
@@ -86,8 +86,9 @@ impl Report {
         lines.extend(self.stayed_here());
         if self.unwatched {
             lines.push(
-                "edits here reach the sandbox with the next command only: the folder has more \
-                 directories than this system watches (`sysctl fs.inotify.max_user_watches`)"
+                "edits here reach the sandbox with the next command only: the folder is on a \
+                 network or FUSE file system, or a limit of `sysctl fs.inotify` is reached (raise \
+                 `max_user_watches` or `max_user_instances`)"
                     .to_owned(),
             );
         }

@@ -54,10 +54,9 @@ impl Listing {
         self.seen.as_ref()?.watch.as_ref()?.descriptor().ok()
     }
 
-    /// Whether there are more directories than the system watches.
+    /// Whether the system watches only some of the directories, or none.
     pub fn is_blind(&self) -> bool {
-        let watch = self.seen.as_ref().and_then(|seen| seen.watch.as_ref());
-        watch.is_some_and(Watch::is_blind)
+        self.seen.as_ref().is_some_and(|seen| seen.watch.as_ref().is_none_or(Watch::is_blind))
     }
 
     /// Takes over what somebody knows to be at a path.
