@@ -1,7 +1,7 @@
 //! A published port, `ssh -L`, and TCP straight to the node; and who gets how much of a link that ours
 //! shares with TCP.
 
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -21,6 +21,8 @@ const OURS: u16 = 7777;
 const DIRECT: u16 = 7778;
 const FORWARDED: u16 = 7779;
 const LOOPBACK: &str = "127.0.0.1";
+/// Says a line at once. Who answers gets bytes without end.
+const SERVER: [&str; 4] = ["busybox", "sh", "-c", "echo; read -r more && exec cat /dev/zero"];
 const WINDOW: Duration = Duration::from_secs(5);
 const SHARED: Duration = Duration::from_secs(60);
 
@@ -31,7 +33,7 @@ const GOAL_REPLY: Duration = Duration::from_millis(2);
 /// Connections that are made for a first reply only.
 const REPLIES: usize = 15;
 
-/// Connections to a server that talks at once and without end.
+/// Connections to a server.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     /// Without what the server itself takes: it starts a program for each connection.
@@ -79,10 +81,10 @@ fn with_servers(
     let laptop = &bench.fleet.laptop;
     let published = OURS.to_string();
     create(laptop, NAME, &["--publish", &published]).map_err(anyhow::Error::msg)?;
-    let serve = ["nc", "-ll", "-p", &published, "-e", "cat", "/dev/zero"];
-    laptop.tow(["exec", "--no-sync", "-d", NAME, "--"].iter().chain(&serve)).finish(SHORT).ok();
+    let serve = ["exec", "--no-sync", "-d", NAME, "--", "nc", "-ll", "-p", &published, "-e"];
+    laptop.tow(serve.iter().chain(&SERVER)).finish(SHORT).ok();
     let mut direct = bench.lan().command(NODE, "busybox");
-    direct.args(["nc", "-ll", "-p", &DIRECT.to_string(), "-e", "cat", "/dev/zero"]);
+    direct.args(["nc", "-ll", "-p", &DIRECT.to_string(), "-e"]).args(SERVER);
     let _direct = Server(direct.stdin(Stdio::null()).spawn()?);
     let forward = format!("{FORWARDED}:{}:{DIRECT}", bench.ssh.address());
     let _forward = Server(bench.ssh.forward(&forward).spawn()?);
@@ -106,6 +108,9 @@ fn ask(
         let start = Instant::now();
         let mut stream = TcpStream::connect(at)?;
         stream.set_read_timeout(Some(SHORT))?;
+        if !window.is_zero() {
+            stream.write_all(b"\n")?;
+        }
         let mut buffer = vec![0; 1 << 16];
         stream.read_exact(&mut buffer[..1])?;
         let reply = start.elapsed();
@@ -144,12 +149,13 @@ fn look(bench: &Bench<'_>, replies: usize) -> anyhow::Result<Seen> {
     })
 }
 
-/// What ours and TCP get of a link that both use: of a few runs the one in the middle.
+/// What ours and TCP get of a link that both use: of a few runs the least fair one.
 fn shares(bench: &Bench<'_>) -> anyhow::Result<[f64; 2]> {
     let runs = (0..bench.few_runs()).map(|_| share(bench));
     let mut runs = runs.collect::<anyhow::Result<Vec<_>>>()?;
-    runs.sort_by(|[ours, theirs], [others, thirds]| (ours / theirs).total_cmp(&(others / thirds)));
-    Ok(runs[runs.len() / 2])
+    let unfairness = |[ours, theirs]: &[f64; 2]| (ours / theirs).max(theirs / ours);
+    runs.sort_by(|one, other| unfairness(other).total_cmp(&unfairness(one)));
+    Ok(runs[0])
 }
 
 /// Both at the same time.
@@ -205,7 +211,7 @@ fn with_loss(seen: &[Seen; 2]) -> Row {
 
 fn fairness(seen: &[[f64; 2]; 2]) -> Row {
     Row {
-        what: "ours beside one TCP connection with Cubic, for a minute",
+        what: "ours beside one TCP connection with Cubic, for a minute: the least fair run",
         goal: "neither has more than twice the other's",
         measured: pair(seen, |[ours, theirs]| format!("{ours:.0} and {theirs:.0}")) + " Mbit/s",
         met: seen.iter().all(|[ours, theirs]| *ours <= 2.0 * theirs && *theirs <= 2.0 * ours),

@@ -11,7 +11,7 @@ mod cubic;
 #[path = "../tests/congestion/link.rs"]
 mod link;
 
-use link::{Kind, Link, play};
+use link::{Kind, Link, first_minute};
 
 const MTU: u16 = 1452;
 const RATES: [f64; 4] = [1.0, 10.0, 100.0, 500.0];
@@ -21,10 +21,9 @@ const QUEUES: [(f64, &str); 2] = [(0.5, "shallow"), (4.0, "deep")];
 const LOSSES: [f64; 3] = [0.0, 1.0, 5.0];
 /// The second one begins later, as it does in life.
 const LATER_S: f64 = 3.0;
-const SECONDS: f64 = 90.0;
 
 fn main() {
-    for (other, what) in [(Kind::Cubic, "Cubic"), (Kind::Ours, "another one of ours")] {
+    for (other, what) in [(Kind::Linux, "Cubic"), (Kind::Ours, "another one of ours")] {
         println!("\nOurs and {what}, in Mbit/s:\n");
         println!("| round trip | queue | lost | 1 Mbit/s | 10 | 100 | 500 |");
         println!("|---|---|---|---|---|---|---|");
@@ -38,12 +37,10 @@ fn main() {
                             queue,
                             loss_percent,
                             burst_ms: 0.0,
+                            busy_ms: 0.0,
                             then: None,
                         };
-                        let both =
-                            play(&link, &[(Kind::Ours, 0.0), (other, LATER_S)], SECONDS).mbit;
-                        let digits = usize::from(mbit < 100.0);
-                        format!("{:.digits$} / {:.digits$}", both[0], both[1])
+                        cell(&link, other)
                     });
                     println!(
                         "| {round_trip_ms} ms | {depth} | {loss_percent} % | {} |",
@@ -53,4 +50,18 @@ fn main() {
             }
         }
     }
+}
+
+fn cell(link: &Link, other: Kind) -> String {
+    let beside = |first| first_minute(link, &[(first, 0.0), (other, LATER_S)]).mbit;
+    let shown =
+        |mbit: f64| format!("{mbit:.*}", usize::from(mbit < 10.0) + usize::from(mbit < 1.0));
+    let both = beside(Kind::Ours);
+    let shares = format!("{} / {}", shown(both[0]), shown(both[1]));
+    if matches!(other, Kind::Ours) || link.loss_percent == 0.0 {
+        return shares;
+    }
+    // It cannot use half of such a link, whoever is beside it.
+    let cubics = beside(other);
+    format!("{shares} ({})", shown(cubics[0].midpoint(cubics[1])))
 }

@@ -15,13 +15,16 @@
 //!   of the path as their number, several such connections share a link equally, and the queue stays
 //!   below a few milliseconds.
 //! - **Contended**, others fill the queue, and who did not would get nothing: the window grows and
-//!   shrinks as Cubic's does (RFC 9438), but not for losses that chance explains.
+//!   shrinks as Cubic's does (RFC 9438), but not for losses that chance explains. That alone is not fair: paced
+//!   packets slip into a full queue where TCP's bursts are lost. So it measures what the link carries for
+//!   all, and takes more than half of that only where the others leave it.
 //! - **Drain** halves what is on its way. It shows the path's own delay, and whether a queue is ours.
 //! - A delay that is the same whatever is sent is no queue: the path has become longer, and is measured anew.
 //!
 //! It decides from what it is told, without a clock or sockets; [`controller`] puts it into quinn.
-//! `tests/congestion` plays it on simulated links, beside Cubic. Decision 0029 says more.
+//! `tests/congestion` plays it on simulated links, beside Cubic. Decisions 0029 and 0040 say more.
 
+mod capacity;
 mod chance;
 pub(crate) mod controller;
 mod cubic;
@@ -31,6 +34,7 @@ mod level;
 
 use std::time::Duration;
 
+use capacity::{Capacity, Round};
 use chance::Chance;
 use cubic::Cubic;
 use delays::Delays;
@@ -48,8 +52,19 @@ const DRAIN_EVERY_S: f64 = 10.0;
 const DOUBT_S: f64 = 15.0;
 /// The shortest round trip is believed for so long without being seen again.
 const FLOOR_AGE_MAX_S: f64 = 60.0;
+/// A radio or a processor that wakes up makes a round later by up to so much.
+const WAKING_S: f64 = 0.03;
 /// Lost packets that are sent on top of what the path holds, at most this share.
 const MADE_UP_MAX: f64 = 0.06;
+/// Of a link that others want, too. A little more than half: each overflow takes some away.
+const SHARE_MAX: f64 = 0.55;
+/// Who has less grows three times as fast, for so long after the others came: Cubic takes minutes to make room.
+const SHARE_LEAST: f64 = 0.42;
+const NEWCOMER_S: f64 = 30.0;
+/// Who has less is not alone, though a drain empties the queue.
+const SHARE_ALONE: f64 = 0.75;
+/// A round that measures the link is lighter by this share at most.
+const LIGHTER_MAX: f64 = 0.2;
 
 /// Sends, arrivals and losses in, a window out. Bytes and seconds are floats: what counts are their
 /// quotients.
@@ -64,6 +79,7 @@ pub struct Congestion {
     delays: Delays,
     chance: Chance,
     level: Level,
+    capacity: Capacity,
     /// The window at the start and while contended.
     cubic: Cubic,
     rounds: u64,
@@ -71,12 +87,15 @@ pub struct Congestion {
     steady_since: u64,
     /// The application had less to send than it was allowed to.
     limited: bool,
+    /// The round before this one was a trickle.
+    has_rested: bool,
     /// Packets lost in this round by a queue, as it seems.
     round_lost: f64,
     /// Packets sent before were answered already.
     cut_at: f64,
     drained_at: f64,
-    /// When the others were gone.
+    /// When the others came, and when they were gone.
+    contended_at: f64,
     alone_at: f64,
     /// Rounds in a row with a queue that is not ours.
     strange_rounds: u32,
@@ -109,13 +128,16 @@ impl Congestion {
             delays: Delays::default(),
             chance: Chance::default(),
             level: Level::default(),
+            capacity: Capacity::default(),
             cubic: Cubic::new(f64::from(INITIAL_PACKETS) * mtu),
             rounds: 0,
             steady_since: 0,
             limited: false,
+            has_rested: false,
             round_lost: 0.0,
             cut_at: -1.0,
             drained_at: 0.0,
+            contended_at: 0.0,
             alone_at: f64::MIN,
             strange_rounds: 0,
             start_rate: 0.0,
@@ -134,7 +156,7 @@ impl Congestion {
                 self.cubic.window.min((2.0 * self.held() + self.extra()).max(initial))
             }
             Phase::Start => self.cubic.window,
-            Phase::Steady if self.contended => self.cubic.window,
+            Phase::Steady if self.contended => self.contending() - self.capacity.left_out(),
             Phase::Steady => self.filling(),
             Phase::Drain(_) => self.held() / 2.0,
         };
@@ -148,7 +170,7 @@ impl Congestion {
 
     /// Bytes were sent.
     pub fn sent(&mut self, now: Duration, bytes: u64) {
-        self.delivery.sent(now.as_secs_f64(), self.in_flight <= 0.0);
+        self.delivery.sent(now.as_secs_f64(), self.in_flight);
         self.in_flight += float(bytes);
     }
 
@@ -169,7 +191,7 @@ impl Congestion {
         match self.phase {
             _ if limited => {}
             Phase::Start => self.cubic.window += bytes,
-            Phase::Steady if self.contended => {
+            Phase::Steady if self.contended && self.cubic.window < self.ceiling() => {
                 self.cubic.grow(now + self.delays.floor, bytes, self.mtu);
             }
             Phase::Steady | Phase::Drain(_) => {}
@@ -223,6 +245,7 @@ impl Congestion {
         self.contended = false;
         self.cubic.window = AGAIN_PACKETS * self.mtu;
         self.delivery.forget();
+        self.capacity = Capacity::default();
         (self.start_rate, self.full_rounds) = (0.0, 0);
     }
 
@@ -239,7 +262,11 @@ impl Congestion {
             self.end_start(now);
             return;
         }
-        self.cubic.shrink(now, self.window(), self.mtu);
+        self.capacity.disturb();
+        self.level.forget(); // a queue that is full is level, too
+        // Not the window of a drain or of a light round: that is small for a moment only.
+        let window = if self.contended { self.contending() } else { self.filling() };
+        self.cubic.shrink(now, window, self.mtu);
         if !self.contended {
             self.contend(now);
         }
@@ -255,11 +282,20 @@ impl Congestion {
 
     fn settle(&mut self) {
         self.phase = Phase::Steady;
+        self.capacity.disturb();
         self.steady_since = self.rounds;
+    }
+
+    /// With the window of before: the others gave up nothing while we made room for them.
+    fn join_others(&mut self, now: f64) {
+        self.cubic.hold(now, self.cubic.window);
+        self.contend(now);
     }
 
     fn contend(&mut self, now: f64) {
         self.contended = true;
+        self.contended_at = now;
+        self.capacity.disturb();
         self.strange_rounds = 0;
         self.drained_at = now;
         self.delays.expect_dip(now, f64::MAX);
@@ -277,8 +313,26 @@ impl Congestion {
     /// Fills the path and a little of its queue, whatever chance takes away and however late the
     /// other end tells of arrivals.
     fn filling(&self) -> f64 {
-        let held = self.delivery.rate() * (self.delays.floor + self.delays.spread);
+        // So many are lost where the queue has no room for the spread.
+        let overflows = self.chance.share() > 2.0 * MADE_UP_MAX;
+        let spread = if overflows { 0.0 } else { self.delays.spread };
+        let held = self.delivery.rate() * (self.delays.floor + spread);
         held / (1.0 - self.chance.share().min(MADE_UP_MAX)) + self.extra()
+    }
+
+    fn contending(&self) -> f64 {
+        self.cubic.window.min(self.ceiling())
+    }
+
+    /// Half of the link, or what the others leave of it.
+    fn ceiling(&self) -> f64 {
+        let Some(capacity) = self.capacity.rate() else { return f64::MAX };
+        (SHARE_MAX * capacity * self.delays.mean).max(self.filling())
+    }
+
+    /// Whether a rate is known to be below this share of the link.
+    fn has_less_than(&self, share: f64, rate: f64) -> bool {
+        self.capacity.rate().is_some_and(|capacity| rate < share * capacity)
     }
 
     /// As far as the last packet saw.
@@ -299,15 +353,19 @@ impl Congestion {
         self.rounds += 1;
         let rate = self.delivery.end_round(self.limited);
         let steady = self.phase == Phase::Steady && self.rounds > self.steady_since + 4;
-        let least = self.delays.end_round(steady);
+        // QUIC tells of every second packet. Who has little to send makes pauses himself.
+        let usual = if self.limited { f64::MAX } else { 2.0 * self.mtu / self.delivery.rate() };
+        let least = self.delays.end_round(steady, usual);
         let queue = least - self.delays.floor;
-        if !self.trickles() {
+        if self.trickles() {
+            self.capacity = Capacity::default(); // the link may be another one when there is more to send
+        } else {
             self.level.note(queue, self.delivery.last_round());
         }
         match self.phase {
-            _ if self.is_longer() => self.start_again(now, least),
+            _ if self.is_longer() || self.wakes_elsewhere(queue) => self.start_again(now, least),
             Phase::Start => self.start_round(now, rate, queue),
-            Phase::Steady if self.contended => self.contended_round(now),
+            Phase::Steady if self.contended => self.contended_round(now, queue),
             Phase::Steady => self.alone_round(now, rate, queue),
             Phase::Drain(None) => {
                 if self.in_flight <= (0.6 * self.held()).max((LEAST_PACKETS + 1.0) * self.mtu) {
@@ -318,6 +376,7 @@ impl Congestion {
             Phase::Drain(Some(_)) => {}
         }
         self.round_lost = 0.0;
+        self.has_rested = self.trickles();
         self.limited = false;
     }
 
@@ -330,6 +389,12 @@ impl Congestion {
     fn is_longer(&self) -> bool {
         let rate = self.alone_rate.max(self.delivery.rate());
         !self.trickles() && self.level.is_no_queue(rate)
+    }
+
+    /// Whether the first round after a rest takes twice as long as the path did. Be it another path or the queue
+    /// of others: the window of before is of no use, and would take many seconds to grow.
+    fn wakes_elsewhere(&self, queue: f64) -> bool {
+        self.has_rested && !self.trickles() && queue > self.delays.floor.max(WAKING_S)
     }
 
     /// Finds out what a path of this delay holds, from what it has just carried.
@@ -370,21 +435,28 @@ impl Congestion {
         if !self.trickles() {
             self.strange_rounds = if queue > ours { self.strange_rounds + 1 } else { 0 };
         }
-        let rate = self.delivery.rate();
-        let fell = rate < 0.7 * self.best_rate;
+        let (rate, fell) = (self.delivery.rate(), self.has_fallen());
         let doubt = now - self.alone_at < DOUBT_S;
         if self.strange_rounds >= 4 || fell && doubt {
-            // Others that only seemed gone gave up nothing meanwhile, so neither do we.
-            let keeps = if doubt { 1.0 } else { 0.7 };
-            self.cubic.hold(now, keeps * self.cubic.window);
-            self.contend(now);
+            self.join_others(now);
         } else if self.drain_due(now, DRAIN_EVERY_S) || fell && now - self.drained_at > 1.0 {
             self.phase = Phase::Drain(None);
         }
         self.best_rate = self.best_rate.max(rate);
     }
 
-    fn contended_round(&mut self, now: f64) {
+    fn has_fallen(&self) -> bool {
+        self.delivery.rate() < 0.7 * self.best_rate
+    }
+
+    fn contended_round(&mut self, now: f64, queue: f64) {
+        let round = Round { load: self.delivery.last_load(), round_trip: self.delays.mean };
+        let spare = round.load * (queue / round.round_trip).min(LIGHTER_MAX);
+        self.capacity.end_round(round, if spare >= self.mtu { spare } else { 0.0 });
+        let is_new = now - self.contended_at < NEWCOMER_S && !self.limited;
+        if is_new && self.has_less_than(SHARE_LEAST, self.cubic.window / round.round_trip) {
+            self.cubic.skip(2.0 * round.round_trip);
+        }
         let every = (30.0 * self.delays.smoothed).max(DRAIN_EVERY_S);
         let is_due = self.drain_due(now, every) || now - self.drained_at > 2.0 * every;
         // With less on its way it shows whether what has come so suddenly is a queue at all.
@@ -406,12 +478,16 @@ impl Congestion {
         self.drained_at = now;
         self.delays.expect_dip(now, least);
         self.settle();
+        if !self.contended && !empty && self.has_fallen() {
+            // Who took this delay for the path's own would yield to the others for good.
+            return self.join_others(now);
+        }
         if !self.contended || now - self.delays.floor_at > FLOOR_AGE_MAX_S {
             self.delays.set_floor(now, least);
         }
         if !self.contended {
             self.alone_rate = self.delivery.rate();
-        } else if empty {
+        } else if empty && !self.has_less_than(SHARE_ALONE, self.delivery.rate()) {
             self.contended = false;
             self.strange_rounds = 0;
             self.alone_at = now;

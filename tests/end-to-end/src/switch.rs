@@ -25,6 +25,8 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Ethernet's own, which does not count towards a link's rate.
 const HEADER: usize = 14;
+/// Frames of this type are not lost: they do not travel on a far link, and Linux asks again only after a second.
+const ARP: [u8; 2] = [8, 6];
 
 /// How the way to each machine is.
 #[derive(Debug, Clone, Copy, Default)]
@@ -171,7 +173,9 @@ fn carry(ports: &[OwnedFd], weather: &Weather) {
                     None => 0..ports.len(),
                 };
                 for target in targets.filter(|target| *target != from) {
-                    if moments.below(1000) >= link.lost_permille {
+                    if frame.get(12..HEADER) == Some(&ARP)
+                        || moments.below(1000) >= link.lost_permille
+                    {
                         ways[target].take(Instant::now(), &link, frame);
                     }
                 }

@@ -30,6 +30,11 @@ impl Cubic {
         *self = Self { since: now, ..Self::new(window) };
     }
 
+    /// Goes on as if so many more seconds had passed.
+    pub(super) fn skip(&mut self, seconds: f64) {
+        self.since -= seconds;
+    }
+
     /// A queue overflowed under this window.
     pub(super) fn shrink(&mut self, now: f64, window: f64, mtu: f64) {
         self.hold(now, SHRINKS_TO * window);

@@ -2,6 +2,8 @@
 
 /// The longest queue is remembered for so long, at least.
 const LONGEST_S: f64 = 5.0;
+/// A longer pause in what the other end tells is not made up for.
+const PAUSE_MAX_S: f64 = 0.05;
 
 #[derive(Debug, Clone)]
 pub(super) struct Delays {
@@ -9,6 +11,8 @@ pub(super) struct Delays {
     pub(super) floor: f64,
     pub(super) floor_at: f64,
     pub(super) smoothed: f64,
+    /// Of the last round.
+    pub(super) mean: f64,
     latest: f64,
     /// How much later than the first packets of a round the others arrive, though no queue grows:
     /// wireless links and lazy receivers tell of arrivals in bursts.
@@ -22,6 +26,9 @@ pub(super) struct Delays {
     round_least: f64,
     round_sum: f64,
     round_count: f64,
+    /// When an arrival was told last, and the longest wait for one in this round that made a packet late.
+    seen_at: f64,
+    round_pause: f64,
 }
 
 impl Default for Delays {
@@ -30,6 +37,7 @@ impl Default for Delays {
             floor: f64::MAX,
             floor_at: 0.0,
             smoothed: 0.1,
+            mean: 0.0,
             latest: 0.0,
             spread: 0.0,
             dip: f64::MAX,
@@ -40,6 +48,8 @@ impl Default for Delays {
             round_least: f64::MAX,
             round_sum: 0.0,
             round_count: 0.0,
+            seen_at: 0.0,
+            round_pause: 0.0,
         }
     }
 }
@@ -58,6 +68,8 @@ impl Delays {
         if round_trip <= self.floor {
             self.set_floor(now, round_trip);
         }
+        self.round_pause = self.round_pause.max(self.queue().min(now - self.seen_at));
+        self.seen_at = now;
         let depth = self.smoothed - self.dip;
         let again = depth > 0.05 * self.smoothed && round_trip <= self.dip + 0.15 * depth;
         if round_trip < self.dip || again {
@@ -92,12 +104,17 @@ impl Delays {
     }
 
     /// The shortest round trip of a round that ends. If it was a `steady` one, it shows the spread.
-    pub(super) fn end_round(&mut self, steady: bool) -> f64 {
+    /// `usual`: so many seconds pass between two words of arrivals where nothing holds them up.
+    pub(super) fn end_round(&mut self, steady: bool, usual: f64) -> f64 {
         let least = self.round_least;
+        self.mean = self.round_sum / self.round_count.max(1.0);
         if steady && self.round_count > 0.0 {
-            let spread = 2.0 * (self.round_sum / self.round_count - least);
-            self.spread += (spread.min(0.01 + self.floor / 4.0) - self.spread) / 4.0;
+            let spread = (2.0 * (self.mean - least)).min(0.01 + self.floor / 4.0);
+            // Where a whole window is told of at once, its packets are all as late, and it is too small.
+            let pause = (self.round_pause - usual).min(PAUSE_MAX_S);
+            self.spread += (spread.max(pause) - self.spread) / 4.0;
         }
+        self.round_pause = 0.0;
         (self.round_least, self.round_sum, self.round_count) = (f64::MAX, 0.0, 0.0);
         least
     }

@@ -10,6 +10,7 @@ const SENDS_MAX: usize = 20_000;
 #[derive(Debug, Clone, Copy)]
 struct Send {
     at: f64,
+    in_flight: f64,
     delivered: f64,
     delivered_at: f64,
     newest_at: f64,
@@ -29,19 +30,23 @@ pub(super) struct Delivery {
     last_round: f64,
     round_rate: f64,
     rates: VecDeque<f64>,
+    /// What was on its way when they were sent: summed over the bytes of this round, and the mean of the last.
+    round_load: f64,
+    last_load: f64,
 }
 
 impl Delivery {
-    /// `idle`: nothing was on its way, so the time until now says nothing about the path.
-    pub(super) fn sent(&mut self, now: f64, idle: bool) {
-        if idle {
+    /// `in_flight`: the bytes that were on their way before.
+    pub(super) fn sent(&mut self, now: f64, in_flight: f64) {
+        if in_flight <= 0.0 {
+            // The time until now says nothing about the path.
             (self.delivered_at, self.newest_at) = (now, now);
         }
         if self.sends.len() == SENDS_MAX {
             self.sends.pop_front();
         }
         let Self { delivered, delivered_at, newest_at, .. } = *self;
-        self.sends.push_back(Send { at: now, delivered, delivered_at, newest_at });
+        self.sends.push_back(Send { at: now, in_flight, delivered, delivered_at, newest_at });
     }
 
     pub(super) fn arrived(&mut self, now: f64, sent: f64, bytes: f64) {
@@ -52,6 +57,7 @@ impl Delivery {
         }
         if let Some(send) = self.sends.front().filter(|send| send.at <= sent) {
             self.sample = Some(Send { at: sent, ..*send });
+            self.round_load += bytes * send.in_flight;
         }
     }
 
@@ -77,6 +83,7 @@ impl Delivery {
             }
         }
         self.last_round = self.delivered - self.round_since;
+        self.last_load = std::mem::take(&mut self.round_load) / self.last_round.max(1.0);
         self.round_since = self.delivered;
         self.round_rate = 0.0;
         rate
@@ -90,6 +97,11 @@ impl Delivery {
     /// Bytes that arrived in the last round.
     pub(super) fn last_round(&self) -> f64 {
         self.last_round
+    }
+
+    /// Bytes that were on their way with those, in the mean.
+    pub(super) fn last_load(&self) -> f64 {
+        self.last_load
     }
 
     pub(super) fn forget(&mut self) {

@@ -13,6 +13,8 @@ use super::cubic::Cubic;
 const PACKET: f64 = MTU as f64;
 /// No router's queue is shorter, in packets.
 const QUEUE_LEAST: f64 = 30.0;
+/// Packets that [`Kind::Linux`] sends at once, at most.
+const BURST: f64 = 4.0;
 /// The last seconds are measured.
 const MEASURED_S: f64 = 30.0;
 
@@ -25,6 +27,8 @@ pub(crate) struct Link {
     pub(crate) loss_percent: f64,
     /// Acknowledgements come together, so often.
     pub(crate) burst_ms: f64,
+    /// From the first second on the other end is busy: it looks at what came after pauses of up to so long.
+    pub(crate) busy_ms: f64,
     /// From this second on it has another rate and round trip.
     pub(crate) then: Option<(f64, f64, f64)>,
 }
@@ -33,6 +37,11 @@ pub(crate) struct Link {
 pub(crate) enum Kind {
     Ours,
     Cubic,
+    /// Cubic as Linux sends it: several packets at once (TSO). Of a full queue it hears more often than one
+    /// who paces.
+    Linux,
+    /// Cubic from a server that is so many milliseconds further away.
+    Far(f64),
 }
 
 pub(crate) struct Outcome {
@@ -50,6 +59,16 @@ impl Outcome {
 
 /// Plays so many seconds with senders that begin at these.
 pub(crate) fn play(link: &Link, senders: &[(Kind, f64)], seconds: f64) -> Outcome {
+    measure(link, senders, seconds, MEASURED_S)
+}
+
+/// The minute from when the last sender begins.
+pub(crate) fn first_minute(link: &Link, senders: &[(Kind, f64)]) -> Outcome {
+    let last = senders.iter().map(|(_, at)| *at).fold(0.0, f64::max);
+    measure(link, senders, last + 60.0, 60.0)
+}
+
+fn measure(link: &Link, senders: &[(Kind, f64)], seconds: f64, measured: f64) -> Outcome {
     let mut play = Play {
         events: BinaryHeap::new(),
         count: 0,
@@ -58,6 +77,7 @@ pub(crate) fn play(link: &Link, senders: &[(Kind, f64)], seconds: f64) -> Outcom
         round_trip: link.round_trip_ms / 1e3,
         queue: 0.0,
         free_at: 0.0,
+        looks_at: 1.0,
         link,
         senders: senders.iter().map(|&(kind, at)| Sender::new(kind, at)).collect(),
         queued: Vec::new(),
@@ -66,7 +86,7 @@ pub(crate) fn play(link: &Link, senders: &[(Kind, f64)], seconds: f64) -> Outcom
     for (sender, &(_, at)) in senders.iter().enumerate() {
         play.later(at, What::Look { sender });
     }
-    let from = seconds - MEASURED_S;
+    let from = seconds - measured;
     let mut before = None;
     while let Some(event) = play.events.pop().filter(|event| event.at < seconds) {
         if event.at >= from && before.is_none() {
@@ -77,7 +97,7 @@ pub(crate) fn play(link: &Link, senders: &[(Kind, f64)], seconds: f64) -> Outcom
     }
     play.queued.sort_by(f64::total_cmp);
     let arrived = play.senders.iter().zip(before.unwrap());
-    let mbit = arrived.map(|(sender, before)| (sender.arrived - before) * 8e-6 / MEASURED_S);
+    let mbit = arrived.map(|(sender, before)| (sender.arrived - before) * 8e-6 / measured);
     Outcome { mbit: mbit.collect(), queued: play.queued }
 }
 
@@ -127,6 +147,7 @@ struct Packet {
 }
 
 struct Sender {
+    kind: Kind,
     control: Control,
     began: f64,
     next: u64,
@@ -144,9 +165,10 @@ struct Sender {
 impl Sender {
     fn new(kind: Kind, began: f64) -> Self {
         Self {
+            kind,
             control: match kind {
                 Kind::Ours => Control::Ours(Box::new(Congestion::new(MTU))),
-                Kind::Cubic => Control::Cubic(Cubic::default()),
+                Kind::Cubic | Kind::Linux | Kind::Far(_) => Control::Cubic(Cubic::default()),
             },
             began,
             next: 0,
@@ -224,6 +246,12 @@ impl Sender {
         }
     }
 
+    /// Whether it waits until the window has room for a burst.
+    fn defers(&self) -> bool {
+        let burst = (self.window() / 8.0).min(BURST * PACKET);
+        matches!(self.kind, Kind::Linux) && self.in_flight + burst > self.window()
+    }
+
     /// Whether the pacer lets a packet go; else when it will.
     fn pace(&mut self, now: f64) -> Result<(), f64> {
         if let Control::Cubic(_) = self.control {
@@ -253,6 +281,8 @@ struct Play<'a> {
     queue: f64,
     /// When the link has sent all that waits.
     free_at: f64,
+    /// When a busy other end looks next.
+    looks_at: f64,
     senders: Vec<Sender>,
     queued: Vec<f64>,
 }
@@ -288,6 +318,10 @@ impl Play<'_> {
     }
 
     fn send(&mut self, now: f64, index: usize) {
+        if self.senders[index].defers() {
+            return;
+        }
+        let further = if let Kind::Far(ms) = self.senders[index].kind { ms / 1e3 } else { 0.0 };
         while self.senders[index].in_flight + PACKET <= self.senders[index].window() {
             let sender = &mut self.senders[index];
             if let Err(until) = sender.pace(now) {
@@ -306,7 +340,7 @@ impl Play<'_> {
                 congestion.sent(at, MTU.into());
             }
             if let Some(at) = self.carry(now) {
-                self.later(at, What::Acknowledged { sender: index, number });
+                self.later(at + further, What::Acknowledged { sender: index, number });
             }
         }
     }
@@ -321,6 +355,12 @@ impl Play<'_> {
         self.queued.push(waits);
         self.free_at = now + waits + PACKET / self.rate;
         let at = self.free_at + self.round_trip;
+        if self.link.busy_ms > 0.0 && at > 1.0 {
+            while self.looks_at < at {
+                self.looks_at += self.draws() * self.link.busy_ms / 1e3;
+            }
+            return Some(self.looks_at);
+        }
         let burst = self.link.burst_ms / 1e3;
         Some(if burst > 0.0 { (at / burst).ceil() * burst } else { at })
     }

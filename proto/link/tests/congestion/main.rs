@@ -8,14 +8,14 @@ mod link;
 
 use std::time::Duration;
 
-use link::{Kind, Link, Outcome, play};
+use link::{Kind, Link, Outcome, first_minute, play};
 use proptest::prelude::*;
 use towline_link::congestion::Congestion;
 
 const MTU: u16 = 1452;
 
 fn link(mbit: f64, round_trip_ms: f64, queue: f64, loss_percent: f64) -> Link {
-    Link { mbit, round_trip_ms, queue, loss_percent, burst_ms: 0.0, then: None }
+    Link { mbit, round_trip_ms, queue, loss_percent, burst_ms: 0.0, busy_ms: 0.0, then: None }
 }
 
 fn show(what: &str, link: &Link, outcome: &Outcome) {
@@ -54,6 +54,19 @@ fn arrivals_that_are_told_in_bursts_cost_little() {
     }
 }
 
+/// A whole window that is told of at once looks like a slow link, and a smaller one like a slower link.
+#[test]
+fn a_busy_machine_at_the_other_end_is_not_taken_for_a_slow_link() {
+    for (round_trip_ms, burst_ms, busy_ms) in [(0.1, 0.0, 30.0), (2.0, 0.0, 30.0), (2.0, 1.0, 0.0)]
+    {
+        let near = link(300.0, round_trip_ms, 50.0 / round_trip_ms, 0.0);
+        let link = Link { burst_ms, busy_ms, ..near };
+        let ours = play(&link, &[(Kind::Ours, 0.0)], 35.0);
+        show(&format!("told within {} ms", burst_ms + busy_ms), &link, &ours);
+        assert!(ours.mbit[0] > 240.0, "{:?}", ours.mbit);
+    }
+}
+
 #[test]
 fn cubic_beside_it_gets_a_fair_share_and_leaves_one() {
     for (mbit, round_trip_ms, queue) in
@@ -63,8 +76,33 @@ fn cubic_beside_it_gets_a_fair_share_and_leaves_one() {
         let both = play(&link, &[(Kind::Ours, 0.0), (Kind::Cubic, 3.0)], 60.0);
         show("ours and cubic", &link, &both);
         let ratio = both.mbit[0] / both.mbit[1];
-        assert!((0.4..2.5).contains(&ratio), "{:?}", both.mbit);
+        assert!((0.5..2.0).contains(&ratio), "{:?}", both.mbit);
     }
+}
+
+/// Linux's bursts are lost at a full queue where paced packets are not; and who comes late has never seen the
+/// path without one.
+#[test]
+fn in_the_first_minute_neither_has_twice_the_others_whoever_came_first() {
+    for (mbit, round_trip_ms, queue) in [(10.0, 1.0, 3.0), (40.0, 20.0, 3.0), (40.0, 80.0, 1.0)] {
+        for other in [Kind::Linux, Kind::Ours] {
+            for (ours_at, other_at) in [(0.0, 10.0), (0.0, 0.01), (10.0, 0.0)] {
+                let link = link(mbit, round_trip_ms, queue, 0.0);
+                let both = first_minute(&link, &[(Kind::Ours, ours_at), (other, other_at)]);
+                show(&format!("ours at {ours_at} s, {other:?} at {other_at}"), &link, &both);
+                assert!((0.5..2.0).contains(&(both.mbit[0] / both.mbit[1])), "{:?}", both.mbit);
+            }
+        }
+    }
+}
+
+/// It takes long to fill what is left to it: half of the link is no reason to leave the rest unused.
+#[test]
+fn what_a_far_connection_leaves_is_used() {
+    let link = link(40.0, 20.0, 0.5, 0.0);
+    let both = first_minute(&link, &[(Kind::Ours, 0.0), (Kind::Far(100.0), 3.0)]);
+    show("ours and cubic from afar", &link, &both);
+    assert!(both.mbit[0] > 20.0 && both.mbit.iter().sum::<f64>() > 38.0, "{:?}", both.mbit);
 }
 
 /// There Cubic takes long to fill the queue again after it shrank, and seems gone meanwhile.
@@ -151,6 +189,28 @@ fn a_trickle_before_leaves_the_start_as_quick_as_it_is() {
         congestion.told_arrivals(sent + ms(20), 0);
     }
     assert!(congestion.window() > 8.0 * begun, "{} after {begun}", congestion.window());
+}
+
+/// A laptop that was beside its node, and is far from it when it next has something to send.
+#[test]
+fn after_a_rest_a_much_longer_path_is_begun_as_a_new_one() {
+    let mut congestion = Congestion::new(MTU);
+    let mut now = Duration::ZERO;
+    // So many packets at most, which take so long; returns how many went.
+    let mut round = |most: u32, takes_ms: u64| {
+        let packets = most.min((congestion.window() / f64::from(MTU)) as u32);
+        (0..packets).for_each(|_| congestion.sent(now, MTU.into()));
+        let sent = now;
+        now += Duration::from_millis(takes_ms);
+        (0..packets).for_each(|_| congestion.arrived(now, sent, MTU.into(), most == 1));
+        congestion.told_arrivals(now, 0);
+        packets
+    };
+    (0..30).for_each(|_| _ = round(10, 1));
+    round(1, 1);
+    // A delay that wavers does not show that it is no queue.
+    let sent = [80, 95, 82, 90, 81, 93, 80].map(|takes_ms| round(u32::MAX, takes_ms));
+    assert!(sent[6] > 100, "{sent:?}");
 }
 
 #[derive(Debug, Clone)]
