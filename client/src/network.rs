@@ -1,5 +1,5 @@
 //! Waiting for a network that is away. The kernel tells when this machine gets an address or a route
-//! (rtnetlink(7)), and whoever waits tries again at once.
+//! (rtnetlink(7)), and whoever waits tries again at once. So they do when one of them has got through.
 //!
 //! That only makes waits shorter: where nothing is told, they end by their time.
 
@@ -22,6 +22,7 @@ const ATTEMPTS_MAX: usize = 4;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 static CHANGED: Notify = Notify::const_new();
+static LINKED: Notify = Notify::const_new();
 
 /// Returns when this machine's addresses or routes have changed.
 pub(crate) async fn changed() {
@@ -35,9 +36,19 @@ pub(crate) async fn changed() {
     CHANGED.notified().await;
 }
 
-/// Waits so long from now, or until the network has changed.
+/// A link to a node was made: that ends all pauses of this process.
+pub(crate) fn linked() {
+    LINKED.notify_waiters();
+}
+
+/// Waits so long from now, or until the network has changed or a link was made.
 pub(crate) fn pause(most: Duration) -> impl Future<Output = ()> {
-    let waiting = timeout(most, changed());
+    let waiting = timeout(most, async {
+        tokio::select! {
+            () = changed() => {}
+            () = LINKED.notified() => {}
+        }
+    });
     async { waiting.await.unwrap_or_default() }
 }
 
@@ -137,6 +148,14 @@ mod tests {
         }
         assert_eq!(made.get(), 3);
         assert_eq!(insist(|| async { Err::<(), _>("refused") }).await, Err("refused"));
+    }
+
+    #[tokio::test]
+    async fn whoever_gets_through_ends_the_pauses_of_the_others() {
+        let mut waiting = Box::pin(pause(Duration::from_secs(3600)));
+        assert!((&mut waiting).now_or_never().is_none());
+        linked();
+        assert!(waiting.now_or_never().is_some());
     }
 
     #[tokio::test]

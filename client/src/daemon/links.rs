@@ -101,6 +101,7 @@ impl Links {
         tokio::spawn(follow_network(link.connection.clone()));
         tokio::spawn(watch(Arc::downgrade(self), (node, endpoint.to_owned()), link.clone()));
         *current = Some(link);
+        network::linked();
         Ok(lease)
     }
 

@@ -96,6 +96,25 @@ impl RetryBudget {
     }
 }
 
+/// Makes an attempt, and beside it a new one whenever nothing was heard for so long. The first one stays, for a
+/// peer that is further away; whichever ends first counts.
+pub(crate) async fn insist<F: Future>(every: Duration, attempt: impl Fn() -> F) -> F::Output {
+    let first = attempt();
+    let others = async {
+        tokio::time::sleep(every).await;
+        loop {
+            if let Ok(ended) = tokio::time::timeout(every, attempt()).await {
+                return ended;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = first => ended,
+        ended = others => ended,
+    }
+}
+
 /// Calls until it succeeds, fails for good, or deadline or budget are used up; then the last error.
 pub async fn retry<T, F, Fut>(
     policy: RetryPolicy,
@@ -131,6 +150,24 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_first_attempt_may_take_long_and_need_not_be_waited_for() {
+        // Only one is answered, once four were made.
+        for answered in [0, 3] {
+            let made = std::cell::Cell::new(0);
+            let attempt = || async {
+                let number = made.replace(made.get() + 1);
+                while number != answered || made.get() < 4 {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+                number
+            };
+            let insisting = insist(Duration::from_millis(5), attempt);
+            let ended = tokio::time::timeout(Duration::from_secs(60), insisting).await;
+            assert_eq!(ended, Ok(answered));
+        }
+    }
 
     fn quick() -> RetryPolicy {
         let ms = Duration::from_millis;

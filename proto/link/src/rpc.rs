@@ -27,6 +27,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tower::layer::layer_fn;
 
 use crate::peer::Peer;
+use crate::retry::insist;
 use crate::rpc_generated::control_plane_client;
 pub use crate::rpc_generated::control_plane_server::{ControlPlane, ControlPlaneServer};
 pub use crate::rpc_generated::node_uplink_client::NodeUplinkClient;
@@ -59,6 +60,9 @@ const HANDSHAKES_MAX: usize = 256;
 
 /// Bound on connecting, name resolution and handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// TCP asks again after one, three and seven seconds. A person is answered this soon after a network came back.
+const ANOTHER_AFTER: Duration = Duration::from_millis(400);
 
 /// Streams that one connection may have open.
 const H2_STREAMS_MAX: u32 = 1024;
@@ -263,7 +267,7 @@ async fn dial(
     endpoint: &str,
     tls: Arc<ClientConfig>,
 ) -> Result<Channel, RpcTransportError> {
-    let connector = tower::service_fn(tls_connector(endpoint.to_owned(), tls));
+    let connector = tower::service_fn(tls_connector(endpoint.to_owned(), tls, CONNECT_TIMEOUT));
     target
         .connect_with_connector(connector)
         .await
@@ -271,10 +275,11 @@ async fn dial(
 }
 
 /// As [`connect`], but the first call connects: a server that is down is that call's
-/// `Unreachable`.
+/// `Unreachable`. For laptops, whose networks come and go: where nothing answers, it asks again sooner
+/// than TCP would.
 pub fn connect_lazy(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
     let target = target(endpoint)?;
-    let connector = tls_connector(endpoint.to_owned(), tls);
+    let connector = tls_connector(endpoint.to_owned(), tls, ANOTHER_AFTER);
     Ok(target.connect_with_connector_lazy(tower::service_fn(connector)))
 }
 
@@ -284,10 +289,15 @@ type Connecting = Pin<Box<dyn Future<Output = io::Result<TlsIo>> + Send>>;
 fn tls_connector(
     address: String,
     tls: Arc<ClientConfig>,
+    another_after: Duration,
 ) -> impl FnMut(http::Uri) -> Connecting + Clone + Send + 'static {
     move |_| {
         let (address, connector) = (address.clone(), TlsConnector::from(Arc::clone(&tls)));
-        Box::pin(async move { connect_tls(&address, connector).await.map(TokioIo::new) })
+        Box::pin(async move {
+            let addresses: Vec<_> = tokio::net::lookup_host(&address).await?.collect();
+            let tcp = insist(another_after, || TcpStream::connect(&addresses[..])).await?;
+            connect_tls(tcp, connector).await.map(TokioIo::new)
+        })
     }
 }
 
@@ -348,10 +358,9 @@ pub fn node_uplink_server<S: NodeUplink>(service: S) -> NodeUplinkServer<S> {
 }
 
 async fn connect_tls(
-    address: &str,
+    tcp: TcpStream,
     connector: TlsConnector,
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
-    let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
     let name = ServerName::try_from(crate::tls::SERVER_NAME).map_err(io::Error::other)?;
     connector.connect(name, tcp).await
