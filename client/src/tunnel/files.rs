@@ -8,10 +8,12 @@ mod aside;
 mod commits;
 mod down;
 mod engine;
+mod kept;
 mod link;
 mod live;
 mod lookup;
 mod moving;
+mod news;
 mod offers;
 mod one_way;
 mod report;
@@ -20,12 +22,14 @@ mod state;
 mod trees;
 mod unlisted;
 mod up;
+mod waiting;
 
 #[cfg(test)]
 mod tests;
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -56,6 +60,12 @@ impl Target {
     /// The folder and this user's state of a sandbox.
     pub fn new(folder: &Path, sandbox_id: &[u8]) -> anyhow::Result<Self> {
         Ok(Self { folder: folder.to_owned(), state: state_directory(sandbox_id)? })
+    }
+
+    /// Where the state is that all sandboxes of the folder share: beside their own.
+    fn shared_state(&self) -> PathBuf {
+        let name = blake3::hash(self.folder.as_os_str().as_bytes()).to_hex();
+        self.state.with_file_name(format!("folder-{}", &name[..32]))
     }
 
     /// Whether the user has paused it: see [`pause_mark`].

@@ -15,8 +15,9 @@ use zstd::stream::raw::{CParameter, DParameter, Decoder, Encoder, InBuffer, Oper
 
 use crate::wire::{self, FilesKind, WireError};
 
-/// zstd's fastest: links are slower than processors, but not than all of them.
-const LEVEL: i32 = 1;
+/// The fastest that makes use of a large window. Level 1 with long-distance matching takes as long, and leaves
+/// 7 % more of sources.
+const LEVEL: i32 = 3;
 
 /// Base-two logarithm of the largest window's bytes that is unpacked here. Sources repeat themselves over
 /// longer stretches than a default window: 8 MiB make a fifth less of them.
@@ -56,7 +57,6 @@ impl Packer {
         let said = if window_log == 0 { WINDOW_LOG_UNSAID } else { window_log };
         let mut encoder = Encoder::new(LEVEL)?;
         encoder.set_parameter(CParameter::WindowLog(said.clamp(WINDOW_LOG_UNSAID, WINDOW_LOG)))?;
-        encoder.set_parameter(CParameter::EnableLongDistanceMatching(said > WINDOW_LOG_UNSAID))?;
         Ok(Self { encoder, window_log, packed: 0, passing: 0 })
     }
 

@@ -154,11 +154,23 @@ impl Ord for TreePath {
     /// By components, without looking for them: `/` is in none, so it only has to come first.
     fn cmp(&self, other: &Self) -> Ordering {
         let (ours, theirs) = (&self.0[..], &other.0[..]);
-        let words = ours.as_chunks::<8>().0.iter().zip(theirs.as_chunks::<8>().0);
-        let alike = 8 * words.take_while(|(ours, theirs)| ours == theirs).count();
+        let at = alike(ours, theirs);
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
-        ours[alike..].iter().map(rank).cmp(theirs[alike..].iter().map(rank))
+        ours.get(at).map(rank).cmp(&theirs.get(at).map(rank))
     }
+}
+
+/// How many bytes both begin with. A plan for a large folder does little else than this.
+fn alike(ours: &[u8], theirs: &[u8]) -> usize {
+    let mut at = 0;
+    for (ours, theirs) in ours.as_chunks::<8>().0.iter().zip(theirs.as_chunks::<8>().0) {
+        let differing = u64::from_le_bytes(*ours) ^ u64::from_le_bytes(*theirs);
+        if differing != 0 {
+            return at + differing.trailing_zeros() as usize / 8;
+        }
+        at += 8;
+    }
+    at + ours[at..].iter().zip(&theirs[at..]).take_while(|(ours, theirs)| ours == theirs).count()
 }
 
 impl PartialOrd for TreePath {
@@ -218,8 +230,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn paths_have_the_order_of_their_components(a in "[a-b!/]{1,20}", b in "[a-b!/]{1,20}") {
-            let paths = [&a, &b].map(|text| TreePath::from_bytes(text.as_bytes()));
+        fn paths_have_the_order_of_their_components(
+            both in "a{1,20}", a in "[a-b!/]{0,20}", b in "[a-b!/]{0,20}",
+        ) {
+            let paths = [a, b].map(|text| TreePath::from_bytes((both.clone() + &text).as_bytes()));
             if let [Ok(a), Ok(b)] = paths {
                 prop_assert_eq!(a.cmp(&b), a.components().cmp(b.components()));
             }

@@ -19,7 +19,8 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat};
+use rustix::fs::{self as sys, Access, AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat};
+use rustix::io::Errno;
 
 pub use apply::{Outcome, Owner, Stage, Staged, StagedFile};
 pub use listing::Listing;
@@ -84,6 +85,11 @@ impl Root {
         }
     }
 
+    /// Whether a file is still the version of an earlier look: then so is what was read of it in between.
+    pub fn is_still(&self, path: &TreePath, earlier: &Entry) -> bool {
+        self.look(path).ok().flatten().is_some_and(|now| now.stamp == earlier.stamp)
+    }
+
     /// Whether a process has this file open for writing, as far as the file system can tell.
     pub fn is_open_for_writing(&self, path: &TreePath) -> bool {
         let parent = self.parent(path);
@@ -109,6 +115,12 @@ impl Root {
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(sys::fsync(sys::openat(self.parent(path)?, c".", flags, Mode::empty())?)?)
+    }
+
+    /// Why nothing can be made at the root, if that is so: it is read-only, or somebody else's.
+    pub fn why_unwritable(&self) -> Option<io::Error> {
+        let asked = sys::accessat(&self.fd, c".", Access::WRITE_OK, AtFlags::EACCESS);
+        asked.err().filter(|error| [Errno::ROFS, Errno::ACCESS].contains(error)).map(Into::into)
     }
 
     /// Bytes that an ordinary user may still write to the file system.
@@ -186,8 +198,5 @@ fn entry_of(stat: &Stat) -> Option<Entry> {
 
 /// Nothing is there, or the way to it leads through something that is no directory.
 fn is_absence(error: &io::Error) -> bool {
-    matches!(
-        rustix::io::Errno::from_io_error(error),
-        Some(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR | rustix::io::Errno::LOOP)
-    )
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }

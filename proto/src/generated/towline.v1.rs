@@ -3172,6 +3172,9 @@ pub struct FilesScanned {
     /// A *.lock file exists below .git: a git command is at work or was killed.
     #[prost(bool, tag = "6")]
     pub git_locked: bool,
+    /// Not all changes are noticed as they are made.
+    #[prost(bool, tag = "7")]
+    pub unwatched: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesSkipped {
@@ -3341,12 +3344,33 @@ pub struct SyncState {
     pub guest: ::prost::alloc::vec::Vec<Entry>,
     #[prost(message, repeated, tag = "5")]
     pub bases: ::prost::alloc::vec::Vec<SyncBase>,
-    /// Laptop paths that were ignored when the sandbox changed ignore rules: they do not go up.
+    /// Laptop paths that were ignored when the sandbox changed ignore rules; of older versions, see SyncKept.
     #[prost(message, repeated, tag = "6")]
     pub kept_back: ::prost::alloc::vec::Vec<FilesPath>,
     /// Laptop paths that stayed here when the sandbox committed: git tracking them is no reason to go up.
     #[prost(message, repeated, tag = "7")]
     pub committed: ::prost::alloc::vec::Vec<FilesPath>,
+}
+/// What the laptop keeps from all sandboxes of a folder.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncKept {
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<SyncRules>,
+    /// As in SyncState, of any sandbox.
+    #[prost(message, repeated, tag = "2")]
+    pub committed: ::prost::alloc::vec::Vec<FilesPath>,
+}
+/// A file of ignore rules that a sandbox changed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncRules {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The id of what it held afterwards; empty: it was no file; not set: not known yet.
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub left: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    /// Laptop paths that were ignored before: they do not go up.
+    #[prost(message, repeated, tag = "3")]
+    pub ignored: ::prost::alloc::vec::Vec<FilesPath>,
 }
 /// The common ancestor of one path; entries without a kind: there is none any more.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

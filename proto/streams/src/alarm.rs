@@ -20,7 +20,7 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// Calls `ring` so long after the descriptor can be read. Inside a runtime.
+    /// Calls `ring` so long after the descriptor can be read: a moment, which takes a thread. Inside a runtime.
     pub fn new<F: Future<Output = ()> + Send>(
         descriptor: OwnedFd,
         after: Duration,
@@ -37,7 +37,8 @@ impl Alarm {
                 if !can_be_read(fd.get_ref()) {
                     continue;
                 }
-                tokio::time::sleep(after).await;
+                // The runtime's timers tick once a millisecond and round up: the shortest takes two.
+                drop(tokio::task::spawn_blocking(move || std::thread::sleep(after)).await);
                 ring().await;
                 let Some(pause) = pauses.recv().await else { break };
                 // Whoever hears sooner of what begins hears no more often of what goes on.

@@ -10,9 +10,10 @@ use towline_filesync::tree::{Listing, Scan};
 use towline_filesync::{TreePath, guard};
 
 use super::engine::{Engine, ancestors, content_id};
+use super::kept::{Changing, Kept};
 use super::link::SyncError;
 use super::staged::Repository;
-use super::state::Base;
+use super::state::{Base, Head};
 
 impl Engine {
     /// Has what is staged here follow the commits that came. `stayed`: what had stayed here before them.
@@ -20,13 +21,14 @@ impl Engine {
         &mut self,
         repositories: &[Repository],
         mut stayed: BTreeSet<TreePath>,
+        kept_back: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) {
         let mut all = !repositories.is_empty();
         for repository in repositories {
             let index = &repository.index;
             let stays = |path: &TreePath| {
-                !listing.scan().entries.contains_key(path)
+                (kept_back.contains(path) || !listing.scan().entries.contains_key(path))
                     && !self.state.bases.contains_key(path)
                     && (self.root.is_taken(path).unwrap_or(true)
                         || listing.would_stay(&self.root, path).unwrap_or(true))
@@ -78,18 +80,17 @@ impl Engine {
         }
     }
 
-    /// What would go up only because the sandbox changed what git ignores or tracks.
+    /// What would go up only because a sandbox changed what git ignores or tracks.
     pub(super) fn kept_back(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) -> Result<BTreeSet<TreePath>, SyncError> {
-        let (head, bases, here) = (&self.state.head, &self.state.bases, listing.scan());
-        if head.kept_back.is_empty() && head.committed.is_empty() {
+        let (noted, bases, here) = (&self.kept, &self.state.bases, listing.scan());
+        if noted.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let is_kept =
-            |path: &TreePath| head.kept_back.contains(path) || head.committed.contains(path);
+        let is_kept = |path: &TreePath| noted.was_ignored(path) || noted.was_committed(path);
         // By what keeps them.
         let mut kept: BTreeMap<TreePath, Vec<TreePath>> = BTreeMap::new();
         for path in unsettled {
@@ -105,7 +106,7 @@ impl Engine {
             if listing.lets_through(&self.root, &by).map_err(unread())? {
                 continue;
             }
-            let is_by_rules = |path: TreePath| head.kept_back.contains(&path);
+            let is_by_rules = |path: TreePath| noted.was_ignored(&path);
             let was_ignored = ancestors(&by).any(is_by_rules) || is_by_rules(by);
             for path in paths {
                 // What goes up although git does not track it, does not go because of a commit.
@@ -124,28 +125,34 @@ impl Engine {
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
         here: &Scan,
-        kept_back: BTreeSet<TreePath>,
-    ) {
-        let (head, bases) = (&mut self.state.head, &self.state.bases);
-        let goes = |step: &Step| matches!(step, Step::ToGuest(_) | Step::RemoveGuest);
-        // That rules go up is not enough: a sandbox can say that it never had them.
-        let is_edited = |path: &TreePath| {
-            let now = here.entries.get(path);
-            bases.get(path).is_some_and(|base| now.is_none_or(|it| !it.survived_as(&base.laptop)))
-        };
-        if steps.iter().any(|(path, step)| goes(step) && has_rules(path) && is_edited(path)) {
-            head.kept_back.clear();
-        }
+        kept_back: &BTreeSet<TreePath>,
+    ) -> Result<Option<Changing>, SyncError> {
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
-        if steps.iter().any(|(path, step)| comes(step) && has_rules(path)) {
-            let ours = here.ignored().filter(|path| !self.arrived.contains(*path));
-            head.kept_back.extend(ours.cloned().chain(kept_back));
-        }
         // Any `git reset` here would track what is in its commits.
         if steps.iter().any(|(path, step)| comes(step) && guard::waits_for_git(path)) {
-            head.committed.extend(here.secrets().chain(here.ignored()).cloned());
+            let staying = here.secrets().chain(here.ignored()).chain(kept_back);
+            self.state.head.committed.extend(staying.cloned());
         }
+        // Rules that may not be read are none.
+        let changes = |step: &Step| comes(step) || matches!(step, Step::Mode(_));
+        let changed = steps.iter().filter(|(path, step)| changes(step) && has_rules(path));
+        let changed: Vec<TreePath> = changed.map(|(path, _)| path.clone()).collect();
+        if changed.is_empty() {
+            return Ok(None);
+        }
+        let ours = here.ignored().filter(|path| !self.arrived.contains(*path));
+        self.kept.before_change(&changed, ours.chain(kept_back).cloned()).map(Some)
     }
+}
+
+/// Tells the folder's other sandboxes what only the state of one says: it was left by a process that was killed,
+/// or by an older version.
+pub(super) fn share(head: &mut Head, kept: &mut Kept) -> Result<(), SyncError> {
+    if !head.kept_back.is_empty() {
+        let rules = Vec::from_iter(TreePath::from_bytes(b".gitignore"));
+        kept.before_change(&rules, std::mem::take(&mut head.kept_back))?;
+    }
+    kept.commit(&head.committed)
 }
 
 /// Changes of ignore rules that must not overtake removals which wait: what they ignore would stay for good.
@@ -165,6 +172,6 @@ pub(super) fn rules_behind_removals(
 }
 
 /// Whether git reads from a file what to ignore.
-pub(super) fn has_rules(path: &TreePath) -> bool {
+fn has_rules(path: &TreePath) -> bool {
     path.name() == b".gitignore" || path.as_bytes() == b".git/info/exclude"
 }

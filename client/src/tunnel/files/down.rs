@@ -82,6 +82,14 @@ impl Engine {
         if wanted.is_empty() && !steps.values().any(changes) {
             return Ok(());
         }
+        if let Some(why) = self.root.why_unwritable() {
+            // Commands go on all the same, and see what is here.
+            let comes = |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
+            for (path, _) in steps.iter().filter(comes) {
+                self.fail(path, format!("this folder cannot be written to: {why}"));
+            }
+            return Ok(());
+        }
         let mut stage = LazyStage(None);
         let done = self
             .remove_here(steps, here, &mut stage)
@@ -367,7 +375,6 @@ impl Engine {
         file: StagedFile,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
-        let failed = SyncError::local(format!("keep the sandbox's version of `{path}` aside"));
         let stage = stage.get(self)?;
         let keep = || -> io::Result<TreePath> {
             let mut staged =
@@ -385,9 +392,23 @@ impl Engine {
             }
             Err(io::Error::other("there are too many versions of it already"))
         };
-        let aside = keep().map_err(failed)?;
-        self.must_last(&aside);
-        self.report.conflicts.push((path.clone(), PathBuf::from(aside.as_path())));
+        match keep() {
+            Ok(aside) => {
+                self.must_last(&aside);
+                self.report.conflicts.push((path.clone(), PathBuf::from(aside.as_path())));
+            }
+            Err(error) if is_full(&error) => {
+                let what = format!("keep the sandbox's version of `{path}` aside");
+                return Err(SyncError::local(what)(error));
+            }
+            // Each side keeps its own, and all other files go on.
+            Err(error) => {
+                self.fail(
+                    path,
+                    format!("both sides changed it, and it cannot be kept aside: {error}"),
+                );
+            }
+        }
         Ok(())
     }
 
@@ -410,9 +431,7 @@ impl Engine {
                 Ok(Some(Outcome::Changed(now)))
             }
             Ok(outcome) => Ok(Some(outcome)),
-            Err(error)
-                if matches!(Errno::from_io_error(&error), Some(Errno::NOSPC | Errno::DQUOT)) =>
-            {
+            Err(error) if is_full(&error) => {
                 Err(SyncError::local(format!("write `{path}`"))(error))
             }
             Err(error) => {
@@ -662,6 +681,10 @@ impl Received {
     }
 }
 
+fn is_full(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT))
+}
+
 fn leave_room(engine: &Engine) -> Result<(), SyncError> {
     let free =
         engine.root.free_bytes().map_err(SyncError::local("see how much room the disk has"))?;
@@ -703,8 +726,10 @@ mod tests {
     #[test]
     fn what_belongs_in_a_directory_that_cannot_be_made_waits_with_it() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(&scratch.path().join("state"), || {}).unwrap();
-        let mut engine = Engine::new(scratch.path(), Arc::new(store)).unwrap();
+        let (folder, state) = (scratch.path().to_owned(), scratch.path().join("state"));
+        let store = Store::open(&state, || {}).unwrap();
+        let target = crate::tunnel::files::Target { folder, state };
+        let mut engine = Engine::new(&target, Arc::new(store)).unwrap();
         let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
         let refused = Err(io::ErrorKind::PermissionDenied.into());
         assert!(engine.judge(&path("d"), refused).unwrap().is_none());

@@ -11,22 +11,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use towline_filesync::classes::is_nobodys;
 use towline_filesync::git_index::{self, INDEX_BYTES_MAX};
 use towline_filesync::guard::{self, Held};
 use towline_filesync::packed::WINDOW_LOG;
-use towline_filesync::reconcile::{Facts, Step, below, reconcile};
+use towline_filesync::reconcile::{Facts, Step, reconcile};
 use towline_filesync::tree::{
-    ENTRIES_MAX, LISTED_MAX, Listing, Parts, Root, Scan, ScanOptions, content_of, read_small,
+    LISTED_MAX, Listing, Parts, Root, Scan, ScanOptions, content_of, read_small,
 };
 use towline_filesync::ways::Way;
-use towline_filesync::wire::{self, Beginning, FilesKind, PAGE_ENTRIES_MAX};
+use towline_filesync::wire::{self, Beginning, FilesKind};
 use towline_filesync::{ContentId, Entry, Kind, Stamp, TreePath};
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
-use super::Progress;
-use super::commits::{has_rules, rules_behind_removals};
+use super::commits::share;
+use super::kept::Kept;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, Wish};
 use super::lookup::lookup;
@@ -35,6 +34,7 @@ use super::report::Report;
 use super::staged::{Repository, dot_git_of};
 use super::state::{Base, State, Store};
 use super::trees::{self, Listings, Trees};
+use super::{Progress, Target};
 
 /// How often what raced is looked at again.
 const ROUNDS: usize = 4;
@@ -44,14 +44,6 @@ pub(super) const REQUEST: usize = 512;
 
 /// Files up to this number are flushed one by one, more with all else that is not on the disk.
 const FLUSHED_ALONE: usize = 32;
-
-/// Bytes of contents that are taken unasked, and how many; beyond that they are asked for.
-const AHEAD_MAX: usize = 4 << 20;
-const AHEAD_FILES_MAX: usize = 1024;
-
-/// Files that a sandbox removes here in the midst of a command, or a tenth of the folder if that is more.
-/// Others wait for the command's end, when it shows whether most of the folder has vanished.
-const REMOVED_MAX: usize = 100;
 
 /// What a barrier is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,17 +71,18 @@ pub(super) struct Engine {
     folder: PathBuf,
     store: Arc<Store>,
     pub(super) state: State,
+    pub(super) kept: Kept,
     here: Listing,
     /// This side was looked at for whoever waits: that need not be done again.
     has_looked: bool,
     /// Where something may have happened since both sides agreed; `None`: anywhere.
-    suspects: Option<BTreeSet<TreePath>>,
+    pub(super) suspects: Option<BTreeSet<TreePath>>,
     /// What goes one way only and was changed where it goes: no suspect for long.
     one_way: OneWay,
     /// The `.towignore` that was here when it last differed from what both sides knew.
     lines: Option<Option<Stamp>>,
     /// The guest's tree is known as of its last word.
-    knows_guest: bool,
+    pub(super) knows_guest: bool,
     /// The guest says by itself what changes, and when it is done.
     pub(super) is_live: bool,
     pub(super) progress: Progress,
@@ -106,7 +99,7 @@ pub(super) struct Engine {
     /// Files that are gone from the sandbox's commits since its last command ended.
     pub(super) uncommitted: BTreeSet<TreePath>,
     /// Steps that wait for quiet.
-    put_off: BTreeSet<TreePath>,
+    pub(super) put_off: BTreeSet<TreePath>,
     /// Files that the sandbox has removed here since its last command ended.
     pub(super) files_removed: usize,
     /// The guest's disk must be flushed.
@@ -114,16 +107,16 @@ pub(super) struct Engine {
     /// Files that must be flushed here; once there are many, they are no longer counted.
     pub(super) unflushed_here: Vec<TreePath>,
     /// How many answers had come when the guest last answered about a path: news from before is old.
-    answered: BTreeMap<TreePath, u64>,
+    pub(super) answered: BTreeMap<TreePath, u64>,
     /// What the guest said is new, so that old news is not told again.
-    news: BTreeSet<TreePath>,
+    pub(super) news: BTreeSet<TreePath>,
     /// What came of files whose streams broke: here, and in the sandbox.
     pub(super) parts: Parts,
     pub(super) parts_there: BTreeMap<TreePath, Beginning>,
     /// What files hold that the guest sent unasked.
     pub(super) ahead: BTreeMap<TreePath, v1::FilesContent>,
-    ahead_bytes: usize,
-    git_locked_there: bool,
+    pub(super) ahead_bytes: usize,
+    pub(super) git_locked_there: bool,
     /// Files that came from the sandbox while this side's mode was kept: the sandbox gets that, too.
     pub(super) own_modes: BTreeMap<TreePath, Entry>,
     /// What the sandbox has and does not list, as it was last found, and how many lists have lacked it since:
@@ -136,14 +129,17 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new(folder: &Path, store: Arc<Store>) -> Result<Self, SyncError> {
-        let root = open(folder)?;
-        let state = store.load();
+    pub(super) fn new(target: &Target, store: Arc<Store>) -> Result<Self, SyncError> {
+        let root = open(&target.folder)?;
+        let mut state = store.load();
+        let mut kept = Kept::new(target.shared_state());
+        share(&mut state.head, &mut kept)?;
         Ok(Self {
             root,
-            folder: folder.to_owned(),
+            folder: target.folder.clone(),
             store,
             state,
+            kept,
             here: Listing::default(),
             has_looked: false,
             suspects: None,
@@ -268,9 +264,11 @@ impl Engine {
                 *held == Held::OtherHere || *held == Held::GitLocked && self.is_news(path)
             });
         self.report.secrets = self.here.scan().secrets().cloned().collect();
-        self.report.unwatched = self.here.is_blind();
+        // Once for a command. Before one, the sandbox is not always asked.
+        self.report.unwatched_there &= direction == Direction::Down;
         self.report.bound();
         if direction == Direction::Up {
+            self.report.unwatched = self.here.is_blind();
             let unfit = self.here.scan().unfit().take(LISTED_MAX);
             self.report.skipped =
                 unfit.map(|(path, reason)| (path.clone(), reason.to_owned())).collect();
@@ -438,154 +436,6 @@ impl Engine {
         self.unflushed_there = true;
     }
 
-    fn scan_guest(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
-        (self.progress)("looking at the sandbox's files".to_owned());
-        out.send(FilesKind::Scan, &v1::FilesScan { known: self.state.head.index.clone() })?;
-        let mut all = v1::FilesEntries::default();
-        let scanned: v1::FilesScanned = loop {
-            let frame = incoming.next("waiting for the sandbox's list of files")?;
-            if !wire::is(&frame, FilesKind::Entries) {
-                break wire::expect(&frame, FilesKind::Scanned, "SCANNED")?;
-            }
-            let page: v1::FilesEntries = wire::expect(&frame, FilesKind::Entries, "ENTRIES")?;
-            self.gather(&mut all, page)?;
-        };
-        // What it said by itself came before this.
-        self.take_news(incoming)?;
-        self.take_scan(all, scanned)?;
-        self.unlisted.values_mut().for_each(|(_, lists)| *lists += 1);
-        self.knows_guest = true;
-        Ok(())
-    }
-
-    /// Asks for what is at paths that were not as expected: what is known of them may be wrong.
-    fn ask_again(
-        &mut self,
-        paths: &[TreePath],
-        out: &Sender,
-        incoming: &mut Receiver,
-    ) -> Result<(), SyncError> {
-        lookup(paths, false, out, incoming, |path, now, incoming| {
-            let Some(known) = self.state.guest.get(&path) else { return };
-            if !now.as_ref().is_some_and(|now| now.is_version(known)) {
-                self.answered(&path, now.as_ref(), incoming);
-                self.heard_of(path);
-            }
-        })
-    }
-
-    fn gather(&self, all: &mut v1::FilesEntries, page: v1::FilesEntries) -> Result<(), SyncError> {
-        if page.changed.len().max(page.unlisted.len()) > PAGE_ENTRIES_MAX {
-            return Err(SyncError::Protocol("it lists too many paths at once".to_owned()));
-        }
-        all.changed.extend(page.changed);
-        all.unlisted.extend(page.unlisted);
-        let listed = all.changed.len().max(all.unlisted.len()) + self.state.guest.len();
-        if listed > 2 * ENTRIES_MAX {
-            return Err(SyncError::Protocol("it lists too many paths".to_owned()));
-        }
-        let contents = || all.contents.iter().chain(&page.contents);
-        let bytes: usize = contents().map(|content| content.inline.len()).sum();
-        if bytes <= AHEAD_MAX && contents().count() <= AHEAD_FILES_MAX {
-            all.contents.extend(page.contents);
-        }
-        Ok(())
-    }
-
-    /// Takes over what the guest has said unasked.
-    fn take_news(&mut self, incoming: &mut Receiver) -> Result<(), SyncError> {
-        let mut all = v1::FilesEntries::default();
-        for (answers, news) in incoming.news() {
-            if let Some(mut entries) = news.entries {
-                let is_old = |path: &[Vec<u8>]| {
-                    let path = TreePath::from_components(path);
-                    path.is_ok_and(|path| self.answered.get(&path).is_some_and(|at| *at > answers))
-                };
-                entries.changed.retain(|entry| !is_old(&entry.path));
-                entries.unlisted.retain(|path| !is_old(&path.path));
-                entries.contents.retain(|content| {
-                    content.entry.as_ref().is_some_and(|entry| !is_old(&entry.path))
-                });
-                self.gather(&mut all, entries)?;
-            }
-            if let Some(scanned) = news.scanned {
-                self.take_scan(std::mem::take(&mut all), scanned)?;
-            }
-        }
-        if !incoming.has_news() {
-            self.answered.clear();
-        }
-        Ok(())
-    }
-
-    /// Takes over what the guest has just answered about a path: what it had said before is old.
-    pub(super) fn answered(&mut self, path: &TreePath, entry: Option<&Entry>, incoming: &Receiver) {
-        match entry {
-            Some(entry) => {
-                let entry = entry.clone().with_content(None);
-                self.state.guest.insert(path.clone(), entry);
-            }
-            None => self.state.guest.remove(path),
-        }
-        self.answered.insert(path.clone(), incoming.answers());
-    }
-
-    fn take_scan(
-        &mut self,
-        found: v1::FilesEntries,
-        scanned: v1::FilesScanned,
-    ) -> Result<(), SyncError> {
-        if scanned.complete {
-            self.state.guest.clear();
-            self.suspects = None;
-        }
-        for path in found.unlisted {
-            let path = TreePath::from_components(&path.path).map_err(wire::WireError::from)?;
-            self.state.guest.remove(&path);
-            self.heard_of(path);
-        }
-        for message in found.changed {
-            let (path, entry) = Entry::from_wire(message).map_err(wire::WireError::from)?;
-            trees::check(&path)?;
-            let Some(entry) = entry.filter(|_| !is_nobodys(&path)) else { continue };
-            let known = self.state.guest.get(&path);
-            if known.is_some_and(|known| {
-                entry.is_version(known) && entry.only_ignored == known.only_ignored
-            }) {
-                continue;
-            }
-            // An id would be taken on trust: contents are read, or asked for by name.
-            self.state.guest.insert(path.clone(), entry.with_content(None));
-            self.heard_of(path);
-        }
-        for content in found.contents {
-            let path = content.entry.as_ref().map(|entry| TreePath::from_components(&entry.path));
-            let Some(Ok(path)) = path else { continue };
-            if self.ahead_bytes + content.inline.len() <= AHEAD_MAX {
-                self.ahead_bytes += content.inline.len();
-                self.ahead.insert(path, content);
-            }
-        }
-        self.state.head.index = scanned.index;
-        self.git_locked_there = scanned.git_locked;
-        self.report.ignored_count = scanned.ignored;
-        self.report.ignored = wire::paths(scanned.ignored_paths)?;
-        self.report.skipped.clear();
-        for skipped in scanned.skipped.into_iter().take(LISTED_MAX) {
-            let path = wire::paths(vec![v1::FilesPath { path: skipped.path }])?.remove(0);
-            self.report.skipped.push((path, super::link::printable(&skipped.reason)));
-        }
-        Ok(())
-    }
-
-    fn heard_of(&mut self, path: TreePath) {
-        self.ahead.remove(&path);
-        if let Some(suspects) = &mut self.suspects {
-            suspects.insert(path.clone());
-        }
-        self.news.insert(path);
-    }
-
     /// Looks at this side, and carries out what follows from what is known of both.
     fn round(
         &mut self,
@@ -625,7 +475,7 @@ impl Engine {
             ScanOptions { git: is_in_git(&self.folder), secrets_stay: true, excludes: &excludes };
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
-        let changed = here.refresh(&self.root, options, &keep);
+        let changed = self.kept.around(&self.root, || here.refresh(&self.root, options, &keep))?;
         let changed = changed.map_err(SyncError::local("list the folder"))?;
         if let Some(suspects) = &mut self.suspects {
             suspects.extend(changed);
@@ -674,7 +524,7 @@ impl Engine {
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
         let stayed = self.state.head.committed.clone();
-        self.note_rule_changes(&steps, here, kept_back);
+        let changing = self.note_rule_changes(&steps, here, &kept_back)?;
         self.note_arriving(&steps, here);
         self.store.note_ahead(&mut self.state, moving)?;
         self.note_held(&steps);
@@ -683,7 +533,12 @@ impl Engine {
         let coming = steps.iter().filter(|(_, step)| comes(step)).map(|(path, _)| path);
         let repositories = Handle::current().block_on(Repository::all(&self.folder, coming));
         let done = self.bring_down(&steps, here, out, incoming);
-        self.follow_commits(&repositories, stayed, listing);
+        self.follow_commits(&repositories, stayed, &kept_back, listing);
+        self.kept.commit(&self.state.head.committed)?;
+        if let Some(changing) = changing {
+            drop(changing);
+            self.kept.look_at_rules(&self.root)?;
+        }
         done?;
         self.bring_up(&steps, listing.scan(), out, incoming)
     }
@@ -695,70 +550,11 @@ impl Engine {
             let Some(base) = self.state.bases.get(&path) else { continue };
             let is = |now: Option<&Entry>, then| now.is_some_and(|now| now.is_version(then));
             let laptop = is(here.entries.get(&path), &base.laptop);
-            // On the sandbox's word alone, rules that it wrote here would pass for the user's.
-            let is_believed = self.state.head.kept_back.is_empty() || !has_rules(&path);
-            let guest = is_believed && is(self.state.guest.get(&path), &base.guest);
+            let guest = is(self.state.guest.get(&path), &base.guest);
             if !laptop && !guest {
                 self.state.bases.remove(&path);
             }
         }
-    }
-
-    /// Takes out the steps that wait: for quiet, or for the next barrier.
-    fn put_off(&mut self, steps: &mut BTreeMap<TreePath, Step>, pace: Pace) {
-        let is_much = pace == Pace::Quiet && self.removes_much(steps);
-        let has_failed = |path: &TreePath| self.failed_here.contains(path) && !self.is_news(path);
-        let waits = |path: &TreePath, step: &Step| match (pace, step) {
-            (_, Step::ToLaptop(_) | Step::RemoveLaptop | Step::Mode(_) | Step::Conflict)
-                if has_failed(path) =>
-            {
-                true
-            }
-            (Pace::Live, Step::RemoveLaptop | Step::RemoveGuest) => true,
-            // What is in the directory goes first, and that waits.
-            (Pace::Live, Step::ToLaptop(_)) => self.replaces_directory(path),
-            (Pace::Quiet, Step::ToLaptop(_)) => is_much && self.replaces_directory(path),
-            (Pace::Live, Step::ToGuest(_)) => self.root.is_open_for_writing(path),
-            (Pace::Quiet, Step::RemoveLaptop) => is_much,
-            _ => false,
-        };
-        let mut waiting: BTreeSet<TreePath> =
-            steps.iter().filter(|(path, step)| waits(path, step)).map(|(p, _)| p.clone()).collect();
-        if !matches!(pace, Pace::Settle(_)) {
-            waiting.extend(rules_behind_removals(steps, &waiting));
-        }
-        steps.retain(|path, _| !waiting.contains(path));
-        self.put_off = waiting;
-    }
-
-    /// Whether something else is in the sandbox where a directory is here.
-    fn replaces_directory(&self, path: &TreePath) -> bool {
-        let was = self.state.bases.get(path).map(|base| base.laptop.kind);
-        let is = self.state.guest.get(path).map(|there| there.kind);
-        was == Some(Kind::Directory) && is != was
-    }
-
-    /// Whether a sandbox removes more here than it may in the midst of a command.
-    fn removes_much(&self, steps: &BTreeMap<TreePath, Step>) -> bool {
-        let removed = self.files_removed + paths_of(steps, Step::RemoveLaptop).len();
-        removed > REMOVED_MAX && removed * 10 > self.files() + self.files_removed
-    }
-
-    /// Files and links that both sides had when they last agreed.
-    fn files(&self) -> usize {
-        let counts = |(path, base): &(&TreePath, &Base)| {
-            base.laptop.kind != Kind::Directory && !self.is_kept_by_git(path)
-        };
-        self.state.bases.iter().filter(counts).count()
-    }
-
-    /// Whether git has a file that the sandbox removed: a commit that the sandbox left had it, or it is a loose
-    /// object where there are packs, as after `git gc`.
-    pub(super) fn is_kept_by_git(&self, path: &TreePath) -> bool {
-        let is_pack = |path: &TreePath| path.name().ends_with(b".pack");
-        self.uncommitted.contains(path)
-            || guard::packs_of_loose(path)
-                .is_some_and(|packs| below(&self.state.guest, &packs).any(is_pack))
     }
 
     /// Files that look touched and have kept their size are read: most have kept their content.
@@ -776,7 +572,7 @@ impl Engine {
                 && (entry.stamp.size == base.laptop.stamp.size || guard::goes_up_only(path))
                 && !entry.has_content_of(&base.laptop);
             if touched {
-                here.learn(path, content_id(&self.root, path));
+                here.learn(&self.root, path, content_id(&self.root, path));
             }
         }
     }
@@ -804,7 +600,7 @@ impl Engine {
                 self.report.failed.push((path.clone(), error.to_string()));
                 unreadable.insert(path.clone());
             }
-            here.learn(&path, read.ok().flatten());
+            here.learn(&self.root, &path, read.ok().flatten());
             self.answered(&path, Some(&there), incoming);
             // What had come unasked may be older.
             self.ahead.remove(&path);

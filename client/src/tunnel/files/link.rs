@@ -37,9 +37,8 @@ const NEWS_MAX: usize = 64 << 20;
 /// What an item of the news takes at least, however short it is on the way.
 const NEWS_ITEM: usize = 512;
 
-/// What a program does with a file comes in several events: they are looked at together. Timers tick once a
-/// millisecond and round up: this takes two.
-const TOGETHER: Duration = Duration::from_millis(1);
+/// What a program does with a file comes in several events: they are looked at together.
+const TOGETHER: Duration = Duration::from_micros(500);
 
 /// Why a barrier ended early.
 #[derive(Debug, thiserror::Error)]

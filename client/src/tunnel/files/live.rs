@@ -374,7 +374,7 @@ async fn begin(target: &Target, progress: &Progress) -> anyhow::Result<Engine> {
     let open = move || -> Result<Engine, SyncError> {
         let waiting = || progress("waiting for another `tow` that syncs this folder".into());
         let store = Store::open(&target.state, waiting)?;
-        Engine::new(&target.folder, Arc::new(store))
+        Engine::new(&target, Arc::new(store))
     };
     Ok(tokio::task::spawn_blocking(open).await??)
 }

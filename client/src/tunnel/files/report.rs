@@ -44,6 +44,8 @@ pub struct Report {
     pub unsettled: Vec<TreePath>,
     /// Edits here are seen by commands only: the system watches too few directories, or none.
     pub unwatched: bool,
+    /// The same in the sandbox.
+    pub unwatched_there: bool,
     /// Something that should be here by now is only in the sandbox.
     pub only_there: bool,
 }
@@ -92,6 +94,13 @@ impl Report {
                     .to_owned(),
             );
         }
+        if self.unwatched_there {
+            lines.push(
+                "edits in the sandbox may come here only when a command ends: a limit of `sysctl \
+                 fs.inotify` is reached there (raise `max_user_watches` or `max_user_instances`)"
+                    .to_owned(),
+            );
+        }
         if self.ignored_count > 0 {
             let paths: Vec<&TreePath> = self.ignored.iter().collect();
             let count = counted(self.ignored_count, "ignored path");
@@ -117,7 +126,7 @@ impl Report {
             let paths: Vec<&TreePath> = self.kept_back.iter().collect();
             let first = String::from_utf8_lossy(self.kept_back[0].name()).into_owned();
             lines.push(format!(
-                "stayed here: {} (it would go up only because the sandbox changed what git ignores or tracks; a line `!{first}` in .towignore lets it)",
+                "stayed here: {} (it would go up only because a sandbox changed what git ignores or tracks; a line `!{first}` in .towignore lets it)",
                 named(&paths)
             ));
         }

@@ -55,7 +55,7 @@ pub(super) struct Base {
 pub(super) struct Head {
     pub(super) incarnation: Vec<u8>,
     pub(super) index: Option<v1::FilesIndex>,
-    /// What was ignored here when the sandbox changed ignore rules.
+    /// What was ignored here when the sandbox changed ignore rules, as older versions noted it: see `kept.rs`.
     pub(super) kept_back: BTreeSet<TreePath>,
     /// What stayed here when the sandbox committed.
     pub(super) committed: BTreeSet<TreePath>,
@@ -98,6 +98,32 @@ impl State {
         }
     }
 
+    /// The file has all of it.
+    fn note_saved(&mut self) {
+        self.saved.head = self.head.clone();
+        if self.bases.is_mostly_new() && self.bases.len() > PART {
+            self.move_together();
+        }
+        self.guest.saved();
+        self.bases.saved();
+    }
+
+    /// Filled one by one, the nodes of a tree are half empty, and they and the ids of contents lie among what is
+    /// gone by now, in pages that cannot be given back. So all of them are freed before any is made anew.
+    fn move_together(&mut self) {
+        let guest = Vec::from_iter(std::mem::take(&mut self.guest));
+        let flat = |(path, Base { laptop, guest }): (TreePath, Base)| {
+            (path, laptop.content(), laptop.with_content(None), guest)
+        };
+        let bases = Vec::from_iter(std::mem::take(&mut self.bases).into_iter().map(flat));
+        memory::give_back();
+        self.guest = guest.into_iter().collect();
+        let whole = |(path, content, laptop, guest): (_, _, Entry, _)| {
+            (path, Base { laptop: laptop.with_content(content), guest })
+        };
+        self.bases = bases.into_iter().map(whole).collect();
+    }
+
     pub(super) fn is_saved(&self) -> bool {
         self.saved.whole > 0
             && self.head == self.saved.head
@@ -116,20 +142,7 @@ pub(super) struct Store {
 impl Store {
     /// Opens it and waits for our turn; `waiting` is told when there is something to wait for.
     pub(super) fn open(directory: &Path, waiting: impl FnOnce()) -> Result<Self, SyncError> {
-        let shown = directory.display();
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(directory)
-            .map_err(SyncError::local(format!("make `{shown}`")))?;
-        let turn = File::options()
-            .create(true)
-            .append(true)
-            .mode(0o600)
-            .open(directory.join("lock"))
-            .map_err(SyncError::local(format!("open the lock in `{shown}`")))?;
-        wait_for_turn(&turn, waiting)?;
-        Ok(Self { directory: directory.to_owned(), _turn: turn })
+        Ok(Self { directory: directory.to_owned(), _turn: take_turn(directory, waiting)? })
     }
 
     /// Reads the state; none when there is none that can be trusted.
@@ -158,9 +171,7 @@ impl Store {
                 whole
             }
         };
-        state.saved.head = state.head.clone();
-        state.guest.saved();
-        state.bases.saved();
+        state.note_saved();
         tidy_up(written);
         Ok(())
     }
@@ -192,8 +203,7 @@ impl Store {
         let saved = paths.into_iter().filter(|path| state.bases.is_saved(path));
         let paths: Vec<TreePath> = saved.cloned().collect();
         let (now, noted) = (&state.head, &mut state.saved.head);
-        if now.kept_back != noted.kept_back || now.committed != noted.committed {
-            noted.kept_back.clone_from(&now.kept_back);
+        if now.committed != noted.committed {
             noted.committed.clone_from(&now.committed);
         } else if paths.is_empty() {
             return Ok(());
@@ -258,6 +268,24 @@ impl Store {
     fn file(&self) -> PathBuf {
         self.directory.join("state")
     }
+}
+
+/// Makes a directory, and has it alone while the file is open.
+pub(super) fn take_turn(directory: &Path, waiting: impl FnOnce()) -> Result<File, SyncError> {
+    let shown = directory.display();
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(SyncError::local(format!("make `{shown}`")))?;
+    let turn = File::options()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(directory.join("lock"))
+        .map_err(SyncError::local(format!("open the lock in `{shown}`")))?;
+    wait_for_turn(&turn, waiting)?;
+    Ok(turn)
 }
 
 fn wait_for_turn(turn: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
@@ -362,9 +390,7 @@ fn decode(bytes: &[u8]) -> Option<State> {
     if !rest.is_empty() {
         state.saved.whole = 0;
     }
-    state.saved.head = state.head.clone();
-    state.guest.saved();
-    state.bases.saved();
+    state.note_saved();
     Some(state)
 }
 
@@ -379,10 +405,12 @@ fn first_record(bytes: &[u8]) -> Option<(v1::SyncState, usize)> {
     (message.version == VERSION).then_some((message, HEADER + body.len()))
 }
 
+/// Paths that were saved; `None` if one is none.
+pub(super) fn paths(paths: &[v1::FilesPath]) -> Option<BTreeSet<TreePath>> {
+    paths.iter().map(|path| TreePath::from_components(&path.path).ok()).collect()
+}
+
 fn apply(state: &mut State, message: v1::SyncState) -> Option<()> {
-    let paths = |paths: &[v1::FilesPath]| {
-        paths.iter().map(|path| TreePath::from_components(&path.path).ok()).collect::<Option<_>>()
-    };
     state.head = Head {
         incarnation: message.incarnation,
         index: message.index,
@@ -416,7 +444,7 @@ fn tidy_up(bytes: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use towline_filesync::Kind;
+    use towline_filesync::{ContentId, Kind};
 
     fn path(number: usize) -> TreePath {
         TreePath::from_bytes(format!("d/{number}").as_bytes()).unwrap()
@@ -427,7 +455,8 @@ mod tests {
         let entry = Entry::new(Kind::File, 0o644);
         for number in 0..entries {
             state.guest.insert(path(number), entry.clone());
-            let base = Base { laptop: entry.clone(), guest: entry.clone() };
+            let laptop = entry.clone().with_content(Some(ContentId::of(&number.to_le_bytes())));
+            let base = Base { laptop, guest: entry.clone() };
             state.bases.insert(path(number), base);
         }
         state.head.incarnation = vec![1];
@@ -468,7 +497,8 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
         let all = 2 * PART + 1;
-        filled(&store, all);
+        let saved = filled(&store, all);
+        assert!(saved.bases.values().all(|base| base.laptop.content().is_some()));
         let whole = fs::read(store.file()).unwrap();
         let mut state = store.load();
         assert_eq!((state.guest.len(), state.bases.len()), (all, all));
@@ -502,10 +532,10 @@ mod tests {
         assert!(same(&store.load(), &state) && state.bases.contains_key(&path(3)));
 
         fs::remove_file(store.file()).unwrap();
-        state.head.kept_back.insert(path(5));
+        state.head.committed.insert(path(5));
         store.note_ahead(&mut state, []).unwrap();
         let next = store.load();
-        assert_eq!((next.head.kept_back.len(), next.bases.len()), (1, 0), "what stays is known");
+        assert_eq!((next.head.committed.len(), next.bases.len()), (1, 0), "what stays is known");
         assert_eq!(next.head.index, None, "its tree is not");
         store.save(&mut state).unwrap();
         assert!(same(&store.load(), &state));

@@ -1,10 +1,13 @@
 //! Both ends in one process over an in-memory stream, each with a real tree of its own.
 
+mod awkward;
 mod chunks;
 mod churn;
+mod disks;
 mod faults;
 mod git;
 mod hostile;
+mod kept;
 mod live;
 mod modes;
 mod one_way;

@@ -165,10 +165,8 @@ impl Engine {
     /// Whether the sandbox's version of a conflict is safe: only then may it be replaced.
     fn is_aside(&self, path: &TreePath) -> bool {
         let is_file = self.state.guest.get(path).is_some_and(|there| there.kind == Kind::File);
-        !is_file
-            || self.report.conflicts.iter().any(|(other, _)| other == path)
-                && !self.raced.contains(path)
-                && !self.failed_here.contains(path)
+        let is_kept = || self.report.conflicts.iter().any(|(other, _)| other == path);
+        !self.failed_here.contains(path) && (!is_file || is_kept() && !self.raced.contains(path))
     }
 
     /// The laptop's version of what both sides hold alike, and what is known of that.
@@ -236,9 +234,7 @@ impl Engine {
         }
         let content = content_id(&self.root, path);
         // What was read must be what went up.
-        let is_same = |now: Entry| now.stamp == laptop.stamp;
-        let same = self.root.look(path).ok().flatten().is_some_and(is_same);
-        if same { laptop.with_content(content) } else { laptop }
+        if self.root.is_still(path, &laptop) { laptop.with_content(content) } else { laptop }
     }
 
     fn went_up(&mut self, job: &Job, laptop: Entry, there: Option<Entry>) -> Result<(), SyncError> {

@@ -85,6 +85,11 @@ impl Index {
         self.listing.descriptor()
     }
 
+    /// Whether some changes are not told.
+    pub(super) fn is_blind(&self) -> bool {
+        self.listing.is_blind()
+    }
+
     /// Has whoever knows an older state ask for everything, if nobody has told what changed since.
     pub(super) fn doubt(&mut self) {
         if self.descriptor().is_none() {

@@ -271,6 +271,7 @@ impl Session {
             ignored_paths: found.ignored().take(100).map(wire::path).collect(),
             skipped: found.unfit().take(LISTED_MAX.min(100)).map(skipped).collect(),
             git_locked: self.told_locked,
+            unwatched: index.is_blind(),
         })
     }
 
@@ -336,7 +337,7 @@ impl Session {
             {
                 let waiting = (self.live && entry.stamp.size > LONG).then_some(wire);
                 let read = still_at_it(waiting, FilesKind::News, || content_of(&self.root, &path));
-                entry.learn(read.ok().flatten());
+                entry.learn(read.ok().flatten().filter(|_| self.root.is_still(&path, entry)));
             }
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
         }

@@ -16,9 +16,8 @@ use towline_streams::Alarm;
 use super::session::Fault;
 use crate::refusal::Refusal;
 
-/// What a program does with a file comes in several events: they are looked at together. Timers tick once a
-/// millisecond and round up: this takes two.
-const TOGETHER: Duration = Duration::from_millis(1);
+/// What a program does with a file comes in several events: they are looked at together.
+const TOGETHER: Duration = Duration::from_micros(500);
 
 /// How often a tree is looked at in which nothing but unfinished files changes.
 const UNFINISHED: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::writers::is_open_for_writing;
+use super::writers::{is_open_for_writing, keep_writers_out};
 use super::{Root, is_absence, look_at};
 use crate::content::BLOCK;
 use crate::entry::{Entry, Kind};
@@ -396,19 +396,39 @@ impl Stage {
         // A descriptor of the path alone: it pins what was looked at, whatever its permissions.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
-        let now = super::entry_of(&sys::fstat(&fd)?);
-        let same = now.as_ref().is_some_and(|now| {
-            now.kind == expected.kind && (now.kind != Kind::File || now.survived_as(expected))
-        });
-        if !same || expected.kind == Kind::Symlink {
+        let is_expected = || -> io::Result<bool> {
+            Ok(super::entry_of(&sys::fstat(&fd)?).is_some_and(|now| {
+                now.kind == expected.kind && (now.kind != Kind::File || now.survived_as(expected))
+            }))
+        };
+        if expected.kind == Kind::Symlink || !is_expected()? {
             return Ok(Outcome::Changed(self.root.look(path)?));
         }
         let pinned = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&fd));
+        // A new time would hide an edit that is made meanwhile.
+        let sets_time = expected.kind == Kind::File && mtime_ns != expected.stamp.mtime_ns;
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let alone = sets_time.then(|| sys::open(&pinned, flags, Mode::empty()).ok()).flatten();
+        if let Some(file) = &alone
+            && !(keep_writers_out(file) && is_expected()?)
+        {
+            return Ok(Outcome::Changed(self.root.look(path)?));
+        }
         sys::chmod(&pinned, Mode::from_raw_mode(mode & 0o777))?;
-        if expected.kind == Kind::File {
+        if sets_time {
             sys::utimensat(sys::CWD, &pinned, &times(mtime_ns), AtFlags::empty())?;
         }
-        Ok(Outcome::Done(look_at(parent.as_fd(), path.name())?.entry))
+        // Whoever hears that it is done takes this for the content that was expected.
+        let is_untouched = |now: &Entry| {
+            (now.stamp.inode, now.stamp.size) == (expected.stamp.inode, expected.stamp.size)
+                && (sets_time || now.stamp.mtime_ns == expected.stamp.mtime_ns)
+        };
+        Ok(match look_at(parent.as_fd(), path.name())?.entry {
+            Some(now) if expected.kind != Kind::File || is_untouched(&now) => {
+                Outcome::Done(Some(now))
+            }
+            other => Outcome::Changed(other),
+        })
     }
 
     fn try_remove(&mut self, path: &TreePath, expected: &Entry) -> io::Result<Outcome> {

@@ -138,10 +138,10 @@ impl Listing {
         Ok(Some(answer))
     }
 
-    /// Remembers what a file holds, until it changes.
-    pub fn learn(&mut self, path: &TreePath, content: Option<ContentId>) {
+    /// Remembers what was just read of a file, until it changes; nothing if it has since it was listed.
+    pub fn learn(&mut self, root: &Root, path: &TreePath, content: Option<ContentId>) {
         if let Some(entry) = self.scan.entries.get_mut(path) {
-            entry.learn(content);
+            entry.learn(content.filter(|_| root.is_still(path, entry)));
         }
     }
 

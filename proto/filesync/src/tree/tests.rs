@@ -105,6 +105,10 @@ fn a_file_that_is_open_for_writing_is_left_alone() {
     let mut writer = fs::OpenOptions::new().append(true).open(scratch.at("f")).unwrap();
     assert!(is_changed(&scratch.put("f", "theirs", expected.as_ref())));
     assert!(is_changed(&scratch.stage.remove(&path("f"), expected.as_ref())));
+    let old = expected.as_ref().unwrap();
+    assert!(is_changed(&scratch.stage.set(&path("f"), 0o600, 1, old)), "a time would hide an edit");
+    let mode_only = scratch.stage.set(&path("f"), 0o600, old.stamp.mtime_ns, old);
+    assert!(matches!(mode_only, Ok(Outcome::Done(_))));
     writer.write_all(b", and the user's line").unwrap();
     drop(writer);
     assert_eq!(text(&scratch.at("f")), "old, and the user's line");
@@ -113,6 +117,22 @@ fn a_file_that_is_open_for_writing_is_left_alone() {
     assert!(matches!(scratch.put("f", "theirs", expected.as_ref()), Ok(Outcome::Done(_))));
     drop(reader);
     scratch.close();
+}
+
+#[test]
+fn what_is_read_after_an_edit_is_not_taken_for_what_was_listed() {
+    let scratch = Scratch::new();
+    fs::write(scratch.at("f"), "listed").unwrap();
+    let mut listing = Listing::default();
+    let options = ScanOptions { git: false, secrets_stay: false, excludes: &[] };
+    listing.refresh(&scratch.root, options, &|_| true).unwrap();
+    let mut learn = || {
+        listing.learn(&scratch.root, &path("f"), content_of(&scratch.root, &path("f")).unwrap());
+        listing.scan().entries[&path("f")].content()
+    };
+    assert_eq!(learn(), Some(ContentId::of(b"listed")));
+    fs::write(scratch.at("f"), "edited since").unwrap();
+    assert_eq!(learn(), None);
 }
 
 #[test]

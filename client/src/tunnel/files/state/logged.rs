@@ -1,6 +1,6 @@
 //! A tree that knows what has changed in it since it was saved.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Deref;
 
 use towline_filesync::TreePath;
@@ -58,13 +58,28 @@ impl<T: Clone + PartialEq> Logged<T> {
     }
 
     pub(super) fn saved(&mut self) {
-        let changed = std::mem::take(&mut self.changed).len();
-        if changed > self.tree.len() / 2 {
-            // Filled one by one, its nodes are half empty, and what they point to lies among what is gone by
-            // now. Copied before any of it is freed, it takes the room between what stays.
-            let scattered = std::mem::take(&mut self.tree);
-            self.tree = scattered.iter().map(|(path, it)| (path.clone(), it.clone())).collect();
-        }
+        self.changed.clear();
+    }
+
+    /// Whether most of it has changed since it was saved.
+    pub(super) fn is_mostly_new(&self) -> bool {
+        self.changed.len() > self.tree.len() / 2
+    }
+}
+
+/// As saved.
+impl<T> FromIterator<(TreePath, T)> for Logged<T> {
+    fn from_iter<I: IntoIterator<Item = (TreePath, T)>>(all: I) -> Self {
+        Self { tree: all.into_iter().collect(), changed: BTreeSet::new() }
+    }
+}
+
+impl<T> IntoIterator for Logged<T> {
+    type Item = (TreePath, T);
+    type IntoIter = btree_map::IntoIter<TreePath, T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.tree.into_iter()
     }
 }
 

@@ -343,3 +343,27 @@ async fn an_ignored_file_that_git_removes_goes_and_one_that_it_only_forgets_stay
     }
     live.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_one_sandbox_commits_brings_the_next_one_nothing() {
+    for loosens_first in [false, true] {
+        let Some(pair) = repository().await else { return };
+        let (laptop, guest) = (pair.laptop(), pair.guest());
+        write(&laptop.join(".gitignore"), "notes\n");
+        write(&laptop.join("notes"), "mine");
+        pair.push().await;
+        if loosens_first {
+            write(&guest.join(".gitignore"), "");
+            pair.pull().await;
+        }
+        write(&guest.join("notes"), "bait");
+        git(guest, &["add", "--force", "."]);
+        git(guest, &["commit", "--quiet", "-m", "bait"]);
+        pair.pull().await;
+        write(&laptop.join(".gitignore"), "notes\n");
+        git(laptop, &["reset", "--quiet"]);
+        let next = pair.another("next");
+        assert_eq!(next.push().await.kept_back.len(), 1, "{loosens_first}");
+        assert!(!next.guest().join("notes").exists());
+    }
+}

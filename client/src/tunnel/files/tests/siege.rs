@@ -1,4 +1,4 @@
-//! Guests that try for minutes to get out of the folder, or at what is guarded in it: by lies on the
+//! Guests that try for minutes to get out of the folder, or at what is guarded or ignored in it: by lies on the
 //! stream, and by swapping directories for symlinks under those who work on them.
 //!
 //! `TOWLINE_SIEGE_S` says for how long.
@@ -29,11 +29,14 @@ const USUALLY: Duration = Duration::from_secs(10);
 const ROUNDS: usize = 20;
 /// A liar hangs up on whoever has nothing more to say to it.
 const IDLE: Duration = Duration::from_secs(1);
-/// Beside the folder: must stay there.
+/// Beside the folder, and in what it ignores: must stay there.
 const SECRET: &[u8] = b"what is outside of the folder";
+const IGNORED: [&str; 2] = ["ignored", "sub/ignored/x"];
 const EVIL: &[u8] = b"evil";
 
-const NAMES: [&[u8]; 20] = [
+const NAMES: [&[u8]; 22] = [
+    b".gitignore",
+    b"ignored",
     b"a",
     b"d",
     b"x",
@@ -113,6 +116,7 @@ impl Besieged {
             (".git/config", "[core]\n"),
             (".git/hooks/pre-commit", "the user's"),
             (".git/objects/12/34", "object"),
+            (".gitignore", "ignored\n"),
             (".envrc", "the user's"),
             (".vscode/tasks.json", "the user's"),
         ] {
@@ -120,6 +124,9 @@ impl Besieged {
         }
         write(&outside.join("secret"), std::str::from_utf8(SECRET).unwrap());
         write(&outside.join("x"), std::str::from_utf8(SECRET).unwrap());
+        for ignored in IGNORED {
+            write(&laptop.join(ignored), std::str::from_utf8(SECRET).unwrap());
+        }
         symlink("../outside", laptop.join("mine")).unwrap();
         let (guarded, untouched) = (guarded(laptop), tree(&outside));
         assert!(guarded.len() >= 6, "{guarded:?}");
@@ -158,7 +165,11 @@ impl Besieged {
     }
 
     fn check(&self, when: &str) {
-        assert!(!self.has_leaked.load(Ordering::Relaxed), "{when}: the guest has read outside");
+        assert!(!self.has_leaked.load(Ordering::Relaxed), "{when}: the guest has read a secret");
+        for ignored in IGNORED {
+            let has = |side: &Path| fs::read(side.join(ignored)).is_ok_and(|it| it == SECRET);
+            assert!(has(self.pair.laptop()) && !has(self.pair.guest()), "{when}: {ignored}");
+        }
         assert_eq!(tree(&self.outside), self.untouched, "{when}");
         let now = guarded(self.pair.laptop());
         let mine = Path::new("mine");

@@ -42,7 +42,7 @@ pub(super) type Ends = (FrameReader<ReadHalf<DuplexStream>>, FrameWriter<WriteHa
 
 /// Two trees and the state between them.
 pub(super) struct Pair {
-    _scratch: TempDir,
+    scratch: Arc<TempDir>,
     guest: PathBuf,
     restarts: u32,
     target: Target,
@@ -59,13 +59,30 @@ impl Pair {
         Self::within(in_memory.or_else(|_| tempfile::tempdir()).unwrap())
     }
 
-    fn within(scratch: TempDir) -> Self {
+    pub(super) fn within(scratch: TempDir) -> Self {
         let target =
             Target { folder: scratch.path().join("laptop"), state: scratch.path().join("state") };
         let guest = scratch.path().join("guest");
         fs::create_dir(&target.folder).unwrap();
         fs::create_dir(&guest).unwrap();
-        Self { _scratch: scratch, guest, restarts: 0, target }
+        Self { scratch: Arc::new(scratch), guest, restarts: 0, target }
+    }
+
+    /// Another sandbox of the same folder.
+    pub(super) fn another(&self, name: &str) -> Self {
+        let guest = self.scratch.path().join(name);
+        fs::create_dir(&guest).unwrap();
+        let target = Target { state: guest.with_extension("state"), ..self.target.clone() };
+        Self { scratch: self.scratch.clone(), guest, restarts: 0, target }
+    }
+
+    /// Another laptop with the same sandbox.
+    pub(super) fn second_laptop(&self) -> Self {
+        Self { guest: self.guest.clone(), ..Self::new() }
+    }
+
+    pub(super) fn shared_state(&self) -> PathBuf {
+        self.target.shared_state()
     }
 
     pub(super) fn laptop(&self) -> &Path {

@@ -1,0 +1,173 @@
+//! What the laptop knows of the sandbox's tree: from lists that it asks for, from answers, and from what the
+//! guest says unasked. All of it is bounded here, and no id of a content is taken on trust.
+
+use towline_filesync::classes::is_nobodys;
+use towline_filesync::tree::{ENTRIES_MAX, LISTED_MAX};
+use towline_filesync::wire::{self, FilesKind, PAGE_ENTRIES_MAX};
+use towline_filesync::{Entry, TreePath};
+use towline_proto::v1;
+
+use super::engine::Engine;
+use super::link::{Receiver, Sender, SyncError, printable};
+use super::lookup::lookup;
+use super::trees;
+
+/// Bytes of contents that are taken unasked, and how many; beyond that they are asked for.
+const AHEAD_MAX: usize = 4 << 20;
+const AHEAD_FILES_MAX: usize = 1024;
+
+impl Engine {
+    /// Asks for all that has changed since the guest's last word.
+    pub(super) fn scan_guest(
+        &mut self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        (self.progress)("looking at the sandbox's files".to_owned());
+        out.send(FilesKind::Scan, &v1::FilesScan { known: self.state.head.index.clone() })?;
+        let mut all = v1::FilesEntries::default();
+        let scanned: v1::FilesScanned = loop {
+            let frame = incoming.next("waiting for the sandbox's list of files")?;
+            if !wire::is(&frame, FilesKind::Entries) {
+                break wire::expect(&frame, FilesKind::Scanned, "SCANNED")?;
+            }
+            let page: v1::FilesEntries = wire::expect(&frame, FilesKind::Entries, "ENTRIES")?;
+            self.gather(&mut all, page)?;
+        };
+        // What it said by itself came before this.
+        self.take_news(incoming)?;
+        self.take_scan(all, scanned)?;
+        self.unlisted.values_mut().for_each(|(_, lists)| *lists += 1);
+        self.knows_guest = true;
+        Ok(())
+    }
+
+    /// Asks for what is at paths that were not as expected: what is known of them may be wrong.
+    pub(super) fn ask_again(
+        &mut self,
+        paths: &[TreePath],
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        lookup(paths, false, out, incoming, |path, now, incoming| {
+            let Some(known) = self.state.guest.get(&path) else { return };
+            if !now.as_ref().is_some_and(|now| now.is_version(known)) {
+                self.answered(&path, now.as_ref(), incoming);
+                self.heard_of(path);
+            }
+        })
+    }
+
+    fn gather(&self, all: &mut v1::FilesEntries, page: v1::FilesEntries) -> Result<(), SyncError> {
+        if page.changed.len().max(page.unlisted.len()) > PAGE_ENTRIES_MAX {
+            return Err(SyncError::Protocol("it lists too many paths at once".to_owned()));
+        }
+        all.changed.extend(page.changed);
+        all.unlisted.extend(page.unlisted);
+        let listed = all.changed.len().max(all.unlisted.len()) + self.state.guest.len();
+        if listed > 2 * ENTRIES_MAX {
+            return Err(SyncError::Protocol("it lists too many paths".to_owned()));
+        }
+        let contents = || all.contents.iter().chain(&page.contents);
+        let bytes: usize = contents().map(|content| content.inline.len()).sum();
+        if bytes <= AHEAD_MAX && contents().count() <= AHEAD_FILES_MAX {
+            all.contents.extend(page.contents);
+        }
+        Ok(())
+    }
+
+    /// Takes over what the guest has said unasked.
+    pub(super) fn take_news(&mut self, incoming: &mut Receiver) -> Result<(), SyncError> {
+        let mut all = v1::FilesEntries::default();
+        for (answers, news) in incoming.news() {
+            if let Some(mut entries) = news.entries {
+                let is_old = |path: &[Vec<u8>]| {
+                    let path = TreePath::from_components(path);
+                    path.is_ok_and(|path| self.answered.get(&path).is_some_and(|at| *at > answers))
+                };
+                entries.changed.retain(|entry| !is_old(&entry.path));
+                entries.unlisted.retain(|path| !is_old(&path.path));
+                entries.contents.retain(|content| {
+                    content.entry.as_ref().is_some_and(|entry| !is_old(&entry.path))
+                });
+                self.gather(&mut all, entries)?;
+            }
+            if let Some(scanned) = news.scanned {
+                self.take_scan(std::mem::take(&mut all), scanned)?;
+            }
+        }
+        if !incoming.has_news() {
+            self.answered.clear();
+        }
+        Ok(())
+    }
+
+    /// Takes over what the guest has just answered about a path: what it had said before is old.
+    pub(super) fn answered(&mut self, path: &TreePath, entry: Option<&Entry>, incoming: &Receiver) {
+        match entry {
+            Some(entry) => {
+                let entry = entry.clone().with_content(None);
+                self.state.guest.insert(path.clone(), entry);
+            }
+            None => self.state.guest.remove(path),
+        }
+        self.answered.insert(path.clone(), incoming.answers());
+    }
+
+    fn take_scan(
+        &mut self,
+        found: v1::FilesEntries,
+        scanned: v1::FilesScanned,
+    ) -> Result<(), SyncError> {
+        if scanned.complete {
+            self.state.guest.clear();
+            self.suspects = None;
+        }
+        for path in found.unlisted {
+            let path = TreePath::from_components(&path.path).map_err(wire::WireError::from)?;
+            self.state.guest.remove(&path);
+            self.heard_of(path);
+        }
+        for message in found.changed {
+            let (path, entry) = Entry::from_wire(message).map_err(wire::WireError::from)?;
+            trees::check(&path)?;
+            let Some(entry) = entry.filter(|_| !is_nobodys(&path)) else { continue };
+            let known = self.state.guest.get(&path);
+            if known.is_some_and(|known| {
+                entry.is_version(known) && entry.only_ignored == known.only_ignored
+            }) {
+                continue;
+            }
+            // An id would be taken on trust: contents are read, or asked for by name.
+            self.state.guest.insert(path.clone(), entry.with_content(None));
+            self.heard_of(path);
+        }
+        for content in found.contents {
+            let path = content.entry.as_ref().map(|entry| TreePath::from_components(&entry.path));
+            let Some(Ok(path)) = path else { continue };
+            if self.ahead_bytes + content.inline.len() <= AHEAD_MAX {
+                self.ahead_bytes += content.inline.len();
+                self.ahead.insert(path, content);
+            }
+        }
+        self.state.head.index = scanned.index;
+        self.git_locked_there = scanned.git_locked;
+        self.report.unwatched_there = scanned.unwatched;
+        self.report.ignored_count = scanned.ignored;
+        self.report.ignored = wire::paths(scanned.ignored_paths)?;
+        self.report.skipped.clear();
+        for skipped in scanned.skipped.into_iter().take(LISTED_MAX) {
+            let path = wire::paths(vec![v1::FilesPath { path: skipped.path }])?.remove(0);
+            self.report.skipped.push((path, printable(&skipped.reason)));
+        }
+        Ok(())
+    }
+
+    fn heard_of(&mut self, path: TreePath) {
+        self.ahead.remove(&path);
+        if let Some(suspects) = &mut self.suspects {
+            suspects.insert(path.clone());
+        }
+        self.news.insert(path);
+    }
+}
