@@ -19,6 +19,8 @@ use crate::tunnel::files::{Aside, CONFLICTS};
 use crate::tunnel::guest::Guest;
 use crate::{sandbox, sync, user};
 
+const TO_RESOLVE: &str = "`tow sync resolve PATH --keep mine` (theirs, both) settles a conflict";
+
 /// Arguments of `tow sync`.
 #[derive(Debug, Args)]
 pub struct SyncArgs {
@@ -38,6 +40,10 @@ pub struct SyncArgs {
 pub enum SyncVerb {
     /// Make both sides the same now, and say what does not pass
     Status,
+    /// Make both sides the same now; exit with 1 where something is held or could not be synced
+    Flush,
+    /// List what both sides changed and nobody has settled; needs no sandbox
+    Conflicts,
     /// Say why a path is, or is not, the same on both sides
     Why {
         /// A path in the folder
@@ -83,8 +89,10 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let mut wish = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
     let verb = args.verb.unwrap_or(SyncVerb::Status);
     let (pauses, resumes) = (matches!(verb, SyncVerb::Pause), matches!(verb, SyncVerb::Resume));
+    let flushes = matches!(verb, SyncVerb::Flush);
     match verb {
-        SyncVerb::Status | SyncVerb::Pause | SyncVerb::Resume => {}
+        SyncVerb::Status | SyncVerb::Flush | SyncVerb::Pause | SyncVerb::Resume => {}
+        SyncVerb::Conflicts => return list(&conflicts(&folder.path)?, env),
         SyncVerb::Why { path } => wish.why = below(&path)?.into_encoded_bytes(),
         SyncVerb::Accept { paths } => {
             let paths = paths.iter().map(|path| Ok(below(path)?.into_encoded_bytes()));
@@ -117,7 +125,36 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     } else {
         say(&synced, &conflicts, env)?;
     }
+    let differs = paused || !synced.held.is_empty() || !sync::is_whole(&synced);
+    Ok(if flushes && differs { Exit::NO } else { Exit::OK })
+}
+
+fn list(conflicts: &[Aside], env: &Env) -> Outcome {
+    for conflict in conflicts {
+        match env.printer.json() {
+            true => {
+                let mut object = conflict_object(conflict);
+                object["schema"] = "towline.conflict/1".into();
+                env.printer.object(&object)?;
+            }
+            false => env.printer.answer(conflict_line(conflict))?,
+        }
+    }
+    env.printer.hint(if conflicts.is_empty() { "there is no conflict" } else { TO_RESOLVE });
     Ok(Exit::OK)
+}
+
+fn conflict_line(conflict: &Aside) -> String {
+    let path = human::printable(&conflict.path.to_string_lossy());
+    let kept = human::printable(&conflict.kept.to_string_lossy());
+    format!("conflict  {path}  (the sandbox's version is in {kept})")
+}
+
+fn conflict_object(conflict: &Aside) -> serde_json::Value {
+    json!({
+        "path": objects::bytes(conflict.path.as_os_str().as_bytes()),
+        "kept": objects::bytes(conflict.kept.as_os_str().as_bytes()),
+    })
 }
 
 /// The running sandbox that is meant.
@@ -198,7 +235,7 @@ fn resolve(folder: &Path, path: &OsString, keep: Keep) -> anyhow::Result<()> {
     let shown = Path::new(path).display().to_string();
     let Some(latest) = versions.last() else {
         let text = format!("there is no conflict over `{shown}`");
-        return Err(Failure::new(text).hint("`tow sync` names those that there are").into());
+        return Err(Failure::new(text).hint("`tow sync conflicts` lists them").into());
     };
     let place = match keep {
         Keep::Mine => None,
@@ -258,9 +295,7 @@ fn say(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> anyhow::Res
         env.printer.answer(format!("held      {path}  ({})", held.reason))?;
     }
     for conflict in conflicts {
-        let path = human::printable(&conflict.path.to_string_lossy());
-        let kept = human::printable(&conflict.kept.to_string_lossy());
-        env.printer.answer(format!("conflict  {path}  (the sandbox's version is in {kept})"))?;
+        env.printer.answer(conflict_line(conflict))?;
     }
     if synced.held.is_empty() && conflicts.is_empty() && sync::is_whole(synced) {
         env.printer.answer("both sides are the same")?;
@@ -276,7 +311,7 @@ fn say(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> anyhow::Res
         env.printer.hint("`tow sync accept PATH` takes over what is held, once");
     }
     if !conflicts.is_empty() {
-        env.printer.hint("`tow sync resolve PATH --keep mine` (theirs, both) settles a conflict");
+        env.printer.hint(TO_RESOLVE);
     }
     Ok(())
 }
@@ -291,19 +326,13 @@ fn object(
         .held
         .iter()
         .map(|held| json!({ "path": objects::bytes(&held.path), "reason": held.reason }));
-    let conflicts = conflicts.iter().map(|conflict| {
-        json!({
-            "path": objects::bytes(conflict.path.as_os_str().as_bytes()),
-            "kept": objects::bytes(conflict.kept.as_os_str().as_bytes()),
-        })
-    });
     json!({
         "schema": "towline.sync/1",
         "sandbox": sandbox::name(found),
         "sandbox_id": objects::id_text::<towline_proto::ids::SandboxId>(&found.id),
         "paused": paused,
         "held": held.collect::<Vec<_>>(),
-        "conflicts": conflicts.collect::<Vec<_>>(),
+        "conflicts": conflicts.iter().map(conflict_object).collect::<Vec<_>>(),
         "notes": synced.lines,
         "why": synced.why,
     })

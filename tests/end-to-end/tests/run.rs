@@ -146,6 +146,26 @@ fn edits_reach_what_runs(cluster: &Cluster, folder: &std::path::Path) {
     assert_eq!(std::fs::read_to_string(folder.join(".netrc")).unwrap(), "x\n");
     let why = cluster.tow_in(folder, ["sync", "why", ".envrc"]).finish(SHORT).ok().out();
     assert!(why.starts_with("held: "), "{why}");
+    a_conflict_is_listed_and_settled(cluster, folder);
+}
+
+/// `.envrc` is held when this begins.
+fn a_conflict_is_listed_and_settled(cluster: &Cluster, folder: &std::path::Path) {
+    let sync = |words: &[&str]| cluster.tow_in(folder, ["sync"].iter().chain(words)).finish(SHORT);
+    sync(&["flush"]).expect(1);
+    sync(&["accept", ".envrc"]).ok();
+    sync(&["pause"]).ok();
+    cluster.sh(folder, "echo theirs > f").ok();
+    std::fs::write(folder.join("f"), "mine").unwrap();
+    sync(&["flush"]).expect(1);
+    sync(&["resume"]).ok();
+    let listed = sync(&["conflicts", "--json"]).ok().out();
+    let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
+    assert_eq!([&listed["path"], &listed["kept"]], ["f", ".tow/conflicts/f.1"]);
+    sync(&["resolve", "f", "--keep", "theirs"]).ok();
+    assert_eq!(sync(&["conflicts"]).ok().out(), "");
+    assert_eq!(sync(&["flush"]).ok().out(), "both sides are the same");
+    assert_eq!(cluster.sh(folder, "cat f").ok().out(), "theirs");
 }
 
 fn two_at_once(cluster: &Cluster, folder: &std::path::Path) {
