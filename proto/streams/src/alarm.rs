@@ -12,10 +12,14 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+/// When it rings again for what is unfinished; each time after that four times as late.
+const AGAIN_FIRST: Duration = Duration::from_millis(1);
+
 /// Rings until it is dropped.
 #[derive(Debug)]
 pub struct Alarm {
     seen: mpsc::Sender<Duration>,
+    unfinished: mpsc::Sender<Duration>,
     _task: JoinSet<()>,
 }
 
@@ -29,14 +33,22 @@ impl Alarm {
         // SAFETY: the descriptor stays open and the same for as long as the task owns it.
         let fd = unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE)? };
         let (seen, mut pauses) = mpsc::channel(1);
+        let (unfinished, mut told) = mpsc::channel(1);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            while let Ok(mut readable) = fd.readable().await {
-                readable.clear_ready();
-                // What could be read may have been, since the last time.
-                if !can_be_read(fd.get_ref()) {
-                    continue;
-                }
+            let mut again = AGAIN_FIRST;
+            loop {
+                let is_due = async {
+                    while told.recv().await.is_some_and(|longest| again > longest) {}
+                    tokio::time::sleep(again).await;
+                };
+                again = tokio::select! {
+                    readable = until_readable(&fd) => match readable {
+                        Ok(()) => AGAIN_FIRST,
+                        Err(_) => break,
+                    },
+                    () = is_due => again * 4,
+                };
                 // The runtime's timers tick once a millisecond and round up: the shortest takes two.
                 drop(tokio::task::spawn_blocking(move || std::thread::sleep(after)).await);
                 ring().await;
@@ -45,12 +57,28 @@ impl Alarm {
                 tokio::time::sleep(pause + after).await;
             }
         });
-        Ok(Self { seen, _task: task })
+        Ok(Self { seen, unfinished, _task: task })
     }
 
     /// What could be read has been: it may ring again, after this pause at the least.
     pub fn seen_to(&self, pause: Duration) {
         let _ = self.seen.try_send(pause);
+    }
+
+    /// Something was found unfinished, and its end may have been told already: the kernel tells that a file is
+    /// closed before it is. So it rings again by itself, ever later, while that is no later than this.
+    pub fn ring_again(&self, longest: Duration) {
+        let _ = self.unfinished.try_send(longest);
+    }
+}
+
+async fn until_readable(fd: &AsyncFd<OwnedFd>) -> io::Result<()> {
+    loop {
+        fd.readable().await?.clear_ready();
+        // What could be read may have been, since the last time.
+        if can_be_read(fd.get_ref()) {
+            return Ok(());
+        }
     }
 }
 

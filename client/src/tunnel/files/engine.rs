@@ -519,7 +519,7 @@ impl Engine {
             let sandbox = self.state.guest.get(&path);
             tracing::info!(%path, ?base, ?laptop, ?sandbox, ?pace, "both sides changed it");
         }
-        self.put_off(&mut steps, pace);
+        self.put_off(&mut steps, pace, incoming);
         let here = listing.scan();
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);

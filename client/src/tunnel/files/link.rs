@@ -40,6 +40,9 @@ const NEWS_ITEM: usize = 512;
 /// What a program does with a file comes in several events: they are looked at together.
 const TOGETHER: Duration = Duration::from_micros(500);
 
+/// Longest wait for a file whose closing may be under way. One that takes longer goes when it is quiet.
+const CLOSING_MAX: Duration = Duration::from_millis(100);
+
 /// Why a barrier ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
@@ -394,6 +397,13 @@ impl Receiver {
         });
         self.alarm = Some(alarm.map_err(SyncError::local("watch the folder"))?);
         Ok(())
+    }
+
+    /// Says again soon that the folder may have changed, for a file that is open.
+    pub(super) fn look_again(&self) {
+        if let Some(alarm) = &self.alarm {
+            alarm.ring_again(CLOSING_MAX);
+        }
     }
 
     /// Whether nobody waits for a barrier.

@@ -8,6 +8,7 @@ use towline_filesync::{Kind, TreePath, guard};
 
 use super::commits::rules_behind_removals;
 use super::engine::{Engine, Pace, paths_of};
+use super::link::Receiver;
 use super::state::Base;
 
 /// Files that a sandbox removes here in the midst of a command, or a tenth of the folder if that is more.
@@ -16,7 +17,12 @@ const REMOVED_MAX: usize = 100;
 
 impl Engine {
     /// Takes out the steps that wait: for quiet, or for the next barrier.
-    pub(super) fn put_off(&mut self, steps: &mut BTreeMap<TreePath, Step>, pace: Pace) {
+    pub(super) fn put_off(
+        &mut self,
+        steps: &mut BTreeMap<TreePath, Step>,
+        pace: Pace,
+        incoming: &Receiver,
+    ) {
         let is_much = pace == Pace::Quiet && self.removes_much(steps);
         let has_failed = |path: &TreePath| self.failed_here.contains(path) && !self.is_news(path);
         let waits = |path: &TreePath, step: &Step| match (pace, step) {
@@ -35,6 +41,9 @@ impl Engine {
         };
         let mut waiting: BTreeSet<TreePath> =
             steps.iter().filter(|(path, step)| waits(path, step)).map(|(p, _)| p.clone()).collect();
+        if waiting.iter().any(|path| matches!(steps.get(path), Some(Step::ToGuest(_)))) {
+            incoming.look_again();
+        }
         if !matches!(pace, Pace::Settle(_)) {
             waiting.extend(rules_behind_removals(steps, &waiting));
         }

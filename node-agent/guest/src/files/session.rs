@@ -214,6 +214,9 @@ impl Session {
         let upto = index.sequence();
         let (unfinished, changed): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|path| self.root.is_open_for_writing(path));
+        if !unfinished.is_empty() {
+            wire.look_again();
+        }
         unfinished.into_iter().for_each(|path| index.note(path));
         self.told = upto;
         wire.looked(took, changed.is_empty());

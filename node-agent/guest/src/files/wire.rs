@@ -22,6 +22,9 @@ const TOGETHER: Duration = Duration::from_micros(500);
 /// How often a tree is looked at in which nothing but unfinished files changes.
 const UNFINISHED: Duration = Duration::from_millis(100);
 
+/// Longest wait for a file whose closing may be under way: ext4 writes out one that replaces another.
+const CLOSING_MAX: Duration = Duration::from_secs(20);
+
 /// What a session waits for.
 #[derive(Debug)]
 pub(super) enum Input {
@@ -42,6 +45,8 @@ pub(super) struct Wire {
     packer: Mutex<Option<Packer>>,
     alarm: Option<Alarm>,
     unfinished: Unfinished,
+    /// What the last look took.
+    took: Duration,
 }
 
 /// When there was last a look that found nothing but unfinished files.
@@ -63,6 +68,7 @@ impl Wire {
             packer: Mutex::default(),
             alarm: None,
             unfinished: Unfinished::default(),
+            took: Duration::ZERO,
         }
     }
 
@@ -124,12 +130,21 @@ impl Wire {
         Ok(())
     }
 
+    /// Says again soon that the tree may have changed, for a file that is open.
+    pub(super) fn look_again(&self) {
+        if let Some(alarm) = &self.alarm {
+            alarm.ring_again(CLOSING_MAX);
+        }
+    }
+
     /// The changes that were told of have been looked at. That took so long: as long again belongs to the
-    /// workload. `unfinished`: all of them will go on.
+    /// workload, if the look before did, too. After a single one at a large tree, nothing would be told for
+    /// seconds. `unfinished`: all of them will go on.
     pub(super) fn looked(&mut self, took: Duration, unfinished: bool) {
         let rest = if unfinished { self.unfinished.found(Instant::now()) } else { Duration::ZERO };
+        let usual = std::mem::replace(&mut self.took, took).min(took);
         if let Some(alarm) = &self.alarm {
-            alarm.seen_to(took.max(rest));
+            alarm.seen_to(usual.max(rest));
         }
     }
 }

@@ -8,8 +8,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use super::support::{Pair, barrier, read, tree, write};
+use super::support::{Pair, barrier, eventually, read, tree, write};
 use crate::tunnel::files::Direction;
 
 /// Runs a script in a directory of 3,840 bytes below the root, which is made: with the root's own path, no
@@ -93,6 +94,23 @@ async fn a_file_that_grows_and_is_emptied_all_the_time_is_whole_in_the_end_and_n
         live.end().await;
         assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     }
+}
+
+/// The kernel tells that a file is closed before it is. Here it tells nothing: it is open by a name elsewhere.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_still_open_when_its_closing_is_told_comes_by_itself() {
+    let pair = Pair::new();
+    let (file, elsewhere) = (pair.guest().join("f"), pair.guest().with_file_name("elsewhere"));
+    write(&file, "first");
+    fs::hard_link(&file, &elsewhere).unwrap();
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Down).await;
+    let open = fs::File::options().write(true).open(elsewhere).unwrap();
+    write(&file, "edited");
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    drop(open);
+    eventually("the edit comes", || read(&pair.laptop().join("f")) == "edited").await;
+    live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
