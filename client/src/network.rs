@@ -94,9 +94,16 @@ impl Pauses {
 
     /// Waits after an attempt that `began` then. Who has waited for its answer need not wait again.
     pub(crate) async fn after(&mut self, began: Instant) {
-        let left = self.next.saturating_sub(began.elapsed());
-        self.next = (self.next * 2).min(self.longest);
-        pause(left.max(FIRST_PAUSE)).await;
+        pause(self.after_one_of(began.elapsed())).await;
+    }
+
+    /// Attempts that meet silence are no reason for long pauses afterwards: the first answer after an outage
+    /// may be that a node is not ready yet.
+    fn after_one_of(&mut self, took: Duration) -> Duration {
+        let left = self.next.saturating_sub(took);
+        self.next =
+            if took >= self.longest { FIRST_PAUSE } else { (self.next * 2).min(self.longest) };
+        left.max(FIRST_PAUSE)
     }
 }
 
@@ -148,6 +155,14 @@ mod tests {
         }
         assert_eq!(made.get(), 3);
         assert_eq!(insist(|| async { Err::<(), _>("refused") }).await, Err("refused"));
+    }
+
+    #[test]
+    fn pauses_grow_with_refusals_and_begin_anew_after_a_silence() {
+        let mut pauses = Pauses::up_to(Duration::from_millis(200));
+        let took_ms = [0, 0, 0, 0, 5000, 0, 0];
+        let waits = took_ms.map(|ms| pauses.after_one_of(Duration::from_millis(ms)).as_millis());
+        assert_eq!(waits, [50, 100, 200, 200, 50, 50, 100]);
     }
 
     #[tokio::test]

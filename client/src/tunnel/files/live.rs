@@ -26,8 +26,9 @@ use super::engine::{Direction, Engine, Pace};
 use super::link::{self, Next, Receiver, Sender, SyncError};
 use super::state::Store;
 use super::{Progress, Report, Target};
+use crate::memory;
+use crate::network::Pauses;
 use crate::output::human;
-use crate::{memory, network};
 
 /// How often a barrier is begun anew when its stream breaks.
 const ATTEMPTS: u32 = 5;
@@ -213,6 +214,7 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
         engine.look_anew();
     }
     let (mut broken, mut began) = (Broken::default(), Instant::now());
+    let mut unasked = Pauses::up_to(PAUSES.1);
     loop {
         // Only a refusal speaks against the ticket, which commands and ports need to come back, too.
         let mut anew = false;
@@ -262,7 +264,7 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
             }
             // Who has waited for an answer need not wait again, nor whoever asks now.
             tokio::select! {
-                () = network::pause(pause.saturating_sub(began.elapsed())) => {}
+                () = unasked.after(began) => {}
                 ask = asked.recv() => {
                     let Some(ask) = ask else { return };
                     (ask.progress)(broken.text());
