@@ -56,6 +56,8 @@ const FLOOR_AGE_MAX_S: f64 = 60.0;
 const WAKING_S: f64 = 0.03;
 /// Lost packets that are sent on top of what the path holds, at most this share.
 const MADE_UP_MAX: f64 = 0.06;
+/// A share of lost packets that is not mistaken: a few of a full queue pass for chance.
+const LOSSY: f64 = 0.02;
 /// Of a link that others want, too. A little more than half: each overflow takes some away.
 const SHARE_MAX: f64 = 0.55;
 /// Who has less grows three times as fast, for so long after the others came: Cubic takes minutes to make room.
@@ -316,18 +318,41 @@ impl Congestion {
         // So many are lost where the queue has no room for the spread.
         let overflows = self.chance.share() > 2.0 * MADE_UP_MAX;
         let spread = if overflows { 0.0 } else { self.delays.spread };
-        let held = self.delivery.rate() * (self.delays.floor + spread);
-        held / (1.0 - self.chance.share().min(MADE_UP_MAX)) + self.extra()
+        self.delivery.rate() * (self.delays.floor + spread) / self.arriving() + self.extra()
+    }
+
+    /// The share of packets that chance leaves, as far as the others are made up for.
+    fn arriving(&self) -> f64 {
+        1.0 - self.chance.share().min(MADE_UP_MAX)
     }
 
     fn contending(&self) -> f64 {
         self.cubic.window.min(self.ceiling())
     }
 
-    /// Half of the link, or what the others leave of it.
     fn ceiling(&self) -> f64 {
-        let Some(capacity) = self.capacity.rate() else { return f64::MAX };
-        (SHARE_MAX * capacity * self.delays.mean).max(self.filling())
+        self.half().min(self.as_tcp())
+    }
+
+    /// Where much is lost, TCP's window is a few packets (Mathis et al., 1997), too few to measure a link by.
+    /// No more than that, or what TCP leaves.
+    fn as_tcp(&self) -> f64 {
+        let lost = self.chance.share();
+        if lost < LOSSY {
+            return f64::MAX;
+        }
+        ((1.5 / lost).sqrt() * self.mtu).max(self.filling())
+    }
+
+    /// Half of the link, or what the others leave of it.
+    fn half(&self) -> f64 {
+        // A link that seems to carry less than it has just done was measured through the pauses of a busy peer.
+        let capacity = self.capacity.rate().filter(|capacity| *capacity > self.delivery.rate());
+        let Some(capacity) = capacity else { return f64::MAX };
+        // What is lost counts as load and waits in no queue: the link seems faster by as much.
+        let half = SHARE_MAX * capacity * self.arriving() * self.delays.mean;
+        // Without the spread: here that is the queue of the others.
+        half.max(self.held() / self.arriving() + self.extra())
     }
 
     /// Whether a rate is known to be below this share of the link.

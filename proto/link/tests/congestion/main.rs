@@ -96,6 +96,16 @@ fn in_the_first_minute_neither_has_twice_the_others_whoever_came_first() {
     }
 }
 
+/// Round trips waver with the other's bursts, and with a receiver that is busy.
+#[test]
+fn a_queue_of_a_few_packets_is_shared_too() {
+    for link in [link(500.0, 1.0, 0.5, 0.0), Link { busy_ms: 4.0, ..link(100.0, 5.0, 0.5, 0.0) }] {
+        let both = play(&link, &[(Kind::Ours, 0.0), (Kind::Linux, 3.0)], 35.0);
+        show("ours and cubic, little queue", &link, &both);
+        assert!((0.5..2.0).contains(&(both.mbit[0] / both.mbit[1])), "{:?}", both.mbit);
+    }
+}
+
 /// It takes long to fill what is left to it: half of the link is no reason to leave the rest unused.
 #[test]
 fn what_a_far_connection_leaves_is_used() {
