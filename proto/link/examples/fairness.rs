@@ -6,9 +6,9 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "the tables are what it is for")]
 #![allow(dead_code, reason = "the tests of the controller ask the link for more")]
 
-#[path = "../tests/congestion/cubic.rs"]
+#[path = "../tests/it/congestion/cubic.rs"]
 mod cubic;
-#[path = "../tests/congestion/link.rs"]
+#[path = "../tests/it/congestion/link.rs"]
 mod link;
 
 use link::{Kind, Link, first_minute};

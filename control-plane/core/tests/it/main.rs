@@ -1,0 +1,12 @@
+//! Integration tests of the sans-IO control plane. One binary, because each link costs seconds.
+
+mod access;
+mod common;
+mod golden;
+mod group;
+mod labels;
+mod members;
+mod newcomers;
+mod sandboxes;
+mod shares;
+mod snapshots;

@@ -1,0 +1,9 @@
+//! Integration tests of the control plane, as real processes. One binary, because each link costs seconds.
+
+mod common;
+mod kill;
+mod members;
+mod metrics;
+mod nodes;
+mod service;
+mod snapshots;

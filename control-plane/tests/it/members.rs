@@ -1,0 +1,309 @@
+//! Several real members on one machine: joining by token, leaders that are killed, members that
+//! move, are removed and are replaced. Whatever was acknowledged stays.
+#![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::common::{FakeNode, LONG, Server, by_id, key, list, spec};
+use rustix::process::Signal;
+use tonic::transport::Channel;
+use towline_link::rpc::{self, ControlPlaneClient};
+use towline_link::status::RpcError;
+use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
+
+/// Between two looks at something that is awaited.
+const LOOK: Duration = Duration::from_millis(50);
+
+type Client = ControlPlaneClient<Channel>;
+
+struct Group {
+    members: Vec<Server>,
+}
+
+impl Group {
+    /// One member, and those of these names join it.
+    async fn start(names: &[&str]) -> Self {
+        let first = Server::start().await;
+        first.configure(&first.endpoint(), "");
+        let mut group = Self { members: vec![first] };
+        for name in names {
+            group.join(name).await;
+        }
+        group
+    }
+
+    async fn token(&self, role: TokenRole, name: &str) -> String {
+        let request = || v1::CreateTokenRequest {
+            idempotency_key: key(),
+            role: role.into(),
+            ttl_s: 600,
+            uses_max: 1,
+            name: name.into(),
+            ..Default::default()
+        };
+        let call = async |mut client: Client| client.create_token(request()).await;
+        self.ask(call).await.unwrap().token
+    }
+
+    /// Where all who run are, as a configuration says it.
+    fn endpoints(&self) -> String {
+        let endpoints = self.members.iter().map(|member| format!("{:?}", member.endpoint()));
+        endpoints.collect::<Vec<_>>().join(", ")
+    }
+
+    /// A new member joins, and has a vote when this returns.
+    async fn join(&mut self, name: &str) {
+        let mut member = Server::named(name);
+        let token_file = member.dir.path().join("token");
+        std::fs::write(&token_file, self.token(TokenRole::Member, name).await).unwrap();
+        let more = format!("join = [{}]\ntoken_file = {token_file:?}", self.endpoints());
+        member.configure("127.0.0.1:0", &more);
+        member.spawn();
+        drop(member.client().await);
+        member.configure(&member.endpoint(), "");
+        self.members.push(member);
+        self.until(|members| {
+            members.iter().any(|m| named(m, name) && m.role() == MemberRole::Voter)
+        })
+        .await;
+    }
+
+    /// Asks one after the other until one that leads has answered.
+    async fn ask<T>(
+        &self,
+        call: impl AsyncFn(Client) -> Result<tonic::Response<T>, tonic::Status>,
+    ) -> Result<T, RpcError> {
+        let ask = async {
+            for member in self.members.iter().cycle() {
+                if let Ok(channel) = rpc::connect_unix(&member.socket()).await {
+                    match call(rpc::control_plane(channel)).await.map_err(RpcError::from) {
+                        Err(error) if error.may_retry() => {}
+                        answer => return answer.map(tonic::Response::into_inner),
+                    }
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+            unreachable!("the group has members")
+        };
+        tokio::time::timeout(LONG, ask).await.expect("some member leads")
+    }
+
+    async fn seen(&self) -> Vec<v1::Member> {
+        let call = async |mut client: Client| client.list_members(v1::ListMembersRequest {}).await;
+        self.ask(call).await.unwrap().members
+    }
+
+    async fn until(&self, wanted: impl Fn(&[v1::Member]) -> bool) -> Vec<v1::Member> {
+        let look = async {
+            loop {
+                let members = self.seen().await;
+                if wanted(&members) {
+                    return members;
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        match tokio::time::timeout(LONG, look).await {
+            Ok(members) => members,
+            Err(_) => panic!("the group does not come to look as wanted: {:#?}", self.seen().await),
+        }
+    }
+
+    async fn change(&self, name: &str, change: MemberChange) {
+        let request = || v1::ChangeMemberRequest {
+            idempotency_key: key(),
+            name: name.into(),
+            change: change.into(),
+        };
+        let call = async |mut client: Client| client.change_member(request()).await;
+        self.ask(call).await.unwrap();
+    }
+
+    /// Index of who leads.
+    async fn leader(&self) -> usize {
+        let members = self.until(|members| members.iter().any(|member| member.leads)).await;
+        let leader = members.iter().find(|member| member.leads).unwrap();
+        self.members.iter().position(|member| named(leader, &member.name)).unwrap()
+    }
+
+    fn node(&self) -> FakeNode {
+        FakeNode::of_group(self.members.iter().map(Server::socket).collect(), 1 << 20)
+    }
+
+    async fn create(&self, name: &str) -> Result<v1::Sandbox, RpcError> {
+        let request = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec(name)) };
+        let call = async |mut client: Client| client.create_sandbox(request.clone()).await;
+        self.ask(call).await
+    }
+
+    /// Waits until a sandbox can be placed.
+    async fn first(&self) {
+        let create = async {
+            while self.create("first").await.is_err() {
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        tokio::time::timeout(LONG, create).await.expect("the node registers with the leader");
+    }
+
+    async fn names(&self) -> BTreeSet<String> {
+        let leader = self.leader().await;
+        let all = list(&mut self.members[leader].client().await).await;
+        let names: Vec<String> = all.into_iter().map(|s| s.spec.unwrap().name).collect();
+        let unique: BTreeSet<String> = names.iter().cloned().collect();
+        assert_eq!(unique.len(), names.len(), "nothing was made twice: {names:?}");
+        unique
+    }
+}
+
+fn named(member: &v1::Member, name: &str) -> bool {
+    member.record.as_ref().is_some_and(|record| record.name == name)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_keep_what_was_acknowledged_while_leaders_are_killed() {
+    let mut group = Group::start(&["m2", "m3"]).await;
+    let _node = group.node();
+    group.first().await;
+    let mut made = BTreeSet::from(["first".to_owned()]);
+    let kills: u32 = std::env::var("TOWLINE_KILLS").ok().and_then(|n| n.parse().ok()).unwrap_or(5);
+    for kill in 0..kills {
+        let leader = group.leader().await;
+        group.members[leader].kill();
+        // Two of three go on, and the third finds out what it missed.
+        for number in 0..3 {
+            let name = format!("s-{kill}-{number}");
+            group.create(&name).await.unwrap();
+            made.insert(name);
+        }
+        group.members[leader].spawn();
+        let back = group.members[leader].name.clone();
+        group
+            .until(|members| members.iter().any(|m| named(m, &back) && m.answers && m.behind == 0))
+            .await;
+    }
+    assert_eq!(group.names().await, made);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_move_hand_over_and_are_replaced() {
+    let mut group = Group::start(&["m2", "m3"]).await;
+    let _node = group.node();
+    group.first().await;
+
+    // Each in turn leads, and is then started elsewhere: the others find it again.
+    for index in 0..3 {
+        let name = group.members[index].name.clone();
+        group.change(&name, MemberChange::Lead).await;
+        group.until(|members| members.iter().any(|m| named(m, &name) && m.leads)).await;
+        group.members[index].kill();
+        group.members[index].configure("127.0.0.1:0", "");
+        group.members[index].spawn();
+        drop(group.members[index].client().await);
+        let endpoint = group.members[index].endpoint();
+        group
+            .until(|members| {
+                members.iter().any(|member| {
+                    let address = member.record.as_ref().map(|record| record.address.as_str());
+                    address == Some(endpoint.as_str()) && member.answers && member.behind == 0
+                })
+            })
+            .await;
+    }
+
+    // One loses its disk: it cannot come back as who it was, but under its name.
+    group.members.remove(1);
+    let refused = group.token(TokenRole::Member, "m2").await;
+    assert!(refused.starts_with("tow1."));
+    group.change("m2", MemberChange::Remove).await;
+    group.until(|members| !members.iter().any(|member| named(member, "m2"))).await;
+    group.join("m2").await;
+    let members = group.seen().await;
+    let again = members.iter().find(|member| named(member, "m2")).unwrap();
+    assert_eq!(again.record.as_ref().unwrap().id, 4, "an id is never used again");
+
+    // The first goes as well; who is left has everything.
+    group.change("m1", MemberChange::Remove).await;
+    group.until(|members| members.len() == 2).await;
+    group.members.remove(0);
+    group.create("last").await.unwrap();
+    let all = BTreeSet::from(["first".to_owned(), "last".to_owned()]);
+    assert_eq!(group.names().await, all);
+
+    // Until it is out, the vote of the one that goes is needed.
+    group.change("m3", MemberChange::Remove).await;
+    group.until(|members| members.len() == 1).await;
+    group.members.retain(|member| member.name != "m3");
+    group.create("alone").await.unwrap();
+    assert_eq!(group.names().await.len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_members_token_makes_a_member() {
+    let group = Group::start(&[]).await;
+    let token = group.token(TokenRole::Node, "m2").await;
+    let member = Server::named("m2");
+    let token_file = member.dir.path().join("token");
+    std::fs::write(&token_file, token).unwrap();
+    let more = format!("join = [{}]\ntoken_file = {token_file:?}", group.endpoints());
+    member.configure("127.0.0.1:0", &more);
+    let output = member.command().output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(said.contains("tow member add"), "{said}");
+    assert!(!member.data().join("member.toml").exists(), "it made no cluster of its own");
+    assert_eq!(group.seen().await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_stood_still_answers_nothing_old() {
+    let mut group = Group::start(&["m2", "m3"]).await;
+    let _node = group.node();
+    group.first().await;
+    let leader = group.leader().await;
+    group.members[leader].signal(Signal::STOP);
+    // The others take over. What they acknowledge is the truth from now on.
+    let stopped = group.members.remove(leader);
+    group.create("second").await.unwrap();
+    stopped.signal(Signal::CONT);
+    let mut client = stopped.client().await;
+    let which = Some(v1::get_sandbox_request::Which::Name("second".into()));
+    let found = client.get_sandbox(v1::GetSandboxRequest { which }).await.map_err(RpcError::from);
+    match found {
+        Ok(found) => assert_eq!(found.into_inner().spec.unwrap().name, "second"),
+        Err(error) => assert!(error.may_retry(), "it says that there is no such sandbox: {error}"),
+    }
+    group.members.push(stopped);
+    assert_eq!(group.names().await, BTreeSet::from(["first".to_owned(), "second".to_owned()]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_member_answers_and_the_last_one_says_what_it_knows() {
+    let mut group = Group::start(&["m2", "m3"]).await;
+    let _node = group.node();
+    group.first().await;
+    let leader = group.leader().await;
+    let mut follower = group.members[(leader + 1) % 3].client().await;
+    let made = group.create("second").await.unwrap();
+    let look = async {
+        loop {
+            match follower.get_sandbox(by_id(&made.id)).await.map_err(RpcError::from) {
+                Err(error) if error.may_retry() => tokio::time::sleep(LOOK).await,
+                found => return found,
+            }
+        }
+    };
+    let found = tokio::time::timeout(LONG, look).await.expect("it answers by itself");
+    assert_eq!(found.unwrap().into_inner().id, made.id);
+
+    group.members[leader].kill();
+    group.members[(leader + 2) % 3].kill();
+    let list =
+        |minimum_revision| v1::ListSandboxesRequest { minimum_revision, ..Default::default() };
+    let known = follower.list_sandboxes(list(Some(0))).await.unwrap().into_inner();
+    assert_eq!(known.sandboxes.len(), 2);
+    assert!(known.revision > 0 && known.as_of_ms > 0);
+    let refused = follower.list_sandboxes(list(None)).await.map_err(RpcError::from).unwrap_err();
+    assert!(refused.may_retry(), "{refused}");
+}

@@ -1,0 +1,101 @@
+//! Nodes, seen from the real binary's sockets: the labels that operators give them, who they are told was
+//! shut out, and what one hears that was removed.
+#![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
+
+use std::time::{Duration, SystemTime};
+
+use crate::common::{LONG, Server, key, register};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use towline_link::authority::CertificateAuthority;
+use towline_link::identity::{Identity, LeafKey, Role};
+use towline_link::{enroll, rpc};
+use towline_proto::v1::{self, TokenRole, node_directive::Directive};
+
+/// The session of `node-1`.
+struct Session {
+    directives: tonic::Streaming<v1::NodeDirective>,
+    _reports: mpsc::Sender<v1::NodeReport>,
+}
+
+impl Session {
+    async fn open(server: &Server) -> Self {
+        let (reports, outgoing) = mpsc::channel(4);
+        reports.send(register(1024)).await.unwrap();
+        let mut uplink = rpc::node_uplink(rpc::connect_unix(&server.socket()).await.unwrap());
+        let directives = uplink.session(ReceiverStream::new(outgoing)).await.unwrap().into_inner();
+        let mut session = Self { directives, _reports: reports };
+        session.next(|directive| matches!(directive, Directive::Registered(_)).then_some(())).await;
+        session
+    }
+
+    /// Waits until the node is told such a thing.
+    async fn next<T>(&mut self, wanted: impl Fn(Directive) -> Option<T>) -> T {
+        let told = async {
+            loop {
+                let next = self.directives.message().await.unwrap().expect("the session goes on");
+                if let Some(found) = next.directive.and_then(&wanted) {
+                    return found;
+                }
+            }
+        };
+        tokio::time::timeout(LONG, told).await.expect("the node is told")
+    }
+
+    async fn shut_out(&mut self) -> Vec<String> {
+        let revocations = |directive: Directive| match directive {
+            Directive::Revoked(told) => Some(told.revocations),
+            _ => None,
+        };
+        self.next(revocations).await.into_iter().map(|one| one.name).collect()
+    }
+}
+
+#[tokio::test]
+async fn a_label_is_there_before_and_after_the_node_registers_again() {
+    let server = Server::start().await;
+    let mut admin = server.client().await;
+    let _first = Session::open(&server).await;
+    let request = v1::LabelNodeRequest {
+        idempotency_key: key(),
+        name: "node-1".into(),
+        labels: vec!["zone=a".into()],
+        ..Default::default()
+    };
+    let labelled = admin.label_node(request).await.unwrap().into_inner();
+    assert_eq!(labelled.operator_labels, ["zone=a"]);
+    let _second = Session::open(&server).await;
+    let nodes = admin.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
+    assert!(nodes[0].epoch > labelled.epoch, "it has registered again");
+    assert_eq!(nodes[0].operator_labels, ["zone=a"]);
+}
+
+#[tokio::test]
+async fn nodes_are_told_who_was_shut_out() {
+    let server = Server::start().await;
+    let mut admin = server.client().await;
+    let revoke = |name: &str| {
+        let (idempotency_key, role, name) = (key(), TokenRole::User.into(), name.to_owned());
+        v1::RevokeAccessRequest { idempotency_key, role, name, force: true }
+    };
+    admin.revoke_access(revoke("ada")).await.unwrap();
+    let mut node = Session::open(&server).await;
+    assert_eq!(node.shut_out().await, ["ada"], "when it registers");
+    admin.revoke_access(revoke("bob")).await.unwrap();
+    assert_eq!(node.shut_out().await, ["ada", "bob"], "and whenever that changes");
+}
+
+#[tokio::test]
+async fn a_node_that_was_removed_hears_how_to_come_back() {
+    let server = Server::start().await;
+    let authority = CertificateAuthority::load(&server.data().join("ca")).unwrap();
+    let ca = authority.certificate();
+    let identity = Identity::new(ca.cluster(), Role::Node, "gone").unwrap();
+    let (own, day) = (LeafKey::generate().unwrap(), Duration::from_secs(24 * 3600));
+    let (csr, pem, past) = (own.csr_pem().unwrap(), own.to_pem(), SystemTime::now() - 3 * day);
+    let former = authority.issue(&csr, &identity, past, day).unwrap();
+    let refused = enroll::renew_ended(&server.endpoint(), ca, &pem, &former).await.unwrap_err();
+    let said = refused.to_string();
+    assert!(said.contains("`gone` was removed from the cluster"), "{said}");
+    assert!(said.contains("`tow token create --role node --name gone`"), "{said}");
+}

@@ -1,0 +1,114 @@
+//! A new member that needs the whole state, behind connections that each break after some of it: it
+//! arrives all the same, because each goes on where the one before broke.
+#![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::common::{FakeNode, LONG, Server, key, spec};
+use tokio::io::{AsyncReadExt, copy};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use towline_proto::v1::{self, TokenRole};
+
+/// Between two looks at something that is awaited.
+const LOOK: Duration = Duration::from_millis(50);
+/// Bytes towards the new member after which a connection breaks.
+const BREAKS_AFTER: u64 = 2 << 20;
+/// Sandboxes, and what each adds to the state: several times that.
+const SANDBOXES: usize = 6;
+const ENV_BYTES: usize = 1 << 20;
+
+/// The way to who listens at the endpoint that this file names. Counts the connections that broke.
+async fn lossy_way(listener: TcpListener, endpoint: PathBuf, broken: Arc<AtomicUsize>) {
+    let mut connections = JoinSet::new();
+    while let Ok((near, _)) = listener.accept().await {
+        let Ok(endpoint) = std::fs::read_to_string(&endpoint) else { continue };
+        let Ok(far) = TcpStream::connect(endpoint.trim()).await else { continue };
+        let broken = Arc::clone(&broken);
+        connections.spawn(async move {
+            let (near_reads, mut near_writes) = near.into_split();
+            let (mut far_reads, mut far_writes) = far.into_split();
+            let mut there = near_reads.take(BREAKS_AFTER);
+            tokio::select! {
+                carried = copy(&mut there, &mut far_writes) => {
+                    let broke = carried.is_ok_and(|bytes| bytes == BREAKS_AFTER);
+                    broken.fetch_add(usize::from(broke), Ordering::Relaxed);
+                }
+                _ = copy(&mut far_reads, &mut near_writes) => {}
+            }
+        });
+    }
+}
+
+/// A member whose state is large, and whose log does not begin at the beginning.
+async fn large_member() -> Server {
+    let mut server = Server::start().await;
+    server.configure(&server.endpoint(), "");
+    let node = FakeNode::start(server.socket(), 1 << 20);
+    let mut client = server.client().await;
+    let create = async {
+        for number in 0..SANDBOXES {
+            let variable = [b"FILL=".to_vec(), vec![b'x'; ENV_BYTES]].concat();
+            let spec = v1::SandboxSpec { env: vec![variable], ..spec(&format!("s-{number}")) };
+            let request = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec) };
+            while client.create_sandbox(request.clone()).await.is_err() {
+                tokio::time::sleep(LOOK).await;
+            }
+        }
+    };
+    tokio::time::timeout(LONG, create).await.expect("the node registers");
+    drop(node);
+    server.kill();
+    let recovered = server.command().args(["recover", "--others-are-gone"]).output().unwrap();
+    assert!(recovered.status.success(), "{}", String::from_utf8_lossy(&recovered.stderr));
+    server.spawn();
+    server
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_arrives_over_connections_that_break() {
+    let first = large_member().await;
+    let mut client = first.client().await;
+    let token = v1::CreateTokenRequest {
+        idempotency_key: key(),
+        role: TokenRole::Member.into(),
+        ttl_s: 600,
+        uses_max: 1,
+        name: "m2".into(),
+        ..Default::default()
+    };
+    let token = client.create_token(token).await.unwrap().into_inner().token;
+
+    let mut second = Server::named("m2");
+    let token_file = second.dir.path().join("token");
+    std::fs::write(&token_file, token).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (way, member) = (listener.local_addr().unwrap(), first.endpoint());
+    let more = format!(
+        "join = [{member:?}]\ntoken_file = {token_file:?}\nadvertise = \"{way}\"\n\
+         stays_learner = true"
+    );
+    second.configure("127.0.0.1:0", &more);
+    let (broken, mut ways) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+    ways.spawn(lossy_way(listener, second.data().join("endpoint"), Arc::clone(&broken)));
+    second.spawn();
+
+    let look = async {
+        loop {
+            let members = client.list_members(v1::ListMembersRequest {}).await.unwrap();
+            let mut members = members.into_inner().members.into_iter();
+            let is_second = |member: &v1::Member| {
+                member.record.as_ref().is_some_and(|record| record.name == "m2")
+            };
+            if members.find(is_second).is_some_and(|it| it.answers && it.behind == 0) {
+                return;
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    tokio::time::timeout(LONG, look).await.expect("the new member gets all of the state");
+    assert!(broken.load(Ordering::Relaxed) > 1, "one connection was enough: this shows nothing");
+}

@@ -1,0 +1,5 @@
+//! Integration tests of the sans-IO node agent. One binary, because each link costs seconds.
+
+mod common;
+mod lifecycle;
+mod properties;

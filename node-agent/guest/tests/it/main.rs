@@ -1,0 +1,6 @@
+//! Integration tests of the guest agent, outside a VM. One binary, because each link costs seconds.
+
+mod copy;
+mod exec;
+mod net;
+mod support;

@@ -1,0 +1,11 @@
+//! Integration tests of the node agent. One binary, because each link costs seconds.
+
+mod conformance;
+mod doctor;
+mod lent_image;
+mod node;
+mod node_support;
+mod ready_guests;
+mod vm_boot;
+mod vm_support;
+mod vmm_faults;

@@ -1,0 +1,5 @@
+//! Integration tests of the repository layout. One binary, because each link costs seconds.
+
+mod dependencies;
+mod docs;
+mod generated;
