@@ -32,6 +32,8 @@ pub const TOWLINE_ACCEL: &str = "TOWLINE_ACCEL";
 pub const TOWLINE_WARM: &str = "TOWLINE_WARM";
 /// `1` allows `--isolation process` on the embedded node, which must then run as root.
 pub const TOWLINE_ISOLATION_PROCESS: &str = "TOWLINE_ISOLATION_PROCESS";
+/// Seconds without a packet (3 to 30) after which the daemon redials a node; 30 when unset.
+pub const TOWLINE_LINK_TIMEOUT: &str = "TOWLINE_LINK_TIMEOUT";
 /// The static guest agent, instead of the file beside `tow`.
 pub const TOWLINE_GUEST_AGENT: &str = "TOWLINE_GUEST_AGENT";
 /// Folder of docker's configuration instead of `~/.docker`, for registry logins.

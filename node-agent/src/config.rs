@@ -25,6 +25,8 @@ pub const GUEST_AGENT_VARIABLE: &str = "TOWLINE_GUEST_AGENT";
 pub const HELPER_VARIABLE: &str = "TOWLINE_HELPER";
 /// Leases that can be kept: a restart of the node agent must fit in.
 const LEASE_S: std::ops::RangeInclusive<u64> = 10..=3600;
+/// Allowed intervals between health checks of a guest.
+const GUEST_PING_S: std::ops::RangeInclusive<u64> = 1..=3600;
 /// Most guests of one image and shape that wait.
 const READY_GUESTS_MAX: usize = 64;
 /// The chunk store where the file does not say.
@@ -59,6 +61,7 @@ const KEYS: &[&str] = &[
     "landlock",
     "helper",
     "lease_s",
+    "guest_ping_s",
     "disk_mib_s",
     "disk_iops",
     "guest_console",
@@ -160,6 +163,8 @@ pub struct Config {
     pub helper: Option<PathBuf>,
     /// Has the helper kill all VMs when the node agent has been gone for so long; never by default.
     pub lease: Option<Duration>,
+    /// Interval between health checks of each guest; `None` selects the default.
+    pub guest_ping: Option<Duration>,
     /// What the disks of one VM may move.
     pub disk_limits: DiskLimits,
     /// Keeps each guest's console in a file, for debugging.
@@ -224,6 +229,7 @@ struct File {
     landlock: Option<String>,
     helper: Option<PathBuf>,
     lease_s: Option<u64>,
+    guest_ping_s: Option<u64>,
     disk_mib_s: Option<u32>,
     disk_iops: Option<u32>,
     #[serde(default)]
@@ -324,6 +330,7 @@ impl Config {
                 }
             },
             lease: lease(file.lease_s, file.helper.as_deref()).map_err(value)?,
+            guest_ping: guest_ping(file.guest_ping_s).map_err(value)?,
             helper: file.helper.or_else(helper_of_environment),
             disk_limits: DiskLimits {
                 mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN).map_err(value)?,
@@ -366,6 +373,16 @@ fn ready_guests(file: &File) -> Result<usize, String> {
 /// A helper that the environment names, for a cluster that `tow up` configures.
 fn helper_of_environment() -> Option<PathBuf> {
     Some(std::env::var_os(HELPER_VARIABLE).filter(|path| !path.is_empty())?.into())
+}
+
+fn guest_ping(seconds: Option<u64>) -> Result<Option<Duration>, String> {
+    match seconds {
+        Some(seconds) if !GUEST_PING_S.contains(&seconds) => {
+            let (least, most) = GUEST_PING_S.into_inner();
+            Err(format!("`guest_ping_s` is {seconds}; expected {least} to {most}"))
+        }
+        _ => Ok(seconds.map(Duration::from_secs)),
+    }
 }
 
 fn lease(seconds: Option<u64>, helper: Option<&Path>) -> Result<Option<Duration>, String> {

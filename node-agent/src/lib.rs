@@ -65,6 +65,7 @@ use towline_link::members::Members;
 use towline_link::relay::Relayed;
 use towline_link::revoked::Revoked;
 use towline_node_core::NodeAgent;
+use towline_node_core::bounds::PING_EVERY;
 use towline_node_helper::client::Helper;
 use towline_proto::v1::{Driver as DriverInfo, Isolation, RegisterNode};
 
@@ -288,7 +289,7 @@ pub async fn run(
     let (asker, askers) = mpsc::channel(1);
     let watched =
         Watched { core: asker, tunnel: Arc::clone(&tunnel), starts: machine.starts.clone() };
-    let core = NodeAgent::new(capacity);
+    let core = NodeAgent::new(capacity).pinging_every(config.guest_ping.unwrap_or(PING_EVERY));
     let driver = Driver::new(Parts {
         core,
         machine,

@@ -70,9 +70,23 @@ impl Link {
     }
 }
 
+/// Returns the idle timeout of links, if the environment sets a valid one.
+fn idle_timeout() -> Option<Duration> {
+    let value = crate::env_vars::get(crate::env_vars::TOWLINE_LINK_TIMEOUT)?;
+    let seconds = value.to_str().and_then(|text| text.parse().ok());
+    let seconds = seconds.filter(|seconds| (3..=30).contains(seconds));
+    if seconds.is_none() {
+        tracing::warn!(?value, "ignoring TOWLINE_LINK_TIMEOUT: expected 3 to 30 (seconds)");
+    }
+    seconds.map(Duration::from_secs)
+}
+
 impl Links {
     pub(super) fn new(session: Arc<Session>) -> Result<Self, LinkError> {
-        let client = LinkClient::new(session.store(), session.ca())?;
+        let client = match idle_timeout() {
+            Some(idle) => LinkClient::with_idle_timeout(session.store(), session.ca(), idle)?,
+            None => LinkClient::new(session.store(), session.ca())?,
+        };
         Ok(Self { session, client, slots: std::sync::Mutex::default() })
     }
 

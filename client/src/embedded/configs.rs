@@ -39,6 +39,8 @@ struct NodeConfig {
     warm: bool,
     isolation_process: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
+    guest_ping_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     guest_agent: Option<PathBuf>,
     #[serde(flatten)]
     offers: Offers,
@@ -75,6 +77,7 @@ struct UserNodeConfig {
     disk_mib_s: Option<u32>,
     disk_iops: Option<u32>,
     ready_guests: Option<u32>,
+    guest_ping_s: Option<u64>,
     /// As the node agent reads it, which also checks it.
     #[serde(default)]
     egress: toml::Table,
@@ -107,6 +110,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         accel: accel.map_or_else(|| "auto".into(), |accel| accel.to_string_lossy().into_owned()),
         warm: env_vars::get(env_vars::TOWLINE_WARM).is_none_or(|value| value != "off"),
         isolation_process,
+        guest_ping_s: user.guest_ping_s,
         guest_agent: env_vars::get(env_vars::TOWLINE_GUEST_AGENT).map(PathBuf::from),
         offers: Offers {
             cpus: user.cpus,

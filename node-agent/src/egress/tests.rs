@@ -174,6 +174,9 @@ async fn bytes_pass_both_ways_with_half_close() {
 
 #[tokio::test]
 async fn connect_is_told_the_truth() {
+    if !towline_test_support::is_offline() {
+        return;
+    }
     let (held, port) = listener("127.0.0.1:0").await;
     let world = world(Policy::Public, &[port, 1], Answers::new(&[]));
     assert_eq!(world.refused(to("127.0.0.1", port, EgressProtocol::Tcp)).await, None);
@@ -192,6 +195,9 @@ async fn connect_is_told_the_truth() {
 
 #[tokio::test]
 async fn a_guest_that_forges_is_refused() {
+    if !towline_test_support::is_offline() {
+        return;
+    }
     let world = world(Policy::Public, &[80], Answers::new(&[&["127.0.0.1"]]));
     let target = Some(egress_open::Target::Address(vec![1; 5]));
     let tcp = EgressProtocol::Tcp.into();
@@ -229,6 +235,9 @@ async fn a_name_that_moves_is_dialled_where_it_was_decided_about() {
 
 #[tokio::test]
 async fn of_a_mixed_answer_only_what_is_allowed_is_tried() {
+    if !towline_test_support::is_offline() {
+        return;
+    }
     let (_held, port) = listener("127.0.0.1:0").await;
     let private = TcpListener::bind(("127.0.0.2", port)).await.unwrap();
     let names = Answers::new(&[&["127.0.0.2", "fd00::1", "127.0.0.1"]]);

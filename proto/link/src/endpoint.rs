@@ -281,6 +281,18 @@ pub struct LinkClient {
 impl LinkClient {
     /// Opens the socket; must be called inside a tokio runtime.
     pub fn new(store: &CertStore, ca: &CaCertificate) -> Result<Self, LinkError> {
+        Self::with_idle_timeout(store, ca, Duration::from_millis(IDLE_TIMEOUT_MS.into()))
+    }
+
+    /// Like [`Self::new`], but a connection ends after `idle` without a packet. QUIC uses the
+    /// shorter of both sides' timeouts, so one above the node's 30 seconds has no effect.
+    pub fn with_idle_timeout(
+        store: &CertStore,
+        ca: &CaCertificate,
+        idle: Duration,
+    ) -> Result<Self, LinkError> {
+        let idle_timeout =
+            quinn::IdleTimeout::try_from(idle).map_err(|e| broken("any node", &e))?;
         let trust = Trust::Ca(ca.clone());
         let tls = tls::client_config(Some(store), trust, Role::Node, &[ALPN_LINK])?;
         let around = Arc::clone(&tls);
@@ -289,7 +301,8 @@ impl LinkClient {
         let config = |loopback| {
             let mut transport = transport(loopback);
             transport
-                .keep_alive_interval(Some(KEEP_ALIVE))
+                .max_idle_timeout(Some(idle_timeout))
+                .keep_alive_interval(Some(KEEP_ALIVE.min(idle / 3)))
                 // Nodes open nothing towards laptops.
                 .max_concurrent_bidi_streams(VarInt::from_u32(0));
             let mut config = ClientConfig::new(Arc::clone(&crypto) as _);

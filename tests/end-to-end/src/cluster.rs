@@ -28,7 +28,7 @@ const HELPER: &str = "TOWLINE_HELPER";
 pub struct Cluster {
     root: TempDir,
     bin: PathBuf,
-    variables: Vec<(&'static str, &'static str)>,
+    variables: Vec<(&'static str, String)>,
     own_cache: bool,
     /// Name of the network namespace that everything runs in, if not the test's own.
     netns: Option<String>,
@@ -66,8 +66,13 @@ impl Cluster {
     /// The same with one more variable in its environment.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &'static str) -> Self {
-        self.variables.push((name, value));
+        self.set(name, value);
         self
+    }
+
+    /// Sets an environment variable for all processes that start from now on.
+    pub fn set(&mut self, name: &'static str, value: &str) {
+        self.variables.push((name, value.to_owned()));
     }
 
     /// Allows sandboxes of this isolation. `process` needs root.
@@ -170,7 +175,7 @@ impl Cluster {
         }
         // Whoever may not start VMMs has them started.
         command.envs(std::env::var_os(HELPER).map(|helper| (HELPER, helper)));
-        command.envs(self.variables.iter().copied());
+        command.envs(self.variables.iter().cloned());
         command
     }
 

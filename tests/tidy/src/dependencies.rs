@@ -46,6 +46,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ),
     ("towline-end-to-end", "tests/end-to-end", &["*"]),
     ("towline-fuzz-targets", "tests/fuzz-targets", &["*"]),
+    ("towline-test-support", "tests/support", &[]),
     ("towline-tidy", "tests/tidy", &[]),
     ("towline-benches", "benches", &["*"]),
 ];

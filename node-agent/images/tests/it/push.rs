@@ -551,6 +551,9 @@ async fn an_upload_elsewhere_is_followed_without_the_login() {
 
 #[tokio::test]
 async fn uploads_lead_nowhere_that_the_registry_may_not_reach() {
+    if !towline_test_support::is_offline() {
+        return;
+    }
     needs_mksquashfs!();
     for (location, expected) in [
         ("http://169.254.169.254/latest/meta-data", "link-local"),

@@ -420,12 +420,12 @@ pub(crate) fn guest_agent() -> PathBuf {
     let built = Command::new(env!("CARGO"))
         .current_dir(root)
         .env("RUSTFLAGS", "-C target-feature=+crt-static")
-        .args(["build", "-q", "-p", "towline-guest-agent", "--profile", "guest"])
+        .args(["build", "-q", "-p", "towline-guest-agent", "--profile", "guest-dev"])
         .args(["--target", TARGET])
         .status()
         .unwrap();
     assert!(built.success(), "building the guest agent: {built}");
-    target_dir.join(TARGET).join("guest/towline-guest-agent")
+    target_dir.join(TARGET).join("guest-dev/towline-guest-agent")
 }
 
 /// A layer of this machine's own shell and tools with their libraries, made once per VM.

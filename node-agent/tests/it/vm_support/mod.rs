@@ -97,9 +97,9 @@ fn echo_guest() -> PathBuf {
         .current_dir(root)
         .env("RUSTFLAGS", "-C target-feature=+crt-static")
         .args(["build", "-q", "-p", "towline-streams", "--example", "echo_guest"])
-        .args(["--profile", "guest", "--target", TARGET])
+        .args(["--profile", "guest-dev", "--target", TARGET])
         .status()
         .unwrap();
     assert!(built.success(), "building the echo guest: {built}");
-    target_dir.join(TARGET).join("guest/examples/echo_guest")
+    target_dir.join(TARGET).join("guest-dev/examples/echo_guest")
 }

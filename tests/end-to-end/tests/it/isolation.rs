@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::http::{SERVER, get};
 use towline_end_to_end::run::wait_for;
@@ -78,11 +79,14 @@ fn one_whose_guest_agent_stands_still_is_unknown_until_that_answers() {
         Ok(cluster) => cluster.allowing("process"),
         Err(why) => skipped!("{why}"),
     };
+    let busybox = match Busybox::find() {
+        Ok(busybox) => busybox,
+        Err(why) => skipped!("{why}"),
+    };
+    cluster.configure_node("guest_ping_s = 1\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-    let run = ["run", "--name", "it", "--isolation", "process", "--memory", "1GiB"];
-    let command = ["--disk", "4GiB", "--", "true"];
-    let folder = cluster.folder("silent");
-    cluster.tow_in(&folder, run.into_iter().chain(command)).finish(BOOT).ok();
+    busybox.import(&cluster);
+    create(&cluster, "it", &[]).unwrap();
     let guest_agent = cluster.process(&["towline-process-sandbox"]);
     let until = |phase: &str| {
         wait_for(&format!("it to be {phase}"), BOOT, || {
@@ -99,7 +103,7 @@ fn one_whose_guest_agent_stands_still_is_unknown_until_that_answers() {
     guest_agent.signal(Signal::CONT);
     until("running");
     assert!(guest_agent.alive(), "it is the same one");
-    let exec = ["exec", "--no-sync", "it", "--", "echo", "back"];
+    let exec = ["exec", "--no-sync", "it", "--", "sh", "-c", "echo back"];
     assert_eq!(cluster.tow(exec).finish(BOOT).ok().out(), "back");
 }
 
@@ -201,6 +205,9 @@ impl Sandbox<'_> {
 
     /// The node's loopback hears nothing of it, and the rule is named.
     fn check_egress(&self) {
+        if !towline_test_support::is_offline() {
+            return;
+        }
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let heard = Arc::new(AtomicU64::new(0));
@@ -337,8 +344,10 @@ impl Sandbox<'_> {
         // Each has a disk and a way out of its own.
         self.exec("copy-1", "echo mine > /var/tmp/mine");
         assert!(self.exec("copy-2", "ls /var/tmp/mine 2>&1 || true").contains("No such"));
-        let script = "bash -c 'echo x > /dev/tcp/10.1.2.3/80' 2>&1 | tail -n 1";
-        assert!(self.exec("copy-1", script).contains("refused"));
+        if towline_test_support::is_offline() {
+            let script = "bash -c 'echo x > /dev/tcp/10.1.2.3/80' 2>&1 | tail -n 1";
+            assert!(self.exec("copy-1", script).contains("refused"));
+        }
         self.cluster.tow(["stop", "copy-1"]).finish(BOOT).ok();
         self.cluster.tow(["start", "copy-1"]).finish(BOOT).ok();
         assert_eq!(self.exec("copy-1", "cat /var/tmp/mine"), "mine");

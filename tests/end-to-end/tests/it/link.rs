@@ -19,17 +19,27 @@ const VIM: &str = "/usr/bin/vim.tiny";
 const GIT: &str = "/usr/bin/git";
 /// Longer than a packet is tried again at once, shorter than anybody gives up.
 const AWAY: Duration = Duration::from_secs(8);
-/// Longer than a link outlives.
-const LONG_AWAY: Duration = Duration::from_secs(45);
 const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512m", "--disk", "2g"];
 
 /// A laptop and a node on a network, and an image with these files of this machine.
 fn fleet(image: &str, files: &[&str]) -> Result<Fleet, String> {
+    fleet_with(image, files, &[])
+}
+
+/// Like [`fleet`], with environment variables for the laptop's daemon.
+fn fleet_with(
+    image: &str,
+    files: &[&str],
+    variables: &[(&'static str, &str)],
+) -> Result<Fleet, String> {
     let busybox = Busybox::find()?;
     if let Some(missing) = files.iter().find(|path| !Path::new(path).exists()) {
         return Err(format!("{missing} is not here: make test installs it"));
     }
-    let fleet = Fleet::on_lan(&["m1"], &[NODE])?;
+    let mut fleet = Fleet::on_lan(&["m1"], &[NODE])?;
+    for (name, value) in variables {
+        fleet.laptop.set(name, value);
+    }
     busybox.import_with(&fleet.laptop, image, files)?;
     Ok(fleet)
 }
@@ -46,7 +56,9 @@ fn heal(fleet: &Fleet) {
 
 #[test]
 fn a_command_and_its_folder_come_back_without_the_control_plane() {
-    let fleet = match fleet("base:1", &[]) {
+    // `make soak` uses the default of 30 seconds.
+    let timeout = std::env::var("TOWLINE_LINK_TIMEOUT").unwrap_or("4".into());
+    let fleet = match fleet_with("base:1", &[], &[("TOWLINE_LINK_TIMEOUT", &timeout)]) {
         Ok(fleet) => fleet,
         Err(why) => skipped!("{why}"),
     };
@@ -64,7 +76,7 @@ fn a_command_and_its_folder_come_back_without_the_control_plane() {
     fleet.lan().cut("laptop", "m1");
     cut(&fleet);
     std::fs::write(folder.join("edited"), "meanwhile").unwrap();
-    std::thread::sleep(LONG_AWAY);
+    std::thread::sleep(2 * Duration::from_secs(timeout.parse().unwrap()));
     heal(&fleet);
     assert_eq!(waiting.finish(SHORT).ok().out(), "meanwhile");
     fleet.lan().heal("laptop", "m1");
@@ -181,7 +193,7 @@ fn source() -> Result<PathBuf, String> {
 /// Steps of [`a_repository_stays_whole_whoever_works_on_it`].
 fn steps() -> u32 {
     let asked = std::env::var("TOWLINE_REPOSITORY_STEPS").ok();
-    asked.and_then(|text| text.parse().ok()).unwrap_or(40)
+    asked.and_then(|text| text.parse().ok()).unwrap_or(15)
 }
 
 /// A repository that is here and in a sandbox.

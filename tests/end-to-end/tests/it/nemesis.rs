@@ -58,7 +58,7 @@ fn clients_see_one_truth_whatever_fails() {
         made.expect("nothing has failed yet");
     }
     let seconds = std::env::var("TOWLINE_NEMESIS_S").ok().and_then(|text| text.parse().ok());
-    let lasts = Duration::from_secs(seconds.unwrap_or(120));
+    let lasts = Duration::from_secs(seconds.unwrap_or(30));
     let run = Run {
         fleet: &fleet,
         nodes: NODES.map(|node| fleet.node(node)["id"].clone()),

@@ -1,0 +1,19 @@
+//! Helpers shared by the tests of several crates.
+
+use std::fs::read_to_string;
+
+/// Returns whether a test may try forbidden addresses: its network namespace must have no route
+/// out, so that a broken guard reaches nothing. Prints a `SKIPPED` line otherwise.
+///
+/// nextest provides such a namespace through `tests/setup/offline.sh`.
+#[expect(clippy::print_stderr, reason = "skips are collected from the test output")]
+pub fn is_offline() -> bool {
+    let routes = |name| read_to_string(format!("/proc/thread-self/net/{name}"));
+    // The IPv4 table has a header line. The IPv6 table is absent on a kernel without IPv6.
+    let no_ipv4 = routes("route").is_ok_and(|table| table.lines().count() <= 1);
+    let no_ipv6 = routes("ipv6_route").unwrap_or_default().lines().all(|row| row.ends_with(" lo"));
+    if !(no_ipv4 && no_ipv6) {
+        eprintln!("SKIPPED: forbidden addresses are tried only by nextest, as root");
+    }
+    no_ipv4 && no_ipv6
+}
