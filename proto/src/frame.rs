@@ -229,13 +229,10 @@ impl Frame {
     }
 }
 
-/// The bytes in front of a body of `len` bytes.
-///
-/// # Panics
-/// If `len` is over [`FRAME_BODY_MAX`]: senders cut their data.
+/// The header for a body of `len` bytes. It states the true length even over [`FRAME_BODY_MAX`], so
+/// the reader refuses that frame: a sender never panics on the size of somebody's input.
 pub fn header(kind: u8, len: usize) -> [u8; HEADER_LEN] {
-    assert!(len <= FRAME_BODY_MAX, "senders cut their data to FRAME_BODY_MAX");
-    let len = u32::try_from(len).expect("FRAME_BODY_MAX fits u32").to_le_bytes();
+    let len = u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes();
     [kind, len[0], len[1], len[2], len[3]]
 }
 
@@ -266,6 +263,14 @@ mod tests {
         let mut buffer = BytesMut::from(&[11, 255, 255, 255, 255][..]);
         let error = decode(&mut buffer).unwrap_err();
         assert_eq!(error, FrameError::TooLong { kind: 11, len: u32::MAX as usize });
+    }
+
+    #[test]
+    fn an_oversized_frame_is_encoded_and_the_reader_refuses_it() {
+        let len = FRAME_BODY_MAX + 1;
+        let wire = Frame::raw(FrameKind::Open, vec![0; len]).to_bytes();
+        let error = decode(&mut BytesMut::from(&wire[..])).unwrap_err();
+        assert_eq!(error, FrameError::TooLong { kind: FrameKind::Open as u8, len });
     }
 
     proptest! {

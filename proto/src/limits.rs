@@ -47,6 +47,9 @@ pub const SPOOL_MAX: u64 = 256 << 20;
 /// Arguments and environment of one exec together, as Linux bounds them.
 pub const ARGV_ENV_MAX: usize = 2 << 20;
 
+/// Encoded size of a sandbox's spec. Most of it travels to the guest agent in one frame.
+pub const SPEC_BYTES_MAX: usize = 1 << 20;
+
 /// Execs (running or ended and not yet forgotten) that a guest agent keeps.
 pub const EXECS_MAX: usize = 1024;
 

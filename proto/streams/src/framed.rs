@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use towline_proto::frame::{self, Frame, FrameKind, HEADER_LEN};
+use towline_proto::limits::FRAME_BODY_MAX;
 
 /// Room made for one read: grows with what really comes, never with what a header announces.
 const READ_STEP: usize = 64 << 10;
@@ -79,9 +80,9 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Self { inner }
     }
 
-    /// Writes one frame.
+    /// Writes one frame. An oversized frame is an `InvalidInput` error, and nothing is written.
     pub async fn send(&mut self, frame: &Frame) -> io::Result<()> {
-        let header = frame::header(frame.kind, frame.body.len());
+        let header = checked_header(frame.kind, frame.body.len())?;
         self.write_both(&header, &frame.body).await
     }
 
@@ -102,7 +103,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         bytes: &[u8],
     ) -> io::Result<()> {
         let mut head = [0; HEADER_LEN + 8];
-        head[..HEADER_LEN].copy_from_slice(&frame::header(kind as u8, 8 + bytes.len()));
+        head[..HEADER_LEN].copy_from_slice(&checked_header(kind as u8, 8 + bytes.len())?);
         head[HEADER_LEN..].copy_from_slice(&offset.to_le_bytes());
         self.write_both(&head, bytes).await
     }
@@ -140,6 +141,14 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     }
 }
 
+fn checked_header(kind: u8, len: usize) -> io::Result<[u8; HEADER_LEN]> {
+    if len > FRAME_BODY_MAX {
+        let message = format!("the message has {len} bytes; the limit is {FRAME_BODY_MAX}");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+    }
+    Ok(frame::header(kind, len))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,5 +169,18 @@ mod tests {
         let cut = reader.next().await.unwrap_err();
         assert_eq!(cut.kind(), io::ErrorKind::UnexpectedEof);
         sender.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_oversized_frame_is_an_error_and_the_stream_stays_usable() {
+        let mut writer = FrameWriter::new(Vec::new());
+        let largest = Frame::raw(FrameKind::Configure, vec![7; FRAME_BODY_MAX]);
+        let oversized = Frame::raw(FrameKind::Configure, vec![7; FRAME_BODY_MAX + 1]);
+        let error = writer.send(&oversized).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
+        writer.send_data(FrameKind::Stdout, 0, &largest.body).await.unwrap_err();
+        writer.send(&largest).await.unwrap();
+        let wire = writer.into_inner();
+        assert!(FrameReader::new(&wire[..]).next().await.unwrap() == Some(largest));
     }
 }
