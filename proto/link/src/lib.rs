@@ -5,6 +5,7 @@
 
 mod around;
 pub mod authority;
+pub mod config_file;
 pub mod congestion;
 pub mod endpoint;
 pub mod enroll;
