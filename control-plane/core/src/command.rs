@@ -4,35 +4,25 @@
 use bytes::Bytes;
 use prost::Message;
 use towline_proto::v1::{
-    Command, CommandBatch, Desired, Observed, OnNodeLoss, Phase, Priority, SandboxSpec, TokenRole,
-    command::What,
+    Command, CommandBatch, Observed, OnNodeLoss, Phase, SandboxSpec, command::What,
 };
 
-/// The newest version of batches that this build writes and applies. A batch is written with the
-/// oldest version that has all that it holds, so that what is new halts members of an older build
-/// only once it is used.
-///
-/// 1: the first. 2: timeouts ([`What::SetExpiry`], `SandboxSpec.timeout_s`). 3: pauses and forks
-/// ([`What::ForkSandbox`], `DESIRED_PAUSED`). 4: [`What::ResizeSandbox`]. 5: members
-/// ([`What::AddMember`], [`What::SetMember`], `TOKEN_ROLE_MEMBER`) and [`What::CordonNode`]. 6: lost
-/// nodes ([`What::ReplaceSandbox`], [`What::DeclareNodeLost`], `ON_NODE_LOSS_REPLACE`) and pools. 7:
-/// [`What::DrainNodes`], [`What::LeaveNode`], guests that do not answer (`PHASE_UNKNOWN`). 8:
-/// [`What::AdoptSandbox`]. 9: GPUs, priorities,
-/// [`What::CreateGang`], [`What::SetQuota`], [`What::PreemptSandbox`]. 10: labels of nodes. 11:
-/// [`What::RemoveNode`], [`What::RevokeIdentity`]. 12: [`What::LabelNode`].
-pub const VERSION: u32 = 12;
-/// What builds apply that do not say what they apply.
-pub(crate) const UNSAID: u32 = 6;
-/// The first version that drains nodes, and the first that knows guests that do not answer.
-pub(crate) const DRAINS: u32 = 7;
-pub(crate) const UNANSWERED: u32 = 7;
+use crate::versions::{self, Feature};
 
-/// The first version that shares out GPUs, and by priorities and quotas.
-pub(crate) const SHARES: u32 = 9;
-/// The first version that knows labels of nodes.
-pub(crate) const LABELS: u32 = 10;
-/// The first version that shuts people and nodes out.
-const REVOKES: u32 = 11;
+/// The newest version of batches that this build writes and applies. A batch is written with the
+/// oldest version that holds all of its commands, so a new feature halts older members only once it
+/// is used. `versions.rs` has the table.
+pub const VERSION: u32 = Feature::LATEST.versions().command;
+/// Command version assumed for members that advertise none.
+pub(crate) const UNSAID: u32 = Feature::LostNodes.versions().command;
+/// The first version with drains.
+pub(crate) const DRAINS: u32 = Feature::Drains.versions().command;
+/// The first version with unresponsive guests.
+pub(crate) const UNANSWERED: u32 = Feature::Drains.versions().command;
+/// The first version with GPUs, priorities and quotas.
+pub(crate) const SHARES: u32 = Feature::Scheduling.versions().command;
+/// The first version with node labels.
+pub(crate) const LABELS: u32 = Feature::NodeLabels.versions().command;
 
 /// Most commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;
@@ -87,71 +77,12 @@ pub fn encode(now_ms: u64, commands: Vec<Command>) -> Bytes {
 
 /// The oldest version that has all of a command.
 pub(crate) fn version_of(command: &Command) -> u32 {
-    match &command.what {
-        Some(What::CreateGang(gang)) if gang.sandboxes.iter().any(|it| is_labelled(&it.spec)) => {
-            LABELS
-        }
-        Some(What::CreateSandbox(create)) if is_labelled(&create.spec) => LABELS,
-        Some(What::RegisterNode(it))
-            if it.node.as_ref().is_some_and(|it| !it.labels.is_empty()) =>
-        {
-            LABELS
-        }
-        Some(What::LabelNode(_)) => 12,
-        Some(What::RemoveNode(_)) => 11,
-        Some(What::RevokeIdentity(_)) => REVOKES,
-        Some(What::CreateGang(_) | What::SetQuota(_) | What::PreemptSandbox(_)) => SHARES,
-        Some(What::CreateSandbox(create)) if create.spec.as_ref().is_some_and(is_of_shares) => {
-            SHARES
-        }
-        Some(What::RegisterNode(it)) if it.node.as_ref().is_some_and(|it| !it.gpus.is_empty()) => {
-            SHARES
-        }
-        Some(What::AdoptSandbox(adopt)) => {
-            let desired = adopt.sandbox.as_ref().and_then(|it| it.desired.as_ref());
-            match desired.and_then(|desired| desired.spec.as_ref()) {
-                Some(spec) if !spec.node_labels.is_empty() => LABELS,
-                Some(spec) if is_of_shares(spec) => SHARES,
-                _ => 8,
-            }
-        }
-        Some(What::DrainNodes(_) | What::LeaveNode(_)) => 7,
-        Some(What::ReportObserved(report)) if report.observed.iter().any(is_unanswered) => 7,
-        Some(What::ReplaceSandbox(_) | What::DeclareNodeLost(_)) => 6,
-        Some(What::CreateSandbox(create)) if create.spec.as_ref().is_some_and(is_of_fleet) => 6,
-        Some(What::RegisterNode(it)) if it.node.as_ref().is_some_and(|it| !it.pool.is_empty()) => 6,
-        Some(What::AddMember(_) | What::SetMember(_) | What::CordonNode(_)) => 5,
-        Some(What::CreateToken(token)) if token.role() == TokenRole::Member => 5,
-        Some(What::ResizeSandbox(_)) => 4,
-        Some(What::ForkSandbox(_)) => 3,
-        Some(What::SetDesired(set)) if set.desired() == Desired::Paused => 3,
-        Some(What::SetExpiry(_)) => 2,
-        Some(What::CreateSandbox(create))
-            if create.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0) =>
-        {
-            2
-        }
-        _ => 1,
-    }
-}
-
-fn is_labelled(spec: &Option<SandboxSpec>) -> bool {
-    spec.as_ref().is_some_and(|spec| !spec.node_labels.is_empty())
+    versions::of_command(command).versions().command
 }
 
 /// Whether a node says that the guest does not answer.
 pub(crate) fn is_unanswered(observed: &Observed) -> bool {
     observed.phase() == Phase::Unknown
-}
-
-/// Whether the spec says something that only a cluster of several machines has.
-pub(crate) fn is_of_fleet(spec: &SandboxSpec) -> bool {
-    is_replaced(spec) || !spec.pool.is_empty()
-}
-
-/// Whether the spec asks for GPUs or says who gives way.
-pub(crate) fn is_of_shares(spec: &SandboxSpec) -> bool {
-    spec.gpus.is_some() || spec.priority() != Priority::Unspecified
 }
 
 /// Whether the sandbox is started anew elsewhere when its node is lost.
@@ -188,6 +119,8 @@ pub(crate) fn internal(what: What) -> Command {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::{Desired, TokenRole};
+
     use super::*;
 
     #[test]

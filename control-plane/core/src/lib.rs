@@ -38,6 +38,7 @@ mod reads;
 mod reconcile;
 mod replica;
 mod storage;
+mod versions;
 mod watch;
 
 pub use control_plane::{Config, ControlPlane, Recovered};

@@ -1,31 +1,25 @@
-//! The whole state as versioned bytes and back. Layout changes get a new version here and a golden
-//! file in the tests; a reader refuses what is newer than itself.
+//! The whole state as versioned bytes and back. Layout changes get a new version in `versions.rs` and a
+//! golden file in the tests; a reader refuses what is newer than itself.
 
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::v1::outcome::What;
 use towline_proto::v1::{
-    self, DedupRecord, Desired, MembershipRecord, NodeRecord, Observed, Phase, SandboxRecord,
-    SnapshotRecord, StateSnapshot, TokenRecord, TokenRole,
+    DedupRecord, MembershipRecord, NodeRecord, SandboxRecord, SnapshotRecord, StateSnapshot,
 };
 
-use crate::command::{Halt, is_of_fleet, is_of_shares, is_unanswered};
+use crate::command::Halt;
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::state::dedup::Key;
-use crate::state::draining::drain_of;
 use crate::state::table::Table;
 use crate::state::tokens::token_id;
+use crate::versions::{self, Feature};
 
 /// The newest layout that this build writes and reads; a state is written in the oldest that holds
-/// all of it.
-///
-/// 1: the first. 2: timeouts. 3: pauses and forks. 4: members, cordoned nodes. 5: lost nodes, pools. 6:
-/// drained nodes, guests that do not answer. 7: control planes that were recovered. 8: GPUs,
-/// priorities, quotas. 9: labels of nodes. 10: who was shut out. 11: labels that operators gave nodes.
-pub const VERSION: u32 = 11;
+/// all of it. `versions.rs` has the table.
+pub const VERSION: u32 = Feature::LATEST.versions().snapshot;
 
 /// The fields of `StateSnapshot` that hold the large tables. Their records are written and read one by one: as
 /// one message they would be in memory twice.
@@ -105,83 +99,12 @@ impl Frozen {
 
     /// The oldest layout that holds all of it.
     fn version(&self) -> u32 {
-        let sandboxes = self.sandboxes.values().map(version_of_sandbox);
-        let nodes = self.nodes.values().map(version_of_node);
-        let answered = |record: &DedupRecord| {
-            let what = record.outcome.as_ref().and_then(|outcome| outcome.what.as_ref());
-            let of = |sandbox: &v1::Sandbox| sandbox.spec.as_ref().map_or(1, version_of_spec);
-            match what {
-                Some(What::Sandbox(sandbox)) => of(sandbox),
-                Some(What::Forked(several)) => several.sandboxes.iter().map(of).fold(3, u32::max),
-                Some(What::Node(node)) if !node.operator_labels.is_empty() => 11,
-                Some(What::Node(node)) if !node.labels.is_empty() => 9,
-                Some(What::Node(node)) if !node.gpus.is_empty() => 8,
-                Some(What::Project(_)) => 8,
-                _ => 1,
-            }
-        };
-        let for_member = |token: &TokenRecord| token.role() == TokenRole::Member;
-        let members = !self.small.members.is_empty() || self.small.tokens.iter().any(for_member);
-        let quotas = self.small.projects.iter().any(|project| project.quota.is_some());
-        let small = match (quotas, self.small.forgotten.is_empty(), members) {
-            (true, ..) => 8,
-            (false, false, _) => 7,
-            (false, true, true) => 4,
-            (false, true, false) => 1,
-        };
-        let revoked = if self.small.revoked.is_empty() { 1 } else { 10 };
-        let rest = self.dedup.values().map(answered).chain([small, revoked]);
-        sandboxes.chain(nodes).chain(rest).max().unwrap_or(1)
-    }
-}
-
-fn version_of_sandbox(record: &SandboxRecord) -> u32 {
-    let Some(sandbox) = &record.sandbox else { return 1 };
-    let phase = sandbox.observed.as_ref().map(Observed::phase);
-    let of_spec = sandbox.spec.as_ref().map_or(1, version_of_spec);
-    if of_spec >= 8 {
-        of_spec
-    } else if record.r#move.is_some() || sandbox.observed.as_ref().is_some_and(is_unanswered) {
-        6
-    } else if sandbox.spec.as_ref().is_some_and(is_of_fleet) {
-        5
-    } else if sandbox.desired() == Desired::Paused
-        || phase == Some(Phase::Paused)
-        || sandbox.forked_from.is_some()
-    {
-        3
-    } else {
-        let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-        if timeout_s != 0 || !sandbox.desired_reason.is_empty() { 2 } else { 1 }
-    }
-}
-
-fn version_of_spec(spec: &v1::SandboxSpec) -> u32 {
-    if !spec.node_labels.is_empty() {
-        9
-    } else if is_of_shares(spec) {
-        8
-    } else {
-        1
-    }
-}
-
-fn version_of_node(record: &NodeRecord) -> u32 {
-    let Some(node) = &record.node else { return 1 };
-    if !node.operator_labels.is_empty() {
-        11
-    } else if !node.labels.is_empty() {
-        9
-    } else if !node.gpus.is_empty() {
-        8
-    } else if drain_of(record).is_some() {
-        6
-    } else if node.declared_lost || !node.pool.is_empty() {
-        5
-    } else if node.cordoned {
-        4
-    } else {
-        1
+        let Self { small, sandboxes, nodes, dedup } = self;
+        let features = std::iter::once(versions::of_snapshot(small))
+            .chain(sandboxes.values().map(versions::of_sandbox_record))
+            .chain(nodes.values().map(versions::of_node_record))
+            .chain(dedup.values().map(versions::of_dedup_record));
+        versions::newest(features).versions().snapshot
     }
 }
 

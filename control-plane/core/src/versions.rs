@@ -1,0 +1,276 @@
+//! The version table: which command version and snapshot version each replicated feature needs.
+//!
+//! A log entry or snapshot is written with the oldest version that holds all of its content. A member that
+//! does not know that version halts, instead of dropping unknown fields and diverging.
+//!
+//! Every match here is exhaustive and every message is destructured without `..`, so a new command, field or
+//! enum value does not compile until it is classified. To add one: append a [`Feature`], give it a row in
+//! [`Feature::versions`], move [`Feature::LATEST`], and add a golden snapshot to the tests. A field bound to
+//! `_` needs no newer version than the message that contains it.
+
+mod commands;
+mod records;
+
+pub(crate) use commands::of_command;
+pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
+use towline_proto::v1::{self, Desired, OnNodeLoss, Phase, Priority, TokenRole};
+
+/// A change of the replicated formats. Ordered by age: a member that supports one supports all before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Feature {
+    /// The first format.
+    Base,
+    /// Sandbox timeouts.
+    Timeouts,
+    /// Pausing and forking.
+    Forks,
+    /// Resizing.
+    Resize,
+    /// Several members, and cordoned nodes.
+    Members,
+    /// Lost nodes, replacement of their sandboxes, and node pools.
+    LostNodes,
+    /// Drains, and unresponsive guests (`PHASE_UNKNOWN`).
+    Drains,
+    /// Recovery from a backup or from one member.
+    Recovery,
+    /// GPUs, priorities, gangs and quotas.
+    Scheduling,
+    /// Labels from a node's configuration.
+    NodeLabels,
+    /// Revoked identities and removed nodes.
+    Revocation,
+    /// Node labels set by operators.
+    OperatorLabels,
+}
+
+/// One row of the version table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Versions {
+    /// `CommandBatch.version`.
+    pub(crate) command: u32,
+    /// `StateSnapshot.version`.
+    pub(crate) snapshot: u32,
+}
+
+impl Feature {
+    /// The newest feature of this build.
+    pub(crate) const LATEST: Self = Self::OperatorLabels;
+
+    /// The version table. Released rows never change.
+    pub(crate) const fn versions(self) -> Versions {
+        let (command, snapshot) = match self {
+            Self::Base => (1, 1),
+            Self::Timeouts => (2, 2),
+            Self::Forks => (3, 3),
+            Self::Resize => (4, 3),
+            Self::Members => (5, 4),
+            Self::LostNodes => (6, 5),
+            Self::Drains => (7, 6),
+            Self::Recovery => (8, 7),
+            Self::Scheduling => (9, 8),
+            Self::NodeLabels => (10, 9),
+            Self::Revocation => (11, 10),
+            Self::OperatorLabels => (12, 11),
+        };
+        Versions { command, snapshot }
+    }
+
+    /// This feature if it is in use, else [`Feature::Base`].
+    fn when(self, in_use: bool) -> Self {
+        if in_use { self } else { Self::Base }
+    }
+}
+
+/// The newest of `features`; [`Feature::Base`] if there are none.
+pub(crate) fn newest(features: impl IntoIterator<Item = Feature>) -> Feature {
+    features.into_iter().max().unwrap_or(Feature::Base)
+}
+
+// The messages below occur both in commands and in snapshots.
+
+fn of_spec(spec: &v1::SandboxSpec) -> Feature {
+    let v1::SandboxSpec {
+        name: _,
+        image,
+        shape,
+        isolation: _,
+        policy: _,
+        folder,
+        user,
+        env: _,
+        remove_on_exit: _,
+        timeout_s,
+        git,
+        on_node_loss: _,
+        pool,
+        gpus,
+        priority: _,
+        node_labels,
+    } = spec;
+    newest([
+        newest(image.iter().map(of_image_ref)),
+        newest(shape.iter().map(
+            |v1::Shape { cpus: _, memory_mib: _, disk_mib: _, processes_max: _ }| Feature::Base,
+        )),
+        newest(folder.iter().map(|v1::Folder { path: _, device: _, inode: _ }| Feature::Base)),
+        newest(user.iter().map(
+            |v1::User { name: _, uid: _, gid: _, groups: _, home: _, shell: _ }| Feature::Base,
+        )),
+        newest(git.iter().map(|v1::GitIdentity { name: _, email: _ }| Feature::Base)),
+        newest(
+            gpus.iter()
+                .map(|v1::GpuRequest { count: _, share_milli: _, models: _ }| Feature::Scheduling),
+        ),
+        match spec.isolation() {
+            v1::Isolation::Unspecified | v1::Isolation::Vm | v1::Isolation::Process => {
+                Feature::Base
+            }
+        },
+        match spec.on_node_loss() {
+            OnNodeLoss::Unspecified | OnNodeLoss::Wait => Feature::Base,
+            OnNodeLoss::Replace => Feature::LostNodes,
+        },
+        match spec.priority() {
+            Priority::Unspecified => Feature::Base,
+            Priority::Low | Priority::Normal => Feature::Scheduling,
+        },
+        Feature::Timeouts.when(*timeout_s != 0),
+        Feature::LostNodes.when(!pool.is_empty()),
+        Feature::NodeLabels.when(!node_labels.is_empty()),
+    ])
+}
+
+fn of_image_ref(v1::ImageRef { source }: &v1::ImageRef) -> Feature {
+    use v1::image_ref::Source;
+    match source {
+        None | Some(Source::Oci(_) | Source::Local(v1::LocalImage { home: _, lent: _ })) => {
+            Feature::Base
+        }
+    }
+}
+
+fn of_desired(desired: Desired) -> Feature {
+    match desired {
+        Desired::Unspecified | Desired::Running | Desired::Stopped | Desired::Deleted => {
+            Feature::Base
+        }
+        Desired::Paused => Feature::Forks,
+    }
+}
+
+fn of_observed(observed: &v1::Observed) -> Feature {
+    let v1::Observed {
+        sandbox_id: _,
+        epoch: _,
+        generation: _,
+        phase: _,
+        reason: _,
+        driver: _,
+        isolation: _,
+        image_digest: _,
+        main_exit: _,
+        start: _,
+        freed_bytes: _,
+    } = observed;
+    match observed.phase() {
+        Phase::Unspecified
+        | Phase::Placed
+        | Phase::Preparing
+        | Phase::Booting
+        | Phase::Running
+        | Phase::Stopping
+        | Phase::Stopped
+        | Phase::Failed
+        | Phase::Lost
+        | Phase::Deleting
+        | Phase::Gone => Feature::Base,
+        Phase::Paused => Feature::Forks,
+        Phase::Unknown => Feature::Drains,
+    }
+}
+
+fn of_image(image: &v1::Image) -> Feature {
+    let v1::Image { name: _, digest: _, bytes: _, created_ms: _, sandboxes: _ } = image;
+    Feature::Base
+}
+
+fn of_token(token: &v1::TokenRecord) -> Feature {
+    let v1::TokenRecord {
+        id: _,
+        secret_sha256: _,
+        role: _,
+        project: _,
+        expires_ms: _,
+        uses_left: _,
+        name: _,
+    } = token;
+    match token.role() {
+        TokenRole::Unspecified | TokenRole::User | TokenRole::Node | TokenRole::Operator => {
+            Feature::Base
+        }
+        TokenRole::Member => Feature::Members,
+    }
+}
+
+fn of_member(member: &v1::MemberRecord) -> Feature {
+    let v1::MemberRecord { id: _, name: _, address: _, wanted: _, understands: _ } = member;
+    Feature::Members
+}
+
+fn of_amounts(amounts: &v1::Amounts) -> Feature {
+    let v1::Amounts { sandboxes: _, cpus: _, memory_mib: _, disk_mib: _, gpus_milli: _ } = amounts;
+    Feature::Scheduling
+}
+
+fn of_gpu(gpu: &v1::Gpu) -> Feature {
+    let v1::Gpu { id: _, model: _, shared: _, reserved_milli: _, gone: _ } = gpu;
+    Feature::Scheduling
+}
+
+fn of_driver(driver: &v1::Driver) -> Feature {
+    let v1::Driver { name: _, isolation: _, snapshot: _, hotplug: _, gpu: _, accel: _, fork: _ } =
+        driver;
+    Feature::Base
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_proto::v1::{SandboxSpec, command::What, outcome};
+
+    use super::*;
+
+    /// The versions are those of the first release.
+    #[test]
+    fn each_spec_field_needs_its_version_wherever_the_spec_is_stored() {
+        let base = SandboxSpec::default;
+        let cases = [
+            (base(), 1, 1),
+            (SandboxSpec { timeout_s: 60, ..base() }, 2, 2),
+            (SandboxSpec { pool: "gpu".into(), ..base() }, 6, 5),
+            (SandboxSpec { on_node_loss: OnNodeLoss::Replace.into(), ..base() }, 6, 5),
+            (SandboxSpec { gpus: Some(Default::default()), ..base() }, 9, 8),
+            (SandboxSpec { priority: Priority::Normal.into(), ..base() }, 9, 8),
+            (SandboxSpec { node_labels: vec!["a=b".into()], timeout_s: 1, ..base() }, 10, 9),
+        ];
+        for (spec, command, snapshot) in cases {
+            let version = |what| of_command(&crate::command::internal(what)).versions().command;
+            let spec = Some(spec);
+            let create = v1::CreateSandboxCommand { spec: spec.clone(), ..Default::default() };
+            assert_eq!(version(What::CreateSandbox(create.clone())), command, "{spec:?}");
+            let gang = v1::CreateGangCommand { sandboxes: vec![create] };
+            assert_eq!(version(What::CreateGang(gang)), command.max(9), "{spec:?}");
+            let desired = Some(v1::DesiredSandbox { spec: spec.clone(), ..Default::default() });
+            let sandbox = Some(v1::ForgottenSandbox { desired, observed: None });
+            let adopt = v1::AdoptSandboxCommand { sandbox, ..Default::default() };
+            assert_eq!(version(What::AdoptSandbox(adopt)), command.max(8), "{spec:?}");
+
+            let sandbox = v1::Sandbox { spec, ..Default::default() };
+            let record = v1::SandboxRecord { sandbox: Some(sandbox.clone()), ..Default::default() };
+            assert_eq!(of_sandbox_record(&record).versions().snapshot, snapshot, "{sandbox:?}");
+            let outcome = Some(v1::Outcome { what: Some(outcome::What::Sandbox(sandbox)) });
+            let record = v1::DedupRecord { outcome, ..Default::default() };
+            assert_eq!(of_dedup_record(&record).versions().snapshot, snapshot, "{record:?}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The newest feature that each log command uses.
+
+use towline_proto::v1::{self, command::What};
+
+use super::{
+    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_member, of_observed,
+    of_spec, of_token,
+};
+
+/// The newest feature that a member must support to apply `command`.
+pub(crate) fn of_command(command: &v1::Command) -> Feature {
+    let v1::Command {
+        idempotency: None | Some(v1::Idempotency { caller: _, key: _, fingerprint: _ }),
+        what,
+    } = command;
+    let Some(what) = what else { return Feature::Base };
+    match what {
+        What::InitCluster(_)
+        | What::AdvanceTime(_)
+        | What::DeleteImage(_)
+        | What::RevokeToken(_)
+        | What::UseToken(v1::UseTokenCommand { id: _, secret_sha256: _, name: _ })
+        | What::SetNodeState(v1::SetNodeStateCommand { node_id: _, expect_epoch: _, state: _ }) => {
+            Feature::Base
+        }
+        What::CreateSandbox(create) => of_create(create),
+        What::SetDesired(set) => {
+            let v1::SetDesiredCommand { id: _, desired: _, expect_generation: _, owner: _ } = set;
+            of_desired(set.desired())
+        }
+        What::RegisterNode(v1::RegisterNodeCommand { id: _, node }) => {
+            newest(node.iter().map(of_registration))
+        }
+        What::ReportObserved(v1::ReportObservedCommand { node_id: _, node_epoch: _, observed }) => {
+            newest(observed.iter().map(of_observed))
+        }
+        What::PutImage(image) => of_image(image),
+        What::CreateToken(token) => of_token(token),
+        What::SetExpiry(v1::SetExpiryCommand { id: _, ttl_s: _, owner: _ }) => Feature::Timeouts,
+        What::ForkSandbox(fork) => {
+            let v1::ForkSandboxCommand { id: _, fork_id: _, ids: _, name: _, owner: _ } = fork;
+            Feature::Forks
+        }
+        What::ResizeSandbox(resize) => {
+            let v1::ResizeSandboxCommand { id: _, cpus: _, memory_mib: _, owner: _ } = resize;
+            Feature::Resize
+        }
+        What::AddMember(v1::AddMemberCommand { name: _, address: _, wanted: _, proposer }) => {
+            Feature::Members.max(newest(proposer.iter().map(of_member)))
+        }
+        What::SetMember(v1::SetMemberCommand {
+            name: _,
+            address: _,
+            wanted: _,
+            understands: _,
+        })
+        | What::CordonNode(v1::CordonNodeCommand { name: _, cordoned: _ }) => Feature::Members,
+        What::ReplaceSandbox(v1::ReplaceSandboxCommand { id: _, expect_epoch: _, node_id: _ })
+        | What::DeclareNodeLost(_) => Feature::LostNodes,
+        What::DrainNodes(v1::DrainNodesCommand {
+            names: _,
+            pool: _,
+            at_once: _,
+            stop_after_s: _,
+        })
+        | What::LeaveNode(v1::LeaveNodeCommand { id: _, expect_epoch: _, node_id: _ }) => {
+            Feature::Drains
+        }
+        What::AdoptSandbox(v1::AdoptSandboxCommand { node_id: _, node_epoch: _, sandbox }) => {
+            Feature::Recovery.max(newest(sandbox.iter().map(of_forgotten)))
+        }
+        What::CreateGang(v1::CreateGangCommand { sandboxes }) => {
+            Feature::Scheduling.max(newest(sandboxes.iter().map(of_create)))
+        }
+        What::SetQuota(v1::SetQuotaCommand { project: _, quota }) => {
+            Feature::Scheduling.max(newest(quota.iter().map(of_amounts)))
+        }
+        What::PreemptSandbox(v1::PreemptSandboxCommand { id: _, expect_epoch: _ }) => {
+            Feature::Scheduling
+        }
+        What::RemoveNode(_)
+        | What::RevokeIdentity(v1::RevokeIdentityCommand { role: _, name: _ }) => {
+            Feature::Revocation
+        }
+        What::LabelNode(v1::LabelNodeCommand { name: _, labels: _, removed_keys: _ }) => {
+            Feature::OperatorLabels
+        }
+    }
+}
+
+fn of_create(create: &v1::CreateSandboxCommand) -> Feature {
+    let v1::CreateSandboxCommand { id: _, project: _, owner: _, spec, node_id: _ } = create;
+    newest(spec.iter().map(of_spec))
+}
+
+fn of_registration(node: &v1::RegisterNode) -> Feature {
+    let v1::RegisterNode {
+        name: _,
+        boot_id: _,
+        capacity: None | Some(v1::Capacity { cpus: _, memory_mib: _, disk_mib: _ }),
+        link_endpoint: _,
+        drivers,
+        embedded: _,
+        version: _,
+        machine_cpus: _,
+        pool,
+        keeps_leases: _,
+        gpus,
+        labels,
+    } = node;
+    newest([
+        newest(drivers.iter().map(of_driver)),
+        Feature::LostNodes.when(!pool.is_empty()),
+        newest(gpus.iter().map(of_gpu)),
+        Feature::NodeLabels.when(!labels.is_empty()),
+    ])
+}
+
+fn of_forgotten(v1::ForgottenSandbox { desired, observed }: &v1::ForgottenSandbox) -> Feature {
+    newest(desired.iter().map(of_desired_sandbox).chain(observed.iter().map(of_observed)))
+}
+
+fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
+    let v1::DesiredSandbox {
+        sandbox_id: _,
+        epoch: _,
+        generation: _,
+        desired: _,
+        spec,
+        image_digest: _,
+        revision: _,
+        reason: _,
+        ran: _,
+        forked_from: _,
+        project: _,
+        owner: _,
+        gpus,
+    } = sandbox;
+    newest([
+        of_desired(sandbox.desired()),
+        newest(spec.iter().map(of_spec)),
+        Feature::Scheduling.when(!gpus.is_empty()),
+    ])
+}

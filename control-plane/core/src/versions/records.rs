@@ -1,0 +1,160 @@
+//! The newest feature that each record of a snapshot uses.
+
+use towline_proto::v1::{self, outcome::What};
+
+use super::{
+    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_member, of_observed,
+    of_spec, of_token,
+};
+
+/// The newest feature that a member must support to read `snapshot`.
+pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
+    let v1::StateSnapshot {
+        version: _,
+        cluster_id: _,
+        revision: _,
+        now_ms: _,
+        sandboxes,
+        nodes,
+        projects,
+        tokens,
+        images,
+        dedup,
+        users,
+        members,
+        forgotten,
+        revoked,
+    } = snapshot;
+    newest([
+        newest(sandboxes.iter().map(of_sandbox_record)),
+        newest(nodes.iter().map(of_node_record)),
+        newest(projects.iter().map(of_project_record)),
+        newest(tokens.iter().map(of_token)),
+        newest(images.iter().map(of_image)),
+        newest(dedup.iter().map(of_dedup_record)),
+        newest(users.iter().map(|v1::MembershipRecord { user: _, project: _ }| Feature::Base)),
+        newest(members.iter().map(of_member)),
+        newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _ }| Feature::Recovery)),
+        newest(revoked.iter().map(of_revocation)),
+    ])
+}
+
+/// The newest feature in a row of the sandbox table.
+pub(crate) fn of_sandbox_record(record: &v1::SandboxRecord) -> Feature {
+    let v1::SandboxRecord { sandbox, image_digest: _, computing: _, r#move } = record;
+    let of_move = |v1::Move { to: _, drain: _, gpus }: &v1::Move| {
+        Feature::Drains.max(newest(gpus.iter().map(of_gpu_part)))
+    };
+    newest(sandbox.iter().map(of_sandbox).chain(r#move.iter().map(of_move)))
+}
+
+/// The newest feature in a row of the node table.
+pub(crate) fn of_node_record(record: &v1::NodeRecord) -> Feature {
+    let v1::NodeRecord { node, boot_id: _, ceiling: _, since_ms: _, gpu_ceilings: _ } = record;
+    newest(node.iter().map(of_node))
+}
+
+/// The newest feature in a stored answer.
+pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
+    let v1::DedupRecord { caller: _, key: _, fingerprint: _, expires_ms: _, outcome } = record;
+    let Some(v1::Outcome { what: Some(what) }) = outcome else { return Feature::Base };
+    match what {
+        What::TokenId(_) | What::Done(_) => Feature::Base,
+        What::Sandbox(sandbox) => of_sandbox(sandbox),
+        What::Image(image) => of_image(image),
+        What::Forked(v1::ForkSandboxResponse { sandboxes }) => {
+            Feature::Forks.max(newest(sandboxes.iter().map(of_sandbox)))
+        }
+        What::Member(member) => of_member(member),
+        What::Node(node) => Feature::Members.max(of_node(node)),
+        What::Project(v1::Project { name: _, quota, used }) => {
+            Feature::Scheduling.max(newest(quota.iter().chain(used).map(of_amounts)))
+        }
+    }
+}
+
+fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
+    let v1::Sandbox {
+        id: _,
+        project: _,
+        owner: _,
+        spec,
+        desired: _,
+        generation: _,
+        epoch: _,
+        node_id: _,
+        observed,
+        revision: _,
+        created_ms: _,
+        since_ms: _,
+        expires_ms,
+        desired_reason,
+        forked_from,
+        gpus,
+    } = sandbox;
+    newest([
+        newest(spec.iter().map(of_spec)),
+        of_desired(sandbox.desired()),
+        newest(observed.iter().map(of_observed)),
+        Feature::Timeouts.when(*expires_ms != 0 || !desired_reason.is_empty()),
+        newest(
+            forked_from.iter().map(|v1::ForkOrigin { sandbox_id: _, fork_id: _ }| Feature::Forks),
+        ),
+        newest(gpus.iter().map(of_gpu_part)),
+    ])
+}
+
+fn of_node(node: &v1::Node) -> Feature {
+    let v1::Node {
+        id: _,
+        name: _,
+        epoch: _,
+        state: _,
+        capacity: _,
+        reserved: _,
+        link_endpoint: _,
+        drivers,
+        embedded: _,
+        version: _,
+        machine_cpus: _,
+        cordoned,
+        declared_lost,
+        pool,
+        drain,
+        keeps_leases: _,
+        gpus,
+        labels,
+        operator_labels,
+    } = node;
+    newest([
+        match node.state() {
+            v1::NodeState::Unspecified | v1::NodeState::Ready | v1::NodeState::Suspect => {
+                Feature::Base
+            }
+        },
+        newest(drivers.iter().map(of_driver)),
+        Feature::Members.when(*cordoned),
+        Feature::LostNodes.when(*declared_lost || !pool.is_empty()),
+        newest(
+            drain.iter().map(|v1::Drain { number: _, at_once: _, stop_at_ms: _ }| Feature::Drains),
+        ),
+        newest(gpus.iter().map(of_gpu)),
+        Feature::NodeLabels.when(!labels.is_empty()),
+        Feature::OperatorLabels.when(!operator_labels.is_empty()),
+    ])
+}
+
+fn of_project_record(project: &v1::ProjectRecord) -> Feature {
+    let v1::ProjectRecord { name: _, created_ms: _, quota } = project;
+    newest(quota.iter().map(of_amounts))
+}
+
+fn of_gpu_part(part: &v1::GpuPart) -> Feature {
+    let v1::GpuPart { number: _, id: _, milli: _ } = part;
+    Feature::Scheduling
+}
+
+fn of_revocation(revocation: &v1::Revocation) -> Feature {
+    let v1::Revocation { role: _, name: _, revoked_ms: _, admitted_ms: _ } = revocation;
+    Feature::Revocation
+}
