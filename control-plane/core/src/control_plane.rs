@@ -6,8 +6,10 @@
 
 mod access;
 mod apply;
+mod authorization;
 mod creating;
 mod draining;
+mod enrollment;
 mod members;
 mod preempting;
 mod questions;
@@ -493,6 +495,9 @@ impl ControlPlane {
             return;
         }
         let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
+        if let Some(desired) = &sandbox.desired {
+            self.restore_owner(desired);
+        }
         let command = v1::AdoptSandboxCommand { node_id, node_epoch, sandbox: Some(sandbox) };
         self.pending.push((Waiter::Nobody, internal(What::AdoptSandbox(command))));
     }

@@ -31,7 +31,8 @@ impl ControlPlane {
             self.state.check_newcomer(role, &used.name, is_back || came_before)?;
             noted = Some(Command { idempotency: Some(key), what: Some(What::AdvanceTime(true)) });
         }
-        self.pend(id, None, What::UseToken(used));
+        self.pend(id, None, What::UseToken(used.clone()));
+        self.preserve_project(&used);
         self.pending.extend(noted.map(|noted| (Waiter::Nobody, noted)));
         Ok(())
     }

@@ -109,7 +109,13 @@ impl ControlPlane {
         };
         let known: Vec<Question> = self.questions.waiting.extract_if(.., is_known).collect();
         for question in known {
-            let answer = self.answer(&question.caller, &question.request);
+            // Only the leader restores or refuses a lost enrollment. A stale read cannot tell one.
+            let is_current = matches!(question.needs, Needs::Index(_));
+            let for_leader = is_current && self.lost_enrollment(&question.caller);
+            let answer = match for_leader.then(|| self.not_leading()).flatten() {
+                Some(redirect) => Err(redirect),
+                None => self.answer(&question.caller, &question.request),
+            };
             effects.push(Effect::Answer(question.id, answer));
         }
         let waiting = self.questions.waiting.iter_mut();

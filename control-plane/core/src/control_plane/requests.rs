@@ -1,9 +1,11 @@
-//! Requests of callers: who may ask what, and the command or read that each becomes.
+//! Request routing: the command or read that each request becomes. Both matches name every request, so a
+//! new one is neither a read nor a write by default.
 
 use prost::Message;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, Command, Desired, Idempotency, TokenRole, command::What};
 
+use super::authorization::authorize;
 use super::{ControlPlane, Read};
 use crate::admission::{check_key, check_shape, check_spec, check_timeout};
 use crate::input::{Answer, Caller, Effect, Request, RequestId, Role};
@@ -13,7 +15,6 @@ use crate::random::fingerprint;
 use crate::refusal::Refusal;
 use crate::state::forks::FORK_MAX;
 use crate::state::labels;
-use crate::state::projects::DEFAULT_PROJECT;
 
 /// Longest life of a join token.
 const TOKEN_LIFE_MAX_S: u64 = 30 * 24 * 3600;
@@ -45,7 +46,7 @@ impl ControlPlane {
         request: Request,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        may(&caller, &request)?;
+        authorize(&caller, &request)?;
         if let Some(needs) = self.needs(&request) {
             return self.take_question(id, caller, request, needs);
         }
@@ -59,6 +60,7 @@ impl ControlPlane {
             self.early.push((id, caller, request));
             return Ok(());
         }
+        self.check_enrollment(&caller)?;
         match request {
             Request::CreateSandbox(request) => self.create_one(id, &caller, request, effects),
             Request::CreateGang(request) => self.create_gang(id, &caller, request),
@@ -122,7 +124,19 @@ impl ControlPlane {
             Request::DrainNodes(drain) => self.drain_nodes(id, &caller, drain),
             Request::AddMember { name, request } => self.add_member(id, &caller, name, &request),
             Request::ChangeMember(request) => self.change_member(id, &caller, &request, effects),
-            read => {
+            read @ (Request::GetSandbox(_)
+            | Request::ListSandboxes(_)
+            | Request::IssueTicket(_)
+            | Request::ListImages
+            | Request::ListNodes
+            | Request::GetNode(_)
+            | Request::ExplainPlacement(_)
+            | Request::ListOffers(_)
+            | Request::ListProjects
+            | Request::ListMembers
+            | Request::ListTokens
+            | Request::ListAccess
+            | Request::ClusterStatus) => {
                 self.reads.fresh.push(Read::Request(id, caller, Box::new(read)));
                 Ok(())
             }
@@ -151,6 +165,10 @@ impl ControlPlane {
             expect_generation: set.expect_generation,
             owner: owner_asked(caller),
         };
+        // A repeated request gets its first answer, also if a drain began since.
+        if self.state.dedup.earlier(&key).is_none() {
+            self.state.check_not_drained(&command)?;
+        }
         self.pend(id, Some(key), What::SetDesired(command));
         Ok(())
     }
@@ -267,10 +285,7 @@ impl ControlPlane {
         if request.uses_max == 0 || request.uses_max > TOKEN_USES_MAX {
             return Err(Refusal::invalid(format!("a token has 1 to {TOKEN_USES_MAX} uses")));
         }
-        let project = match request.project.as_str() {
-            "" => DEFAULT_PROJECT,
-            project => project,
-        };
+        let project = self.project_for_token(request);
         check_name("a project", project)?;
         let record = v1::TokenRecord {
             id: token.to_vec(),
@@ -324,7 +339,26 @@ impl ControlPlane {
             Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
             Request::ListAccess => Ok(Answer::Access(self.access())),
             Request::ClusterStatus => Ok(Answer::Status(self.status())),
-            _ => Err(Refusal::invalid("not a question")),
+            Request::CreateSandbox(_)
+            | Request::CreateGang(_)
+            | Request::SetQuota(_)
+            | Request::SetDesired(_)
+            | Request::ForkSandbox(_)
+            | Request::SetExpiry(_)
+            | Request::ResizeSandbox(_)
+            | Request::PutImage(_)
+            | Request::DeleteImage(_)
+            | Request::CreateToken { .. }
+            | Request::RevokeToken(_)
+            | Request::RevokeAccess(_)
+            | Request::UseToken { .. }
+            | Request::CordonNode(_)
+            | Request::LabelNode(_)
+            | Request::DeclareNodeLost(_)
+            | Request::RemoveNode(_)
+            | Request::DrainNodes(_)
+            | Request::AddMember { .. }
+            | Request::ChangeMember(_) => Err(Refusal::invalid("a write was routed as a read")),
         }
     }
 
@@ -340,39 +374,6 @@ impl ControlPlane {
             members: u32::try_from(self.replica.voters().len()).unwrap_or(u32::MAX),
         }
     }
-}
-
-/// Who may ask what.
-fn may(caller: &Caller, request: &Request) -> Result<(), Refusal> {
-    let allowed = match request {
-        Request::UseToken { .. } => true,
-        Request::CreateToken { .. }
-        | Request::RevokeToken(_)
-        | Request::ListTokens
-        | Request::ListAccess
-        | Request::RevokeAccess(_)
-        | Request::ChangeMember(_)
-        | Request::CordonNode(_)
-        | Request::LabelNode(_)
-        | Request::DrainNodes(_)
-        | Request::SetQuota(_)
-        | Request::RemoveNode(_)
-        | Request::DeclareNodeLost(_) => caller.role == Role::Operator,
-        Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => {
-            caller.role == Role::Node
-        }
-        Request::AddMember { .. } => caller.role == Role::Member,
-        _ => matches!(caller.role, Role::User | Role::Operator),
-    };
-    if allowed {
-        return Ok(());
-    }
-    Err(match caller.role {
-        Role::Stranger => Refusal::denied("enroll first: this call needs a certificate"),
-        Role::Node => Refusal::denied("a node may not do this"),
-        Role::Member => Refusal::denied("a member may not do this"),
-        Role::User | Role::Operator => Refusal::denied("only an operator may do this"),
-    })
 }
 
 /// Whose a sandbox must be that the caller changes; an operator's may be anybody's.

@@ -30,7 +30,7 @@ impl Revoked {
     }
 
     /// Whether somebody was shut out, and not let in again since.
-    pub(super) fn has(&self, role: TokenRole, name: &str) -> bool {
+    pub(crate) fn has(&self, role: TokenRole, name: &str) -> bool {
         let known = self.by_name.get(&(known_as(role), name.to_owned()));
         known.is_some_and(|known| known.admitted_ms == 0)
     }

@@ -91,6 +91,35 @@ impl State {
         Ok(Done::Nothing)
     }
 
+    /// Refuses to start a stopped sandbox on a drained node. Its disk is there, so it cannot start elsewhere.
+    ///
+    /// The leader checks this before it proposes the command: applying it must stay as in older logs.
+    pub(crate) fn check_not_drained(&self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
+        let record = self.sandboxes.owned(&set.id, &set.owner).ok();
+        let Some(sandbox) = record.and_then(|(_, record)| record.sandbox.as_ref()) else {
+            return Ok(());
+        };
+        let is_down = match sandbox.desired() {
+            Desired::Stopped => true,
+            Desired::Running | Desired::Paused => has_ended(sandbox),
+            Desired::Deleted | Desired::Unspecified => false,
+        };
+        if set.desired() != Desired::Running || !is_down {
+            return Ok(());
+        }
+        let node = node_id(&sandbox.node_id).ok().and_then(|id| self.nodes.get(id)?.node.as_ref());
+        // A lost node has its own, final refusal.
+        let Some(node) = node.filter(|node| node.drain.is_some() && !node.declared_lost) else {
+            return Ok(());
+        };
+        let (name, node) =
+            (sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str()), &node.name);
+        Err(Refusal::precondition(format!(
+            "cannot start `{name}`: node `{node}`, which has its disk, is drained. Wait until an \
+             operator runs `tow node uncordon {node}`, or create a new sandbox"
+        )))
+    }
+
     pub(super) fn leave_node(
         &mut self,
         leave: &v1::LeaveNodeCommand,

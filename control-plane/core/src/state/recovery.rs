@@ -44,7 +44,8 @@ impl State {
         (self, id)
     }
 
-    fn may_have_forgotten(&self, id: SandboxId) -> bool {
+    /// Whether the sandbox was created in a period whose log entries may be lost.
+    pub(crate) fn may_have_forgotten(&self, id: SandboxId) -> bool {
         let made = id.unix_ms();
         self.forgotten.iter().any(|time| (time.from_ms..=time.until_ms).contains(&made))
     }

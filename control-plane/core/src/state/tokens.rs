@@ -42,6 +42,15 @@ impl Tokens {
         }
     }
 
+    /// The token that `used` would consume, if it is valid for that name.
+    pub(crate) fn valid_for(&self, used: &UseTokenCommand, now_ms: u64) -> Option<&TokenRecord> {
+        self.by_id.get(&token_id(&used.id).ok()?).filter(|token| {
+            token.secret_sha256 == used.secret_sha256
+                && token.expires_ms > now_ms
+                && (token.name.is_empty() || token.name == used.name)
+        })
+    }
+
     /// Takes one use, if the secret is right. One message for all that is wrong with it.
     pub(super) fn use_once(
         &mut self,

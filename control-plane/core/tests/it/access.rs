@@ -4,35 +4,9 @@
 use crate::common::World;
 use prost::Message as _;
 use towline_control_core::{Answer, Effect, Refusal, RefusalKind, Request, snapshot};
-use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, TokenRole, node_directive::Directive};
 
-const SECRET: &[u8] = b"digest";
-
 impl World {
-    /// A token for this name, which can be used twice.
-    fn token(&mut self, role: TokenRole, name: &str) -> TokenId {
-        let id = TokenId::from_parts(1, [u8::try_from(self.key).unwrap(); 10]);
-        let request = v1::CreateTokenRequest {
-            idempotency_key: self.key(),
-            role: role.into(),
-            ttl_s: 600,
-            uses_max: 2,
-            name: name.into(),
-            ..Default::default()
-        };
-        let secret_sha256 = SECRET.to_vec();
-        self.ask("root", Request::CreateToken { request, id, secret_sha256 }).unwrap();
-        id
-    }
-
-    fn enroll(&mut self, token: TokenId, name: &str) -> Result<(), Refusal> {
-        let (id, secret_sha256) = (token.to_vec(), SECRET.to_vec());
-        let used = v1::UseTokenCommand { id, secret_sha256, name: name.into() };
-        let key_sha256 = self.key();
-        self.ask("", Request::UseToken { used, key_sha256, is_back: false }).map(drop)
-    }
-
     fn revoke(&mut self, role: TokenRole, name: &str, force: bool) -> Result<(), Refusal> {
         let (idempotency_key, role) = (self.key(), role.into());
         let request = v1::RevokeAccessRequest { idempotency_key, role, name: name.into(), force };

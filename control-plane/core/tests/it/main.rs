@@ -1,7 +1,10 @@
 //! Integration tests of the sans-IO control plane. One binary, because each link costs seconds.
 
 mod access;
+mod authorization;
 mod common;
+mod drains;
+mod enrollment;
 mod golden;
 mod group;
 mod labels;

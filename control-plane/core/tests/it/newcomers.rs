@@ -1,47 +1,10 @@
 //! Who is let in by a join token, and which nodes are forgotten.
-#![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use crate::common::World;
 use towline_control_core::{Refusal, Request};
-use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, Desired, TokenRole};
 
-const SECRET: &[u8] = b"digest";
-
 impl World {
-    fn token(&mut self, role: TokenRole, name: &str) -> TokenId {
-        let id = TokenId::from_parts(1, [u8::try_from(self.key).unwrap(); 10]);
-        let request = v1::CreateTokenRequest {
-            idempotency_key: self.key(),
-            role: role.into(),
-            ttl_s: 60,
-            uses_max: 10,
-            name: name.into(),
-            ..Default::default()
-        };
-        let secret_sha256 = SECRET.to_vec();
-        self.ask("root", Request::CreateToken { request, id, secret_sha256 }).unwrap();
-        id
-    }
-
-    fn enroll(&mut self, token: TokenId, name: &str) -> Result<(), Refusal> {
-        let key = self.key();
-        self.enroll_with(token, name, &key, false)
-    }
-
-    fn enroll_with(
-        &mut self,
-        token: TokenId,
-        name: &str,
-        key: &[u8],
-        is_back: bool,
-    ) -> Result<(), Refusal> {
-        let (id, secret_sha256) = (token.to_vec(), SECRET.to_vec());
-        let used = v1::UseTokenCommand { id, secret_sha256, name: name.into() };
-        let key_sha256 = key.to_vec();
-        self.ask("", Request::UseToken { used, key_sha256, is_back }).map(drop)
-    }
-
     fn judge(&mut self, request: impl FnOnce(Vec<u8>, String) -> Request) -> Result<(), Refusal> {
         let key = self.key();
         self.ask("root", request(key, "n".into())).map(drop)

@@ -523,6 +523,8 @@ fn what_cannot_be_forked_is_refused_before_anything_is_done() {
 #[test]
 fn a_recovered_control_plane_takes_in_what_it_has_forgotten() {
     let mut world = World::new();
+    let token = world.token(v1::TokenRole::User, "ada");
+    world.enroll(token, "ada").unwrap();
     let old = world.create("old", 1000).unwrap();
     world.report(&old, Phase::Running);
     let ended = world.create("ended", 1000).unwrap();

@@ -6,9 +6,12 @@ use towline_control_core::{
     Answer, Caller, Config, ControlPlane, Effect, Input, Now, Recovered, Refusal, Request,
     RequestId, Role, SessionId, invariants,
 };
-use towline_proto::v1::{self, Desired, Phase, node_directive::Directive};
+use towline_proto::ids::TokenId;
+use towline_proto::v1::{self, Desired, Phase, TokenRole, node_directive::Directive};
 
 pub(crate) const SESSION: SessionId = SessionId(1);
+/// The secret digest of every join token.
+const SECRET: &[u8] = b"digest";
 
 pub(crate) struct World {
     pub(crate) core: ControlPlane,
@@ -80,9 +83,17 @@ impl World {
     }
 
     pub(crate) fn ask(&mut self, name: &str, request: Request) -> Result<Answer, Refusal> {
+        self.ask_as(if name == "root" { Role::Operator } else { Role::User }, name, request)
+    }
+
+    pub(crate) fn ask_as(
+        &mut self,
+        role: Role,
+        name: &str,
+        request: Request,
+    ) -> Result<Answer, Refusal> {
         self.key += 1;
         let id = RequestId(self.key);
-        let role = if name == "root" { Role::Operator } else { Role::User };
         self.input(Input::Request(id, Caller { role, name: name.into() }, request));
         let answers = self.seen.iter().rev();
         let mut answers = answers.filter_map(|effect| match effect {
@@ -95,6 +106,44 @@ impl World {
     pub(crate) fn key(&mut self) -> Vec<u8> {
         self.key += 1;
         [b"a key---".to_vec(), self.key.to_be_bytes().to_vec()].concat()
+    }
+
+    /// A join token with ten uses and no project.
+    pub(crate) fn token(&mut self, role: TokenRole, name: &str) -> TokenId {
+        self.token_in("", role, name)
+    }
+
+    pub(crate) fn token_in(&mut self, project: &str, role: TokenRole, name: &str) -> TokenId {
+        let id = TokenId::from_parts(1, [u8::try_from(self.key).unwrap(); 10]);
+        let request = v1::CreateTokenRequest {
+            idempotency_key: self.key(),
+            role: role.into(),
+            project: project.into(),
+            ttl_s: 600,
+            uses_max: 10,
+            name: name.into(),
+        };
+        let secret_sha256 = SECRET.to_vec();
+        self.ask("root", Request::CreateToken { request, id, secret_sha256 }).unwrap();
+        id
+    }
+
+    pub(crate) fn enroll(&mut self, token: TokenId, name: &str) -> Result<(), Refusal> {
+        let key = self.key();
+        self.enroll_with(token, name, &key, false)
+    }
+
+    pub(crate) fn enroll_with(
+        &mut self,
+        token: TokenId,
+        name: &str,
+        key: &[u8],
+        is_back: bool,
+    ) -> Result<(), Refusal> {
+        let (id, secret_sha256) = (token.to_vec(), SECRET.to_vec());
+        let used = v1::UseTokenCommand { id, secret_sha256, name: name.into() };
+        let key_sha256 = key.to_vec();
+        self.ask("", Request::UseToken { used, key_sha256, is_back }).map(drop)
     }
 
     pub(crate) fn create(&mut self, name: &str, memory_mib: u64) -> Result<v1::Sandbox, Refusal> {

@@ -1,0 +1,81 @@
+//! The role-by-request matrix.
+
+use towline_control_core::{RefusalKind, Request, Role};
+use towline_proto::ids::TokenId;
+use towline_proto::v1;
+
+use crate::common::World;
+
+const ALL: &[Role] = &[Role::User, Role::Operator, Role::Node, Role::Member, Role::Stranger];
+const PEOPLE: &[Role] = &[Role::User, Role::Operator];
+const OPERATORS: &[Role] = &[Role::Operator];
+
+/// Builds the rows, and a match that does not compile while a variant of `Request` has no row.
+macro_rules! matrix {
+    ($($variant:ident $(($($value:expr),*))? $({$($field:ident: $init:expr),*})? => $roles:expr,)*) => {{
+        let _has_row = |request: &Request| match request {
+            $(Request::$variant { .. } => (),)*
+        };
+        vec![$((Request::$variant $(($($value),*))? $({$($field: $init),*})?, $roles),)*]
+    }};
+}
+
+fn empty<T: Default>() -> T {
+    T::default()
+}
+
+fn rows() -> Vec<(Request, &'static [Role])> {
+    let token = TokenId::from_parts(1, [1; 10]);
+    let mut rows = matrix! {
+        UseToken { used: empty(), key_sha256: empty(), is_back: false } => ALL,
+        CreateSandbox(empty()) => PEOPLE,
+        CreateGang(empty()) => PEOPLE,
+        SetDesired(empty()) => PEOPLE,
+        ForkSandbox(empty()) => PEOPLE,
+        SetExpiry(empty()) => PEOPLE,
+        ResizeSandbox(empty()) => PEOPLE,
+        GetSandbox(empty()) => PEOPLE,
+        ListSandboxes(empty()) => PEOPLE,
+        IssueTicket(empty()) => PEOPLE,
+        PutImage(empty()) => PEOPLE,
+        ListImages => PEOPLE,
+        DeleteImage(empty()) => PEOPLE,
+        ListNodes => PEOPLE,
+        GetNode(empty()) => PEOPLE,
+        ExplainPlacement(empty()) => PEOPLE,
+        ListOffers(empty()) => PEOPLE,
+        ListProjects => PEOPLE,
+        ClusterStatus => PEOPLE,
+        ListMembers => PEOPLE,
+        CordonNode(empty()) => OPERATORS,
+        LabelNode(empty()) => OPERATORS,
+        DeclareNodeLost(empty()) => OPERATORS,
+        RemoveNode(empty()) => OPERATORS,
+        DrainNodes(empty()) => OPERATORS,
+        SetQuota(empty()) => OPERATORS,
+        ChangeMember(empty()) => OPERATORS,
+        CreateToken { request: empty(), id: token, secret_sha256: empty() } => OPERATORS,
+        RevokeToken(empty()) => OPERATORS,
+        ListTokens => OPERATORS,
+        ListAccess => OPERATORS,
+        RevokeAccess(empty()) => OPERATORS,
+        AddMember { name: empty(), request: empty() } => [Role::Member].as_slice(),
+    };
+    let fetch = v1::IssueTicketRequest { image_digest: "sha256:0".into(), ..empty() };
+    rows.push((Request::IssueTicket(fetch), &[Role::Node]));
+    rows
+}
+
+#[test]
+fn each_role_may_make_exactly_its_requests() {
+    let mut world = World::new();
+    for (request, permitted) in rows() {
+        for role in ALL {
+            let refusal = world.ask_as(*role, "ada", request.clone()).err();
+            let denied = refusal.as_ref().is_some_and(|it| it.kind == RefusalKind::Denied);
+            assert_eq!(denied, !permitted.contains(role), "{role:?}, {request:?}: {refusal:?}");
+            let misrouted = refusal.is_some_and(|it| it.message.contains("routed as a read"));
+            assert!(!misrouted, "{request:?}");
+        }
+    }
+}
