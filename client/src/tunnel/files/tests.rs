@@ -16,6 +16,7 @@ mod siege;
 mod steps;
 mod support;
 mod trips;
+mod watchers;
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;

@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 use std::io;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use rustix::fs::{
     self as sys, AtFlags, Gid, Mode, OFlags, RenameFlags, ResolveFlags, Timespec, Timestamps, Uid,
@@ -315,8 +315,11 @@ impl Stage {
         expected: &Entry,
     ) -> io::Result<bool> {
         let name = path.name();
+        if !is_replaceable(parent.as_fd(), name, expected)? {
+            return Ok(false);
+        }
         let new = look_at(self.fd.as_fd(), &staged.0)?.entry;
-        match sys::renameat_with(&self.fd, &staged.0, parent, name, RenameFlags::EXCHANGE) {
+        match self.swap(parent, name, staged) {
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
                 return self.replace_without_exchange(parent, name, staged, expected);
             }
@@ -326,7 +329,7 @@ impl Stage {
             sys::unlinkat(&self.fd, &staged.0, AtFlags::empty())?;
             return Ok(true);
         }
-        if sys::renameat_with(&self.fd, &staged.0, parent, name, RenameFlags::EXCHANGE).is_err() {
+        if self.swap(parent, name, staged).is_err() {
             self.put_back(parent, name, &staged.0)?;
         } else if !new.is_some_and(|new| self.is_still(&staged.0, &new).unwrap_or(false)) {
             // Somebody edited the new version in the moment that it was there.
@@ -335,12 +338,15 @@ impl Stage {
         Ok(false)
     }
 
+    /// The order of the arguments matters: inotify reports the move of the first name first, so a watcher of
+    /// the folder gets `MOVED_FROM` and then `MOVED_TO`. The reverse would look like a deletion.
+    fn swap(&self, parent: &OwnedFd, name: &[u8], staged: &Staged) -> Result<(), Errno> {
+        sys::renameat_with(parent, name, &self.fd, &staged.0, RenameFlags::EXCHANGE)
+    }
+
     /// Whether what was taken out is what was expected, and nobody is about to write to it.
     fn is_still(&self, name: &[u8], expected: &Entry) -> io::Result<bool> {
-        // In this order: who closed it before the first look has written before the second.
-        let open = expected.kind == Kind::File && is_open_for_writing(self.fd.as_fd(), name);
-        let out = look_at(self.fd.as_fd(), name)?.entry;
-        Ok(!open && out.is_some_and(|out| out.survived_as(expected)))
+        is_replaceable(self.fd.as_fd(), name, expected)
     }
 
     /// For file systems that cannot swap: a short window remains there.
@@ -439,6 +445,9 @@ impl Stage {
                 other => Ok(other.map(|()| Outcome::Done(None))?),
             };
         }
+        if !is_replaceable(parent.as_fd(), path.name(), expected)? {
+            return Ok(Outcome::Changed(self.root.look(path)?));
+        }
         let name = self.fresh_name();
         sys::renameat(&parent, path.name(), &self.fd, &name)?;
         if self.is_still(&name, expected)? {
@@ -533,6 +542,15 @@ impl StagedFile {
     }
 }
 
+/// Whether a name has the expected version and no writer. Checked before it is moved, so that watchers and
+/// writers see no change that is then undone, and afterwards, when no new writer can open it.
+fn is_replaceable(directory: BorrowedFd<'_>, name: &[u8], expected: &Entry) -> io::Result<bool> {
+    // In this order: a writer that closed it before the first check has written before the second.
+    let open = expected.kind == Kind::File && is_open_for_writing(directory, name);
+    let now = look_at(directory, name)?.entry;
+    Ok(!open && now.is_some_and(|now| now.survived_as(expected)))
+}
+
 fn hide(directory: &OwnedFd) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     match sys::openat(directory, c".gitignore", flags, Mode::from_raw_mode(0o644)) {
@@ -541,7 +559,7 @@ fn hide(directory: &OwnedFd) -> io::Result<()> {
     }
 }
 
-fn open_own_directory(parent: std::os::fd::BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
+fn open_own_directory(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     match sys::mkdirat(parent, name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error.into()),

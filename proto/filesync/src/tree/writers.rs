@@ -6,7 +6,7 @@
 
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 
-use rustix::fs::{self as sys, Mode, OFlags};
+use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags};
 
 /// Which signal tells that a lease is in somebody's way (`linux/fcntl.h`); not in the `libc` crate.
 const F_SETSIG: libc::c_int = 10;
@@ -15,7 +15,12 @@ const F_SETSIG: libc::c_int = 10;
 /// another user's, counts as closed: there only the look at its time and size remains.
 pub(super) fn is_open_for_writing(directory: BorrowedFd<'_>, name: &[u8]) -> bool {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    sys::openat(directory, name, flags, Mode::empty()).is_ok_and(|file| !keep_writers_out(&file))
+    // Opening a pipe or a device would have effects.
+    let is_file = sys::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
+    is_file
+        && sys::openat(directory, name, flags, Mode::empty())
+            .is_ok_and(|file| !keep_writers_out(&file))
 }
 
 /// Has whoever wants to write to a file wait until this descriptor, which only reads, is closed. False: somebody
