@@ -16,6 +16,7 @@ mod moving;
 mod news;
 mod offers;
 mod one_way;
+mod recovery;
 mod report;
 mod staged;
 mod state;
@@ -98,7 +99,9 @@ pub fn pause_mark(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
 /// Forgets a sandbox that was removed.
 pub fn forget(sandbox_id: &[u8]) -> anyhow::Result<()> {
     let directory = state_directory(sandbox_id)?;
-    match std::fs::remove_dir_all(&directory) {
+    let remove = || std::fs::remove_dir_all(&directory);
+    // The daemon may write its last state at this moment.
+    match remove().or_else(|_| remove()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other.with_context(|| format!("could not remove `{}`", directory.display())),
     }

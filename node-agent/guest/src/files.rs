@@ -4,6 +4,7 @@
 //! A session is plain blocking code on a thread of its own between two bounded queues (`wire.rs`);
 //! here is the plumbing around it. One session at a time has its turn on a tree (`turn.rs`).
 
+mod clean_stop;
 mod index;
 mod ops;
 mod session;
@@ -15,7 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 use towline_filesync::tree::Parts;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::GUEST_PROTOCOL;
@@ -58,6 +59,19 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 /// Holds the files of a folder as they are, and nothing besides them; `None` where a session goes on and on
 /// syncing them.
 pub(crate) async fn hold(root: &Path) -> Option<impl Drop + Send + use<>> {
+    lock(root).await
+}
+
+/// Holds the folder for the guest's shutdown, flushes it, and records that the stop was clean.
+pub async fn close(root: &Path) -> Option<impl Drop + Send + use<>> {
+    let held = lock(root).await?;
+    let (root, index) = (root.to_owned(), held.state_at(held.sequence()));
+    // Without the marker, the stop counts as a crash.
+    let _ = tokio::task::spawn_blocking(move || clean_stop::mark(&root, &index)).await;
+    Some(held)
+}
+
+async fn lock(root: &Path) -> Option<OwnedMutexGuard<index::Index>> {
     let mut held = tokio::time::timeout(HOLD_MAX, index::of(root).lock_owned()).await.ok()?;
     held.parts = Parts::default();
     Some(held)

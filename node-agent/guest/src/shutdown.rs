@@ -23,7 +23,7 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
         workload.end(grace.min(GRACE_MAX)).await;
     }
     // What is open in the folder, or kept of files whose streams broke, would keep the disk mounted.
-    let _held = files::hold(Path::new(crate::root::FOLDER)).await;
+    let _held = files::close(Path::new(crate::root::FOLDER)).await;
     // Blocking: the runtime has nothing else to do any more, but a lower FUSE may need it.
     let _ = tokio::task::spawn_blocking(move || power_off(kernel)).await;
 }

@@ -30,6 +30,7 @@ use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, Wish};
 use super::lookup::lookup;
 use super::one_way::OneWay;
+use super::recovery::Unverified;
 use super::report::Report;
 use super::staged::{Repository, dot_git_of};
 use super::state::{Base, State, Store};
@@ -71,6 +72,8 @@ pub(super) struct Engine {
     folder: PathBuf,
     store: Arc<Store>,
     pub(super) state: State,
+    /// Ancestors that a crash of the sandbox may have invalidated.
+    pub(super) unverified: Unverified,
     pub(super) kept: Kept,
     here: Listing,
     /// This side was looked at for whoever waits: that need not be done again.
@@ -134,11 +137,13 @@ impl Engine {
         let mut state = store.load();
         let mut kept = Kept::new(target.shared_state());
         share(&mut state.head, &mut kept)?;
+        let unflushed_there = state.has_unsaved_bases();
         Ok(Self {
             root,
             folder: target.folder.clone(),
             store,
             state,
+            unverified: Unverified::new(),
             kept,
             here: Listing::default(),
             has_looked: false,
@@ -156,7 +161,7 @@ impl Engine {
             uncommitted: BTreeSet::new(),
             put_off: BTreeSet::new(),
             files_removed: 0,
-            unflushed_there: false,
+            unflushed_there,
             unflushed_here: Vec::new(),
             answered: BTreeMap::new(),
             news: BTreeSet::new(),
@@ -213,10 +218,11 @@ impl Engine {
                 self.has_looked = false;
             }
             self.state.begin_anew(ready.incarnation);
+            self.unverified.clear();
             self.suspects = None;
         } else if name(&self.state.head.index) != name(&ready.index) {
             // It may have died before all was on its disk: what was lost there is no edit.
-            self.state.forget_unsaved_bases();
+            self.unverified.extend(self.state.take_unsaved_bases());
             self.suspects = None;
         }
         self.knows_guest = self.state.head.index.is_some() && self.state.head.index == ready.index;
@@ -417,6 +423,20 @@ impl Engine {
             self.state.head.index = done.index;
             self.unflushed_there = false;
         }
+        self.flush_here()?;
+        self.store.save(&mut self.state)
+    }
+
+    /// Ends without a stream, and leaves the unsaved changes to the next engine.
+    pub(super) fn suspend(mut self) -> Result<(), SyncError> {
+        if !self.state.has_unsaved_bases() {
+            return Ok(());
+        }
+        self.flush_here()?;
+        self.store.save_unflushed(&self.state).map_err(SyncError::local("save the sync state"))
+    }
+
+    fn flush_here(&mut self) -> Result<(), SyncError> {
         let written = std::mem::take(&mut self.unflushed_here);
         if written.len() > FLUSHED_ALONE {
             self.root.sync().map_err(SyncError::local("flush the disk"))?;
@@ -424,7 +444,7 @@ impl Engine {
             // One that is gone by now needs no flush.
             written.iter().for_each(|path| drop(self.root.flush(path)));
         }
-        self.store.save(&mut self.state)
+        Ok(())
     }
 
     /// Remembers to flush what is at a path, on both sides: what a machine loses with its power must not look
@@ -443,6 +463,7 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
+        self.verify_bases(out, incoming)?;
         self.take_news(incoming)?;
         self.raced.clear();
         self.put_off.clear();

@@ -253,20 +253,21 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
         if !retry || broken.times > ATTEMPTS && !asks.is_empty() {
             fail(&target, std::mem::take(&mut asks), error, broken.away());
             if !retry {
-                return;
+                break;
             }
             broken.times = 0;
         }
         if asks.is_empty() {
             if !may_pass {
                 let folder = target.folder.display();
-                return tracing::info!(%folder, "the sandbox is not looked for any longer");
+                tracing::info!(%folder, "the sandbox is not looked for any longer");
+                break;
             }
             // Who has waited for an answer need not wait again, nor whoever asks now.
             tokio::select! {
                 () = unasked.after(began) => {}
                 ask = asked.recv() => {
-                    let Some(ask) = ask else { return };
+                    let Some(ask) = ask else { break };
                     (ask.progress)(broken.text());
                     asks.push_back(ask);
                 }
@@ -277,6 +278,10 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
         }
         began = Instant::now();
         opened = open(&opener, anew).await;
+    }
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
+        // Its directory is gone if the sandbox was removed.
+        tracing::debug!(%error, "the unflushed sync state is not kept");
     }
 }
 

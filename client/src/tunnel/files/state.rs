@@ -6,6 +6,7 @@
 //! then both trees are compared by content, which loses nothing.
 
 mod logged;
+mod unflushed;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -91,11 +92,17 @@ impl State {
         self.bases.clear();
     }
 
-    /// Forgets what both sides agreed on since the last saving.
-    pub(super) fn forget_unsaved_bases(&mut self) {
+    /// Removes the ancestors that were agreed on since the last saving. Returns for each path the latest one
+    /// and then, if there is one, the one that it replaced.
+    pub(super) fn take_unsaved_bases(&mut self) -> Vec<(TreePath, Vec<Base>)> {
+        let mut taken = Vec::new();
         for path in self.bases.changed().clone() {
+            let Some(latest) = self.bases.get(&path) else { continue };
+            let versions = std::iter::once(latest).chain(self.bases.replaced(&path));
+            taken.push((path.clone(), versions.cloned().collect()));
             self.bases.remove(&path);
         }
+        taken
     }
 
     /// The file has all of it.
@@ -124,6 +131,10 @@ impl State {
         self.bases = bases.into_iter().map(whole).collect();
     }
 
+    pub(super) fn has_unsaved_bases(&self) -> bool {
+        !self.bases.changed().is_empty()
+    }
+
     pub(super) fn is_saved(&self) -> bool {
         self.saved.whole > 0
             && self.head == self.saved.head
@@ -148,7 +159,8 @@ impl Store {
     /// Reads the state; none when there is none that can be trusted.
     pub(super) fn load(&self) -> State {
         let bytes = fs::read(self.file()).unwrap_or_default();
-        let state = decode(&bytes).unwrap_or_default();
+        let mut state = decode(&bytes).unwrap_or_default();
+        self.load_unflushed(&bytes, &mut state);
         tidy_up(bytes.len() as u64);
         state
     }

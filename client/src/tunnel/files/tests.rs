@@ -12,6 +12,7 @@ mod live;
 mod modes;
 mod one_way;
 mod parts;
+mod restarts;
 mod siege;
 mod steps;
 mod support;

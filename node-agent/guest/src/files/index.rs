@@ -44,11 +44,23 @@ pub(super) fn of(root: &Path) -> Arc<tokio::sync::Mutex<Index>> {
         // Each holds an inotify instance, of which a user has 128 on most systems.
         trees.retain(|root, _| root.exists());
     }
-    let tree = trees.entry(root.to_owned()).or_insert_with(|| Arc::new(Index::fresh().into()));
+    let tree = trees.entry(root.to_owned()).or_insert_with(|| Arc::new(Index::open(root).into()));
     Arc::clone(tree)
 }
 
 impl Index {
+    /// Continues the index of a guest that stopped cleanly, without its changes.
+    fn open(root: &Path) -> Self {
+        let mut index = Self::fresh();
+        if let Some(before) = super::clean_stop::take(root)
+            && let Ok(id) = before.id.try_into()
+        {
+            (index.id, index.sequence) = (id, before.sequence);
+            index.forget();
+        }
+        index
+    }
+
     fn fresh() -> Self {
         let mut id = [0; 16];
         // Without randomness the id is all zero, and an id of zero never matches.

@@ -10,20 +10,30 @@ use towline_filesync::TreePath;
 pub(in crate::tunnel::files) struct Logged<T> {
     tree: BTreeMap<TreePath, T>,
     changed: BTreeSet<TreePath>,
+    /// The first value that was replaced at each path since it was saved.
+    replaced: BTreeMap<TreePath, T>,
 }
 
 impl<T: Clone + PartialEq> Logged<T> {
     pub(in crate::tunnel::files) fn insert(&mut self, path: TreePath, value: T) {
         if self.tree.get(&path) != Some(&value) {
             self.changed.insert(path.clone());
-            self.tree.insert(path, value);
+            if let Some(before) = self.tree.insert(path.clone(), value) {
+                self.replaced.entry(path).or_insert(before);
+            }
         }
     }
 
     pub(in crate::tunnel::files) fn remove(&mut self, path: &TreePath) {
         if self.tree.remove(path).is_some() {
             self.changed.insert(path.clone());
+            self.replaced.remove(path);
         }
+    }
+
+    /// The value that the first unsaved change of a path replaced.
+    pub(super) fn replaced(&self, path: &TreePath) -> Option<&T> {
+        self.replaced.get(path)
     }
 
     /// Whether the file has what is here at a path.
@@ -51,6 +61,7 @@ impl<T: Clone + PartialEq> Logged<T> {
 
     pub(in crate::tunnel::files) fn clear(&mut self) {
         self.changed.extend(std::mem::take(&mut self.tree).into_keys());
+        self.replaced.clear();
     }
 
     pub(super) fn changed(&self) -> &BTreeSet<TreePath> {
@@ -59,6 +70,7 @@ impl<T: Clone + PartialEq> Logged<T> {
 
     pub(super) fn saved(&mut self) {
         self.changed.clear();
+        self.replaced.clear();
     }
 
     /// Whether most of it has changed since it was saved.
@@ -70,7 +82,7 @@ impl<T: Clone + PartialEq> Logged<T> {
 /// As saved.
 impl<T> FromIterator<(TreePath, T)> for Logged<T> {
     fn from_iter<I: IntoIterator<Item = (TreePath, T)>>(all: I) -> Self {
-        Self { tree: all.into_iter().collect(), changed: BTreeSet::new() }
+        Self { tree: all.into_iter().collect(), ..Self::default() }
     }
 }
 
@@ -85,7 +97,7 @@ impl<T> IntoIterator for Logged<T> {
 
 impl<T> Default for Logged<T> {
     fn default() -> Self {
-        Self { tree: BTreeMap::new(), changed: BTreeSet::new() }
+        Self { tree: BTreeMap::new(), changed: BTreeSet::new(), replaced: BTreeMap::new() }
     }
 }
 

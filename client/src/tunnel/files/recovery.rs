@@ -1,0 +1,50 @@
+//! Recovers common ancestors after a sandbox crashed before it had flushed its disk.
+//!
+//! Any file synced since the last flush may be intact, rolled back or torn. Its ancestor is valid again only
+//! if the sandbox still has exactly that version, so that nothing old or torn looks like an edit there.
+
+use std::collections::BTreeMap;
+
+use towline_filesync::{Entry, Kind, TreePath};
+
+use super::engine::Engine;
+use super::link::{Receiver, Sender, SyncError};
+use super::lookup::lookup;
+use super::state::Base;
+
+/// The candidates for each path's ancestor, the latest first.
+pub(super) type Unverified = BTreeMap<TreePath, Vec<Base>>;
+
+impl Engine {
+    /// Restores the ancestors that the sandbox's files confirm. Needs a current list of those files.
+    pub(super) fn verify_bases(
+        &mut self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let may_match = |(path, bases): &(&TreePath, &Vec<Base>)| {
+            let there = self.state.guest.get(*path);
+            there.is_some_and(|there| bases.iter().any(|base| there.survived_as(&base.guest)))
+        };
+        let paths: Vec<TreePath> =
+            self.unverified.iter().filter(may_match).map(|(path, _)| path.clone()).collect();
+        if !paths.is_empty() {
+            (self.progress)("checking the sandbox's files after its restart".to_owned());
+        }
+        lookup(&paths, true, out, incoming, |path, there, incoming| {
+            let (Some(there), Some(bases)) = (there, self.unverified.remove(&path)) else { return };
+            if let Some(base) = bases.into_iter().find(|base| is_intact(&there, base)) {
+                self.answered(&path, Some(&there), incoming);
+                self.record(&path, base.laptop, there);
+            }
+        })?;
+        self.unverified.clear();
+        Ok(())
+    }
+}
+
+/// The disk has no journal: a file can have the right size and time and still lack its data.
+fn is_intact(there: &Entry, base: &Base) -> bool {
+    let has_content = there.content().is_some() && there.content() == base.laptop.content();
+    there.survived_as(&base.guest) && (there.kind != Kind::File || has_content)
+}
