@@ -4,10 +4,19 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
+# nextest keeps its reports in the checkout, wherever cargo builds.
+REPORTS := target/nextest
 GUEST_TRIPLE := x86_64-unknown-linux-gnu
 BINARIES := -p towline-client -p towline-control-plane -p towline-node-agent -p towline-node-helper
+STATIC := RUSTFLAGS="-C target-feature=+crt-static" cargo build --quiet --target $(GUEST_TRIPLE)
 
-.PHONY: help setup build release guest kernel demo test test-nested test-upgrade lint docs unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
+# Runs the tests of nextest profile $(1), then checks their skips.
+define run_tests
+	cargo nextest run --workspace --locked --profile $(1)
+	@tests/setup/check-skips.sh $(REPORTS)/$(1)/junit.xml
+endef
+
+.PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade lint docs unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
 
 help: ## Show the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -15,14 +24,21 @@ help: ## Show the targets
 setup:
 	@tests/setup/packages.sh
 
-guest: ## Build the static guest agent
-	RUSTFLAGS="-C target-feature=+crt-static" cargo build --quiet -p towline-guest-agent --profile guest --target $(GUEST_TRIPLE)
-	@mkdir -p $(TARGET)/debug $(TARGET)/release $(TARGET)/nested
-	@for to in debug release nested; do \
-	  cp -f $(TARGET)/$(GUEST_TRIPLE)/guest/towline-guest-agent $(TARGET)/$$to/.guest-agent.tmp && \
-	  mv -f $(TARGET)/$$to/.guest-agent.tmp $(TARGET)/$$to/towline-guest-agent-static; done
+# Builds the static guest agent with profile $(1) and puts it beside the binaries of each profile in $(2).
+define static_guest
+	$(STATIC) -p towline-guest-agent --profile $(1)
+	@for to in $(2); do mkdir -p $(TARGET)/$$to && \
+	  cp -f $(TARGET)/$(GUEST_TRIPLE)/$(1)/towline-guest-agent $(TARGET)/$$to/.guest-agent.tmp && \
+	  mv -f $(TARGET)/$$to/.guest-agent.tmp $(TARGET)/$$to/towline-guest-agent-static || exit; done
+endef
 
-build: guest ## Build tow, the control plane and the node agent (debug)
+guest: ## Build the static guest agent
+	$(call static_guest,guest,debug release nested)
+
+guest-dev:
+	$(call static_guest,guest-dev,debug)
+
+build: guest-dev ## Build tow, the control plane and the node agent (debug)
 	cargo build --quiet $(BINARIES)
 
 release: setup guest ## Build them optimised, into target/release
@@ -38,21 +54,35 @@ lint:
 	cargo fmt --all --check
 	cargo clippy --quiet --workspace --all-targets -- -D warnings
 
+# With --examples, dependencies get the features that they have under clippy, and are not checked again.
 docs: ## Build the API documentation
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --quiet --workspace --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --quiet --workspace --lib --examples --no-deps --document-private-items
+
+tools:
+	@tests/setup/packages.sh test
+	@tests/setup/tools.sh
 
 # Building the tests builds the programs, too. A `make build` before would build a fifth of all crates
 # twice, because tests turn on more of their features.
-unit: guest
-	@tests/setup/tools.sh
+test-build:
 	cargo nextest run --workspace --locked --no-run
-	$(TARGET)/debug/towline-node-agent prepare
-	TOWLINE_SIEGE_S=300 cargo nextest run --workspace --locked
-	@tests/setup/count-skipped.sh $(TARGET)/nextest/default/junit.xml
 
-test: ## Install what tests need, lint, build and run every test
-	@tests/setup/packages.sh test
-	@$(MAKE) --no-print-directory lint docs unit
+# The guests and the kernel that tests boot. Tests have no network, so the kernel is downloaded here.
+test-guests: guest-dev test-build
+	$(STATIC) -p towline-streams --example echo_guest --profile guest-dev
+	$(TARGET)/debug/towline-node-agent prepare
+
+test-run:
+	$(call run_tests,default)
+
+unit: tools test-guests
+	$(call run_tests,default)
+
+check: tools lint ## The inner loop: fmt, clippy and the tests that need no VM
+	$(call run_tests,check)
+
+test: ## Install what tests need, lint, build and run every test (long ones in their short form)
+	@tests/setup/steps.sh tools lint docs test-build test-guests test-run
 
 test-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Test with a real Cloud Hypervisor (TOWLINE_CLOUD_HYPERVISOR), nested
 	@tests/nested/run.sh $(TARGET)/nested
@@ -74,9 +104,7 @@ bench-link: release ## Measure files and ports over an emulated link, beside rsy
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Measure with a real Cloud Hypervisor, nested
 	@tests/nested/run.sh $(TARGET)/release bench
 
-test-upgrade: build kernel ## Upgrade a cluster from an older commit's binaries, and back, under load
-	@tests/setup/packages.sh test
-	@tests/setup/tools.sh
+test-upgrade: tools test-guests ## Upgrade a cluster from the last release's binaries, and back, under load
 	@tests/upgrade/run.sh $(TARGET)/debug
 
 cluster: build kernel ## Start three members and two nodes on machines of their own, to play with
@@ -86,10 +114,10 @@ cluster: build kernel ## Start three members and two nodes on machines of their 
 sim: ## Simulate clusters with faults for SIM_SECONDS (default 3600)
 	cargo sim --for $${SIM_SECONDS:-3600}
 
-soak: build kernel ## The long runs: 200 kills, 30 minutes of a nemesis, an hour of a hostile guest, many seeds
-	@tests/setup/packages.sh test
-	@tests/setup/tools.sh
-	TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 cargo nextest run --profile soak --workspace -E 'package(towline-simulator) or test(/kill|siege|random_work/) or binary(nemesis)'
+soak: tools test-guests ## The long runs: 200 kills, 30 minutes of a nemesis, an hour of a hostile guest, many seeds
+	TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
+	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 cargo nextest run --profile soak --workspace \
+	  -E 'package(towline-simulator) or test(/kill|siege|random_work|^nemesis::/) or (package(towline-end-to-end) and test(/^link::/))'
 
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}

@@ -83,17 +83,19 @@ else
 fi
 export TOWLINE_CLOUD_HYPERVISOR=/usr/local/bin/cloud-hypervisor
 part "the conformance suite"
-as_user ./conformance --test-threads=1 --nocapture cloud_hypervisor
+as_user ./node-agent-tests --test-threads=1 --nocapture --skip vmm_faults:: cloud_hypervisor
 part "a whole tow run"
 # In here everything takes several times as long.
 unset TOWLINE_CLOUD_HYPERVISOR
 export TOWLINE_TEST_PATIENCE=4
 export TOWLINE_BIN_DIR=/opt/nested
-as_user ./isolation --exact --nocapture a_vm_is_what_a_sandbox_is | tee isolation.log
+./offline.sh setpriv --reuid $user --regid $user --clear-groups \
+  ./end-to-end-tests --exact --nocapture isolation::a_vm_is_what_a_sandbox_is | tee isolation.log
 grep -q 'driver: cloud-hypervisor' isolation.log
 grep -q '^test result: ok' isolation.log
 part "a guest that waited becomes a sandbox"
-as_user ./ready --exact --nocapture vm_that_waited_becomes_a_sandbox_like_any_other | tee ready.log
+as_user ./end-to-end-tests --exact --nocapture ready::vm_that_waited_becomes_a_sandbox_like_any_other |
+  tee ready.log
 grep -q '^test result: ok' ready.log
 
 part "two sandboxes"

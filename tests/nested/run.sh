@@ -26,7 +26,7 @@ echo "== building what runs in there" >&2
 case "$what" in
   test)
     tests/setup/packages.sh test
-    tests="conformance isolation ready"
+    tests="node-agent end-to-end"
     ;;
   bench)
     tests/setup/packages.sh bench
@@ -38,16 +38,16 @@ mkdir -p "$1"
 bin=$(cd "$1" && pwd)
 set -- -p towline-client -p towline-control-plane -p towline-node-agent -p towline-node-helper \
   -p towline-benches --bins
-[ -z "$tests" ] || set -- "$@" -p towline-end-to-end
-for test in $tests; do set -- "$@" --test "$test"; done
+[ -z "$tests" ] || set -- "$@" -p towline-end-to-end --test it
 built=$(cargo build --profile "$(basename "$bin")" --message-format json-render-diagnostics "$@")
 set -- "$bin/towline-benches"
 for test in $tests; do
-  # Cargo calls it NAME-HASH.
-  found=$(printf '%s\n' "$built" |
-    sed -n "s/.*\"executable\":\"\([^\"]*\/$test-[0-9a-f]*\)\".*/\1/p")
-  [ -x "$found" ] || { echo "error: the test $test was not built" >&2; exit 1; }
-  set -- "$@" "$found"
+  # Cargo calls each crate's test binary it-HASH.
+  found=$(printf '%s\n' "$built" | grep "/$test/tests/it/main.rs" |
+    sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
+  [ -x "$found" ] || { echo "error: the tests of $test were not built" >&2; exit 1; }
+  ln -f "$found" "$bin/$test-tests"
+  set -- "$@" "$bin/$test-tests"
 done
 "$bin/towline-node-agent" prepare
 
@@ -68,15 +68,13 @@ echo "== starting a machine to nest in" >&2
 "$tow" create --quiet --no-sync --name nested --image local --cpus 1 --memory 6GiB --disk 10GiB
 mkdir "$work/bring" "$work/bring/cache"
 for program; do
-  name=$(basename "$program")
-  # Tests are called NAME-HASH.
-  strip -o "$work/bring/${name%-????????????????}" "$program"
+  strip -o "$work/bring/$(basename "$program")" "$program"
 done
 for name in tow towline-control-plane towline-node-agent towline-node-helper; do
   strip -o "$work/bring/$name" "$bin/$name"
 done
 cp "$vmm" "$work/bring/cloud-hypervisor"
-cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$work/bring/"
+cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../setup/offline.sh" "$work/bring/"
 # The guest kernel of here is that of the guests in there, too.
 cp -a "$cache/kernels" "$work/bring/cache/"
 "$tow" cp "$work/bring" nested:/opt/nested

@@ -21,4 +21,4 @@ if [ "$(cat "$work/built" 2>/dev/null)" != "$commit" ]; then
 fi
 cd "$root"
 TOWLINE_BIN_DIR=$new TOWLINE_OLD_BIN_DIR=$work/target/debug \
-  cargo nextest run --no-capture -p towline-end-to-end --test upgrade
+  cargo nextest run --no-capture --workspace -E 'package(towline-end-to-end) and test(/^upgrade::/)'

@@ -30,6 +30,8 @@ pub struct Cluster {
     bin: PathBuf,
     variables: Vec<(&'static str, String)>,
     own_cache: bool,
+    /// Whether `run` and `create` get `--isolation process`.
+    without_vms: bool,
     /// Name of the network namespace that everything runs in, if not the test's own.
     netns: Option<String>,
 }
@@ -42,6 +44,22 @@ impl Cluster {
 
     /// The same with the binaries of another folder.
     pub fn prepare_in(bin: &Path) -> Result<Self, String> {
+        // Short: Unix sockets live below it.
+        Self::prepare_with(bin, || tempfile::Builder::new().prefix("tow-").tempdir())
+    }
+
+    /// Like [`Self::prepare`], in `/tmp/NAME`, for stored data that contains absolute paths.
+    /// Replaces the folder of an earlier run.
+    pub fn prepare_named(name: &str) -> Result<Self, String> {
+        let _ = std::fs::remove_dir_all(Path::new("/tmp").join(name));
+        let root = || tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in("/tmp");
+        Self::prepare_with(&bin_dir(), root)
+    }
+
+    fn prepare_with(
+        bin: &Path,
+        root: impl FnOnce() -> std::io::Result<TempDir>,
+    ) -> Result<Self, String> {
         let bin = bin.to_owned();
         for name in
             ["tow", "towline-control-plane", "towline-node-agent", "towline-guest-agent-static"]
@@ -55,12 +73,18 @@ impl Cluster {
                 return Err(format!("`{tool}` is not installed: make test installs it"));
             }
         }
-        // Short: Unix sockets live below it.
-        let root = tempfile::Builder::new().prefix("tow-").tempdir().map_err(|e| e.to_string())?;
+        let root = root().map_err(|e| e.to_string())?;
         for folder in ["run", "home", "data", "config", "state", "work"] {
             std::fs::create_dir(root.path().join(folder)).map_err(|e| e.to_string())?;
         }
-        Ok(Self { root, bin, variables: Vec::new(), own_cache: false, netns: None })
+        Ok(Self {
+            root,
+            bin,
+            variables: Vec::new(),
+            own_cache: false,
+            without_vms: false,
+            netns: None,
+        })
     }
 
     /// The same with one more variable in its environment.
@@ -81,6 +105,14 @@ impl Cluster {
         if isolation == "process" { self.with("TOWLINE_ISOLATION_PROCESS", "1") } else { self }
     }
 
+    /// Makes `run` and `create` use `--isolation process`, for tests whose subject is not the VM.
+    /// That needs root; other users keep VMs.
+    #[must_use]
+    pub fn without_vms(mut self) -> Self {
+        self.without_vms = rustix::process::geteuid().is_root();
+        if self.without_vms { self.allowing("process").with("TOWLINE_WARM", "off") } else { self }
+    }
+
     /// Gives it an image store of its own, which begins empty; guest kernels stay the caller's.
     #[track_caller]
     pub fn with_own_images(mut self) -> Self {
@@ -92,9 +124,28 @@ impl Cluster {
     /// Makes one and brings it up.
     #[track_caller]
     pub fn up() -> Result<Self, String> {
-        let cluster = Self::prepare()?;
-        cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-        Ok(cluster)
+        Ok(Self::prepare()?.started())
+    }
+
+    /// Like [`Self::up`], [`Self::without_vms`].
+    #[track_caller]
+    pub fn up_without_vms() -> Result<Self, String> {
+        Ok(Self::prepare()?.without_vms().started())
+    }
+
+    #[track_caller]
+    fn started(self) -> Self {
+        self.tow(["up", "--detach"]).finish(BOOT).ok();
+        self
+    }
+
+    /// Makes busybox the default image of a running cluster. The local image costs a scan of this
+    /// machine for each sandbox.
+    #[track_caller]
+    pub fn on_busybox(mut self) -> Result<Self, String> {
+        crate::busybox::Busybox::find()?.import(&self);
+        self.set("TOWLINE_IMAGE", "base:1");
+        Ok(self)
     }
 
     /// Makes everything that is started from now on run in a network namespace (`ip netns`).
@@ -186,6 +237,13 @@ impl Cluster {
         arguments: impl IntoIterator<Item = A>,
     ) -> Command {
         let mut command = self.command(self.bin.join("tow"), folder);
+        let mut arguments = arguments.into_iter();
+        if let Some(verb) = arguments.next() {
+            command.arg(&verb);
+            if self.without_vms && ["run", "create"].iter().any(|it| verb.as_ref() == *it) {
+                command.args(["--isolation", "process"]);
+            }
+        }
         command.args(arguments);
         command
     }

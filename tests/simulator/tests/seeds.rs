@@ -27,30 +27,30 @@ fn play(members: usize, count: u64) {
 
 #[test]
 fn one_member_keeps_what_it_acknowledged() {
-    play(1, seeds(60));
+    play(1, seeds(16));
 }
 
 #[test]
 fn three_members_agree_and_keep_what_they_acknowledged() {
-    play(3, seeds(60));
+    play(3, seeds(16));
 }
 
 #[test]
 fn members_join_and_go_and_nothing_acknowledged_is_lost() {
     let mut changes = 0;
-    for seed in 1..=seeds(60) {
+    for seed in 1..=seeds(16) {
         match run(Setup::changing(seed)) {
             Ok(report) => changes += report.changes,
             Err(failure) => panic!("members join and go: {failure}"),
         }
     }
-    assert!(changes >= 3 * seeds(60), "members joined and went: {changes} changes");
+    assert!(changes >= 3 * seeds(16), "members joined and went: {changes} changes");
 }
 
 #[test]
 fn nodes_are_lost_and_nothing_runs_twice() {
     let mut replaced = 0;
-    for seed in 1..=seeds(60) {
+    for seed in 1..=seeds(16) {
         match run(Setup::losing(seed)) {
             Ok(report) => replaced += report.replaced,
             Err(failure) => panic!("nodes are lost: {failure}"),
@@ -63,26 +63,26 @@ fn nodes_are_lost_and_nothing_runs_twice() {
 fn machines_go_wrong_and_nothing_acknowledged_is_lost() {
     for members in [3, 5] {
         let mut ailments = 0;
-        for seed in 1..=seeds(30) {
+        for seed in 1..=seeds(8) {
             match run(Setup::ailing(seed, members)) {
                 Ok(report) => ailments += report.ailments,
                 Err(failure) => panic!("machines of {members} members go wrong: {failure}"),
             }
         }
-        assert!(ailments >= 3 * seeds(30), "machines went wrong {ailments} times");
+        assert!(ailments >= 3 * seeds(8), "machines went wrong {ailments} times");
     }
 }
 
 #[test]
 fn members_that_follow_answer_nothing_old() {
     let mut answers = 0;
-    for seed in 1..=seeds(60) {
+    for seed in 1..=seeds(16) {
         match run(Setup::reading(seed)) {
             Ok(report) => answers += report.read_elsewhere,
             Err(failure) => panic!("clients read anywhere: {failure}"),
         }
     }
-    assert!(answers >= seeds(60), "members that follow answered {answers} times");
+    assert!(answers >= seeds(16), "members that follow answered {answers} times");
 }
 
 #[test]

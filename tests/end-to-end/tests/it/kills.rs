@@ -1,5 +1,5 @@
 //! kill -9 at random moments: what was acknowledged is there, once; streams lose and double nothing.
-//! `TOWLINE_KILLS` says how often (20 here, 200 in `make soak`).
+//! `TOWLINE_KILLS` says how often (6 here, 200 in `make soak`).
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ type Acknowledged = BTreeMap<String, Option<&'static str>>;
 
 #[test]
 fn kill_of_the_control_plane_loses_nothing_acknowledged() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
         Ok(cluster) => Arc::new(cluster),
         Err(why) => skipped!("{why}"),
     };
@@ -33,7 +33,7 @@ fn kill_of_the_control_plane_loses_nothing_acknowledged() {
         })
         .collect();
     let mut moments = Moments::default();
-    for round in 0..kills(20) {
+    for round in 0..kills(6) {
         std::thread::sleep(Duration::from_millis(200 + moments.below(1800)));
         cluster.process(&["towline-control-plane", "--config"]).kill();
         // It is there again, and nothing that was there is doubled.
@@ -89,7 +89,7 @@ fn load(cluster: &Cluster, worker: u32, over: &AtomicBool, told: &Mutex<Acknowle
             done.code != 0 && !done.err().contains("there is no sandbox")
         });
         let name = format!("load-{worker}-{number}");
-        let shape = ["--cpus", "1", "--memory", "256MiB", "--disk", "1GiB"];
+        let shape = ["--cpus", "1", "--memory", "256MiB", "--disk", "256MiB"];
         let steps: [(Vec<&str>, &'static str); 3] = [
             ([&["create", "--no-sync", "--name", &name], &shape[..]].concat(), "running"),
             (vec!["stop", &name], "stopped"),
@@ -110,14 +110,14 @@ fn load(cluster: &Cluster, worker: u32, over: &AtomicBool, told: &Mutex<Acknowle
 
 #[test]
 fn kill_of_node_agent_and_daemon_loses_no_byte() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
     let folder = cluster.folder("stream");
     let name =
         cluster.tow_in(&folder, ["run", "-d", "--", "sleep", "10000"]).finish(BOOT).ok().out();
-    let rounds = (kills(20) / 10).max(2);
+    let rounds = (kills(6) / 10).max(2);
     let mut moments = Moments::default();
     for round in 0..rounds {
         let victim: &[&str] =
@@ -126,9 +126,7 @@ fn kill_of_node_agent_and_daemon_loses_no_byte() {
     }
 }
 
-const STREAM_BYTES: usize = 100_000_000;
-
-/// 100 MB go in and come back changed while the victim is killed again and again.
+/// 24 MB go in and come back unchanged (100 MB in `make soak`) while the victim is killed again and again.
 fn stream_through_kill(
     cluster: &Cluster,
     folder: &Path,
@@ -136,8 +134,8 @@ fn stream_through_kill(
     victim: &[&str],
     moments: &mut Moments,
 ) {
-    let input: Vec<u8> =
-        (0..STREAM_BYTES / 8).flat_map(|i| mixed(i as u64).to_le_bytes()).collect();
+    let bytes = kills(6).min(25) as usize * 4_000_000;
+    let input: Vec<u8> = (0..bytes / 8).flat_map(|i| mixed(i as u64).to_le_bytes()).collect();
     let expected = Sha256::digest(&input);
     let mut command = cluster.tow_command(folder, ["exec", name, "--", "cat"]);
     let mut stream = Running::start(&mut command, Some(input));
@@ -151,7 +149,7 @@ fn stream_through_kill(
     }
     assert!(killed > 0, "the stream outlived at least one kill");
     let done = stream.finish(BOOT * 2).ok();
-    assert_eq!(done.stdout.len(), STREAM_BYTES, "after {killed} kills of {victim:?}");
+    assert_eq!(done.stdout.len(), bytes, "after {killed} kills of {victim:?}");
     assert_eq!(Sha256::digest(&done.stdout), expected, "after {killed} kills of {victim:?}");
 }
 

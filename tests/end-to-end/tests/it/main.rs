@@ -15,6 +15,7 @@ mod ports;
 mod ready;
 mod recovery;
 mod registries;
+mod released;
 mod run;
 mod save;
 mod save_debian;

@@ -132,7 +132,7 @@ const MEMORY_MAX: u64 = 256 << 10;
 
 #[test]
 fn servers_of_one_loopback_only_answer_and_so_does_one_with_thousands_of_connections() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -196,7 +196,7 @@ fn servers_of_one_loopback_only_answer_and_so_does_one_with_thousands_of_connect
 
 #[test]
 fn what_listens_while_a_command_runs_appears_here_unless_that_is_not_wanted() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -268,7 +268,7 @@ print(sum(one.makefile().read() == f'you said {number}' for number, one in enume
 
 #[test]
 fn a_service_of_this_machine_answers_in_the_sandbox_while_it_is_asked_for() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -329,7 +329,7 @@ for size in (0, 1, 65507):
 
 #[test]
 fn a_udp_service_of_this_machine_answers_each_who_asks_in_the_sandbox() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -353,7 +353,7 @@ fn a_udp_service_of_this_machine_answers_each_who_asks_in_the_sandbox() {
 
 #[test]
 fn a_taken_port_is_said_and_a_foreground_port_ends_with_its_command() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -384,7 +384,7 @@ fn a_taken_port_is_said_and_a_foreground_port_ends_with_its_command() {
 
 #[test]
 fn git_identity_and_ssh_agent_come_along() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -429,7 +429,7 @@ fn git_identity_and_ssh_agent_come_along() {
 
 #[test]
 fn files_are_copied_both_ways_as_docker_copies_them() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };

@@ -54,7 +54,7 @@ fn an_image_comes_from_a_registry_whatever_happens_to_it() {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
     let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
-        Ok(cluster) => cluster,
+        Ok(cluster) => cluster.without_vms(),
         Err(why) => skipped!("{why}"),
     };
     let mut registry = match Registry::start(&cluster.root().join("registry"), false) {
@@ -109,7 +109,7 @@ fn a_registry_with_logins_and_archives_of_docker() {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
     let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
-        Ok(cluster) => cluster,
+        Ok(cluster) => cluster.without_vms(),
         Err(why) => skipped!("{why}"),
     };
     let registry = match Registry::start(&cluster.root().join("registry"), true) {
@@ -172,7 +172,7 @@ fn a_registry_with_logins_and_archives_of_docker() {
 #[test]
 fn an_image_goes_out_to_a_registry_and_to_files() {
     let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
-        Ok(cluster) => cluster,
+        Ok(cluster) => cluster.without_vms(),
         Err(why) => skipped!("{why}"),
     };
     let registry = match Registry::start(&cluster.root().join("registry"), true) {
@@ -258,7 +258,7 @@ fn what_is_saved_here_starts_elsewhere_and_only_what_is_new_is_sent() {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
     let [here, elsewhere] = match [Cluster::prepare(), Cluster::prepare()] {
-        [Ok(here), Ok(elsewhere)] => [here, elsewhere].map(Cluster::with_own_images),
+        [Ok(here), Ok(elsewhere)] => [here, elsewhere].map(|it| it.with_own_images().without_vms()),
         [Err(why), _] | [_, Err(why)] => skipped!("{why}"),
     };
     for cluster in [&here, &elsewhere] {

@@ -58,7 +58,7 @@ fn exec(cluster: &Cluster, name: &str, script: &str) -> String {
 
 #[test]
 fn a_terminal_is_the_commands_own() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };

@@ -41,6 +41,11 @@ fn leaves_nothing_behind(isolation: usize) {
         Err(why) => skipped!("{why}"),
     };
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    // The process driver mounts the local image on this machine, which is one more thing to leak.
+    let cluster = match if isolation == "vm" { cluster.on_busybox() } else { Ok(cluster) } {
+        Ok(cluster) => cluster,
+        Err(why) => skipped!("{why}"),
+    };
     let mut soak = Soak::new(&cluster, isolation);
     // Once without faults: what a first use leaves (a daemon, its lock) is no leftover.
     soak.round(0, &[]);
@@ -113,8 +118,8 @@ impl<'c> Soak<'c> {
     fn step(&mut self, arguments: &[&str], victims: &[&[&str]]) -> Finished {
         let running = self.cluster.tow(arguments);
         for victim in victims {
-            // Creation boots a VM; the rest is done in a moment.
-            let bound = if arguments[0] == "create" { 8000 } else { 800 };
+            // Creation takes seconds; the rest is done in a moment.
+            let bound = if arguments[0] == "create" { 4000 } else { 800 };
             self.moments.pause(Duration::from_millis(bound));
             if let Some(process) = self.cluster.find(victim) {
                 process.kill();
@@ -177,7 +182,7 @@ const LINES: u32 = 60;
 
 #[test]
 fn kill_of_node_agent_and_daemon_shows_each_line_once() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -224,7 +229,7 @@ fn numbered(lines: u32) -> String {
 
 #[test]
 fn kill_of_a_node_agent_whose_folder_was_removed_ends_its_vms() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -247,7 +252,7 @@ fn kill_of_a_node_agent_whose_folder_was_removed_ends_its_vms() {
 
 #[test]
 fn a_timeout_stops_a_sandbox_and_says_so() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -268,7 +273,7 @@ fn a_timeout_stops_a_sandbox_and_says_so() {
 
 #[test]
 fn prune_removes_what_rests_and_says_what_that_freed() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -295,7 +300,7 @@ fn prune_removes_what_rests_and_says_what_that_freed() {
 #[test]
 fn doctor_mends_what_died() {
     use std::os::unix::fs::PermissionsExt;
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };

@@ -1,0 +1,86 @@
+//! Data written by a release opens whole: log, snapshot, node records, sandbox and layer disks, sync
+//! state, image names and the context. `tests/upgrade/record.sh` made the archive.
+#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::{Cluster, Running, skipped};
+
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/476c286.tar.zst");
+
+/// A sandbox knows its folder by device and inode, so the folder is a disk image on a fixed device.
+const MOUNT: &str = "[ -e /dev/loop200 ] || mknod /dev/loop200 b 7 200
+    mkdir work/project && mount -o loop=/dev/loop200 project.ext4 work/project";
+
+/// The mounted project folder; unmounted when dropped.
+struct Mounted(PathBuf);
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
+    }
+}
+
+#[test]
+fn data_of_release_476c286_opens_whole() {
+    if !rustix::process::geteuid().is_root() {
+        skipped!("the `process` driver needs root");
+    }
+    let project = Path::new("/tmp/towline-released/work/project");
+    // A run that was killed leaves its mount behind.
+    drop(Mounted(project.into()));
+    let cluster = match Cluster::prepare_named("towline-released") {
+        Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off").with_own_images(),
+        Err(why) => skipped!("{why}"),
+    };
+    let mut unpack = cluster.command("sh", cluster.root());
+    unpack.args(["-ec", &format!("tar -xf \"$0\"; {MOUNT}"), ARCHIVE]);
+    Running::start(&mut unpack, None).finish(SHORT).ok();
+    let _mounted = Mounted(project.into());
+    let log = fs::read_dir(cluster.root().join("data/towline/member/log")).unwrap();
+    assert!(log.flatten().any(|file| file.file_name().to_string_lossy().starts_with("snap")));
+    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+
+    let names = |arguments: &[&str]| {
+        let rows = cluster.json(arguments).into_iter();
+        let mut names: Vec<_> = rows.map(|row| row["name"].as_str().unwrap().to_owned()).collect();
+        names.sort();
+        names
+    };
+    assert_eq!(names(&["ls", "--json"]), ["in-log", "in-snapshot"]);
+    assert_eq!(names(&["image", "ls", "--json"]), ["base:1", "saved:1", "tagged:1"]);
+
+    let read = |sandbox: &str, path: &str| {
+        let copy = cluster.root().join("copy");
+        let _ = fs::remove_file(&copy);
+        cluster
+            .tow(["cp", &format!("{sandbox}:{path}"), copy.to_str().unwrap()])
+            .finish(SHORT)
+            .ok();
+        fs::read_to_string(copy).unwrap()
+    };
+    for name in ["in-log", "in-snapshot"] {
+        cluster.tow(["start", name]).finish(BOOT).ok();
+        assert_eq!(read(name, "/etc/greeting"), "from the layer\n");
+    }
+    assert_eq!(read("in-snapshot", "/etc/note"), "from the disk\n");
+    let create = "create --name new --no-sync --isolation process --image saved:1 --disk 256m";
+    cluster.tow(create.split(' ')).finish(BOOT).ok();
+    assert_eq!(read("new", "/etc/note"), "from the disk\n");
+
+    // Without the stored ancestors the edit would be a conflict, and the deleted file would return.
+    fs::write(project.join("edited"), "changed after the upgrade\n").unwrap();
+    fs::remove_file(project.join("deleted")).unwrap();
+    cluster.tow_in(project, ["sync", "flush"]).finish(BOOT).ok();
+    assert_eq!(read("in-snapshot", "edited"), "changed after the upgrade\n");
+    assert_eq!(read("in-snapshot", "kept"), "original\n");
+    assert!(!project.join("deleted").exists());
+    assert!(!project.join(".tow/conflicts").exists());
+
+    // The owner of an embedded cluster still manages the images from before the upgrade.
+    cluster.tow(["image", "rm", "tagged:1"]).finish(SHORT).ok();
+    assert_eq!(names(&["image", "ls", "--json"]), ["base:1", "saved:1"]);
+}

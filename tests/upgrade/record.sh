@@ -1,0 +1,90 @@
+#!/bin/sh
+# Records what a release stores, for tests/end-to-end/tests/it/released.rs to open:
+#
+#   tests/upgrade/record.sh BIN_DIR tests/upgrade/COMMIT.tar.zst
+#
+# Needs root, faketime, umoci and zstd. Record each release once and never change its archive.
+# The keys in the archive belong to this throwaway cluster.
+set -eu
+bin=$(realpath "$1")
+out=$(realpath "$2")
+# The data names this path, and sandboxes know their folder by device and inode, so the test uses the
+# same path and the same loop device.
+root=/tmp/towline-released
+device=/dev/loop200
+
+mkdir "$root"
+cd "$root"
+mkdir -m 700 run home data config state cache work work/project config/towline
+ln -s "${XDG_CACHE_HOME:-$HOME/.cache}/towline/kernels" cache/kernels
+export HOME="$root/home" XDG_RUNTIME_DIR="$root/run" XDG_DATA_HOME="$root/data"
+export XDG_CONFIG_HOME="$root/config" XDG_STATE_HOME="$root/state" TOWLINE_CACHE="$root/cache"
+export TOWLINE_ISOLATION_PROCESS=1 TOWLINE_WARM=off TOWLINE_ACCEL=tcg
+# With the clock set back, all leaf certificates have expired when the archive is first tested, so the
+# test takes the same path on any later day.
+LD_PRELOAD=$(faketime -m now printenv LD_PRELOAD)
+export LD_PRELOAD FAKETIME=-100d FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
+tow() { "$bin/tow" "$@"; }
+finish() {
+  cd /
+  tow down >/dev/null 2>&1 || true
+  daemon=$(tow doctor 2>&1 | sed -n 's/.*daemon.*, pid \([0-9]*\),.*/\1/p')
+  [ -z "$daemon" ] || kill "$daemon" || true
+  umount --lazy "$root/work/project" || true
+}
+trap 'finish; rm -rf "$root"' EXIT
+
+truncate -s 128M project.ext4
+mke2fs -q -t ext4 -O ^has_journal project.ext4
+[ -e "$device" ] || mknod "$device" b 7 200
+mount -o "loop=$device" project.ext4 work/project
+rmdir work/project/lost+found
+echo 'disk_mib = 1048576' > config/towline/node-agent.toml
+tow up --detach
+
+mkdir -p run/rootfs/etc
+echo 'root:x:0:0::/:/bin/sh' > run/rootfs/etc/passwd
+echo 'from the layer' > run/rootfs/etc/greeting
+umoci init --layout run/layout
+umoci new --image run/layout:base
+tar -C run/rootfs -cf run/layer.tar etc
+umoci raw add-layer --image run/layout:base run/layer.tar
+tow image import run/layout base:1
+small="--quiet --isolation process --image base:1 --cpus 1 --memory 128m --disk 256m"
+
+# A sandbox with a synced folder and a file on its disk.
+cd work/project
+echo 'policy = "none"' > towline.toml
+for name in kept edited deleted; do echo original > $name; done
+tow create $small --name in-snapshot
+echo 'from the disk' > "$root/run/note"
+tow cp "$root/run/note" in-snapshot:/etc/note
+tow sync flush
+# The daemon saves the sync state once the folder is idle.
+timeout 120 sh -c 'until [ -s "$XDG_STATE_HOME"/towline/sync/*/state ]; do sleep 1; done'
+tow save in-snapshot saved:1
+tow stop in-snapshot
+
+# A member writes a snapshot after 1,000 log entries that take 16 MiB.
+for _ in $(seq 1000); do tow image tag base:1 base:1 > /dev/null; done
+mkdir "$root/work/ballast"
+cd "$root/work/ballast"
+value=$(head -c 100000 /dev/zero | tr '\0' x)
+{ echo '[env]'; for name in A B C D E F G H; do echo "$name = \"$value\""; done; } > towline.toml
+for _ in $(seq 22); do
+  tow create $small --name ballast
+  tow rm --force ballast
+done
+
+# These are in the log only.
+cd "$root/work"
+tow image tag base:1 tagged:1
+tow create $small --no-sync --name in-log
+tow stop in-log
+
+finish
+trap 'rm -rf "$root"' EXIT
+unset LD_PRELOAD
+sleep 1
+tar -C "$root" --sparse --exclude=data/towline/log --exclude='*.log' -c \
+  project.ext4 config data state cache/images | zstd -19 -f -o "$out"
