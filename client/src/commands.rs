@@ -79,7 +79,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Sync(args) => Box::pin(sync::run(args, &env)).await,
         Verb::Pause(args) => pause::pause(args, &env).await,
         Verb::Resume(args) => pause::resume(args, &env).await,
-        Verb::Fork(args) => fork::run(args, &env).await,
+        Verb::Fork(args) => Box::pin(fork::run(args, &env)).await,
         Verb::Stop(args) => stop::run(args, &env).await,
         Verb::Start(args) => start::run(args, &env).await,
         Verb::Resize(args) => resize::run(args, &env).await,

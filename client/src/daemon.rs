@@ -27,4 +27,4 @@ pub use server::run;
 
 /// What `tow` and its daemon compare: another version is asked to leave and replaced.
 /// The number grows with whatever the daemon does differently.
-pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+2");
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+3");

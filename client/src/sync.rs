@@ -2,7 +2,9 @@
 //!
 //! Leaves all of the work to the daemon, which keeps the folder from the first one on. Before a
 //! command everything edited here is in the sandbox; after it, everything it made and that is not
-//! ignored is here.
+//! ignored is here. Forks are exempt: see [`fork`].
+
+pub mod fork;
 
 use std::cell::Cell;
 use std::io::IsTerminal as _;
@@ -58,7 +60,7 @@ fn set_mark(folder: &Path) -> anyhow::Result<()> {
 /// A folder that is kept for as long as this lives: where its daemon dies, the next one goes on.
 #[derive(Debug, Default)]
 pub struct Leased {
-    _keeping: JoinSet<()>,
+    keeping: JoinSet<()>,
 }
 
 impl Leased {
@@ -76,7 +78,12 @@ impl Leased {
                 }
             }
         });
-        Self { _keeping: keeping }
+        Self { keeping }
+    }
+
+    /// Whether no folder is kept: sync is paused, or the sandbox is a fork.
+    fn is_empty(&self) -> bool {
+        self.keeping.is_empty()
     }
 }
 
@@ -87,6 +94,9 @@ pub async fn before(
     folder: &ProjectFolder,
     env: &Env,
 ) -> anyhow::Result<Leased> {
+    if fork::is_fork(found) {
+        return Ok(Leased::default());
+    }
     set_mark(&folder.path)?;
     if is_paused(found)? {
         env.printer
@@ -99,7 +109,21 @@ pub async fn before(
     Ok(Leased::new(guest.daemon().clone(), keep))
 }
 
+/// Builds a request to the daemon. Every sync but [`fork::merge`] passes here, so that no command
+/// syncs a fork by accident.
 fn request(
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    wish: v1::SyncFolder,
+) -> anyhow::Result<v1::SyncFolder> {
+    if fork::is_fork(found) {
+        return Err(fork::refusal(found).into());
+    }
+    address(found, folder, wish)
+}
+
+/// Fills in the sandbox and the paths.
+fn address(
     found: &v1::Sandbox,
     folder: &ProjectFolder,
     wish: v1::SyncFolder,
@@ -124,11 +148,11 @@ pub async fn pause(
     folder: &ProjectFolder,
     env: &Env,
 ) -> anyhow::Result<()> {
+    let request = request(found, folder, v1::SyncFolder { pause: true, ..Default::default() })?;
     let mark = files::pause_mark(&found.id)?;
     config::write_private(&mark, b"")
         .with_context(|| format!("could not write `{}`", mark.display()))?;
-    ask(guest, found, folder, env, v1::SyncFolder { pause: true, ..v1::SyncFolder::default() })
-        .await?;
+    send(Duration::ZERO, guest, request, env).await?;
     Ok(())
 }
 
@@ -149,17 +173,28 @@ pub async fn after(
     folder: &ProjectFolder,
     env: &Env,
 ) -> anyhow::Result<bool> {
-    if is_paused(found)? {
-        return Ok(false);
-    }
-    let after = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
-    let patience = patience(terminal::is_watched());
-    let synced = ask_for(patience, guest, found, folder, env, after).await?;
-    say(&synced, env);
+    let Some(synced) = final_barrier(guest, found, folder, env).await? else { return Ok(false) };
     if !synced.ignored.is_empty() {
         env.printer.hint(human::printable(&synced.ignored));
     }
     Ok(!synced.only_there)
+}
+
+/// As [`after`], but returns the result and leaves ignored paths to the caller. `None`: sync is
+/// paused, or the sandbox is a fork.
+pub async fn final_barrier(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    env: &Env,
+) -> anyhow::Result<Option<v1::FolderSynced>> {
+    if fork::is_fork(found) || is_paused(found)? {
+        return Ok(None);
+    }
+    let after = request(found, folder, v1::SyncFolder { after: true, ..Default::default() })?;
+    let synced = send(patience(terminal::is_watched()), guest, after, env).await?;
+    say(&synced, env);
+    Ok(Some(synced))
 }
 
 /// Whether nothing has failed, or is still being written.
@@ -175,20 +210,17 @@ pub async fn ask(
     env: &Env,
     wish: v1::SyncFolder,
 ) -> anyhow::Result<v1::FolderSynced> {
-    ask_for(Duration::ZERO, guest, found, folder, env, wish).await
+    send(Duration::ZERO, guest, request(found, folder, wish)?, env).await
 }
 
-/// As [`ask`], again for so long while the sandbox cannot be reached.
-async fn ask_for(
+/// Sends a request to the daemon, and retries for `patience` while the sandbox is unreachable.
+async fn send(
     patience: Duration,
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
-    folder: &ProjectFolder,
+    request: v1::SyncFolder,
     env: &Env,
-    wish: v1::SyncFolder,
 ) -> anyhow::Result<v1::FolderSynced> {
-    let what = if wish.after { "bringing changes back" } else { "bringing the folder in" };
-    let request = request(found, folder, wish)?;
+    let what = if request.after { "bringing changes back" } else { "bringing the folder in" };
     let shown = env.printer.progress(what);
     let (begin, log_at) = (Instant::now(), Cell::new(LOG_AFTER));
     // The daemon says something every few seconds.

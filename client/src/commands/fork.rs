@@ -1,11 +1,16 @@
 //! `tow fork`: copies of a running sandbox, with its memory, its processes and its disk.
 
+use anyhow::Context as _;
 use clap::Args;
+use towline_proto::v1::{Desired, Phase};
 
 use crate::cluster::{Cluster, Start};
 use crate::commands::Env;
 use crate::error::Outcome;
+use crate::folder::ProjectFolder;
 use crate::sandbox;
+use crate::sync::fork::Inheritance;
+use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow fork`.
 #[derive(Debug, Args)]
@@ -19,6 +24,9 @@ pub struct ForkArgs {
     /// The name of the copy; several are called NEW-1, NEW-2… [default: made up]
     #[arg(long = "name", value_name = "NEW")]
     pub new_name: Option<String>,
+    /// Do not bring the folder's latest edits into the sandbox first
+    #[arg(long)]
+    pub no_sync: bool,
     /// Print an object per copy
     #[arg(long)]
     pub json: bool,
@@ -27,7 +35,25 @@ pub struct ForkArgs {
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let source = sandbox::find(&cluster, &args.name).await?;
+    // The control plane refuses a source that does not run, and says why.
+    let runs = source.desired() == Desired::Running && sandbox::phase(&source) == Phase::Running;
+    let folder = source.spec.as_ref().and_then(ProjectFolder::of_sandbox);
+    let inheritance = match &folder {
+        Some(folder) if runs && !args.no_sync => {
+            let guest = Guest::of(env, cluster.clone(), &source)?;
+            Box::pin(Inheritance::after_sync(&guest, &source, folder, env)).await.context(
+                "could not sync the folder before the fork (`--no-sync` forks without that)",
+            )?
+        }
+        _ => Inheritance::read(&source)?,
+    };
     let name = args.new_name.unwrap_or_default();
     let copies = sandbox::fork(&cluster, &source, args.count, name).await?;
+    if folder.is_some() {
+        copies.iter().try_for_each(|copy| inheritance.pass_to(copy))?;
+        env.printer.hint(
+            "a fork's folder is a private copy: `tow sync --sandbox FORK` merges it with yours once",
+        );
+    }
     super::create::told_of_all(&cluster, &copies, false, env).await
 }

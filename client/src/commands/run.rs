@@ -368,10 +368,10 @@ pub(super) async fn folder_sandbox(
     name: Option<&str>,
 ) -> anyhow::Result<Option<v1::Sandbox>> {
     let all = sandbox::list(cluster, Some(folder)).await?;
-    // A copy is entered by its name only: its folder is still the other one's.
+    // A fork is entered by name only.
     let named = |s: &v1::Sandbox| match name {
         Some(name) => s.spec.as_ref().is_some_and(|spec| spec.name == name),
-        None => s.forked_from.is_none(),
+        None => !sync::fork::is_fork(s),
     };
     Ok(all.into_iter().filter(usable).filter(named).max_by_key(|s| (s.created_ms, s.id.clone())))
 }

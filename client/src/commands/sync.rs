@@ -27,7 +27,7 @@ pub struct SyncArgs {
     /// What to do; without it, what `status` does
     #[command(subcommand)]
     pub verb: Option<SyncVerb>,
-    /// The sandbox, if several of this folder run
+    /// The sandbox, if several of this folder run; a fork is merged with this folder once
     #[arg(short, long, value_name = "NAME", global = true)]
     pub sandbox: Option<String>,
     /// Print an object
@@ -87,6 +87,10 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&cwd, user::home().as_deref())?;
     let below = |path: &Path| below(&folder.path, &cwd, path);
     let mut wish = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
+    let merges_fork = matches!(
+        args.verb,
+        None | Some(SyncVerb::Flush | SyncVerb::Accept { .. } | SyncVerb::Resolve { .. })
+    );
     let verb = args.verb.unwrap_or(SyncVerb::Status);
     let (pauses, resumes) = (matches!(verb, SyncVerb::Pause), matches!(verb, SyncVerb::Resume));
     let flushes = matches!(verb, SyncVerb::Flush);
@@ -112,6 +116,8 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let paused = sync::is_paused(&found)?;
     let synced = if paused {
         v1::FolderSynced::default()
+    } else if merges_fork && sync::fork::is_fork(&found) {
+        sync::fork::merge(&guest, &found, &folder, env, wish).await?
     } else {
         sync::ask(&guest, &found, &folder, env, wish).await?
     };
@@ -174,6 +180,7 @@ async fn choose(
     }
     let mut running = sandbox::list(cluster, Some(folder)).await?;
     running.retain(|found| sandbox::phase(found) == v1::Phase::Running);
+    running.retain(|found| !sync::fork::is_fork(found));
     match &running[..] {
         [] => Err(Failure::new("no sandbox of this folder runs")
             .hint("`tow run -- CMD…` starts one")

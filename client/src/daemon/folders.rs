@@ -16,7 +16,8 @@ use towline_link::stream::{LinkRecv, LinkSend};
 use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    FilesOpen, FolderSynced, FolderSyncing, HeldPath, StreamErrorCode, StreamOpen, SyncFolder,
+    FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
+    StreamOpen, SyncFolder, get_sandbox_request,
 };
 
 use super::clusters::Clusters;
@@ -24,7 +25,9 @@ use super::failure::DaemonFailure;
 use super::ports::Scope;
 use super::request;
 use super::server::answer;
+use super::tickets::CALL;
 use crate::cluster;
+use crate::sync::fork;
 use crate::tunnel::files::{
     Asker, Direction, Live, NoStream, Opener, State, Stream, SyncError, Target, Wish,
 };
@@ -74,6 +77,33 @@ impl Folders {
         let all = kept.into_iter().map(|kept| tokio::spawn(kept.live.end()));
         for ended in all.collect::<Vec<_>>() {
             let _ = timeout(LEAVE_MAX, ended).await;
+        }
+    }
+
+    /// Fails if the sandbox is a fork. For a `tow` of an older version, whose command outlived an
+    /// upgrade: it would sync a fork like any other sandbox.
+    pub(super) async fn refuse_fork(
+        &self,
+        scope: Result<Scope, DaemonFailure>,
+    ) -> Result<Scope, DaemonFailure> {
+        let scope = scope?;
+        let is_kept = |kept: &Kept| kept.scope == scope && !fork::is_marked(&kept.target.state);
+        if self.kept.lock().await.iter().any(is_kept) {
+            return Ok(scope);
+        }
+        let cluster = self.clusters.get(&scope.config, &scope.context).await?;
+        let which = Some(get_sandbox_request::Which::Id(scope.sandbox.to_vec()));
+        let request = GetSandboxRequest { which };
+        let found = cluster.session.call_within(CALL, |mut client| {
+            let request = request.clone();
+            async move { client.get_sandbox(request).await }
+        });
+        let endpoint = &cluster.session.context().endpoint;
+        let found = found.await.map_err(|it| DaemonFailure::from_control_plane(endpoint, it))?;
+        match found.forked_from {
+            Some(_) => Err(DaemonFailure::invalid("the sandbox is a fork: its folder is private")
+                .hint("tow sync --sandbox FORK")),
+            None => Ok(scope),
         }
     }
 
@@ -157,6 +187,11 @@ impl Folders {
             if let Some(asker) = self.asker(&scope, &target, false).await
                 && let Some(state) = asker.ask(wish.clone(), progress.clone()).await
             {
+                if fork::is_marked(&target.state) {
+                    // The session ends with its last asker.
+                    drop(asker);
+                    self.give_up(&scope, &target).await;
+                }
                 return state.map_err(failure);
             }
         }
@@ -183,6 +218,10 @@ impl Folders {
         }
         // Whoever pauses a folder, or leaves, says so first and then ends what has begun by then.
         if at_once && (target.is_paused() || self.has_left.load(Ordering::Relaxed)) {
+            return None;
+        }
+        // A fork syncs for one barrier, never in the background.
+        if at_once && fork::is_marked(&target.state) {
             return None;
         }
         let way = Way { clusters: Arc::clone(&self.clusters), scope: scope.clone() };
@@ -321,6 +360,15 @@ mod tests {
             () = keeping => panic!("it is leased"),
             done = timeout(Duration::from_secs(60), thrice) => done.expect("it is begun anew"),
         }
+    }
+
+    #[tokio::test]
+    async fn no_session_is_resumed_for_a_fork() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (scope, target) = nowhere(&scratch);
+        fork::mark(&target.state).unwrap();
+        let folders = Folders::new(Arc::default());
+        assert!(folders.asker(&scope, &target, true).await.is_none());
     }
 
     #[tokio::test]

@@ -271,7 +271,10 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender
             answer_ports(&mut stream, ports).await;
         }
         Request::Sync(sync) => {
-            let scope = shared.scope(config, &context, &sync.sandbox_id).await;
+            let mut scope = shared.scope(config, &context, &sync.sandbox_id).await;
+            if version != VERSION {
+                scope = Box::pin(shared.folders.refuse_fork(scope)).await;
+            }
             let leased = sync.keep.then(|| (scope.clone(), sync.clone()));
             let step = Step::asked("daemon sync", &traceparent);
             step.of(shared.folders.serve(&mut stream, scope, sync)).await;

@@ -1,0 +1,119 @@
+//! A fork's folder: a private copy that syncs only on request, and then once.
+//!
+//! The fork inherits its source's sync state, so that a later [`merge`] knows which side changed a
+//! file. A marker in its state directory tells the daemon to keep no session for it.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::Context as _;
+use towline_proto::v1;
+
+use crate::commands::Env;
+use crate::config::write_private;
+use crate::error::Failure;
+use crate::folder::ProjectFolder;
+use crate::sandbox;
+use crate::tunnel::files;
+use crate::tunnel::guest::Guest;
+
+/// An empty file in the state directory of a fork.
+const MARKER: &str = "fork";
+
+/// Files of a state directory that a fork inherits.
+const INHERITED: [&str; 1] = ["state"];
+
+/// Whether a sandbox is a fork. The marker also covers one whose origin a recovery has lost.
+pub fn is_fork(found: &v1::Sandbox) -> bool {
+    found.forked_from.is_some()
+        || files::state_directory(&found.id).is_ok_and(|state| is_marked(&state))
+}
+
+/// Whether a state directory belongs to a fork.
+pub(crate) fn is_marked(state: &Path) -> bool {
+    state.join(MARKER).exists()
+}
+
+/// Marks a state directory as a fork's.
+pub(crate) fn mark(state: &Path) -> anyhow::Result<()> {
+    write(&state.join(MARKER), b"")
+}
+
+fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))
+}
+
+/// The error for an attempt to sync a fork in any other way than [`merge`].
+pub(super) fn refusal(found: &v1::Sandbox) -> Failure {
+    let name = sandbox::name(found);
+    Failure::new(format!(
+        "sandbox {name} is a fork: its folder is a private copy and does not sync"
+    ))
+    .hint(format!("`tow sync --sandbox {name}` merges it with this folder once"))
+}
+
+/// Syncs a fork with the folder once, in both directions.
+pub async fn merge(
+    guest: &Guest<'_>,
+    fork: &v1::Sandbox,
+    folder: &ProjectFolder,
+    env: &Env,
+    wish: v1::SyncFolder,
+) -> anyhow::Result<v1::FolderSynced> {
+    mark(&files::state_directory(&fork.id)?)?;
+    // This also replaces a daemon of an older version, which would ignore the marker.
+    let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
+    super::send(Duration::ZERO, guest, super::address(fork, folder, end)?, env).await?;
+    super::send(Duration::ZERO, guest, super::address(fork, folder, wish)?, env).await
+}
+
+/// The state of a source sandbox, read before it is forked: a state that is older than the fork
+/// can cause a conflict, a newer one would undo edits.
+#[derive(Debug)]
+pub struct Inheritance(Vec<(&'static str, Vec<u8>)>);
+
+impl Inheritance {
+    /// Brings the folder's latest edits into the source, then reads its state.
+    pub async fn after_sync(
+        guest: &Guest<'_>,
+        source: &v1::Sandbox,
+        folder: &ProjectFolder,
+        env: &Env,
+    ) -> anyhow::Result<Self> {
+        if super::before(guest, source, folder, env).await?.is_empty() {
+            return Self::read(source);
+        }
+        // The daemon saves the state when it ends a session.
+        let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
+        super::ask(guest, source, folder, env, end).await?;
+        let inheritance = Self::read(source);
+        let resume = v1::SyncFolder { keep: true, ..v1::SyncFolder::default() };
+        super::ask(guest, source, folder, env, resume).await?;
+        inheritance
+    }
+
+    /// Reads the state as it was last saved.
+    pub fn read(source: &v1::Sandbox) -> anyhow::Result<Self> {
+        let state = files::state_directory(&source.id)?;
+        let mut found = Vec::new();
+        for name in INHERITED {
+            let path = state.join(name);
+            match fs::read(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                read => {
+                    let failed = || format!("could not read `{}`", path.display());
+                    found.push((name, read.with_context(failed)?));
+                }
+            }
+        }
+        Ok(Self(found))
+    }
+
+    /// Writes the state directory of a new fork.
+    pub fn pass_to(&self, fork: &v1::Sandbox) -> anyhow::Result<()> {
+        let state = files::state_directory(&fork.id)?;
+        mark(&state)?;
+        self.0.iter().try_for_each(|(name, bytes)| write(&state.join(name), bytes))
+    }
+}
