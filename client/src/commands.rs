@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod attach;
+mod auto_remove;
 mod back;
 pub mod completions;
 pub mod context;

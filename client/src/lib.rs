@@ -27,6 +27,7 @@ pub mod ports;
 pub mod registry_login;
 pub mod sandbox;
 pub mod session;
+mod signal;
 pub mod spec;
 pub mod sync;
 pub mod tunnel;

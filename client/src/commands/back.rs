@@ -3,17 +3,14 @@
 //!
 //! Leaves the work, and for how long it is tried, to `sync.rs`.
 
-use std::io;
-
 use anyhow::Context as _;
-use rustix::process::Signal;
-use tokio::signal::unix::{SignalKind, signal};
 use towline_proto::v1;
 
 use crate::commands::Env;
 use crate::error::Exit;
 use crate::folder::ProjectFolder;
 use crate::output::Printer;
+use crate::signal::Termination;
 use crate::sync::{self, Leased};
 use crate::tunnel::exec::Ended;
 use crate::tunnel::guest::Guest;
@@ -56,7 +53,10 @@ pub(super) async fn after(
     printer: &Printer,
 ) -> anyhow::Result<Ended> {
     match ended {
-        Ended::Exited(_) => wait(work).await.end(ended, printer),
+        Ended::Exited(_) => {
+            let mut signals = Termination::listen().context("listening to signals")?;
+            wait(work, &mut signals).await.end(ended, printer)
+        }
         Ended::Left | Ended::Signalled(_) | Ended::GaveUp(_) | Ended::OutputClosed => Ok(ended),
     }
 }
@@ -76,25 +76,16 @@ pub(super) enum Back {
 
 /// Waits for `work`, which brings back what a command changed and says whether that is all, or for
 /// whoever has had enough of it.
-pub(super) async fn wait(work: impl Future<Output = anyhow::Result<bool>>) -> Back {
-    let ended = tokio::select! {
-        done = work => done.map(|whole| if whole { Back::Whole } else { Back::Partly }),
-        signal = signalled() => signal.map(Back::Signalled).context("listening to signals"),
-    };
-    ended.unwrap_or_else(Back::Failed)
-}
-
-/// Since the command was followed no signal ends `tow` by itself.
-async fn signalled() -> io::Result<i32> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    let signal = tokio::select! {
-        _ = interrupt.recv() => Signal::INT,
-        _ = terminate.recv() => Signal::TERM,
-        _ = hangup.recv() => Signal::HUP,
-    };
-    Ok(signal.as_raw())
+pub(super) async fn wait(
+    work: impl Future<Output = anyhow::Result<bool>>,
+    signals: &mut Termination,
+) -> Back {
+    match signals.or(work).await {
+        Ok(Ok(true)) => Back::Whole,
+        Ok(Ok(false)) => Back::Partly,
+        Ok(Err(error)) => Back::Failed(error),
+        Err(signal) => Back::Signalled(signal),
+    }
 }
 
 impl Back {
@@ -126,6 +117,8 @@ impl Back {
 
 #[cfg(test)]
 mod tests {
+    use rustix::process::Signal;
+
     use super::*;
     use crate::output::Style;
 

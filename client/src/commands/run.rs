@@ -13,10 +13,10 @@ use anyhow::Context as _;
 use clap::Args;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use tokio::signal::unix::{SignalKind, signal};
 use towline_proto::v1::{self, Desired};
 
-use super::back::{self, Back};
+use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
+use super::back;
 use super::exec::{check, finish, say_news};
 use crate::cluster::{Cluster, Start};
 use crate::commands::Env;
@@ -25,6 +25,7 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
 use crate::ports::{self, AppearArgs, PortArgs};
+use crate::signal::Termination;
 use crate::spec::{self, EnvArgs, SpecArgs};
 use crate::tunnel::exec::{self, Ended, ExecClient, Fate, How};
 use crate::tunnel::feed;
@@ -56,7 +57,7 @@ pub struct RunArgs {
     /// Make a new sandbox even if this folder has one
     #[arg(long)]
     pub new: bool,
-    /// Make a new sandbox and remove it afterwards
+    /// Make a new sandbox and remove it afterwards, unless it has changes that did not sync
     #[arg(long, conflicts_with = "detach")]
     pub rm: bool,
     /// User to run as, instead of the sandbox's: root, UID or UID:GID
@@ -164,121 +165,112 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     plan.forward.check().await?;
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;
-    let mut is_needed = false;
-    let ended = Box::pin(run_in(&cluster, &plan, env, found.clone(), &mut is_needed)).await;
-    match plan.remove {
-        true if is_needed => env.printer.warning(kept(&sandbox::name(&found), plan.sync)),
-        true => remove(&cluster, &found, env).await,
-        false => {}
+    let mut signals = Termination::listen().context("listening to signals")?;
+    let mut disposal = Disposal::REMOVE;
+    let ended =
+        Box::pin(run_in(&cluster, &plan, env, found.clone(), &mut signals, &mut disposal)).await;
+    if plan.remove {
+        let signalled = matches!(ended, Ok((Ended::Signalled(_), _)));
+        disposal.carry_out(&cluster, &found, env, &mut signals, signalled).await;
     }
+    drop(signals);
     let (ended, published) = ended?;
     let name = sandbox::name(&found);
-    if plan.start.detached {
+    if plan.start.detached && matches!(ended, Ended::Left | Ended::Exited(_)) {
         say_started(&cluster, &found, &published, env).await?;
         return Ok(Exit::OK);
     }
     Ok(finish(env, &ended, &format!("tow attach {name}")))
 }
 
-/// Keeps the promise of `--rm`; the command's own end is what the exit code tells all the same.
-async fn remove(cluster: &Cluster, found: &v1::Sandbox, env: &Env) {
-    if let Err(error) = super::rm::remove(cluster, found, env).await {
-        let name = sandbox::name(found);
-        env.printer.warning(format!("could not remove sandbox {name}: {error:#}"));
-    }
-}
-
-/// Says why `--rm` was not done, and what to type instead.
-fn kept(name: &str, has_files: bool) -> String {
-    let why = match has_files {
-        true => format!(
-            "what its command made may be only there: `tow sync --sandbox {name}` brings it here"
-        ),
-        false => format!("its command may run on: `tow attach {name}` takes it up"),
-    };
-    format!("sandbox {name} was not removed, as {why}, `tow rm {name}` removes it")
-}
-
-/// Whether a sandbox is still needed after its command.
-fn is_needed_after(fate: Fate, all_is_here: bool) -> bool {
+/// What `--rm` does with a sandbox unless a final sync shows that all of its changes are here.
+fn disposal_without_sync(fate: Fate, is_given_up: bool, has_folder: bool) -> Disposal {
     match fate {
-        Fate::NeverBegan => false,
-        Fate::MayRun => true,
-        Fate::Over => !all_is_here,
+        Fate::NeverBegan => Disposal::REMOVE,
+        Fate::MayRun if !is_given_up => Disposal::Keep(Reason::Running),
+        Fate::MayRun | Fate::Over if has_folder => Disposal::Keep(Reason::Unsynced),
+        Fate::MayRun | Fate::Over => Disposal::REMOVE,
     }
 }
 
-/// `is_needed` says afterwards, however this ended, whether the command may run on in the sandbox,
-/// or something that it made may be only there.
+/// Runs the command. However that ends, `disposal` says afterwards what `--rm` may do.
 async fn run_in(
     cluster: &Cluster,
     plan: &RunPlan,
     env: &Env,
     found: v1::Sandbox,
-    is_needed: &mut bool,
+    signals: &mut Termination,
+    disposal: &mut Disposal,
 ) -> anyhow::Result<(Ended, Vec<v1::PublishedPort>)> {
     let folder = plan.folder.as_ref().filter(|_| plan.sync);
+    let mut start = plan.start.clone();
     let prepare = async {
         let running = sandbox::ensure_running(cluster, found, &env.printer).await?;
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let synced = folder.map(|folder| (&running, folder));
         let kept = back::bring_in(&guest, synced, env).await?;
-        anyhow::Ok((running, guest, kept))
+        // Those of a command in the foreground live as long as it does.
+        let (leased, published) = match plan.start.detached {
+            true => (None, ports::keep(guest.daemon(), &running, &plan.ports, env).await?),
+            false => {
+                let leased = ports::lease(guest.daemon(), &running, &plan.ports, env).await?;
+                (Some(leased), Vec::new())
+            }
+        };
+        let forwarding = plan.forward.start(&guest, &mut start, &env.printer).await?;
+        anyhow::Ok((running, guest, (kept, leased), published, forwarding))
     };
-    let Some(prepared) = or_interrupted(Box::pin(prepare)).await? else {
-        return Ok((Ended::Signalled(INTERRUPT), Vec::new()));
-    };
-    let (running, guest, _kept) = prepared?;
-    // Those of a command in the foreground live as long as it does.
-    let (_leased, published) = match plan.start.detached {
-        true => (None, ports::keep(guest.daemon(), &running, &plan.ports, env).await?),
-        false => {
-            let leased = ports::lease(guest.daemon(), &running, &plan.ports, env).await?;
-            (Some(leased), Vec::new())
-        }
+    let (running, guest, _leases, published, forwarding) = match signals.or(Box::pin(prepare)).await
+    {
+        Ok(prepared) => prepared?,
+        Err(signal) => return Ok((Ended::Signalled(signal), Vec::new())),
     };
     let io = match plan.start.detached {
         true => tty::detached(),
         false => plan.tty.io(plan.start.terminal.is_some()),
     };
-    let mut start = plan.start.clone();
-    let forwarding = plan.forward.start(&guest, &mut start, &env.printer).await?;
     let client = ExecClient::new(ids::exec_id()?.to_vec(), How::Start(start));
-    let follow = forwarding.during(exec::follow(&guest, client, io));
+    let follow = forwarding.during(async {
+        let followed = exec::follow(&guest, client, io).await;
+        // The signals until now were the command's.
+        if let Ok(fresh) = Termination::listen() {
+            *signals = fresh;
+        }
+        followed
+    });
     let given = plan.forward.ports_here();
     let follow = ports::appear_around(plan.ports_appear, &guest, env, given, follow);
     let ((ended, fate), blocked) = Box::pin(feed::around(&guest, &env.printer, follow)).await;
     // Whoever ends `tow` by a signal, or no longer reads, has no use for the command any more.
-    let (is_given_up, fate) = match &ended {
-        Ok(Ended::Signalled(_)) => (true, fate),
-        Ok(Ended::OutputClosed) => (false, Fate::Over),
-        _ => (false, fate),
-    };
-    *is_needed = !is_given_up && is_needed_after(fate, folder.is_none());
-    let ended = match (folder, ended) {
-        (Some(folder), Ok(ended @ (Ended::Exited(_) | Ended::OutputClosed))) => {
-            let back = back::wait(Box::pin(sync::after(&guest, &running, folder, env))).await;
-            *is_needed = is_needed_after(fate, matches!(back, Back::Whole));
-            back.end(ended, &env.printer)
+    let is_given_up = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
+    *disposal = disposal_without_sync(fate, is_given_up, folder.is_some());
+    let final_sync = Box::pin(async {
+        match folder {
+            Some(folder) if plan.remove => {
+                *disposal =
+                    Disposal::after(sync::final_barrier(&guest, &running, folder, env).await?);
+                Ok(matches!(disposal, Disposal::Remove { .. }))
+            }
+            Some(folder) => sync::after(&guest, &running, folder, env).await,
+            None => Ok(true),
         }
-        (_, ended) => ended,
+    });
+    let ended = match ended {
+        Ok(ended @ (Ended::Exited(_) | Ended::OutputClosed)) if folder.is_some() => {
+            back::wait(final_sync, signals).await.end(ended, &env.printer)
+        }
+        Ok(Ended::Signalled(_)) if plan.remove && fate != Fate::NeverBegan => {
+            // After a failure or a timeout the sandbox is kept, and that is reported.
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, final_sync).await;
+            ended
+        }
+        ended => ended,
     };
     if let Ok(ended) = &ended {
         say_news(&guest, &running, ended, env).await;
     }
     blocked.iter().for_each(|line| env.printer.hint(line));
     Ok((ended?, published))
-}
-
-const INTERRUPT: i32 = rustix::process::Signal::INT.as_raw();
-
-/// Waits for `work`, or for Ctrl-C: `None`.
-async fn or_interrupted<T>(work: impl Future<Output = T>) -> anyhow::Result<Option<T>> {
-    let mut interrupt = signal(SignalKind::interrupt()).context("listening to signals")?;
-    Ok(tokio::select! {
-        done = work => Some(done),
-        _ = interrupt.recv() => None,
-    })
 }
 
 async fn say_started(
@@ -432,13 +424,16 @@ mod tests {
     #[test]
     fn a_sandbox_is_removed_only_where_nothing_is_lost_with_it() {
         let cases = [
-            (Fate::NeverBegan, false, false),
-            (Fate::MayRun, true, true),
-            (Fate::Over, false, true),
-            (Fate::Over, true, false),
+            (Fate::NeverBegan, true, true, Disposal::REMOVE),
+            (Fate::MayRun, false, false, Disposal::Keep(Reason::Running)),
+            (Fate::MayRun, true, true, Disposal::Keep(Reason::Unsynced)),
+            (Fate::MayRun, true, false, Disposal::REMOVE),
+            (Fate::Over, false, true, Disposal::Keep(Reason::Unsynced)),
+            (Fate::Over, false, false, Disposal::REMOVE),
         ];
-        for (fate, all_is_here, expected) in cases {
-            assert_eq!(is_needed_after(fate, all_is_here), expected, "{fate:?} {all_is_here}");
+        for (fate, is_given_up, has_folder, expected) in cases {
+            let disposal = disposal_without_sync(fate, is_given_up, has_folder);
+            assert_eq!(disposal, expected, "{fate:?} {is_given_up} {has_folder}");
         }
     }
 }

@@ -224,7 +224,9 @@ fn kept(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
         all.push(what.into());
     }
     if spec.remove_on_exit {
-        all.push("it is removed when the `tow run --rm` that made it ends".into());
+        all.push(
+            "`tow run --rm` made it, and removes it on exit unless it has unsynced changes".into(),
+        );
     }
     all
 }

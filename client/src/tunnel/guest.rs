@@ -7,6 +7,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
+use towline_proto::frame::FrameKind;
 use towline_proto::ids::{ExecId, SandboxId};
 use towline_proto::v1::{self, Desired, Phase, StreamErrorCode, stream_open::Kind};
 
@@ -231,6 +232,13 @@ impl Dialer for Guest<'_> {
                 Verdict::MayComeBack
             }
         }
+    }
+
+    async fn probe(&self) -> bool {
+        // Guest agents of every version answer this, and it changes nothing.
+        let open = Kind::PortList(v1::PortListOpen { follow: false });
+        let Ok(mut opened) = self.open(open).await else { return false };
+        matches!(opened.reader.next().await, Ok(Some(frame)) if frame.is(FrameKind::PortList))
     }
 
     fn notice(&self, text: &str) {

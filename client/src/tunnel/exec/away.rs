@@ -100,6 +100,11 @@ impl Away {
         self.tell_at
     }
 
+    /// Whether a person is there.
+    pub(super) fn is_watched(&self) -> bool {
+        self.is_watched
+    }
+
     /// Whether a person knows.
     pub(super) fn is_told(&self) -> bool {
         self.is_told

@@ -24,6 +24,7 @@ use super::signals::{Received, Signals};
 use super::stdin;
 use crate::error::{Exit, Failure};
 use crate::network;
+use crate::signal::Termination;
 use crate::tunnel::terminal::{self, RawMode};
 
 /// Bound on one attempt to open the stream and hear STARTED.
@@ -34,6 +35,10 @@ const SILENCE: Duration = Duration::from_secs(3);
 const DEAF_MAX: Duration = Duration::from_secs(5);
 /// How long the last acknowledgement may take.
 const GOODBYE_MAX: Duration = Duration::from_millis(200);
+/// After a termination signal was forwarded: the pause before each probe of the guest, and how long
+/// it has to answer one. A dead link takes much longer to break.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Frames that wait for the link.
 const SEND_QUEUE: usize = 4;
 
@@ -70,6 +75,10 @@ pub trait Dialer {
     fn dial(&self, open: v1::ExecOpen) -> impl Future<Output = Result<Wire, DialError>>;
     /// Says whether it makes sense to dial again.
     fn verdict(&self) -> impl Future<Output = Verdict>;
+    /// Whether the guest answers a request of its own.
+    fn probe(&self) -> impl Future<Output = bool> {
+        async { true }
+    }
     /// Says something to the person in front, or to whoever reads the log where there is none.
     fn notice(&self, text: &str);
     /// What to type to take an exec up again.
@@ -168,8 +177,9 @@ struct Session<'a, D> {
     input: Option<mpsc::Receiver<Bytes>>,
     detach: DetachKeys,
     output: Output,
-    signals: Signals,
+    /// Dropped before `signals`: no signal may end `tow` in raw mode.
     raw: Option<RawMode>,
+    signals: Signals,
     /// Stdout and stderr that nobody reads.
     closed: [bool; 2],
     deaf_since: Option<Instant>,
@@ -181,6 +191,8 @@ struct Session<'a, D> {
     away: Option<Away>,
     /// A signal came while there was no stream.
     signalled: bool,
+    /// A termination signal that was forwarded and may not have arrived.
+    unconfirmed: Option<i32>,
     /// The last attempt has: the network may be back at any moment. The next one follows at once, and whether
     /// the sandbox is gone is asked beside it.
     met_silence: bool,
@@ -206,6 +218,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             begun: false,
             away: None,
             signalled: false,
+            unconfirmed: None,
             met_silence: false,
             io,
         })
@@ -224,6 +237,9 @@ impl<'a, D: Dialer> Session<'a, D> {
                 Stop::Broken(why) => (why, false),
                 Stop::Refused(why) => (why, true),
             };
+            if let Some(ended) = self.on_unreachable() {
+                return Ok(ended);
+            }
             if let Some(ended) = self.wait(why, refused).await? {
                 return Ok(ended);
             }
@@ -334,17 +350,35 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
     }
 
-    /// A signal while the command is not heard: it gets it as soon as it can be reached; a second
-    /// one means that the user has had enough.
+    /// A signal while the command is not heard. It is queued for the command, unless it ends the
+    /// wait or is the second one.
     fn on_signal_away(&mut self, received: Received) -> Option<Ended> {
-        if let Received::Signal(signal) = received {
-            // Whoever sends this one soon kills what has not gone.
-            let ends = self.away.is_some() && signal == rustix::process::Signal::TERM.as_raw();
-            if std::mem::replace(&mut self.signalled, true) || ends {
-                return Some(self.leave(signal));
-            }
+        if let Received::Signal(signal) = received
+            && (std::mem::replace(&mut self.signalled, true) || self.ends_wait(signal))
+        {
+            return Some(self.leave(signal));
         }
         self.on_signal(received)
+    }
+
+    /// Whether one such signal ends the wait for a link. Only ctrl-c for a command that may run takes
+    /// two, and only if a person is there to press it again.
+    fn ends_wait(&self, signal: i32) -> bool {
+        let may_run = self.client.started() || self.asked > 0;
+        let is_watched = self.away.as_ref().map_or_else(terminal::is_watched, Away::is_watched);
+        let takes_two = signal == rustix::process::Signal::INT.as_raw() && may_run && is_watched;
+        Termination::includes(signal) && !takes_two
+    }
+
+    /// The guest cannot be reached: a signal that was forwarded counts as one that came just now.
+    fn on_unreachable(&mut self) -> Option<Ended> {
+        let signal = self.unconfirmed.take()?;
+        if self.ends_wait(signal) {
+            return Some(self.leave(signal));
+        }
+        self.signalled = true;
+        self.dialer.notice("the sandbox does not answer: ctrl-c again ends the wait");
+        None
     }
 
     /// The same of keys in raw mode, from when on the user knows that the link is away.
@@ -373,7 +407,11 @@ impl<'a, D: Dialer> Session<'a, D> {
         let (send, queue) = mpsc::channel(SEND_QUEUE);
         let mut writing = std::pin::pin!(write_all(writer, queue));
         let mut writer_failed = false;
+        let mut probe = None;
         let stop = loop {
+            if self.unconfirmed.is_some() && probe.is_none() {
+                probe = Some(Box::pin(is_reachable(self.dialer)));
+            }
             let deaf_for = self.deaf_since.map(|since| since + DEAF_MAX);
             // A stream that was opened again is no link before the command is heard.
             let tell_at = self.away.as_ref().map(Away::tell_at);
@@ -405,7 +443,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                     None
                 }
                 received = self.signals.next() => {
-                    let ended = match self.away.is_some() {
+                    let ended = match self.away.is_some() || self.signalled {
                         true => self.on_signal_away(received),
                         false => self.on_signal(received),
                     };
@@ -414,6 +452,11 @@ impl<'a, D: Dialer> Session<'a, D> {
                 () = sleep_until(tell_at), if tell_at.is_some() => {
                     self.tell();
                     None
+                }
+                reachable = or_pending(probe.as_mut()) => {
+                    probe = None;
+                    self.unconfirmed.take_if(|_| reachable);
+                    self.on_unreachable().map(Stop::Ended)
                 }
                 () = sleep_until(deaf_for), if deaf_for.is_some() => {
                     Some(Stop::Ended(Ended::OutputClosed))
@@ -427,6 +470,8 @@ impl<'a, D: Dialer> Session<'a, D> {
     }
 
     fn on_read(&mut self, frame: std::io::Result<Option<Frame>>) -> Option<Stop> {
+        // A guest that is heard again gets the next ctrl-c.
+        self.signalled &= self.away.is_some() || !matches!(frame, Ok(Some(_)));
         match frame {
             Ok(Some(frame)) => match self.client.on_frame(&frame) {
                 Ok(event) => self.on_event(event),
@@ -574,7 +619,12 @@ impl<'a, D: Dialer> Session<'a, D> {
                     let _ = raw.again();
                 }
             }
-            Received::Signal(signal) if self.io.forward_signals => self.client.signal(signal),
+            Received::Signal(signal) if self.io.forward_signals => {
+                if Termination::includes(signal) {
+                    self.unconfirmed = Some(signal);
+                }
+                self.client.signal(signal);
+            }
             Received::Signal(signal) => return Some(Ended::Signalled(signal)),
         }
         None
@@ -631,6 +681,26 @@ fn index(stream: Stream) -> usize {
 async fn next_input(input: &mut Option<mpsc::Receiver<Bytes>>) -> Option<Bytes> {
     match input {
         Some(input) => input.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Whether the guest answers a probe within [`PROBE_TIMEOUT`].
+async fn is_reachable(dialer: &impl Dialer) -> bool {
+    let answered = async {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            if dialer.probe().await {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(PROBE_TIMEOUT, answered).await.is_ok()
+}
+
+async fn or_pending<F: Future>(work: Option<F>) -> F::Output {
+    match work {
+        Some(work) => work.await,
         None => std::future::pending().await,
     }
 }

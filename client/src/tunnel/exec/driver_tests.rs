@@ -210,3 +210,43 @@ async fn who_ends_the_waiting_leaves_the_command_and_fails_all_the_same() {
     let ended = away(false).on_signal_away(signal(term)).unwrap();
     assert!(matches!(ended, Ended::Signalled(_)) && ended.exit() == Exit(143), "{ended:?}");
 }
+
+#[tokio::test]
+async fn one_signal_ends_the_wait_unless_a_person_can_press_ctrl_c_again() {
+    use rustix::process::Signal;
+    let fake = Fake::new([]);
+    // The signal, whether the command runs, whether a person is there, and whether it ends.
+    let cases = [
+        (Signal::HUP, true, true, true),
+        (Signal::INT, true, false, true),
+        (Signal::INT, false, true, true),
+        (Signal::INT, true, true, false),
+        (Signal::USR1, true, false, false),
+    ];
+    for (signal, runs, is_watched, ends) in cases {
+        let mut session = away(&fake, runs, io());
+        session.away = Some(Away::new(Instant::now(), runs, is_watched));
+        let ended = session.on_signal_away(Received::Signal(signal.as_raw()));
+        assert_eq!(ended.is_some(), ends, "{signal:?} {runs} {is_watched}");
+    }
+}
+
+#[tokio::test]
+async fn sigterm_ends_the_first_dial() {
+    let fake = Fake::new([]);
+    let mut session = away(&fake, false, io());
+    session.away = None;
+    let term = rustix::process::Signal::TERM.as_raw();
+    let ended = session.on_signal_away(Received::Signal(term));
+    assert!(matches!(ended, Some(Ended::Signalled(_))), "{ended:?}");
+}
+
+#[tokio::test]
+async fn sigterm_that_was_sent_into_a_dying_link_ends_the_wait() {
+    let fake = Fake::new([Script::Frames(vec![started()])]);
+    let mut session = away(&fake, true, io());
+    session.away = None;
+    assert!(session.on_signal(Received::Signal(rustix::process::Signal::TERM.as_raw())).is_none());
+    let ended = session.run().await.unwrap();
+    assert!(matches!(ended, Ended::GaveUp(_)) && ended.exit() == Exit(143), "{ended:?}");
+}

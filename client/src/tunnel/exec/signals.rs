@@ -5,7 +5,9 @@
 
 use std::io;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use rustix::process::Signal;
+
+use crate::signal::{Listener, Termination};
 
 /// What happened to us.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,42 +23,33 @@ pub(super) enum Received {
 /// All that is listened to.
 #[derive(Debug)]
 pub(super) struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
-    quit: Signal,
-    user1: Signal,
-    user2: Signal,
-    window: Signal,
-    resume: Signal,
+    termination: Termination,
+    quit: Listener,
+    user1: Listener,
+    user2: Listener,
+    window: Listener,
+    resume: Listener,
 }
 
 impl Signals {
     pub(super) fn listen() -> io::Result<Self> {
-        let resume = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
         Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
-            quit: signal(SignalKind::quit())?,
-            user1: signal(SignalKind::user_defined1())?,
-            user2: signal(SignalKind::user_defined2())?,
-            window: signal(SignalKind::window_change())?,
-            resume: signal(resume)?,
+            termination: Termination::listen()?,
+            quit: Listener::new(Signal::QUIT)?,
+            user1: Listener::new(Signal::USR1)?,
+            user2: Listener::new(Signal::USR2)?,
+            window: Listener::new(Signal::WINCH)?,
+            resume: Listener::new(Signal::CONT)?,
         })
     }
 
     /// Waits for the next one. Cancel-safe.
     pub(super) async fn next(&mut self) -> Received {
-        use rustix::process::Signal as S;
-        let number = |signal: S| Received::Signal(signal.as_raw());
         tokio::select! {
-            _ = self.interrupt.recv() => number(S::INT),
-            _ = self.terminate.recv() => number(S::TERM),
-            _ = self.hangup.recv() => number(S::HUP),
-            _ = self.quit.recv() => number(S::QUIT),
-            _ = self.user1.recv() => number(S::USR1),
-            _ = self.user2.recv() => number(S::USR2),
+            number = self.termination.next() => Received::Signal(number),
+            number = self.quit.recv() => Received::Signal(number),
+            number = self.user1.recv() => Received::Signal(number),
+            number = self.user2.recv() => Received::Signal(number),
             _ = self.window.recv() => Received::Resized,
             _ = self.resume.recv() => Received::Continued,
         }

@@ -1,0 +1,140 @@
+//! `tow run --rm`: the sandbox is removed only if none of the user's work goes with it.
+//!
+//! Only this code acts on `remove_on_exit`: a sandbox that is kept here stays until `tow rm`.
+
+use std::time::Duration;
+
+use towline_proto::v1;
+
+use crate::cluster::Cluster;
+use crate::commands::Env;
+use crate::output::human;
+use crate::signal::Termination;
+use crate::{sandbox, sync};
+
+/// How long the final sync, and then the removal, may each take after a termination signal.
+pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What `--rm` does with its sandbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Disposal {
+    /// `ignored` describes the ignored paths that go with it, if there are any.
+    Remove {
+        ignored: String,
+    },
+    Keep(Reason),
+}
+
+/// Why a sandbox is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    Running,
+    Paused,
+    Held,
+    Conflict,
+    Unsynced,
+}
+
+impl Disposal {
+    pub(super) const REMOVE: Self = Self::Remove { ignored: String::new() };
+
+    /// Decides by the result of the final sync; `None` if sync is paused.
+    pub(super) fn after(synced: Option<v1::FolderSynced>) -> Self {
+        let Some(synced) = synced else { return Self::Keep(Reason::Paused) };
+        if !synced.held.is_empty() {
+            Self::Keep(Reason::Held)
+        } else if synced.lines.iter().any(|line| line.starts_with("conflict: ")) {
+            Self::Keep(Reason::Conflict)
+        } else if synced.only_there || !sync::is_whole(&synced) {
+            Self::Keep(Reason::Unsynced)
+        } else {
+            Self::Remove { ignored: synced.ignored }
+        }
+    }
+
+    /// Removes the sandbox or says why it stays. The exit code remains the command's either way.
+    /// `signalled`: a termination signal has come already.
+    pub(super) async fn carry_out(
+        self,
+        cluster: &Cluster,
+        found: &v1::Sandbox,
+        env: &Env,
+        signals: &mut Termination,
+        signalled: bool,
+    ) {
+        let name = sandbox::name(found);
+        let ignored = match self {
+            Self::Keep(reason) => return env.printer.warning(reason.explain(&name)),
+            Self::Remove { ignored } => human::printable(&ignored),
+        };
+        if !ignored.is_empty() {
+            env.printer.warning(format!("`--rm` discards ignored output: {ignored}"));
+        }
+        let deadline = async {
+            if !signalled {
+                signals.next().await;
+            }
+            tokio::time::sleep(CLEANUP_TIMEOUT).await;
+        };
+        let problem = tokio::select! {
+            removed = Box::pin(super::rm::remove(cluster, found, env)) => match removed {
+                Ok(_) => return,
+                Err(error) => format!("could not remove sandbox {name}: {error:#}"),
+            },
+            () = deadline => format!("interrupted before sandbox {name} was gone"),
+        };
+        env.printer.warning(format!("{problem}; `tow rm {name}` removes it"));
+    }
+}
+
+impl Reason {
+    fn explain(self, name: &str) -> String {
+        let sync = format!("tow sync --sandbox {name}");
+        let (why, next) = match self {
+            Self::Running => {
+                ("its command may still be running", format!("`tow attach {name}` attaches to it"))
+            }
+            Self::Paused => ("sync is paused", format!("`{sync} resume` brings its changes here")),
+            Self::Held => (
+                "it has the only copy of held files",
+                format!("`{sync}` lists them, `{sync} accept PATH` brings one here"),
+            ),
+            Self::Conflict => (
+                "files changed on both sides",
+                format!(
+                    "`{sync}` lists them, `{sync} resolve PATH --keep theirs` (or mine) settles one"
+                ),
+            ),
+            Self::Unsynced => {
+                ("some of its changes may not be synced", format!("`{sync}` tries again"))
+            }
+        };
+        format!(
+            "sandbox {name} was not removed: {why}. {next}, `tow rm {name}` removes the sandbox"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sandbox_is_kept_while_anything_is_held_conflicting_or_unsynced() {
+        let clean = v1::FolderSynced::default;
+        let with_line = |line: &str| Some(v1::FolderSynced { lines: vec![line.into()], ..clean() });
+        let held = vec![v1::HeldPath::default()];
+        let cases = [
+            (None, Reason::Paused),
+            (Some(v1::FolderSynced { held, ..clean() }), Reason::Held),
+            (with_line("conflict: a changed on both sides"), Reason::Conflict),
+            (with_line("not synced: a (permission denied)"), Reason::Unsynced),
+            (with_line("not synced yet: a (still being written)"), Reason::Unsynced),
+            (Some(v1::FolderSynced { only_there: true, ..clean() }), Reason::Unsynced),
+        ];
+        for (synced, reason) in cases {
+            assert_eq!(Disposal::after(synced), Disposal::Keep(reason));
+        }
+        assert_eq!(Disposal::after(with_line("stayed here: .env")), Disposal::REMOVE);
+    }
+}

@@ -1,0 +1,144 @@
+//! Signal handlers that are installed only while something listens.
+//!
+//! tokio never removes a handler, so every wait after the last listener would swallow the signal.
+//! Dropping the last [`Listener`] of a signal restores the action that the process started with.
+#![expect(unsafe_code, reason = "tokio has no way to uninstall a signal handler")]
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{io, mem, ptr};
+
+use rustix::process::Signal;
+use tokio::signal::unix::{self, SignalKind};
+
+/// The two actions of one signal.
+struct Actions {
+    listeners: usize,
+    original: libc::sigaction,
+    tokio: libc::sigaction,
+}
+
+fn actions() -> MutexGuard<'static, BTreeMap<i32, Actions>> {
+    static ACTIONS: Mutex<BTreeMap<i32, Actions>> = Mutex::new(BTreeMap::new());
+    ACTIONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the action of a signal, and installs `new`: one that this function returned for it.
+fn sigaction(number: i32, new: Option<&libc::sigaction>) -> io::Result<libc::sigaction> {
+    let new = new.map_or(ptr::null(), ptr::from_ref);
+    // SAFETY: all zeros is a valid `sigaction`. Both pointers are valid during the call, and `new`
+    // is null or an action that was installed for this signal before.
+    unsafe {
+        let mut old = mem::zeroed();
+        match libc::sigaction(number, new, &raw mut old) {
+            0 => Ok(old),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+}
+
+/// Receives one signal for as long as it lives.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    number: i32,
+    stream: unix::Signal,
+}
+
+impl Listener {
+    pub(crate) fn new(signal: Signal) -> io::Result<Self> {
+        let number = signal.as_raw();
+        let mut all = actions();
+        let original = sigaction(number, None)?;
+        let stream = unix::signal(SignalKind::from_raw(number))?;
+        let actions = match all.entry(number) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                new.insert(Actions { listeners: 0, original, tokio: sigaction(number, None)? })
+            }
+        };
+        sigaction(number, Some(&actions.tokio))?;
+        actions.listeners += 1;
+        Ok(Self { number, stream })
+    }
+
+    /// Waits for the signal and returns its number. Cancel-safe.
+    pub(crate) async fn recv(&mut self) -> i32 {
+        self.stream.recv().await;
+        self.number
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let Some(actions) = actions().get_mut(&self.number) {
+            actions.listeners -= 1;
+            if actions.listeners == 0 {
+                // It fails only for an invalid signal number.
+                let _ = sigaction(self.number, Some(&actions.original));
+            }
+        }
+    }
+}
+
+/// Receives the signals that ask a process to end: SIGINT, SIGTERM and SIGHUP.
+#[derive(Debug)]
+pub(crate) struct Termination {
+    interrupt: Listener,
+    terminate: Listener,
+    hangup: Listener,
+}
+
+impl Termination {
+    pub(crate) fn listen() -> io::Result<Self> {
+        Ok(Self {
+            interrupt: Listener::new(Signal::INT)?,
+            terminate: Listener::new(Signal::TERM)?,
+            hangup: Listener::new(Signal::HUP)?,
+        })
+    }
+
+    /// Whether a signal is one of the three.
+    pub(crate) fn includes(number: i32) -> bool {
+        [Signal::INT, Signal::TERM, Signal::HUP].iter().any(|signal| signal.as_raw() == number)
+    }
+
+    /// Waits for the next one and returns its number. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> i32 {
+        tokio::select! {
+            number = self.interrupt.recv() => number,
+            number = self.terminate.recv() => number,
+            number = self.hangup.recv() => number,
+        }
+    }
+
+    /// Runs `work` to its end, or until a signal comes: then the error is its number.
+    pub(crate) async fn or<T>(&mut self, work: impl Future<Output = T>) -> Result<T, i32> {
+        tokio::select! {
+            done = work => Ok(done),
+            number = self.next() => Err(number),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_handler_is_installed_only_while_a_listener_lives() {
+        // No other test uses this signal, and its default action is to ignore it.
+        let signal = Signal::URG;
+        let is_handled = || sigaction(signal.as_raw(), None).unwrap().sa_sigaction != libc::SIG_DFL;
+        for _ in 0..2 {
+            let (first, mut second) =
+                (Listener::new(signal).unwrap(), Listener::new(signal).unwrap());
+            drop(first);
+            assert!(is_handled());
+            rustix::process::kill_process(rustix::process::getpid(), signal).unwrap();
+            assert_eq!(second.recv().await, signal.as_raw());
+            drop(second);
+            assert!(!is_handled());
+        }
+    }
+}
