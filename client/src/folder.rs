@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use towline_proto::v1;
 
 use crate::error::Failure;
@@ -31,7 +31,7 @@ pub struct ProjectFolder {
 }
 
 /// What `towline.toml` says.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FolderConfig {
     /// An imported image, or `local`.
@@ -60,8 +60,15 @@ pub struct FolderConfig {
     pub ports: Vec<String>,
 }
 
+impl FolderConfig {
+    /// Returns `[env]` as `NAME=value`.
+    pub fn variables(&self) -> Vec<Vec<u8>> {
+        self.env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()).collect()
+    }
+}
+
 /// Size of a sandbox as a folder asks for it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ShapeConfig {
     /// Virtual CPUs.
@@ -83,6 +90,11 @@ impl ProjectFolder {
         let home = home.and_then(|home| fs::canonicalize(home).ok());
         refuse_wide(&path, home.as_deref())?;
         Self::at(&path)
+    }
+
+    /// Returns the folder of the working directory, if that can be a project folder.
+    pub fn current() -> Option<Self> {
+        Self::find(&std::env::current_dir().ok()?, crate::user::home().as_deref()).ok()
     }
 
     fn at(path: &Path) -> anyhow::Result<Self> {

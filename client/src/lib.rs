@@ -4,6 +4,7 @@
 //! (request, follow, result), `tunnel/` (bytes to and from a guest), `embedded.rs` (the cluster on
 //! this machine), `daemon/` (what goes on after `tow` returned).
 
+mod applied_config;
 pub mod cli;
 pub mod cluster;
 pub mod commands;

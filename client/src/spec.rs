@@ -3,6 +3,8 @@
 //! Only turns what was typed into a checked [`v1::SandboxSpec`]; whether a cluster can give it is
 //! the control plane's to say.
 
+pub(crate) mod edits;
+
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
@@ -126,7 +128,7 @@ impl SpecArgs {
         let (image, user) = self.image(config)?;
         let local = user.is_some();
         let mut env = if local { local_env() } else { Vec::new() };
-        env.extend(config.env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()));
+        env.extend(config.variables());
         Ok(v1::SandboxSpec {
             name: self.name.clone().unwrap_or_default(),
             image: Some(image),

@@ -24,7 +24,7 @@ use crate::output::human;
 use crate::tunnel::exec::{Dialer as _, Verdict, patience};
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::tunnel::{files, terminal};
-use crate::{config, env_vars, user};
+use crate::{config, env_vars};
 
 /// How many daemons are tried.
 const ATTEMPTS: u32 = 3;
@@ -38,8 +38,7 @@ const LOG_AFTER: Duration = Duration::from_secs(10);
 /// Returns the folder that `tow` was typed in, if a sandbox has been synchronised with it: a look
 /// at the file system only, so that `tow exec` elsewhere asks nobody.
 pub fn known_folder() -> Option<ProjectFolder> {
-    let cwd = std::env::current_dir().ok()?;
-    let folder = ProjectFolder::find(&cwd, user::home().as_deref()).ok()?;
+    let folder = ProjectFolder::current()?;
     mark(&folder.path).ok()?.exists().then_some(folder)
 }
 

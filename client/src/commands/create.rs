@@ -14,7 +14,7 @@ use crate::output::json;
 use crate::ports::{self, PortArgs};
 use crate::spec::SpecArgs;
 use crate::tunnel::guest::Guest;
-use crate::{git, local_image, sandbox, user};
+use crate::{applied_config, git, local_image, sandbox, user};
 
 /// Arguments of `tow create`.
 #[derive(Debug, Args)]
@@ -61,6 +61,9 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
         return told_of_all(&cluster, &made, args.no_wait, env).await;
     }
     let mut created = sandbox::create(&cluster, spec, &env.printer).await?;
+    if folder.is_some() {
+        applied_config::store(&created, &config)?;
+    }
     match args.no_wait {
         true => local_image::lend(&cluster, from_ref(&created), &env.printer).await?,
         false => created = sandbox::wait_running(&cluster, &created, &env.printer).await?,

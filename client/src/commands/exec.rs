@@ -12,7 +12,7 @@ use super::back;
 use crate::cluster::{Cluster, Start};
 use crate::commands::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::ProjectFolder;
+use crate::folder::{self, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
 use crate::output::human;
 use crate::ports::{self, AppearArgs};
@@ -21,7 +21,7 @@ use crate::tunnel::exec::{self, Dialer as _, Ended, ExecClient, How, Io};
 use crate::tunnel::feed;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{ids, sandbox, sync, user};
+use crate::{applied_config, ids, sandbox, sync, user};
 
 /// Arguments of `tow exec`.
 #[derive(Debug, Args)]
@@ -79,7 +79,7 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     };
     check(&start)?;
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
-    let (guest, synced) = reach(&args.name, args.no_sync, env).await?;
+    let (guest, synced) = Box::pin(reach(&args.name, args.no_sync, &mut start, env)).await?;
     let synced = synced.as_ref().map(|both| (&both.0, &both.1));
     let exec_id = ids::exec_id()?;
     let _kept = back::bring_in(&guest, synced, env).await?;
@@ -108,17 +108,40 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
 async fn reach<'a>(
     name: &str,
     no_sync: bool,
+    start: &mut v1::ExecStart,
     env: &'a Env,
 ) -> anyhow::Result<(Guest<'a>, Option<(v1::Sandbox, ProjectFolder)>)> {
-    let Some(folder) = sync::known_folder().filter(|_| !no_sync) else {
+    let known = sync::known_folder();
+    let syncs = known.is_some() && !no_sync;
+    let has_config = |folder: &ProjectFolder| folder.path.join(folder::FILE).exists();
+    let Some(folder) = known.or_else(|| ProjectFolder::current().filter(has_config)) else {
         return Ok((Guest::named(env, name).await?, None));
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
     let guest = Guest::of(env, cluster, &found)?;
-    let same = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() == Some(&folder);
+    if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
+        return Ok((guest, None));
+    }
+    apply_config(&guest, &found, &folder, start, env).await?;
     let running = sandbox::phase(&found) == v1::Phase::Running;
-    Ok((guest, (same && running).then_some((found, folder))))
+    Ok((guest, (syncs && running).then_some((found, folder))))
+}
+
+/// Gives a command the `[env]` of the folder's `towline.toml`, or refuses an edit of that file which
+/// the sandbox does not satisfy.
+pub(super) async fn apply_config(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    start: &mut v1::ExecStart,
+    env: &Env,
+) -> anyhow::Result<()> {
+    let config = folder.config()?;
+    Box::pin(applied_config::check(guest.daemon(), found, (folder, &config), None, env)).await?;
+    // Flags come later, and win.
+    start.env.splice(..0, config.variables());
+    check(start)
 }
 
 /// Refuses what no guest could start.

@@ -31,7 +31,7 @@ use crate::tunnel::exec::{self, Ended, ExecClient, Fate, How};
 use crate::tunnel::feed;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{git, ids, sandbox, sync, user};
+use crate::{applied_config, git, ids, sandbox, sync, user};
 
 /// Arguments of `tow run`.
 #[derive(Debug, Args)]
@@ -86,6 +86,7 @@ struct RunPlan {
     args: SpecArgs,
     spec: v1::SandboxSpec,
     folder: Option<ProjectFolder>,
+    config: FolderConfig,
     start: v1::ExecStart,
     tty: TtyArgs,
     ports: Vec<v1::PortMapping>,
@@ -112,8 +113,7 @@ impl RunPlan {
         let folder = folder.filter(|_| !(args.no_sync && always_new));
         let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
         spec.remove_on_exit = args.rm;
-        let mut env: Vec<Vec<u8>> =
-            config.env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()).collect();
+        let mut env = config.variables();
         env.extend(args.env.collect()?);
         let start = v1::ExecStart {
             argv: spec::argv(args.command),
@@ -144,6 +144,7 @@ impl RunPlan {
             remove: args.rm,
             sync: !args.no_sync && folder.is_some(),
             folder,
+            config,
         })
     }
 }
@@ -319,11 +320,23 @@ async fn find_or_create(
                 .code(crate::error::TOWLINE_FAILED)
                 .into());
         }
+        if let Some(folder) = &plan.folder {
+            let guest = Guest::of(env, cluster.clone(), &found)?;
+            let file = (folder, &plan.config);
+            Box::pin(applied_config::check(guest.daemon(), &found, file, Some(&plan.args), env))
+                .await?;
+        }
         return Ok(found);
     }
     let folder = plan.folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
     let spec = v1::SandboxSpec { git: git::identity(folder).await, ..plan.spec.clone() };
     let created = sandbox::create(cluster, spec, &env.printer).await?;
+    if plan.folder.is_some() {
+        applied_config::store(&created, &plan.config)?;
+        if !plan.sync {
+            sync::fork::mark_no_sync(&created)?;
+        }
+    }
     env.printer.hint(format!("made sandbox {}", sandbox::name(&created)));
     if let Some(folder) = &plan.folder
         && let Some(repository) = folder.repository_elsewhere()

@@ -4,7 +4,7 @@ use clap::Args;
 use towline_proto::v1;
 
 use super::back;
-use super::exec::{finish, start_and_follow};
+use super::exec::{apply_config, finish, start_and_follow};
 use super::run::named_or_here;
 use crate::cluster::{Cluster, Start};
 use crate::commands::Env;
@@ -48,7 +48,6 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     args.forward.check().await?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = named_or_here(&cluster, args.name.as_deref()).await?;
-    let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     let terminal = args.tty.terminal();
     let mut start = v1::ExecStart {
         argv: shell(&found),
@@ -58,8 +57,14 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
         ..Default::default()
     };
     let io = args.tty.io(start.terminal.is_some());
-    let guest = Guest::of(env, cluster, &found)?;
-    let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| !args.no_sync);
+    let guest = Guest::of(env, cluster.clone(), &found)?;
+    let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
+    if let Some(folder) = folder.as_ref().filter(|it| ProjectFolder::current().as_ref() == Some(it))
+    {
+        apply_config(&guest, &found, folder, &mut start, env).await?;
+    }
+    let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
+    let folder = folder.filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _kept = back::bring_in(&guest, synced, env).await?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;

@@ -14,15 +14,19 @@ use crate::commands::Env;
 use crate::config::write_private;
 use crate::error::Failure;
 use crate::folder::ProjectFolder;
-use crate::sandbox;
 use crate::tunnel::files;
 use crate::tunnel::guest::Guest;
+use crate::{applied_config, sandbox};
 
 /// An empty file in the state directory of a fork.
 const MARKER: &str = "fork";
 
 /// Files of a state directory that a fork inherits.
-const INHERITED: [&str; 1] = ["state"];
+const INHERITED: [&str; 2] = [SYNC_STATE, applied_config::FILE];
+const SYNC_STATE: &str = "state";
+
+/// An empty file in the state directory of a sandbox that `tow run --no-sync` made.
+const NO_SYNC_MARKER: &str = "no-sync";
 
 /// Whether a sandbox is a fork. The marker also covers one whose origin a recovery has lost.
 pub fn is_fork(found: &v1::Sandbox) -> bool {
@@ -38,6 +42,11 @@ pub(crate) fn is_marked(state: &Path) -> bool {
 /// Marks a state directory as a fork's.
 pub(crate) fn mark(state: &Path) -> anyhow::Result<()> {
     write(&state.join(MARKER), b"")
+}
+
+/// Notes that a sandbox was made without the folder's files, so that forking it uploads none.
+pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> anyhow::Result<()> {
+    write(&files::state_directory(&found.id)?.join(NO_SYNC_MARKER), b"")
 }
 
 fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
@@ -81,7 +90,9 @@ impl Inheritance {
         folder: &ProjectFolder,
         env: &Env,
     ) -> anyhow::Result<Self> {
-        if super::before(guest, source, folder, env).await?.is_empty() {
+        let state = files::state_directory(&source.id)?;
+        let has_no_files = state.join(NO_SYNC_MARKER).exists() && !state.join(SYNC_STATE).exists();
+        if has_no_files || super::before(guest, source, folder, env).await?.is_empty() {
             return Self::read(source);
         }
         // The daemon saves the state when it ends a session.
