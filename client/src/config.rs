@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::env_vars;
+use crate::output::human;
+use crate::{env_vars, small_file};
 
 /// Name of the context that `tow up` writes.
 pub const EMBEDDED: &str = "embedded";
@@ -104,7 +105,7 @@ impl Config {
     /// Reads the file; a missing one is an empty configuration.
     pub fn load() -> Result<Self, ConfigError> {
         let path = path()?;
-        let text = match fs::read_to_string(&path) {
+        let text = match small_file::read_config(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(source) => return Err(ConfigError::Io { what: "read", path, source }),
@@ -141,11 +142,13 @@ impl Config {
         match self.context.get(&wanted) {
             Some(context) => Ok(Some((wanted, context))),
             None => Err(ConfigError::UnknownContext {
-                name: wanted,
+                name: human::excerpt(&wanted),
                 path: path()?,
                 known: match self.context.is_empty() {
                     true => "none".into(),
-                    false => self.context.keys().cloned().collect::<Vec<_>>().join(", "),
+                    false => {
+                        human::excerpt(&self.context.keys().cloned().collect::<Vec<_>>().join(", "))
+                    }
                 },
             }),
         }

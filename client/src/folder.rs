@@ -14,10 +14,13 @@ use serde::{Deserialize, Serialize};
 use towline_proto::v1;
 
 use crate::error::Failure;
-use crate::nearest;
+use crate::{nearest, small_file};
 
 /// Name of the folder's file.
 pub const FILE: &str = "towline.toml";
+
+/// Bytes of a string in it, but for the values under `[env]`: errors repeat these strings.
+const VALUE_MAX: usize = 1024;
 
 /// A project folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +67,38 @@ impl FolderConfig {
     /// Returns `[env]` as `NAME=value`.
     pub fn variables(&self) -> Vec<Vec<u8>> {
         self.env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()).collect()
+    }
+
+    /// Returns the first key with a string over [`VALUE_MAX`].
+    fn too_long(&self) -> Option<&'static str> {
+        let Self {
+            image,
+            policy,
+            shape: ShapeConfig { cpus: _, memory, disk },
+            timeout,
+            on_node_loss,
+            pool,
+            node_labels,
+            priority,
+            env,
+            ports,
+        } = self;
+        let names: Vec<String> = env.keys().cloned().collect();
+        let strings = [
+            ("image", image.as_slice()),
+            ("policy", policy.as_slice()),
+            ("shape.memory", memory.as_slice()),
+            ("shape.disk", disk.as_slice()),
+            ("timeout", timeout.as_slice()),
+            ("on_node_loss", on_node_loss.as_slice()),
+            ("pool", pool.as_slice()),
+            ("node_labels", node_labels.as_slice()),
+            ("priority", priority.as_slice()),
+            ("a name under [env]", names.as_slice()),
+            ("ports", ports.as_slice()),
+        ];
+        let found = strings.iter().find(|(_, all)| all.iter().any(|it| it.len() > VALUE_MAX));
+        found.map(|(key, _)| *key)
     }
 }
 
@@ -124,7 +159,7 @@ impl ProjectFolder {
     /// Returns where its git repository is, if that is outside of it: the folder is a worktree of another
     /// one, or a submodule.
     pub fn repository_elsewhere(&self) -> Option<PathBuf> {
-        let text = fs::read_to_string(self.path.join(".git")).ok()?;
+        let text = small_file::read_config(&self.path.join(".git")).ok()?;
         let said = text.strip_prefix("gitdir:")?.trim();
         let repository = fs::canonicalize(self.path.join(said)).ok()?;
         (!repository.starts_with(&self.path)).then_some(repository)
@@ -145,7 +180,7 @@ impl ProjectFolder {
     /// Reads its `towline.toml`; a missing one asks for nothing.
     pub fn config(&self) -> anyhow::Result<FolderConfig> {
         let path = self.path.join(FILE);
-        let text = match fs::read_to_string(&path) {
+        let text = match small_file::read_config(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(FolderConfig::default());
@@ -155,10 +190,13 @@ impl ProjectFolder {
                 return Err(Failure::new(text).because(error).into());
             }
         };
-        toml::from_str(&text).map_err(|error| {
-            let text = format!("`{}`: {}", path.display(), nearest::explain_toml(&error));
-            Failure::usage(text).into()
-        })
+        let invalid = |why: String| Failure::usage(format!("`{}`: {why}", path.display()));
+        let config: FolderConfig =
+            toml::from_str(&text).map_err(|error| invalid(nearest::explain_toml(&error)))?;
+        match config.too_long() {
+            Some(key) => Err(invalid(format!("{key}: longer than {VALUE_MAX} bytes")).into()),
+            None => Ok(config),
+        }
     }
 }
 

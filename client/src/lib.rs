@@ -29,6 +29,7 @@ pub mod registry_login;
 pub mod sandbox;
 pub mod session;
 mod signal;
+mod small_file;
 pub mod spec;
 pub mod sync;
 pub mod tunnel;

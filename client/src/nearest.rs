@@ -2,16 +2,27 @@
 //!
 //! Pure text; nothing here decides anything.
 
-/// Explains a TOML error in one or two lines; an unknown key names the nearest known one.
+use crate::output::human;
+
+/// Bytes of a parser's report that quotes the faulty line; a longer one is reduced to its position.
+const REPORT_MAX: usize = 600;
+
+/// Explains a TOML error in a few short lines; an unknown key names the nearest known one.
 pub fn explain_toml(error: &toml::de::Error) -> String {
     let message = error.message();
-    match unknown_field(message) {
-        Some((got, known)) => match nearest(got, &known) {
+    if let Some((got, known)) = unknown_field(message) {
+        let got = human::excerpt(got);
+        return match nearest(&got, &known) {
             Some(near) => format!("unknown key `{got}`: did you mean `{near}`?"),
-            None => format!("unknown key `{got}` (known: {})", known.join(", ")),
-        },
-        None => error.to_string().trim_end().to_owned(),
+            None => format!("unknown key `{got}` (known: {})", human::excerpt(&known.join(", "))),
+        };
     }
+    let report = error.to_string();
+    if report.len() <= REPORT_MAX {
+        return report.trim_end().lines().map(human::printable).collect::<Vec<_>>().join("\n");
+    }
+    let position = report.lines().next().unwrap_or_default();
+    format!("{}: {}", human::excerpt(position), human::excerpt(message))
 }
 
 /// Takes serde's "unknown field `x`, expected one of `a`, `b`" apart.

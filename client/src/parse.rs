@@ -3,6 +3,8 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
+use crate::output::human;
+
 /// Parses a size as docker takes it (`512m`, `2g`, bytes without a unit; also `2GiB`) and returns
 /// mebibytes, rounded up.
 pub fn size_mib(text: &str) -> Result<u64, String> {
@@ -65,10 +67,13 @@ pub fn env(
     let bytes = text.as_bytes();
     let name = bytes.split(|&b| b == b'=').next().unwrap_or_default();
     if name.is_empty() {
-        return Err(format!("`{}` has no variable name", text.to_string_lossy()));
+        return Err(format!("`{}` has no variable name", human::excerpt(&text.to_string_lossy())));
     }
     if bytes.contains(&0) {
-        return Err(format!("`{}` holds a NUL byte", text.to_string_lossy()));
+        return Err(format!(
+            "`{}` holds a NUL byte",
+            human::excerpt(&String::from_utf8_lossy(name))
+        ));
     }
     if name.len() < bytes.len() {
         return Ok(Some(bytes.to_vec()));
@@ -81,11 +86,23 @@ pub fn env_file(
     text: &[u8],
     lookup: impl Fn(&OsStr) -> Option<OsString>,
 ) -> Result<Vec<Vec<u8>>, String> {
+    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
+        return Err("it is UTF-16: save it as UTF-8".into());
+    }
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let mut all = Vec::new();
     for (number, line) in text.split(|&b| b == b'\n').enumerate() {
         let line = line.strip_suffix(b"\r").unwrap_or(line).trim_ascii_start();
         if line.is_empty() || line.starts_with(b"#") {
             continue;
+        }
+        let name = line.split(|&b| b == b'=').next().unwrap_or_default();
+        if name.iter().any(|b| matches!(b, b' ' | b'\t')) {
+            return Err(format!(
+                "line {}: the name `{}` contains white space: write NAME=value, without `export`",
+                number + 1,
+                human::excerpt(&String::from_utf8_lossy(name))
+            ));
         }
         let line = OsString::from_vec(line.to_vec());
         let parsed =
@@ -162,6 +179,16 @@ mod tests {
         let file = env_file(b"# c\n\nA=1\r\n  B= 2\nHERE\n", lookup).unwrap();
         assert_eq!(file, [&b"A=1"[..], b"B= 2", b"HERE=x=y"]);
         assert!(env_file(b"A=1\n=2\n", lookup).unwrap_err().starts_with("line 2"));
+    }
+
+    #[test]
+    fn an_env_file_may_have_a_byte_order_mark_but_no_white_space_in_a_name() {
+        let parse = |text: &[u8]| env_file(text, |_| None);
+        assert_eq!(parse(b"\xef\xbb\xbfA=1 2\n").unwrap(), [b"A=1 2"]);
+        for text in [&b"export A=1"[..], b"A =1", b"A\tB"] {
+            assert!(parse(text).unwrap_err().contains("white space"));
+        }
+        assert!(parse(b"\xff\xfeA\0=\0").unwrap_err().contains("UTF-16"));
     }
 
     #[test]

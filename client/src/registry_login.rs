@@ -17,14 +17,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use towline_proto::v1::RegistryCredentials;
 
-use crate::env_vars;
-use crate::user;
+use crate::{env_vars, small_file, user};
 
 /// Bytes of a configuration file.
 const CONFIG_MAX: u64 = 4 << 20;
 /// Bytes of a helper's answer, and how long it may take: some ask the user to unlock something.
 const ANSWER_MAX: u64 = 64 << 10;
 const HELPER_MAX: Duration = Duration::from_secs(60);
+/// Bytes of a helper's name, which errors repeat.
+const HELPER_NAME_MAX: usize = 200;
 /// What Docker Hub is called in configurations since before it had a name of its own.
 const HUB: &str = "docker.io";
 const HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -99,13 +100,15 @@ async fn in_file(
     repository: &str,
 ) -> Result<Option<RegistryCredentials>, LoginError> {
     let failed = |source| LoginError::Read { path: path.clone(), source };
-    let file = match tokio::fs::File::open(&path).await {
-        Ok(file) => file,
+    let reading = tokio::task::spawn_blocking({
+        let path = path.clone();
+        move || small_file::read(&path, CONFIG_MAX)
+    });
+    let bytes = match reading.await.map_err(|error| failed(error.into()))? {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };
-    let mut bytes = Vec::new();
-    file.take(CONFIG_MAX).read_to_end(&mut bytes).await.map_err(failed)?;
     let config = Config::parse(&bytes)?;
     if let Some(helper) = config.helper(registry)
         && let Some(found) = ask(&helper, registry).await?
@@ -160,7 +163,8 @@ impl Config {
         let name = own.map_or(&self.creds_store, |(_, name)| name);
         // Part of a program's name, which is looked up in PATH.
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        (!name.is_empty() && name.chars().all(plain)).then(|| format!("docker-credential-{name}"))
+        ((1..=HELPER_NAME_MAX).contains(&name.len()) && name.chars().all(plain))
+            .then(|| format!("docker-credential-{name}"))
     }
 
     /// Returns the login that the file itself holds; that of the longest name wins.

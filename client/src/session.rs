@@ -330,7 +330,7 @@ impl Session {
 }
 
 fn read(context: &str, path: &Path) -> Result<String, SessionError> {
-    fs::read_to_string(path).map_err(|source| cannot("read", context, path, source))
+    crate::small_file::read_config(path).map_err(|source| cannot("read", context, path, source))
 }
 
 fn cannot(what: &'static str, context: &str, path: &Path, source: io::Error) -> SessionError {
@@ -486,7 +486,7 @@ fn look_after(session: &Arc<Session>) {
 
 fn find(config: &Path, name: &str) -> Result<(String, Context), SessionError> {
     let invalid = |message: String| ConfigError::Invalid { path: config.into(), message };
-    let text = fs::read_to_string(config).map_err(|source| ConfigError::Io {
+    let text = crate::small_file::read_config(config).map_err(|source| ConfigError::Io {
         what: "read",
         path: config.into(),
         source,
@@ -499,7 +499,10 @@ fn find(config: &Path, name: &str) -> Result<(String, Context), SessionError> {
     };
     match parsed.context.remove(&name) {
         Some(context) => Ok((name, context)),
-        None => Err(invalid(format!("it has no context `{name}`")).into()),
+        None => {
+            Err(invalid(format!("it has no context `{}`", crate::output::human::excerpt(&name)))
+                .into())
+        }
     }
 }
 

@@ -16,10 +16,12 @@ use crate::env_vars;
 use crate::error::Failure;
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::output::human;
-use crate::{parse, user};
+use crate::{parse, small_file, user};
 
 /// Name that means the laptop's own system as the image.
 pub const LOCAL: &str = "local";
+/// Bytes of an env file: as much as a command's arguments and environment may have together.
+const ENV_FILE_MAX: u64 = towline_proto::limits::ARGV_ENV_MAX as u64;
 /// Where programs are in any Linux system.
 const SYSTEM_PATH: &[&str] =
     &["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
@@ -338,7 +340,7 @@ impl EnvArgs {
         let lookup = |name: &std::ffi::OsStr| std::env::var_os(name);
         let mut all = Vec::new();
         for path in &self.env_file {
-            let text = std::fs::read(path).map_err(|error| {
+            let text = small_file::read(path, ENV_FILE_MAX).map_err(|error| {
                 Failure::usage(format!("could not read `{}`", path.display())).because(error)
             })?;
             let parsed = parse::env_file(&text, lookup)

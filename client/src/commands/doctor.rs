@@ -188,7 +188,7 @@ fn certificate(layout: &Layout) -> Check {
         },
         Err(error) => return Check::missing(NAME, error.to_string(), "mend or remove that file"),
     };
-    let wrong = match std::fs::read_to_string(&context.cert_file) {
+    let wrong = match crate::small_file::read_config(&context.cert_file) {
         Err(error) => format!("`{}`: {error}", context.cert_file.display()),
         Ok(pem) => match CertificateInfo::from_pem(&pem) {
             Err(error) => format!("`{}`: {error}", context.cert_file.display()),

@@ -129,7 +129,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
 
 fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {
     let path = layout.user_node_config();
-    let text = match fs::read_to_string(&path) {
+    let text = match crate::small_file::read_config(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
         Err(error) => {

@@ -91,7 +91,7 @@ async fn cluster_id(admin: &mut Admin) -> anyhow::Result<String> {
 }
 
 fn is_fresh(context: &Context, cluster_id: &str) -> bool {
-    let Ok(pem) = std::fs::read_to_string(&context.cert_file) else { return false };
+    let Ok(pem) = crate::small_file::read_config(&context.cert_file) else { return false };
     let fresh = CertificateInfo::from_pem(&pem).is_ok_and(|info| {
         SystemTime::now() < info.half_life() && info.identity.cluster() == cluster_id
     });

@@ -37,6 +37,11 @@ pub fn shortened(text: &str, max: usize) -> String {
     }
 }
 
+/// Returns as much of an input as an error message may repeat.
+pub fn excerpt(text: &str) -> String {
+    printable(&shortened(text, 200))
+}
+
 /// Returns `1.5 GiB` for mebibytes.
 pub fn mib(mib: u64) -> String {
     bytes(mib << 20)

@@ -111,3 +111,36 @@ fn down_without_a_cluster_is_not_an_error() {
     assert!(output.status.success());
     assert!(text(&output.stdout).contains("down already"));
 }
+
+#[test]
+fn oversized_and_junk_files_are_refused_in_a_few_lines() {
+    let home = Home::new();
+    let folder = home.folder("project");
+    let (project, env_file) = (folder.join("towline.toml"), folder.join("variables"));
+    let config = home.folder("XDG_CONFIG_HOME/towline").join("config.toml");
+    // Should a file be accepted, the unknown context ends the command.
+    let run = ["--context", "none", "run", "--env-file", "variables", "--", "true"];
+    let long = "x".repeat(200_000);
+    let cases = [
+        (&project, "#".repeat(2 << 20), "limit of 1 MiB"),
+        (&config, "#".repeat(2 << 20), "limit of 1 MiB"),
+        (&env_file, "#".repeat(3 << 20), "limit of 2 MiB"),
+        (&project, long.clone(), "line 1"),
+        (&project, "? ".repeat(100_000), "line 1"),
+        (&project, format!("{long} = 1"), "unknown key"),
+        (&project, format!("shape.cpus = '{long}'"), "line 1"),
+        (&project, format!("shape.memory = '{long}'"), "shape.memory"),
+        (&config, long.clone(), "line 1"),
+        (&env_file, format!("={long}"), "line 1"),
+        (&env_file, "\0".repeat(200_000), "NUL"),
+    ];
+    for (path, content, words) in cases {
+        for other in [&project, &config, &env_file] {
+            std::fs::write(other, "").unwrap();
+        }
+        std::fs::write(path, content).unwrap();
+        let error = text(&home.tow(&folder, &run).stderr);
+        assert!(error.len() < 1500, "{}: {} bytes for `{words}`", path.display(), error.len());
+        assert!(error.contains(words), "{}: {error}", path.display());
+    }
+}
