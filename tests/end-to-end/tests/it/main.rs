@@ -3,6 +3,7 @@
 mod diff;
 mod drain;
 mod fleet;
+mod folder_safety;
 mod images;
 mod isolation;
 mod kills;
