@@ -1,8 +1,9 @@
 //! Checks what a client asks for before it becomes a command: bounds, names, what this version does
 //! not do. Left out: whether it fits (`placement`) and whether the name is free (the applier).
 
+use prost::Message;
 use towline_proto::labels;
-use towline_proto::limits::ARGV_ENV_MAX;
+use towline_proto::limits::SPEC_BYTES_MAX;
 use towline_proto::v1::{self, Isolation, OnNodeLoss, Priority, SandboxSpec, image_ref::Source};
 
 use crate::gpus::{GPUS_MAX, WHOLE};
@@ -23,6 +24,12 @@ const GIT_TEXT_MAX: usize = 256;
 const TEXT_MAX: usize = 512;
 /// Most groups of a user, as Linux bounds them.
 const GROUPS_MAX: usize = 65536;
+/// Longest `NAME=value` that Linux passes to a program (`MAX_ARG_STRLEN` less the NUL).
+const ENV_ENTRY_MAX: usize = (128 << 10) - 1;
+/// Linux counts a NUL and a pointer with each environment entry.
+const ENV_ENTRY_OVERHEAD: usize = 9;
+/// Size of the environment as Linux counts it. The other half of its limit is left for arguments.
+const ENV_BYTES_MAX: usize = 1 << 20;
 /// Longest name of a pool.
 const POOL_MAX: usize = 63;
 /// Most models of GPUs that one request allows, and the longest name of one.
@@ -69,6 +76,7 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Want, Refusal> {
     if Priority::try_from(spec.priority).is_err() {
         return Err(Refusal::invalid("this priority is unknown to this version: upgrade it"));
     }
+    check_size(spec)?;
     let want = Want::new(spec);
     // It says where the sandbox may be placed, and is not kept: older members would not keep it.
     if let Some(Source::Local(image)) = spec.image.as_mut().and_then(|it| it.source.as_mut()) {
@@ -225,14 +233,35 @@ fn check_git(git: Option<&v1::GitIdentity>) -> Result<(), Refusal> {
     Ok(())
 }
 
+fn check_size(spec: &SandboxSpec) -> Result<(), Refusal> {
+    let size = spec.encoded_len();
+    if size <= SPEC_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "the sandbox's settings have {size} bytes; the limit is {SPEC_BYTES_MAX}: use a smaller \
+         environment or fewer groups"
+    )))
+}
+
 fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
-    let total: usize = env.iter().map(|entry| entry.len() + 1).sum();
-    if total > ARGV_ENV_MAX {
+    let total: usize = env.iter().map(|entry| entry.len() + ENV_ENTRY_OVERHEAD).sum();
+    if total > ENV_BYTES_MAX {
         return Err(Refusal::invalid(format!(
-            "the environment has {total} bytes; at most {ARGV_ENV_MAX} are allowed"
+            "the environment has {total} bytes; the limit is {ENV_BYTES_MAX}: put large values in \
+             files"
         )));
     }
     for entry in env {
+        if entry.len() > ENV_ENTRY_MAX {
+            let name = entry.split(|b| *b == b'=').next().unwrap_or_default();
+            return Err(Refusal::invalid(format!(
+                "environment variable `{}` has {} bytes; the limit is {ENV_ENTRY_MAX}: put the \
+                 value in a file",
+                shown(&String::from_utf8_lossy(name)),
+                entry.len()
+            )));
+        }
         if entry.contains(&0) || entry.iter().position(|b| *b == b'=').is_none_or(|at| at == 0) {
             return Err(Refusal::invalid(format!(
                 "environment entry `{}` is not NAME=value",
@@ -249,6 +278,8 @@ fn shown(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     fn spec() -> SandboxSpec {
@@ -295,5 +326,37 @@ mod tests {
         assert!(check_key(b"").is_err());
         assert!(check_key(&[1; 16]).is_ok());
         assert!(check_key(&[1; 65]).is_err());
+    }
+
+    fn env(count: usize, len: usize) -> Vec<Vec<u8>> {
+        (0..count).map(|n| format!("V{n}={}", "x".repeat(len)).into_bytes()).collect()
+    }
+
+    #[test]
+    fn an_oversized_environment_is_refused_with_the_limit() {
+        check_spec(&mut SandboxSpec { env: env(10, 100_000), ..spec() }).unwrap();
+        let total = refused(|s| s.env = env(11, 100_000));
+        assert!(total.contains("environment") && total.contains("limit is 1048576"), "{total}");
+        let one = refused(|s| s.env = env(1, 140_000));
+        assert!(one.contains("`V0`") && one.contains("limit is 131071"), "{one}");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+
+        /// The node agent's tests show that a spec of this size can be sent to a guest.
+        #[test]
+        fn an_admitted_spec_is_never_oversized(
+            total in 0usize..2 << 20,
+            len in prop_oneof![8usize..64, 1000usize..140_000],
+            groups in prop_oneof![Just(0), 0usize..70_000],
+        ) {
+            let user = Some(v1::User { groups: vec![u32::MAX; groups], ..Default::default() });
+            let mut spec = SandboxSpec { env: env(total / (len + 16), len), user, ..spec() };
+            match check_spec(&mut spec) {
+                Ok(_) => prop_assert!(spec.encoded_len() <= SPEC_BYTES_MAX),
+                Err(refusal) => prop_assert!(refusal.message.len() < 300),
+            }
+        }
     }
 }
