@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use towline_link::config_file::{self, CONFIG_BYTES_MAX, shorten};
 use towline_link::identity::check_name;
 use towline_proto::labels;
 
@@ -248,14 +249,16 @@ struct File {
 impl Config {
     /// Reads and checks the file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path)
+        let text = config_file::read(path, CONFIG_BYTES_MAX)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
         Self::parse(path, &text)
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let parse = |reason: String| ConfigError::Parse { path: path.into(), reason };
-        let value = |reason: String| ConfigError::Value { path: path.into(), reason };
+        let parse =
+            |reason: String| ConfigError::Parse { path: path.into(), reason: shorten(&reason) };
+        let value =
+            |reason: String| ConfigError::Value { path: path.into(), reason: shorten(&reason) };
         let table: toml::Table = text.parse().map_err(|e: toml::de::Error| parse(e.to_string()))?;
         if let Some((key, nearest)) = unknown_key(&table) {
             return Err(ConfigError::UnknownKey { path: path.into(), key, nearest });
@@ -419,7 +422,9 @@ fn default_guest_agent() -> PathBuf {
 fn unknown_key(table: &toml::Table) -> Option<(String, &'static str)> {
     let unknown = |table: &toml::Table, known: &'static [&'static str]| {
         let key = table.keys().find(|key| !known.contains(&key.as_str()))?;
-        Some((key.clone(), nearest(key, known)))
+        let key = shorten(key);
+        let nearest = nearest(&key, known);
+        Some((key, nearest))
     };
     let egress = table.get("egress").and_then(toml::Value::as_table);
     let allow = egress.and_then(|egress| egress.get("allow")).and_then(toml::Value::as_array);
@@ -496,5 +501,15 @@ mod tests {
         assert!(error("ready_guests = 1\nguest_console = true").contains("has no console"));
         let error = Config::parse(Path::new("f"), "data_dir = \"/d\"").unwrap_err();
         assert!(error.to_string().contains("`name` is missing"));
+    }
+
+    #[test]
+    fn an_oversized_file_or_line_gets_a_short_error() {
+        let endless = crate::chain(&Config::load(Path::new("/dev/zero")).unwrap_err());
+        assert!(endless.contains("limit of 1024 KiB"), "{endless}");
+        let junk = "x".repeat(100_000);
+        for line in [junk.clone(), format!("{junk} = 1"), format!("accel = '{junk}'")] {
+            assert!(error(&line).len() < 2000);
+        }
     }
 }

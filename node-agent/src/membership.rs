@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use towline_link::authority::{CaCertificate, write_private};
+use towline_link::config_file::{self, TOKEN_BYTES_MAX};
 use towline_link::enroll::{self, EnrollError, JoinToken};
 use towline_link::identity::{CertificateInfo, Identity, LeafKey, Role};
 use towline_link::retry::{Backoff, RetryPolicy};
@@ -118,7 +119,7 @@ impl Membership {
 
     async fn enroll(config: &Config, endpoint: &str, dir: &Path) -> Result<Self, MembershipError> {
         let path = config.token_file.clone().ok_or(MembershipError::NoToken)?;
-        let token = std::fs::read_to_string(&path)
+        let token = config_file::read(&path, TOKEN_BYTES_MAX)
             .map_err(|source| MembershipError::Token { path, source })?;
         let token: JoinToken = token.parse().map_err(MembershipError::Enroll)?;
         let (key, former) = match Self::former(dir) {

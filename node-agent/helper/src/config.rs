@@ -2,6 +2,7 @@
 //! an error, and what it lists is all that is ever started.
 
 use std::fs;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +18,10 @@ const UIDS_FIRST: u32 = 0x7000_0000;
 const UIDS_COUNT: u32 = 4096;
 /// What people and system services have.
 const UIDS_MIN: u32 = 100_000;
+/// Size limit of the file.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// An error may quote a line of any length.
+const ERROR_CHARS_MAX: usize = 1000;
 
 /// Says why a configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -70,9 +75,11 @@ struct File {
 impl Config {
     /// Reads and checks the file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        Self::parse(&text).map_err(|reason| ConfigError::Value { path: path.into(), reason })
+        let text = read(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
+        Self::parse(&text).map_err(|reason| {
+            let reason = reason.chars().take(ERROR_CHARS_MAX).collect();
+            ConfigError::Value { path: path.into(), reason }
+        })
     }
 
     fn parse(text: &str) -> Result<Self, String> {
@@ -100,6 +107,17 @@ impl Config {
         }
         Ok(Self { agent: (file.agent_uid, file.agent_gid), socket, programs, uids, cgroup })
     }
+}
+
+fn read(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        let message =
+            format!("it is over the limit of {} KiB; check the path", FILE_BYTES_MAX >> 10);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8 text"))
 }
 
 /// A program that only root can change.
@@ -157,5 +175,14 @@ mod tests {
         fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
         let text = format!("agent_uid = 1\nagent_gid = 1\nprograms = ['{}']", program.display());
         assert!(error(&text).contains("others than root"), "{}", error(&text));
+    }
+
+    #[test]
+    fn an_oversized_file_or_line_gets_a_short_error() {
+        let endless = read(Path::new("/dev/zero")).unwrap_err().to_string();
+        assert!(endless.contains("limit of 1024 KiB"), "{endless}");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "x".repeat(100_000)).unwrap();
+        assert!(Config::load(file.path()).unwrap_err().to_string().len() < 2000);
     }
 }
