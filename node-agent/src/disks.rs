@@ -64,6 +64,16 @@ pub fn replace(from: &Path, path: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
+/// Whether copies within the file system of `folder` share their blocks.
+pub(crate) fn has_reflinks(folder: &Path) -> bool {
+    let clone = || -> io::Result<()> {
+        let mut from = tempfile::tempfile_in(folder)?;
+        io::Write::write_all(&mut from, &[7; 4096])?;
+        Ok(ioctl_ficlone(tempfile::tempfile_in(folder)?, &from)?)
+    };
+    clone().is_ok()
+}
+
 /// A copy that is to become `path`.
 fn copy_beside(from: &Path, path: &Path) -> Result<NamedTempFile, DiskError> {
     let parent = path.parent().unwrap_or(Path::new("."));

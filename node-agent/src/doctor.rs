@@ -9,7 +9,7 @@ use towline_node_helper::client::Helper;
 
 use crate::config::{Config, VmmChoice};
 use crate::hypervisor::{cloud_hypervisor, confine, qemu};
-use crate::{capacity, chain, prepare, vm_driver};
+use crate::{capacity, chain, disks, prepare, vm_driver};
 
 /// Programs that the node agent runs, the Debian package of each, and what is not there without it.
 const PROGRAMS: &[(&str, &str, &str)] = &[
@@ -95,7 +95,8 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
     let mut checks = vec![processor(), kvm(helper_socket.is_some())];
     checks.extend(vmms(vmm, config.and_then(|config| config.cloud_hypervisor.clone())));
     checks.push(landlock(config.is_some_and(|config| config.landlock_required)));
-    checks.push(userfaultfd(helper_socket.is_some()));
+    // Programs that read `--json` may look for this name.
+    checks.push(Check::ok("userfaultfd", "not needed"));
     checks.push(helper(helper_socket));
     checks.extend(PROGRAMS.iter().map(|(name, package, without)| program(name, package, without)));
     checks.push(descriptors());
@@ -186,19 +187,6 @@ fn landlock(required: bool) -> Check {
     }
 }
 
-fn userfaultfd(by_helper: bool) -> Check {
-    const NAME: &str = "userfaultfd";
-    let is_there = || Path::new(cloud_hypervisor::USERFAULTFD).exists();
-    if cloud_hypervisor::has_userfaultfd() || (by_helper && is_there()) {
-        return Check::ok(NAME, "saved memory comes as it is used");
-    }
-    Check::note(
-        NAME,
-        "not for this user: a warm start or a copy under Cloud Hypervisor reads all of its memory",
-        "setfacl -m u:USER:rw /dev/userfaultfd",
-    )
-}
-
 /// Whether VMMs have users of their own.
 fn helper(socket: Option<&Path>) -> Check {
     const NAME: &str = "helper";
@@ -285,15 +273,9 @@ fn room(name: &'static str, path: &Path) -> Check {
 
 fn reflinks(data: &Path) -> Check {
     const NAME: &str = "reflinks";
-    let cloned = || -> std::io::Result<()> {
-        let mut from = tempfile::tempfile_in(existing(data))?;
-        std::io::Write::write_all(&mut from, &[7; 4096])?;
-        let to = tempfile::tempfile_in(existing(data))?;
-        Ok(rustix::fs::ioctl_ficlone(&to, &from)?)
-    };
-    match cloned() {
-        Ok(()) => Check::ok(NAME, "disks are copied at no cost"),
-        Err(_) => Check::note(
+    match disks::has_reflinks(existing(data)) {
+        true => Check::ok(NAME, "disks are copied at no cost"),
+        false => Check::note(
             NAME,
             "the file system of `data_dir` has none: a fork copies what its disk has in use",
             "XFS or Btrfs for `data_dir`, if sandboxes are forked often",

@@ -14,6 +14,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{NodeRegistered, Observed, ObservedBatch, Phase, node_report::Report};
 
 use crate::capacity::boottime;
+use crate::crashes;
 use crate::gates::Gates;
 use crate::machine::Machine;
 use crate::metrics::Asker;
@@ -130,10 +131,14 @@ impl Driver {
     async fn find(&self) -> anyhow::Result<Vec<Found>> {
         let machine = Arc::clone(&self.machine);
         let sandboxes = machine.store.sandboxes()?;
+        let crashed = crashes::take(&machine.store.crash_journal())?;
         let mut found = Vec::new();
         for sandbox in sandboxes {
             let one = match machine.store.sandbox(sandbox).record() {
-                Some(record) if record.assignment.sandbox == sandbox => {
+                Some(mut record) if record.assignment.sandbox == sandbox => {
+                    if crashed.contains(&sandbox) {
+                        machine.count_crash(&mut record).await;
+                    }
                     let vm = machine.found_vm(&record);
                     tracing::info!(%sandbox, ?vm, "sandbox found");
                     Found::Known { record: Box::new(record), vm }
@@ -274,7 +279,7 @@ impl Driver {
 
     fn begin(&mut self, sandbox: SandboxId, work: impl Future<Output = ()> + Send + 'static) {
         // What was there has told its end, or its run is over.
-        self.work.insert(sandbox, Task(tokio::spawn(work)));
+        self.work.insert(sandbox, Task(tokio::spawn(crashes::scope(Some(sandbox), work))));
     }
 
     /// Gives up what is being done for a sandbox, waits until it is given up, then does this.

@@ -3,7 +3,9 @@
 //!
 //! The source's workload is frozen by its guest agent, so that nothing of it runs in a copy before that
 //! knows that it is one; its VM is halted, memory and disk are saved, and it goes on, whatever
-//! happened. What lies under a fork's name is complete. The core says which are kept.
+//! happened: a fork never kills its source. What lies under a fork's name is complete. The core says which are kept.
+
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +17,7 @@ use std::time::Duration;
 
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use towline_node_core::{Failure, Fork};
 use towline_proto::ids::ForkId;
 use towline_proto::v1::{GuestCommand, SetClock, Thaw, guest_command::Command};
@@ -60,10 +62,11 @@ const MANIFEST: &str = "local.manifest";
 const MAKING: &str = ".new-";
 /// Halting a VM.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Writing all of a guest's memory, on a busy disk.
-const SAVE_MAX: Duration = Duration::from_secs(300);
-/// Letting it go on.
-const RESUME_MAX: Duration = Duration::from_secs(30);
+/// Writing all of a guest's memory, on a busy disk: shorter than the core's bound for a preparation.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(480);
+/// One attempt to resume it, and the pause before the next.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+const RESUME_RETRY: Duration = Duration::from_secs(1);
 
 /// A moment that copies can be made of.
 #[derive(Debug)]
@@ -81,6 +84,7 @@ impl Moment {
 
     /// Gives a sandbox this moment's disk, whatever it had. Blocks.
     pub fn give_disk(&self, to: &SandboxDir) -> Result<(), Failure> {
+        space::check(&self.dir, 0, &self.dir.join(UPPER))?;
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(no_disk)?;
         let (manifest, own) = (self.dir.join(MANIFEST), to.local_manifest());
         if manifest.exists() && !own.exists() {
@@ -210,6 +214,8 @@ impl Forks {
             .tempdir_in(&self.dir)
             .map_err(|error| not_saved(&error))?;
         let kept = source.save(fork.id, work.path()).await?;
+        let compacted = source.driver.compact(&work.path().join(SAVED)).await;
+        compacted.map_err(|error| not_saved(&error))?;
         self.seal(fork.id, work.path(), kept).map_err(|error| not_saved(&error))?;
         fs::rename(work.path(), self.path(fork.id)).map_err(|error| not_saved(&error))?;
         // It has another name by now.
@@ -257,6 +263,14 @@ impl Source {
                 "what it should be a copy of is paused: let it go on (`tow resume`), {AGAIN}"
             )));
         }
+        let shape = self.dir.record().and_then(|record| record.assignment.spec.shape);
+        let memory_mib = shape.unwrap_or_default().memory_mib;
+        space::check(
+            to,
+            self.driver.snapshot_bytes(&self.guest.vm, memory_mib),
+            &self.dir.upper(),
+        )?;
+        fs::write(self.dir.saving_marker(), "").map_err(|error| not_saved(&error))?;
         let frozen = self.guest.freeze(fork).await;
         self.guest.set_saved(true);
         let saved = match frozen {
@@ -265,20 +279,38 @@ impl Source {
                 "the workload of what it should be a copy of could not be frozen, {reason}: {AGAIN}"
             ))),
         };
-        let resumed = timeout(RESUME_MAX, self.guest.vm.resume()).await;
-        self.guest.set_saved(false);
+        if saved.is_err() {
+            // It may have filled the disk that the source is about to write to again.
+            let partial = to.to_owned();
+            let _ = tokio::task::spawn_blocking(move || fs::remove_dir_all(partial)).await;
+        }
+        self.resume().await;
+        saved
+    }
+
+    /// Resumes and thaws the source. Tries for as long as its VM lives: Cloud Hypervisor cannot cancel a
+    /// snapshot and answers nothing until it is written. `tow stop` and `tow rm` end the wait.
+    async fn resume(&self) {
+        let (sandbox, vm) = (self.guest.sandbox, &self.guest.vm);
+        loop {
+            let resumed = timeout(RESUME_TIMEOUT, vm.resume()).await;
+            // From now on a guest that does not answer is reported as `unknown`.
+            self.guest.set_saved(false);
+            if matches!(resumed, Ok(Ok(_))) || !vm.is_running() {
+                break;
+            }
+            tracing::warn!(%sandbox, ?resumed, "vm not resumed after a fork, trying again");
+            sleep(RESUME_RETRY).await;
+        }
+        let _ = fs::remove_file(self.dir.saving_marker());
         let clock = Command::SetClock(SetClock { unix_ns: unix_ns() });
-        let mut told = true;
         for command in [clock, Command::Thaw(Thaw {})] {
             let command = GuestCommand { command: Some(command) };
-            told &= self.guest.command_within(command, RESUME_MAX).await;
+            if !self.guest.command_within(command, RESUME_TIMEOUT).await {
+                // Its next guest link thaws it.
+                tracing::warn!(%sandbox, "guest takes no commands after a fork");
+            }
         }
-        if !told || !matches!(resumed, Ok(Ok(_))) {
-            let sandbox = self.guest.sandbox;
-            tracing::error!(%sandbox, ?resumed, "vm does not go on after it was saved: it is ended");
-            let _ = self.guest.vm.kill();
-        }
-        saved
     }
 
     async fn save_frozen(&self, to: &Path) -> Result<(), Failure> {
@@ -289,7 +321,7 @@ impl Source {
         let vm = &self.guest.vm;
         let paused = timeout(PAUSE_MAX, vm.pause()).await.map_err(bounded("halting its VM"))?;
         paused.map_err(|error| not_saved(&error))?;
-        let saved = timeout(SAVE_MAX, self.driver.save(vm, &to.join(SAVED))).await;
+        let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &to.join(SAVED))).await;
         let saved = saved.map_err(bounded("saving its memory"))?;
         saved.map_err(|error| not_saved(&error))?;
         let (from, to) = (self.dir.clone(), to.to_owned());

@@ -1,14 +1,17 @@
 //! What a guest is told once per boot: the sandbox's settings over those of its image, entropy from
 //! the operating system, the clock, and the secret that marks later sessions.
 
+use std::collections::HashSet;
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use prost::Message;
 use rustix::rand::{GetRandomFlags, getrandom};
 use sha2::{Digest, Sha256};
 use towline_images::ImageConfig;
 use towline_node_core::Assignment;
 use towline_proto::ids::ForkId;
+use towline_proto::limits::FRAME_BODY_MAX;
 use towline_proto::v1::{Become, GuestConfigure, Isolation, SandboxSpec};
 
 use crate::images::Image;
@@ -28,7 +31,7 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Makes the configuration.
+/// Makes the configuration; an `InvalidInput` error if it does not fit one frame.
 pub fn guest_configure(
     assignment: &Assignment,
     image: &Image,
@@ -37,7 +40,7 @@ pub fn guest_configure(
     let spec = &assignment.spec;
     let ImageConfig { env, user, workdir, entrypoint, cmd } = &image.config;
     let shape = spec.shape.unwrap_or_default();
-    Ok(GuestConfigure {
+    let configure = GuestConfigure {
         resync_marker: resync_marker.to_vec(),
         hostname: hostname(&spec.name),
         unix_ns: unix_ns(),
@@ -60,7 +63,17 @@ pub fn guest_configure(
             Isolation::Process => shape.memory_mib << 20,
         },
         git: spec.git.clone(),
-    })
+    };
+    let size = configure.encoded_len();
+    if size > FRAME_BODY_MAX {
+        let message = format!(
+            "the environment and other settings of the sandbox and its image have {size} bytes; \
+             the limit is {FRAME_BODY_MAX}: remove the sandbox (`tow rm`) and put large values in \
+             files"
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+    }
+    Ok(configure)
 }
 
 /// Who a copy is from now on.
@@ -100,12 +113,11 @@ fn environment(image: &[Vec<u8>], spec: &SandboxSpec) -> Vec<Vec<u8>> {
 
 /// The image's environment with the sandbox's over it, each name once.
 fn merged(image: &[Vec<u8>], sandbox: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let name = |entry: &[u8]| entry.split(|b| *b == b'=').next().map(<[u8]>::to_vec);
-    let mut env: Vec<Vec<u8>> = Vec::new();
-    for entry in image.iter().chain(sandbox) {
-        env.retain(|earlier| name(earlier) != name(entry));
-        env.push(entry.clone());
-    }
+    let mut names = HashSet::new();
+    let newest_first = image.iter().chain(sandbox).rev();
+    let unique = newest_first.filter(|&entry| names.insert(entry.split(|b| *b == b'=').next()));
+    let mut env: Vec<Vec<u8>> = unique.cloned().collect();
+    env.reverse();
     env
 }
 

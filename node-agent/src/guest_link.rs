@@ -20,6 +20,7 @@ use towline_streams::{
     FrameReader, FrameWriter, Incoming, Marker, MuxDriver, MuxHandle, MuxRecv, MuxSend, Priority,
 };
 
+use crate::crashes;
 use crate::hypervisor::{Vm, VmExit};
 
 /// How often the socket of a VMM that is just starting is tried.
@@ -198,10 +199,10 @@ impl GuestLink {
         let mut nonce = [0; 16];
         getrandom(&mut nonce, GetRandomFlags::empty()).map_err(io::Error::from)?;
         let (handle, mut incoming, driver) = MuxDriver::host(socket, markers, nonce);
-        let driver = Driver(tokio::spawn(async move {
+        let driver = Driver(tokio::spawn(crashes::scope(crashes::current(), async move {
             // Everybody who holds a part of the session is told the reason by it.
             let _ = driver.await;
-        }));
+        })));
         let (send, events, hello) = loop {
             let Some((send, recv)) = incoming.next().await else {
                 return Err(handle.ended().await.into());

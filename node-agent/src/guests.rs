@@ -24,6 +24,7 @@ use towline_proto::v1::{
 };
 use towline_streams::{FrameReader, Incoming, MuxHandle, MuxRecv, MuxSend};
 
+use crate::crashes;
 use crate::egress::SandboxEgress;
 use crate::gates::Refused;
 use crate::guest_link::{Control, GuestLink, GuestLinkError};
@@ -214,7 +215,7 @@ pub fn attend(guests: &Arc<Guests>, attendance: Attendance, link: GuestLink, ope
     let table = Arc::downgrade(guests);
     let mut attendants = guests.attendants.lock().unwrap_or_else(PoisonError::into_inner);
     while attendants.try_join_next().is_some() {}
-    attendants.spawn(async move {
+    attendants.spawn(crashes::scope(Some(guest.sandbox), async move {
         let exit = tokio::select! {
             exit = attendance.until_exit(&guest, link, opened, waiting) => exit,
             never = attendance.tell_notices() => match never {},
@@ -225,7 +226,7 @@ pub fn attend(guests: &Arc<Guests>, attendance: Attendance, link: GuestLink, ope
         let (sandbox, run, reason) = (guest.sandbox, guest.run, exit_reason(&exit));
         tracing::info!(%sandbox, run, reason, "vm ended");
         let _ = attendance.inputs.send(Input::VmExited { sandbox, run, reason }).await;
-    });
+    }));
 }
 
 /// An exit in words for people.
@@ -317,7 +318,7 @@ impl Attendance {
             guest.link.send_replace(None);
             drop(link);
             short = if since.elapsed() < LINK_LIFE_MIN { short + 1 } else { 0 };
-            link = match self.relink(short).await {
+            link = match self.relink(guest, short).await {
                 Ok(mut link) => {
                     // The order to go on was lost with the session, unless a fork is under way.
                     if link.hello.frozen && guest.orders.try_lock().is_ok() {
@@ -338,14 +339,23 @@ impl Attendance {
         }
     }
 
-    async fn relink(&self, short: u32) -> Result<GuestLink, GuestLinkError> {
+    async fn relink(&self, guest: &Guest, short: u32) -> Result<GuestLink, GuestLinkError> {
         tracing::debug!(sandbox = %self.sandbox, "guest link was cut, taking it up again");
         if short > SHORT_LINKS_MAX {
             let problem = "it ends each session as soon as it begins".to_owned();
             return Err(GuestLinkError::Protocol(problem));
         }
         sleep(RELINK_PAUSE).await;
-        let link = GuestLink::connect(&self.vm, self.secret, RELINK_MAX).await?;
+        let link = loop {
+            let saves = guest.is_saved.subscribe();
+            let link = GuestLink::connect(&self.vm, self.secret, RELINK_MAX).await;
+            // A guest that was halted for a fork meanwhile could not answer.
+            let was_halted =
+                saves.has_changed().unwrap_or(false) || guest.orders.try_lock().is_err();
+            if !(was_halted && matches!(link, Err(GuestLinkError::TimedOut { .. }))) {
+                break link?;
+            }
+        };
         if !link.hello.configured {
             return Err(GuestLinkError::BeganAnew);
         }
@@ -389,7 +399,8 @@ impl Attendance {
             while opened.try_join_next().is_some() {}
             // One too many is dropped, which resets it.
             if opened.len() < GUEST_OPENED_MAX {
-                opened.spawn(serve_opened(Arc::clone(&self.served), send, recv));
+                let serve = serve_opened(Arc::clone(&self.served), send, recv);
+                opened.spawn(crashes::scope(Some(self.sandbox), serve));
             }
         }
     }

@@ -63,10 +63,20 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Forgets a template from which a guest did not come up.
     fn drop_template(&self, _shape: VmShape) {}
 
-    /// Writes all of a halted VM but its disks to a new file or folder `to`, within a bound. It stays
-    /// halted, and may go on afterwards.
+    /// Writes all of a halted VM but its disks to a new file or folder `to`. It stays halted, and may
+    /// go on afterwards. The caller limits the time; the VMM may go on writing after that.
     fn save<'a>(&'a self, _vm: &'a Vm, _to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Err(io::Error::other("this driver cannot save memory")) })
+    }
+
+    /// The most that `save` writes for this VM, which has `memory_mib` of memory.
+    fn snapshot_bytes(&self, _vm: &Vm, memory_mib: u64) -> u64 {
+        memory_mib << 20
+    }
+
+    /// Removes unused memory from what `save` wrote. The VM may run meanwhile.
+    fn compact<'a>(&'a self, _saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async { Ok(()) })
     }
 
     /// What a saved VM must find again to be restored: kernel, VMM, processor, this boot of the host.

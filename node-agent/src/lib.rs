@@ -14,6 +14,7 @@ pub mod capacity;
 pub mod chunks;
 pub mod cleaning;
 pub mod config;
+mod crashes;
 pub mod disks;
 pub mod doctor;
 pub mod driver;
@@ -129,6 +130,8 @@ fn starter(config: &Config) -> Starter {
 pub async fn start(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     // The only one on these data, or it has no say about a lease.
     let store = Arc::new(Store::open(&config.data_dir)?);
+    let journal = store.crash_journal();
+    crashes::install(&journal).with_context(|| format!("opening `{}`", journal.display()))?;
     let helper = config.helper.as_ref().map(|socket| Arc::new(Helper::new(socket)));
     if let Some(helper) = &helper {
         lease::renew(helper, config.lease).await.context("`helper` is configured")?;

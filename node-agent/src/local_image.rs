@@ -13,7 +13,6 @@ use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use towline_images::Digest;
 use towline_images::local::{BLOCK, Manifest, Part, ProjectKept, Server, unpack};
@@ -21,6 +20,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::LocalContentWanted;
 use towline_streams::{FrameReader, FrameWriter, answer_each};
 
+use crate::crashes::spawn_blocking;
 use crate::laptops::Laptop;
 
 /// Requests of one guest that are worked on at once. Each may hold an answer of 1 MiB.

@@ -6,6 +6,7 @@
 
 mod copies;
 mod pausing;
+mod quarantine;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,6 +29,7 @@ use towline_proto::v1::{
 use towline_streams::Priority;
 
 use crate::capacity::boot_id;
+use crate::crashes;
 use crate::disks::{self, DiskError};
 use crate::egress::Egress;
 use crate::egress::policy::Policy;
@@ -252,7 +254,7 @@ impl Machine {
         step: &Arc<Step>,
     ) -> Result<String, Failure> {
         let (machine, step) = (Arc::clone(self), Arc::clone(step));
-        let work = tokio::task::spawn_blocking(move || {
+        let work = crashes::spawn_blocking(move || {
             let sandbox = assignment.sandbox;
             let dir = machine.store.sandbox(sandbox);
             dir.create().map_err(|error| transient(&error))?;
@@ -302,6 +304,7 @@ impl Machine {
 
     /// `Effect::AdoptVm`.
     pub async fn adopt(self: Arc<Self>, run: Run, assignment: Assignment) {
+        self.wait_for_snapshot(run, assignment.sandbox).await;
         if assignment.desired == Desired::Paused {
             return self.adopt_paused(run, assignment.sandbox).await;
         }
@@ -351,6 +354,8 @@ impl Machine {
             self.take_up_copy(attendance, assignment, fork.id, &moment).await?;
             return Ok(StartedBy::Fork);
         }
+        // Before a VM is started: settings that are too large stay so on every try.
+        guest_configure(assignment, &image, secret).map_err(|error| lasting(error.to_string()))?;
         if driver.capabilities().snapshot && self.warm {
             let kind = ready_kind(assignment, &spec);
             let ready = if first { self.ready.claim(&kind) } else { None };
@@ -512,7 +517,7 @@ impl Machine {
         starting: Option<[u8; 32]>,
     ) -> Result<(Image, VmSpec), Failure> {
         let (machine, assignment) = (Arc::clone(self), assignment.clone());
-        let work = tokio::task::spawn_blocking(move || {
+        let work = crashes::spawn_blocking(move || {
             let dir = machine.store.sandbox(assignment.sandbox);
             let image = machine.images.prepare(&assignment, &dir, &mut |_| {})?;
             if let Some(secret) = starting {

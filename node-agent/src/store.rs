@@ -1,10 +1,11 @@
-//! What the node agent keeps on disk: `<data_dir>/{lock,node,link_port,sandboxes/<id>/…}`.
+//! What the node agent keeps on disk: `<data_dir>/{lock,node,link_port,crashes,sandboxes/<id>/…}`.
 //!
 //! A file is written beside its name, synced and renamed, so what is found is whole. Each sandbox's
 //! folder holds `spec` (its record), `state` (of its newest start), `vm/` (the VMM's own folder),
 //! `upper.img`, `feed` (see `feed.rs`) and, with a local image, `local.manifest`. Every name derives from
 //! the id, so removing twice is harmless; where a ready guest was taken over (`ready.rs`), `vm` is a
-//! link to its folder, `ready/<name>/vm`. All of it blocks.
+//! link to its folder, `ready/<name>/vm`. `crashes` counts the node agents that the sandbox has crashed,
+//! and `saving` exists while it is saved for a fork. All of it blocks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -26,6 +27,8 @@ const READY: &str = "ready";
 const SPEC: &str = "spec";
 const STATE: &str = "state";
 const REGISTERED: &str = "node";
+const CRASHES: &str = "crashes";
+const SAVING: &str = "saving";
 const LINK_PORT: &str = "link_port";
 
 /// The record on disk.
@@ -126,6 +129,11 @@ impl Store {
         let path = self.root.join("sandboxes");
         let entries = fs::read_dir(&path).map_err(failed("read", &path))?;
         Ok(entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect())
+    }
+
+    /// The file in which an aborting node agent records the sandbox that it was working for.
+    pub fn crash_journal(&self) -> PathBuf {
+        self.root.join(CRASHES)
     }
 
     /// Where ready guests wait.
@@ -264,6 +272,18 @@ impl SandboxDir {
     /// Writes it durably.
     pub fn set_state(&self, state: &State) -> Result<(), StoreError> {
         write(&self.root, STATE, &state.encode_to_vec())
+    }
+
+    /// Counts one more crash of the node agent against this sandbox, and returns the total.
+    pub fn count_crash(&self) -> Result<u32, StoreError> {
+        let before = fs::read_to_string(self.root.join(CRASHES)).unwrap_or_default();
+        let total = before.parse().unwrap_or(0_u32).saturating_add(1);
+        write(&self.root, CRASHES, total.to_string().as_bytes()).map(|()| total)
+    }
+
+    /// The file that exists while its VMM may be writing a snapshot.
+    pub fn saving_marker(&self) -> PathBuf {
+        self.root.join(SAVING)
     }
 
     /// Removes everything; that there is nothing is fine. The record goes first, so that a removal

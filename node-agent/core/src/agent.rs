@@ -433,6 +433,7 @@ fn about(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::PrepareFailed { sandbox, run, .. }
         | Input::VmStarted { sandbox, run, .. }
         | Input::VmFailed { sandbox, run, .. }
+        | Input::VmSaving { sandbox, run }
         | Input::VmPaused { sandbox, run }
         | Input::PauseFailed { sandbox, run, .. }
         | Input::VmResumed { sandbox, run }
@@ -466,6 +467,7 @@ fn tell(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::VmStarted { driver, isolation, start, .. } => {
             sandbox.vm_started(driver, isolation, start, cx);
         }
+        Input::VmSaving { .. } => sandbox.vm_saving(cx),
         Input::VmPaused { .. } => sandbox.vm_paused(cx),
         Input::PauseFailed { reason, .. } => sandbox.pause_failed(&reason, cx),
         Input::VmResumed { .. } => sandbox.vm_resumed(cx),

@@ -338,6 +338,13 @@ pub enum Input {
         /// Why.
         failure: Failure,
     },
+    /// The VM cannot be adopted yet: its VMM is still writing the snapshot for a fork.
+    VmSaving {
+        /// Whose.
+        sandbox: SandboxId,
+        /// Which run.
+        run: Run,
+    },
     /// The VM is halted, and keeps all that it has.
     VmPaused {
         /// Whose.

@@ -67,6 +67,10 @@ use bounds::{
     PREPARE_TRIES_MAX, PROBE_MAX, RESUME_MAX, RETRY_PAUSE, STOP_GRACE, STOP_MAX,
 };
 
+/// Longest reported reason. One may quote an image or a guest, and a report that the control plane
+/// refuses for its size would end every session of this node.
+const REASON_CHARS_MAX: usize = 1024;
+
 /// What a step may use: the time, fresh numbers, and where effects go.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
@@ -313,7 +317,7 @@ impl Sandbox {
             epoch: self.record.assignment.epoch,
             generation: self.record.assignment.generation,
             phase: self.phase().into(),
-            reason: reason.to_owned(),
+            reason: reason.chars().take(REASON_CHARS_MAX).collect(),
             driver: self.driver.clone(),
             isolation: self.isolation.clone(),
             start: self.start.clone(),
@@ -499,6 +503,15 @@ impl Sandbox {
         self.pings.begin(cx.now);
         let assignment = Box::new(self.record.assignment.clone());
         cx.effects.push(Effect::AdoptVm { run: self.run, assignment });
+    }
+
+    /// The VMM is still writing a snapshot, which does not count against the adoption's deadline.
+    pub(crate) fn vm_saving(&mut self, cx: &Context<'_>) {
+        if let Stage::Adopting { deadline } = &mut self.stage
+            && self.record.assignment.desired.is_up()
+        {
+            *deadline = cx.now + ADOPT_MAX;
+        }
     }
 
     /// Ends a copy that an earlier node agent had started and that may not know yet that it is one.

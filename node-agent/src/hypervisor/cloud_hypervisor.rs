@@ -30,7 +30,6 @@ use super::{
 };
 use crate::kernel::Kernel;
 use api::{API_SOCKET, Api};
-pub(crate) use snapshot::has_userfaultfd;
 
 /// Names the program when the configuration does not, and it is not on the PATH.
 pub const PROGRAM_VARIABLE: &str = "TOWLINE_CLOUD_HYPERVISOR";
@@ -49,11 +48,12 @@ const EXIT_SEEN_MAX: Duration = Duration::from_millis(300);
 const CREATE_MAX: Duration = Duration::from_secs(30);
 /// Plugging a disk in, or letting a restored guest run.
 const PLUG_MAX: Duration = Duration::from_secs(20);
-/// Restoring one reads all of its memory, where it cannot come as it is used.
+/// Restoring a template reads the little memory that a boot has used.
 const RESTORE_MAX: Duration = Duration::from_secs(60);
+/// Restoring a fork reads all that its source has used: shorter than the core's bound for a boot.
+const COPY_RESTORE_TIMEOUT: Duration = Duration::from_secs(170);
 /// What `vm.info` calls a VM that is halted.
 const PAUSED: &str = "Paused";
-pub(crate) const USERFAULTFD: &str = "/dev/userfaultfd";
 /// Booting it loads kernel and initramfs, and asks KVM for all that it has.
 const BOOT_MAX: Duration = Duration::from_secs(60);
 
@@ -246,10 +246,7 @@ impl CloudHypervisor {
             Start::Boot | Start::Probe => {}
             // The folder beside its own, where the snapshot goes.
             Start::ToBeSaved => files.own.extend(spec.dir.parent().map(PathBuf::from)),
-            Start::Restore(saved) | Start::Copy(saved) => {
-                files.read.push(saved.to_owned());
-                files.devices.push(USERFAULTFD.into());
-            }
+            Start::Restore(saved) | Start::Copy(saved) => files.read.push(saved.to_owned()),
         }
         files
     }
@@ -290,7 +287,7 @@ impl CloudHypervisor {
                 return api.order::<()>("vm.boot", None, BOOT_MAX).await;
             }
             Start::Restore(saved) => {
-                let source = snapshot::Source::new(saved, &self.starter)?;
+                let source = snapshot::Source::new(saved)?;
                 api.order("vm.restore", Some(&source), RESTORE_MAX).await?;
                 // All are there when the guest runs again: it is told of them at once.
                 for disk in config::disks(self, spec)? {
@@ -301,8 +298,8 @@ impl CloudHypervisor {
                 let disks = config::disks(self, spec)?;
                 let own = snapshot::of_copy(saved, &spec.dir, &disks)
                     .map_err(HypervisorError::io("read what was saved in", saved))?;
-                let source = snapshot::Source::new(own.path(), &self.starter)?;
-                api.order("vm.restore", Some(&source), RESTORE_MAX).await?;
+                let source = snapshot::Source::new(own.path())?;
+                api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await?;
             }
         }
         api.order::<()>("vm.resume", None, PLUG_MAX).await
@@ -354,6 +351,10 @@ impl Hypervisor for CloudHypervisor {
             snapshot::write(vm, &saved).await?;
             fs::rename(saved, to)
         })
+    }
+
+    fn compact<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(snapshot::compact(saved))
     }
 
     fn fits(&self) -> Option<&str> {

@@ -68,9 +68,15 @@ pub(super) enum Life {
 pub(super) fn limits(spec: &VmSpec, overhead_mib: u64) -> Limits {
     let disk = spec.upper.as_ref().and_then(|path| fs::metadata(path).ok());
     Limits {
-        data_bytes: (spec.memory_mib + overhead_mib) << 20,
+        data_bytes: (spec.memory_mib + overhead_mib + per_page_overhead_mib(spec)) << 20,
         file_bytes: disk.map_or(0, |disk| disk.len()).max(LOGS_MAX),
     }
+}
+
+/// Overhead that grows with the guest's memory: 32 bytes for each page of 4 KiB. The VMM's page tables and
+/// KVM's take 8 each and count against its cgroup, KVM's reverse map 8 more; QEMU's snapshots take 8.
+pub(super) fn per_page_overhead_mib(spec: &VmSpec) -> u64 {
+    spec.memory_mib.div_ceil(128)
 }
 
 /// Says why a VMM could not be kept to its own files whole, given the kernel's version of landlock.

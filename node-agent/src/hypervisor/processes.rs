@@ -57,6 +57,16 @@ pub(super) fn of_program(program: &Path) -> impl Iterator<Item = i32> + use<> {
         .filter(move |&pid: &i32| executable(pid).as_deref() == Some(&program))
 }
 
+/// The memory of a process that is resident or swapped out.
+pub(super) fn touched_bytes(pid: i32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = |name: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    Some((kib("VmRSS:")? + kib("VmSwap:")?) << 10)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

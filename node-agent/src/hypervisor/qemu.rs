@@ -7,6 +7,8 @@
 mod command;
 mod migrate;
 
+pub(super) use migrate::resume;
+
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,8 +20,9 @@ use futures_util::future::BoxFuture;
 use towline_proto::v1::Isolation;
 
 use super::confine::{self, Files};
-use super::launch::{Launch, Life, limits};
+use super::launch::{Launch, Life, limits, per_page_overhead_mib};
 use super::probe::{self, Subject};
+use super::processes::touched_bytes;
 use super::template::{Fits, Saves, Templates};
 use super::vm::{ORDERS_SOCKET, remove_stale};
 use super::{
@@ -181,7 +184,8 @@ impl Qemu {
             Start::ToBeSaved => migrate::SIZE_MAX,
             // It may be saved, too, to make copies of it.
             Start::Boot | Start::Probe | Start::Restore(_) => {
-                limits.file_bytes.max((spec.memory_mib + migrate::DEVICES_MIB) << 20)
+                let overhead_mib = migrate::DEVICES_MIB + per_page_overhead_mib(&spec);
+                limits.file_bytes.max((spec.memory_mib + overhead_mib) << 20)
             }
         };
         let (life, inherited) = match start {
@@ -256,6 +260,12 @@ impl Hypervisor for Qemu {
 
     fn save<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move { save(vm, to).await.map(drop) })
+    }
+
+    fn snapshot_bytes(&self, vm: &Vm, memory_mib: u64) -> u64 {
+        // Each page has a header of 8 bytes, and a page of zeros nothing else.
+        let (memory, headers) = (memory_mib << 20, memory_mib << 11);
+        (touched_bytes(vm.identity().pid).unwrap_or(memory) + headers).min(memory)
     }
 
     fn fits(&self) -> Option<&str> {

@@ -340,12 +340,7 @@ impl Vm {
     /// Lets it go on; returns whether it was halted.
     pub async fn resume(&self) -> io::Result<bool> {
         match &self.kind {
-            Kind::Vmm(Vmm::Qemu) => {
-                let mut qmp = Qmp::connect(&self.dir).await?;
-                let before = qmp.execute("query-status", json!({})).await?;
-                qmp.execute("cont", json!({})).await?;
-                Ok(before["running"] != true)
-            }
+            Kind::Vmm(Vmm::Qemu) => super::qemu::resume(&self.dir).await,
             Kind::Vmm(Vmm::CloudHypervisor) => cloud_hypervisor::resume(&self.dir).await,
             // Its clock is this machine's, which has gone on.
             Kind::Sandbox { .. } => self.freeze(false).await.map(|()| false),
@@ -550,7 +545,21 @@ fn watch(pidfd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 fn read_identity(dir: &Path) -> Option<VmIdentity> {
-    serde_json::from_slice(&fs::read(dir.join(IDENTITY_FILE)).ok()?).ok()
+    serde_json::from_slice(&read_untrusted(&dir.join(IDENTITY_FILE)).ok()?).ok()
+}
+
+/// Reads the start of a small file that a VMM may have replaced with a huge one, a link or a pipe.
+pub(super) fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
+    const BYTES_MAX: u64 = 1 << 20;
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let mut bytes = Vec::new();
+    File::options()
+        .read(true)
+        .custom_flags(flags)
+        .open(path)?
+        .take(BYTES_MAX)
+        .read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// The program that this process of the helper's was started with, as its directory has it.

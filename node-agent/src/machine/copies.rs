@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use towline_link::trace::Step;
 use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::ids::{ForkId, SandboxId};
 
+use super::pausing::ORDER_MAX;
 use super::{ADOPT_MAX, CONFIGURE_MAX, HELLO_MAX, Machine, transient};
 use crate::forks::{AGAIN, Moment, Source};
 use crate::guest_configure::guest_become;
@@ -20,6 +21,8 @@ use crate::images::lasting;
 
 /// Between two looks whether a guest was taken up.
 const SOURCE_LOOK: Duration = Duration::from_millis(100);
+/// Between two orders to a VMM that is writing a snapshot.
+const SNAPSHOT_POLL: Duration = Duration::from_secs(1);
 
 impl Machine {
     /// Has the moment saved that the sandbox is to be a copy of, if it is to be one.
@@ -81,6 +84,23 @@ impl Machine {
         };
         let talked = talk.await;
         self.attend_or_end(attendance, talked).await
+    }
+
+    /// Waits until a VMM has finished a snapshot that the previous node agent ordered. It may answer
+    /// nothing until then, and must not be killed for that.
+    pub(super) async fn wait_for_snapshot(&self, run: Run, sandbox: SandboxId) {
+        let dir = self.store.sandbox(sandbox);
+        if !dir.saving_marker().exists() {
+            return;
+        }
+        if let Ok(Some(vm)) = self.hypervisors.adopt(&dir.vm()) {
+            // Pausing changes nothing for a VM that is being saved.
+            while vm.is_running() && !matches!(timeout(ORDER_MAX, vm.pause()).await, Ok(Ok(()))) {
+                self.tell(Input::VmSaving { sandbox, run }).await;
+                sleep(SNAPSHOT_POLL).await;
+            }
+        }
+        let _ = std::fs::remove_file(dir.saving_marker());
     }
 
     /// `Effect::KeepForks`.

@@ -2,9 +2,12 @@
 
 mod conformance;
 mod doctor;
+mod failed_forks;
+mod large_specs;
 mod lent_image;
 mod node;
 mod node_support;
+mod quarantine;
 mod ready_guests;
 mod vm_boot;
 mod vm_support;

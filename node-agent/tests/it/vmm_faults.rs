@@ -1,11 +1,16 @@
 //! A Cloud Hypervisor that is none, is too old, refuses, hangs, talks nonsense or dies, at each order
-//! of a start: the start fails with the reason, and nothing of it lives.
+//! of a start: the start fails with the reason, and nothing of it lives. A snapshot that is slow or
+//! refused leaves the VM usable.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use towline_node_agent::hypervisor::cloud_hypervisor::{CloudHypervisor, CloudHypervisorConfig};
-use towline_node_agent::hypervisor::{DiskLimits, Hypervisor, HypervisorError, Starter, VmSpec};
+use towline_node_agent::hypervisor::{
+    DiskLimits, Hypervisor, HypervisorError, Starter, Vm, VmSpec,
+};
 use towline_node_agent::kernel::Kernel;
 
 /// The orders of a start, in their order.
@@ -123,4 +128,79 @@ async fn one_that_hangs_is_given_up_and_killed() {
         assert_eq!(told, ORDERS[..=number], "{error}");
         assert!(error.contains("no answer within") && error.contains(ORDERS[number]), "{error}");
     }
+}
+
+/// Kills the fake also when the test fails.
+struct Running(Vm);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+    }
+}
+
+fn times_told(vm: &Vm, order: &str) -> usize {
+    let told = std::fs::read_to_string(vm.dir().join("told")).unwrap_or_default();
+    told.lines().filter(|line| *line == order).count()
+}
+
+#[tokio::test]
+async fn a_snapshot_is_retried_while_the_vm_is_still_restoring() {
+    let dir = tempfile::tempdir().unwrap();
+    let driver = driver(dir.path(), "restoring.vm.snapshot").unwrap();
+    let vm = Running(driver.boot(&spec(dir.path())).await.unwrap());
+    driver.save(&vm.0, &dir.path().join("saved")).await.unwrap();
+    assert_eq!(times_told(&vm.0, "vm.snapshot"), 4);
+}
+
+#[tokio::test]
+async fn a_snapshot_is_restored_without_its_unused_memory() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let driver = driver(dir.path(), "no.fault").unwrap();
+    let source = Running(driver.boot(&spec(dir.path())).await.unwrap());
+    let saved = dir.path().join("saved");
+    driver.save(&source.0, &saved).await.unwrap();
+    let memory = saved.join("memory-ranges");
+    let before = std::fs::read(&memory).unwrap();
+    driver.compact(&saved).await.unwrap();
+    assert!(std::fs::read(&memory).unwrap() == before);
+    assert!(std::fs::metadata(&memory).unwrap().blocks() * 512 < 1 << 20);
+
+    let copy = Running(driver.start_copy(&spec(other.path()), &saved).await.unwrap());
+    driver.save(&copy.0, &other.path().join("saved")).await.unwrap();
+    assert_eq!(times_told(&copy.0, "vm.snapshot"), 1, "it was restored on demand");
+}
+
+#[tokio::test]
+async fn a_vm_resumes_once_an_abandoned_snapshot_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let driver = driver(dir.path(), "slow.vm.snapshot").unwrap();
+    let vm = Running(driver.boot(&spec(dir.path())).await.unwrap());
+    vm.0.pause().await.unwrap();
+    let begun = async {
+        while times_told(&vm.0, "vm.snapshot") == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let saved = dir.path().join("saved");
+    tokio::select! {
+        result = driver.save(&vm.0, &saved) => panic!("it ended early: {result:?}"),
+        () = begun => {}
+    }
+    let release = async { std::fs::write(vm.0.dir().join("go"), "").unwrap() };
+    let (was_paused, ()) = tokio::join!(vm.0.resume(), release);
+    assert!(was_paused.unwrap() && !saved.exists());
+}
+
+#[tokio::test]
+async fn the_memory_limit_of_a_large_vm_covers_its_page_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let driver = driver(dir.path(), "no.fault").unwrap();
+    let spec = VmSpec { memory_mib: 512 << 10, ..spec(dir.path()) };
+    let vm = Running(driver.boot(&spec).await.unwrap());
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", vm.0.identity().pid)).unwrap();
+    let data = limits.lines().find_map(|line| line.strip_prefix("Max data size")).unwrap();
+    let bytes: u64 = data.split_whitespace().next().unwrap().parse().unwrap();
+    // 2 GiB of page tables, and 1 GiB for the VMM.
+    assert!(bytes >= (512 + 3) << 30, "{bytes}");
 }

@@ -798,3 +798,30 @@ fn an_operator_sees_what_the_node_has() {
     assert_eq!(figures.sandboxes, phases.into_iter().collect());
     assert_eq!(figures.unanswered, 0);
 }
+
+#[test]
+fn an_oversized_reason_is_truncated_in_reports() {
+    let mut world = running();
+    let run = world.core.run(id(1)).unwrap();
+    world.input(Input::VmExited { sandbox: id(1), run, reason: "é".repeat(1 << 20) });
+    world.settle();
+    assert_eq!(world.reason(1).chars().count(), 1024);
+}
+
+#[test]
+fn adoption_waits_for_a_snapshot_however_long_it_takes() {
+    let mut world = running();
+    world.restart();
+    let run = world.core.run(id(1)).unwrap();
+    let is_killed =
+        |world: &World| world.waiting.iter().any(|it| matches!(it, Effect::KillVm { .. }));
+    for _ in 0..5 {
+        world.input(Input::VmSaving { sandbox: id(1), run });
+        world.now += bounds::ADOPT_MAX / 2;
+        world.input(Input::Tick);
+    }
+    assert!(!is_killed(&world));
+    world.now += bounds::ADOPT_MAX;
+    world.input(Input::Tick);
+    assert!(is_killed(&world), "the deadline applies again once the snapshot is written");
+}

@@ -13,14 +13,21 @@ use rustix::fs::FallocateFlags;
 use serde::Serialize;
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
 
 use super::api::Api;
 use super::config::Disk;
-use crate::hypervisor::{HypervisorError, Starter, Vm};
+use crate::hypervisor::vm::read_untrusted;
+use crate::hypervisor::{HypervisorError, Vm};
 
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// Writing all of a guest's memory, on a busy disk.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(100);
+/// A snapshot cannot be cancelled, so there is little to gain from giving up early. Callers do so sooner.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Part of the refusal to save a VM whose on-demand restore has not finished (`VmError::VmRestoring`).
+/// Only VMs that an older node agent started are restored that way.
+const STILL_RESTORING: &str = "memory restore is still in progress";
+const RESTORING_TIMEOUT: Duration = Duration::from_secs(120);
+const RESTORING_RETRY: Duration = Duration::from_millis(100);
 /// The file of its configuration.
 const CONFIG: &str = "config.json";
 /// The file of the guest's memory.
@@ -41,15 +48,10 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Of a snapshot's folder. Memory comes as it is used, where that is possible here.
-    pub(super) fn new(folder: &Path, starter: &Starter) -> Result<Self, HypervisorError> {
-        // By the helper, each has that device.
-        let possible = match starter.is_helper() {
-            true => Path::new(super::USERFAULTFD).exists(),
-            false => has_userfaultfd(),
-        };
-        let memory_restore_mode = if possible { "OnDemand" } else { "Copy" };
-        Ok(Self { source_url: url(folder)?, memory_restore_mode })
+    /// Of a snapshot's folder. `Copy` skips the holes of the memory file; `OnDemand` would fill every page
+    /// in the background, so that the guest soon held all of its memory.
+    pub(super) fn new(folder: &Path) -> Result<Self, HypervisorError> {
+        Ok(Self { source_url: url(folder)?, memory_restore_mode: "Copy" })
     }
 }
 
@@ -58,9 +60,9 @@ pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
     let api = Api(vm.dir());
     api.order::<()>("vm.pause", None, PAUSE_MAX).await.map_err(io::Error::other)?;
     write(vm, to).await?;
+    compact(to).await?;
     let to = to.to_owned();
     let settled = tokio::task::spawn_blocking(move || {
-        dig_holes(&to.join(MEMORY))?;
         for entry in fs::read_dir(&to)? {
             File::open(entry?.path())?.sync_all()?;
         }
@@ -73,8 +75,21 @@ pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
 pub(super) async fn write(vm: &Vm, to: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(to)?;
     let destination = Destination { destination_url: url(to).map_err(io::Error::other)? };
-    let saved = Api(vm.dir()).order("vm.snapshot", Some(&destination), SNAPSHOT_MAX).await;
-    saved.map_err(io::Error::other)
+    let until = Instant::now() + RESTORING_TIMEOUT;
+    loop {
+        match Api(vm.dir()).order("vm.snapshot", Some(&destination), SNAPSHOT_TIMEOUT).await {
+            Err(HypervisorError::Refused { problem, .. })
+                if problem.contains(STILL_RESTORING) && Instant::now() < until => {}
+            saved => return saved.map_err(io::Error::other),
+        }
+        sleep(RESTORING_RETRY).await;
+    }
+}
+
+/// Turns the zeros of a snapshot's memory into holes, which take no disk and are not restored.
+pub(super) async fn compact(saved: &Path) -> io::Result<()> {
+    let memory = saved.join(MEMORY);
+    tokio::task::spawn_blocking(move || dig_holes(&memory)).await?
 }
 
 /// Makes the folder that a copy is restored from: what was saved, with the copy's own disks. It is
@@ -88,7 +103,7 @@ pub(super) fn of_copy(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<Te
             symlink(saved.join(&name), own.path().join(&name))?;
         }
     }
-    let mut config: Value = serde_json::from_slice(&fs::read(saved.join(CONFIG))?)?;
+    let mut config: Value = serde_json::from_slice(&read_untrusted(&saved.join(CONFIG))?)?;
     with_disks(&mut config, disks)?;
     fs::write(own.path().join(CONFIG), config.to_string())?;
     Ok(own)
@@ -97,7 +112,7 @@ pub(super) fn of_copy(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<Te
 /// Gives a saved configuration other files for its disks; it must have these and no others.
 fn with_disks(config: &mut Value, disks: &[Disk]) -> io::Result<()> {
     let wrong = |what: String| Err(io::Error::other(format!("its configuration {what}")));
-    let Some(saved) = config["disks"].as_array_mut() else {
+    let Some(saved) = config.get_mut("disks").and_then(Value::as_array_mut) else {
         return wrong("has no disks".into());
     };
     if saved.len() != disks.len() {
@@ -119,34 +134,34 @@ fn url(folder: &Path) -> Result<String, HypervisorError> {
     Ok(format!("file://{text}"))
 }
 
-/// Whether a VMM of this process may have the guest's memory come as it is used.
-pub(crate) fn has_userfaultfd() -> bool {
-    const SETTING: &str = "/proc/sys/vm/unprivileged_userfaultfd";
-    let device = OpenOptions::new().read(true).write(true).open(super::USERFAULTFD);
-    device.is_ok() || fs::read_to_string(SETTING).is_ok_and(|text| text.trim() == "1")
-}
-
 /// Gives pieces of a file that are zero back: a guest that has just booted used little.
 fn dig_holes(path: &Path) -> io::Result<()> {
-    let file = OpenOptions::new().read(true).write(true).custom_flags(0).open(path)?;
+    let file =
+        OpenOptions::new().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
+    let punch = |from: u64, to: u64| {
+        if from == to {
+            return Ok(());
+        }
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        match rustix::fs::fallocate(&file, flags, from, to - from) {
+            // A file system without holes holds it whole.
+            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            Err(error) => Err(io::Error::from(error)),
+        }
+    };
     let len = file.metadata()?.len();
-    let mut piece = vec![0; PIECE];
-    let mut at = 0;
+    let (mut piece, zeros) = (vec![0; PIECE], vec![0_u8; PIECE]);
+    let (mut at, mut zeros_from) = (0, 0);
     while at < len {
         let part = usize::try_from(len - at).unwrap_or(PIECE).min(PIECE);
         file.read_exact_at(&mut piece[..part], at)?;
-        if piece[..part].iter().all(|&byte| byte == 0) {
-            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            match rustix::fs::fallocate(&file, flags, at, part as u64) {
-                Ok(()) => {}
-                // A file system without holes holds it whole.
-                Err(rustix::io::Errno::OPNOTSUPP) => return Ok(()),
-                Err(error) => return Err(error.into()),
-            }
+        if piece[..part] != zeros[..part] {
+            punch(zeros_from, at)?;
+            zeros_from = at + part as u64;
         }
         at += part as u64;
     }
-    Ok(())
+    punch(zeros_from, len)
 }
 
 #[cfg(test)]
@@ -170,7 +185,9 @@ mod tests {
         for wrong in [&disks[..1], &[Disk::new("upper", "/o"), Disk::new("layer0", "/m")]] {
             assert!(with_disks(&mut saved(), wrong).is_err());
         }
-        assert!(with_disks(&mut serde_json::json!({}), &disks).is_err());
+        for mut other in [serde_json::json!({}), serde_json::json!([]), serde_json::json!("x")] {
+            assert!(with_disks(&mut other, &disks).is_err());
+        }
     }
 
     #[test]

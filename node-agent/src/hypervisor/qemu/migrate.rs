@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
@@ -14,7 +15,7 @@ use crate::hypervisor::qmp::Qmp;
 /// Largest file: a guest that has just booted holds about 100 MiB that are not zero.
 pub(super) const SIZE_MAX: u64 = 1 << 30;
 
-/// What a saved guest's file holds besides its memory: devices, and a few bytes for each page.
+/// What a saved guest's file holds besides its memory and a few bytes for each page.
 pub(super) const DEVICES_MIB: u64 = 256;
 /// Reading all of a guest's memory back, on a busy disk.
 const LOAD_MAX: Duration = Duration::from_secs(120);
@@ -42,6 +43,29 @@ pub(super) async fn go_on(vm: &Vm) -> io::Result<()> {
         }),
         exit = vm.wait_exit() => Err(io::Error::other(exit.to_string())),
     }
+}
+
+/// Resumes the VM in `dir`; returns whether it was halted. A save that is still under way is cancelled
+/// first: QEMU would finish it beside the running guest, and then halt the guest for good.
+pub(in crate::hypervisor) async fn resume(dir: &Path) -> io::Result<bool> {
+    let mut qmp = Qmp::connect(dir).await?;
+    let before = loop {
+        let state = qmp.execute("query-status", json!({})).await?;
+        let migration = qmp.execute("query-migrate", json!({})).await?;
+        match (state["status"].as_str(), migration["status"].as_str()) {
+            (Some("finish-migrate"), _) => {}
+            // An incoming migration is a restore.
+            (Some("inmigrate"), _)
+            | (_, None | Some("none" | "completed" | "failed" | "cancelled")) => {
+                break state;
+            }
+            (_, Some("cancelling")) => {}
+            (_, Some(_)) => drop(qmp.execute("migrate_cancel", json!({})).await?),
+        }
+        sleep(LOOK).await;
+    };
+    qmp.execute("cont", json!({})).await?;
+    Ok(before["running"] != true)
 }
 
 /// Halts the guest and writes memory and devices to the file.

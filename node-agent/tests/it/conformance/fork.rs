@@ -246,7 +246,7 @@ async fn check_damaged(driver: &dyn Hypervisor, dir: &Path, saved: &Path, layers
         files = entries.map(|entry| entry.unwrap().path()).collect();
     }
     let size = |path: &PathBuf| std::fs::metadata(path).unwrap().len();
-    // What is read whole: a large memory may come as it is used.
+    // The memory file has holes, so a VMM may not notice that it is short.
     let smallest = files.iter().min_by_key(|path| size(path)).unwrap();
     let open = std::fs::OpenOptions::new().write(true).open(smallest).unwrap();
     open.set_len(size(smallest) / 2).unwrap();

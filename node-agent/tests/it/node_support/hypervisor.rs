@@ -18,7 +18,8 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    GuestCommand, GuestConfigure, GuestConfigured, GuestHello, Isolation, StreamOpen, guest_command,
+    Frozen, GuestCommand, GuestConfigure, GuestConfigured, GuestEvent, GuestHello, Isolation,
+    StreamOpen, guest_command, guest_event,
 };
 use towline_streams::{
     FrameReader, FrameWriter, GuestSession, Marker, MuxDriver, MuxHandle, MuxRecv, MuxSend,
@@ -34,6 +35,22 @@ struct Guest {
     /// The newest session's.
     handle: Option<MuxHandle>,
     halted: bool,
+    /// Its VMM refuses every order, and counts them.
+    busy: Option<u32>,
+    /// Its VMM is still writing a snapshot, and halts it when that is done.
+    migrating: bool,
+    frozen: bool,
+}
+
+/// How saving a VM fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SaveFault {
+    /// The VMM takes no orders afterwards, until [`Doubles::finish_snapshot`].
+    Busy,
+    /// The VMM goes on writing until it is told to cancel.
+    Migrating,
+    /// The snapshot would be too large to try.
+    TooLarge,
 }
 
 #[derive(Debug)]
@@ -44,6 +61,7 @@ pub(crate) struct Doubles {
     guests: Mutex<Vec<Arc<Mutex<Guest>>>>,
     pub(crate) refuse_boot: Mutex<Option<String>>,
     pub(crate) template: Mutex<Template>,
+    pub(crate) save_fault: Mutex<SaveFault>,
     /// Shapes of which templates were wanted.
     pub(crate) wished: Mutex<Vec<VmShape>>,
 }
@@ -82,6 +100,7 @@ impl Doubles {
             guests: Mutex::default(),
             refuse_boot: Mutex::default(),
             template: Mutex::new(Template::Missing),
+            save_fault: Mutex::new(SaveFault::Busy),
             wished: Mutex::default(),
         }
     }
@@ -138,6 +157,23 @@ impl Doubles {
         self.guests.lock().unwrap()[vm].lock().unwrap().halted
     }
 
+    /// Whether its workload runs, and will go on running.
+    pub(crate) fn is_working(&self, vm: usize) -> bool {
+        let guest = Arc::clone(&self.guests.lock().unwrap()[vm]);
+        let is_running = self.is_running(vm);
+        let guest = guest.lock().unwrap();
+        is_running && !guest.halted && !guest.frozen && !guest.migrating
+    }
+
+    /// The orders that its busy VMM has refused.
+    pub(crate) fn refused_orders(&self, vm: usize) -> u32 {
+        self.guests.lock().unwrap()[vm].lock().unwrap().busy.unwrap_or(0)
+    }
+
+    pub(crate) fn finish_snapshot(&self, vm: usize) {
+        self.guests.lock().unwrap()[vm].lock().unwrap().busy = None;
+    }
+
     pub(crate) fn end_all(&self) {
         self.pids().into_iter().for_each(kill);
     }
@@ -176,7 +212,16 @@ impl Hypervisor for Doubles {
             }
             let child = spawn(&spec.dir, "600");
             let pid = i32::try_from(child.id()).unwrap();
-            let guest = Guest { pid, configured: None, sessions: 0, handle: None, halted: false };
+            let guest = Guest {
+                pid,
+                configured: None,
+                sessions: 0,
+                handle: None,
+                halted: false,
+                busy: None,
+                migrating: false,
+                frozen: false,
+            };
             let guest = Arc::new(Mutex::new(guest));
             self.guests.lock().unwrap().push(Arc::clone(&guest));
             let socket = spec.dir.join(LINK_SOCKET);
@@ -212,6 +257,20 @@ impl Hypervisor for Doubles {
         Box::pin(async { Ok(()) })
     }
 
+    fn save<'a>(&'a self, _: &'a Vm, _: &'a Path) -> BoxFuture<'a, std::io::Result<()>> {
+        let source = Arc::clone(&self.guests.lock().unwrap()[0]);
+        match *self.save_fault.lock().unwrap() {
+            SaveFault::Busy => source.lock().unwrap().busy = Some(0),
+            SaveFault::Migrating => source.lock().unwrap().migrating = true,
+            SaveFault::TooLarge => {}
+        }
+        Box::pin(async { Err(std::io::Error::other("the snapshot took too long")) })
+    }
+
+    fn snapshot_bytes(&self, _: &Vm, _: u64) -> u64 {
+        if *self.save_fault.lock().unwrap() == SaveFault::TooLarge { 1 << 60 } else { 0 }
+    }
+
     fn fits(&self) -> Option<&str> {
         Some("these doubles")
     }
@@ -233,16 +292,27 @@ async fn take_orders(listener: UnixListener, guest: Arc<Mutex<Guest>>) {
         let mut orders = BufReader::new(read).lines();
         while let Ok(Some(order)) = orders.next_line().await {
             let order: serde_json::Value = serde_json::from_str(&order).unwrap();
-            let running = !guest.lock().unwrap().halted;
-            let answer = serde_json::json!({ "return": { "running": running } });
-            match order["execute"].as_str().unwrap() {
-                "stop" => guest.lock().unwrap().halted = true,
-                "cont" => guest.lock().unwrap().halted = false,
-                _ => {}
-            }
+            let answer = obey(order["execute"].as_str().unwrap(), &mut guest.lock().unwrap());
             let _ = write.write_all(format!("{answer}\n").as_bytes()).await;
         }
     }
+}
+
+fn obey(order: &str, guest: &mut Guest) -> serde_json::Value {
+    if let Some(refused) = &mut guest.busy {
+        *refused += 1;
+        return serde_json::json!({ "error": { "desc": "busy" } });
+    }
+    match order {
+        "stop" => guest.halted = true,
+        "cont" => guest.halted = false,
+        "migrate_cancel" => guest.migrating = false,
+        "query-migrate" if guest.migrating => {
+            return serde_json::json!({ "return": { "status": "active" } });
+        }
+        _ => {}
+    }
+    serde_json::json!({ "return": { "running": !guest.halted } })
 }
 
 /// One connection after another, as a chardev does it.
@@ -307,7 +377,9 @@ async fn attend(session: GuestSession, guest: &Arc<Mutex<Guest>>) {
     guest.lock().unwrap().sessions += 1;
     guest.lock().unwrap().handle = Some(handle.clone());
     let configured = guest.lock().unwrap().configured.is_some();
-    let hello = GuestHello { protocol: GUEST_PROTOCOL, configured, ..GuestHello::default() };
+    let frozen = guest.lock().unwrap().frozen;
+    let hello =
+        GuestHello { protocol: GUEST_PROTOCOL, configured, frozen, ..GuestHello::default() };
     let open = StreamOpen { kind: Some(Kind::Control(hello)), ..StreamOpen::default() };
     let Ok((send, recv)) = handle.open(Priority::Control) else { return };
     let (mut reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
@@ -336,8 +408,16 @@ async fn control(frame: &Frame, writer: &mut FrameWriter<MuxSend>, guest: &Arc<M
         let _ = writer.send(&answer).await;
     } else if frame.is(FrameKind::Command) {
         let command: GuestCommand = frame.decode().unwrap();
-        if matches!(command.command, Some(guest_command::Command::Shutdown(_))) {
-            kill(guest.lock().unwrap().pid);
+        match command.command {
+            Some(guest_command::Command::Shutdown(_)) => kill(guest.lock().unwrap().pid),
+            Some(guest_command::Command::Freeze(freeze)) => {
+                guest.lock().unwrap().frozen = true;
+                let frozen = Frozen { fork_id: freeze.fork_id, error: None };
+                let event = GuestEvent { event: Some(guest_event::Event::Frozen(frozen)) };
+                let _ = writer.send_message(FrameKind::Event, &event).await;
+            }
+            Some(guest_command::Command::Thaw(_)) => guest.lock().unwrap().frozen = false,
+            _ => {}
         }
     }
 }

@@ -37,11 +37,21 @@ use towline_proto::v1::{
 };
 
 pub(crate) use control_plane::{CLUSTER, ControlPlane, NODE};
-pub(crate) use hypervisor::{Doubles, Template};
+pub(crate) use hypervisor::{Doubles, SaveFault, Template};
 pub(crate) use names::Names;
 
 /// Bound on every wait of these tests.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT_MAX, wait).await.expect(what);
+}
 
 pub(crate) fn sandbox(n: u8) -> SandboxId {
     SandboxId::from_bytes([n; 16])
