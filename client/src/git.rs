@@ -1,5 +1,9 @@
-//! Who commits are by, as git on this machine says for a folder: so that commits in a sandbox are by
-//! the same person. Nothing where git is absent, slow or unconfigured.
+//! Git on this machine: where a folder's repository is, its settings, and the identity for commits in a sandbox.
+
+pub(crate) mod command;
+mod notices;
+pub(crate) mod settings;
+pub(crate) mod worktree;
 
 use std::path::Path;
 use std::process::Stdio;
@@ -8,12 +12,14 @@ use std::time::Duration;
 use tokio::process::Command;
 use towline_proto::v1::GitIdentity;
 
+pub use notices::notices;
+
 /// A person waits for this; git reads a few files.
 const GIT_MAX: Duration = Duration::from_secs(2);
 /// Longest name or address, as the control plane bounds them.
 const TEXT_MAX: usize = 256;
 
-/// Returns the identity that is effective in a folder.
+/// Returns the identity that is effective in a folder; `None` if git is absent, slow or unconfigured.
 pub async fn identity(folder: &Path) -> Option<GitIdentity> {
     let mut git = Command::new("git");
     git.args(["config", "--null", "--get-regexp", r"^user\.(name|email)$"])

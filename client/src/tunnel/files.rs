@@ -8,6 +8,7 @@ mod aside;
 mod commits;
 mod down;
 mod engine;
+mod git_layout;
 mod kept;
 mod link;
 mod live;

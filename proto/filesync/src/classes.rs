@@ -1,22 +1,18 @@
 //! Classes of paths: what is synced, what stays on its own side, and what is never looked at.
 //!
-//! Pure: rule files come in as bytes, from the root downwards. `.gitignore` has git's grammar and
-//! counts inside a git repository only; `.towignore` has the same grammar, counts everywhere and is
-//! stronger. An ignored path stays on the side where it is; a path that git tracks is never ignored.
+//! Pure: rule files come in as bytes, from the root downwards. Git's rules apply per working tree, as in
+//! git; `.towignore` applies across them and takes precedence. An ignored path stays on the side where
+//! it is; a path that git tracks is not ignored.
 
-use std::borrow::Cow;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
-
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use std::collections::BTreeMap;
 
 use crate::git_index::Tracked;
+use crate::guard::is_lfs_scratch;
+use crate::layout::{GitIgnoreFile, GitWorktree};
 use crate::path::TreePath;
+pub use crate::patterns::RULES_BYTES_MAX;
+use crate::patterns::{Grammar, IgnoreFileError, Pattern, Patterns};
 use crate::ways::Ways;
-
-/// Largest rule file that is read.
-pub const RULES_BYTES_MAX: usize = 1 << 20;
 
 /// Where ends keep what is theirs, at the root of a folder.
 pub const OWN_NAMES: [&[u8]; 2] = [b".tow", b".tow-stage"];
@@ -41,8 +37,8 @@ pub enum Class {
 pub struct Rules {
     git: bool,
     secrets_stay: bool,
-    outside: Gitignore,
-    tracked: Tracked,
+    /// By top directory; `None` is the root.
+    worktrees: BTreeMap<Option<TreePath>, Worktree>,
     ways: Ways,
     levels: Vec<Level>,
 }
@@ -50,18 +46,94 @@ pub struct Rules {
 #[derive(Debug)]
 struct Level {
     directory: Option<TreePath>,
-    tow: Gitignore,
-    git: Gitignore,
+    tow: Patterns,
+    git: Patterns,
+    /// The directory is the top of a working tree.
+    is_top: bool,
     /// The directory itself is ignored: only what git tracks counts in it.
     ignored: bool,
+    /// A `.towignore` ignores the directory or one of its parents.
+    tow_ignored: bool,
 }
 
 impl Level {
     /// A path as the rules of this directory see it.
-    fn inside<'a>(&self, path: &'a TreePath) -> &'a OsStr {
+    fn inside<'a>(&self, path: &'a TreePath) -> &'a [u8] {
         let skip = self.directory.as_ref().map_or(0, |directory| directory.as_bytes().len() + 1);
-        OsStr::from_bytes(&path.as_bytes()[skip..])
+        &path.as_bytes()[skip..]
     }
+
+    fn file(&self, name: &str) -> String {
+        self.directory.as_ref().map_or_else(|| name.to_owned(), |path| format!("{path}/{name}"))
+    }
+}
+
+/// The tracked paths of a git working tree, and its ignore files other than the `.gitignore` files in the folder.
+#[derive(Debug)]
+pub(crate) struct Worktree {
+    /// Its index, if that is in the folder.
+    index: Option<TreePath>,
+    /// Its `info/exclude`, if that is in the folder.
+    pub(crate) exclude: Option<TreePath>,
+    grammar: Grammar,
+    /// Highest precedence first.
+    excludes: Vec<Excludes>,
+    tracked: Tracked,
+}
+
+#[derive(Debug)]
+struct Excludes {
+    name: String,
+    /// See [`GitIgnoreFile::prefix`].
+    prefix: Vec<u8>,
+    patterns: Patterns,
+}
+
+impl Excludes {
+    fn matching(&self, inside: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
+        self.patterns.matching(&[&self.prefix[..], inside].concat(), is_directory)
+    }
+
+    /// Whether this ignores the folder itself or a parent, and also every name in it, as the `*` of a repository
+    /// of dotfiles does.
+    fn ignores_whole_folder(&self) -> bool {
+        let ignores = |found: Option<Pattern<'_>>| found.is_some_and(Pattern::ignores);
+        let mut ends = (0..self.prefix.len()).filter(|at| self.prefix[*at] == b'/');
+        ends.any(|end| ignores(self.patterns.matching(&self.prefix[..end], true)))
+            && ignores(self.matching(b"\x01", false))
+    }
+}
+
+impl Worktree {
+    /// Creates it without ignore files.
+    pub(crate) fn new(described: &GitWorktree) -> Self {
+        let path = |bytes: &Vec<u8>| TreePath::from_bytes(bytes).ok();
+        Self {
+            index: path(&described.index),
+            exclude: path(&described.exclude),
+            grammar: Grammar::Git { ignore_case: described.ignore_case },
+            excludes: Vec::new(),
+            tracked: described.tracked.iter().filter_map(path).collect(),
+        }
+    }
+
+    /// Adds an ignore file of lower precedence than the earlier ones.
+    pub(crate) fn add(&mut self, file: &GitIgnoreFile) -> Result<(), IgnoreFileError> {
+        let patterns = Patterns::compile(&file.text, self.grammar);
+        let patterns = patterns.map_err(|problem| problem.in_file(&file.name))?;
+        let excludes = Excludes { name: file.name.clone(), prefix: file.prefix.clone(), patterns };
+        // The user chose this folder, so the enclosing repository does not get to empty it.
+        if !excludes.patterns.is_empty() && !excludes.ignores_whole_folder() {
+            self.excludes.push(excludes);
+        }
+        Ok(())
+    }
+}
+
+/// The file that a pattern is from.
+enum Source<'a> {
+    Directory(&'a Level, &'static str),
+    Excludes(&'a Excludes),
 }
 
 /// Rule files of one directory; empty where there are none.
@@ -74,20 +146,57 @@ pub struct RuleFiles {
 }
 
 impl Rules {
-    /// Rules for a tree. `git`: it is part of a git repository. `secrets_stay`: this is the laptop.
-    /// `outside`: rules of the user and of `.git/info/exclude`.
-    pub fn new(git: bool, secrets_stay: bool, outside: &[u8], tracked: Tracked) -> Self {
-        let (ways, levels) = (Ways::default(), Vec::new());
-        Self { git, secrets_stay, outside: compile(outside), tracked, ways, levels }
+    /// Rules for a tree. `git`: `.gitignore` files count. `secrets_stay`: this is the laptop.
+    pub fn new(git: bool, secrets_stay: bool) -> Self {
+        let (worktrees, ways, levels) = Default::default();
+        Self { git, secrets_stay, worktrees, ways, levels }
     }
 
-    /// Enters a directory (`None`: the root) that has these rule files.
-    pub fn enter(&mut self, directory: Option<TreePath>, files: &RuleFiles, ignored: bool) {
-        let git = if self.git { compile(&files.git) } else { Gitignore::empty() };
+    /// Adds a working tree; `top` is `None` for the root.
+    pub(crate) fn add(&mut self, top: Option<TreePath>, worktree: Worktree) {
+        self.worktrees.insert(top, worktree);
+    }
+
+    pub(crate) fn is_laptop(&self) -> bool {
+        self.secrets_stay
+    }
+
+    /// The indexes in the folder.
+    pub(crate) fn index_files(&self) -> impl Iterator<Item = &TreePath> {
+        self.worktrees.values().filter_map(|worktree| worktree.index.as_ref())
+    }
+
+    /// The `info/exclude` files in the folder.
+    pub(crate) fn exclude_files(&self) -> impl Iterator<Item = &TreePath> {
+        self.worktrees.values().filter_map(|worktree| worktree.exclude.as_ref())
+    }
+
+    /// Enters a directory (`None`: the root) that has these rule files. It is entered even if one of them is
+    /// unusable.
+    pub fn enter(
+        &mut self,
+        directory: Option<TreePath>,
+        files: &RuleFiles,
+        ignored: bool,
+    ) -> Result<(), IgnoreFileError> {
         if directory.is_none() {
+            self.levels.clear();
             self.ways = Ways::new(&files.tow);
         }
-        self.levels.push(Level { directory, tow: compile(&files.tow), git, ignored });
+        let tow_ignored = directory.as_ref().is_some_and(|path| self.tow_ignores(path, true));
+        let is_top = self.worktrees.contains_key(&directory);
+        let (tow, git) = Default::default();
+        let mut level = Level { directory, tow, git, is_top, ignored, tow_ignored };
+        let innermost = self.worktrees.get(&level.directory).or_else(|| self.entered().next());
+        let grammar = innermost.map_or(Grammar::Git { ignore_case: false }, |tree| tree.grammar);
+        let tow = Patterns::compile(&files.tow, Grammar::Towignore);
+        let git = Patterns::compile(if self.git { &files.git[..] } else { &[] }, grammar);
+        let tow = tow.map(|patterns| level.tow = patterns);
+        let git = git.map(|patterns| level.git = patterns);
+        let tow = tow.map_err(|problem| problem.in_file(level.file(".towignore")));
+        let git = git.map_err(|problem| problem.in_file(level.file(".gitignore")));
+        self.levels.push(level);
+        tow.and(git)
     }
 
     /// What goes one way only.
@@ -100,21 +209,46 @@ impl Rules {
         self.levels.pop();
     }
 
-    /// Takes over what git tracks now; returns where that differs, and whether it is tracked now.
-    pub fn track(&mut self, tracked: Tracked) -> Vec<(TreePath, bool)> {
-        let newly = tracked.differing_from(&self.tracked);
-        self.tracked = tracked;
-        newly
+    /// Replaces the tracked paths by what `read` returns for each index and the top of its working tree. Returns
+    /// the paths that differ, and whether each is tracked now.
+    pub fn track(
+        &mut self,
+        read: impl Fn(&TreePath, Option<&TreePath>) -> Tracked,
+    ) -> Vec<(TreePath, bool)> {
+        let mut differing = Vec::new();
+        for (top, worktree) in &mut self.worktrees {
+            if let Some(index) = &worktree.index {
+                let tracked = read(index, top.as_ref());
+                differing.extend(tracked.differing_from(&worktree.tracked));
+                worktree.tracked = tracked;
+            }
+        }
+        differing
+    }
+
+    /// The working trees around the directory that was entered last, innermost first.
+    fn entered(&self) -> impl Iterator<Item = &Worktree> {
+        let tops = self.levels.iter().rev().filter(|level| level.is_top && !level.ignored);
+        tops.filter_map(|level| self.worktrees.get(&level.directory))
+    }
+
+    /// Whether an index overrides the ignore rules for a path. An index outside the folder yields to `.towignore`:
+    /// the sandbox has no repository there that would miss the file.
+    fn tracks(&self, path: &TreePath, is_directory: bool, has: impl Fn(&Tracked) -> bool) -> bool {
+        self.entered().any(|worktree| {
+            has(&worktree.tracked)
+                && (worktree.index.is_some() || !self.tow_ignores(path, is_directory))
+        })
     }
 
     /// Whether an ignored directory must be entered all the same.
     pub fn tracks_below(&self, directory: &TreePath) -> bool {
-        self.tracked.has_below(directory)
+        self.tracks(directory, true, |tracked| tracked.has_below(directory))
     }
 
     /// The class of a path in the directory that was entered last.
     pub fn class(&self, path: &TreePath, is_directory: bool) -> Class {
-        if self.tracked.contains(path) && !is_nobodys(path) {
+        if self.tracks(path, is_directory, |tracked| tracked.contains(path)) && !is_nobodys(path) {
             return Class::Sync;
         }
         self.class_untracked(path, is_directory)
@@ -141,90 +275,69 @@ impl Rules {
         if self.levels.last().is_some_and(|level| level.ignored) {
             return Some(true);
         }
-        if let Some(verdict) = self.innermost(path, is_directory, |level| &level.tow) {
-            return Some(verdict);
+        if let Some((pattern, _)) = self.tow_pattern(path, is_directory) {
+            return Some(pattern.ignores());
         }
         if self.ways.of(path, is_directory).is_some() {
             return None;
         }
-        let git = self.innermost(path, is_directory, |level| &level.git);
-        let outside = || answer(&self.outside, path.as_path(), is_directory);
-        git.or_else(outside).filter(|ignored| *ignored)
+        self.git_pattern(path, is_directory)?.0.ignores().then_some(true)
     }
 
-    fn innermost(
+    fn tow_ignores(&self, path: &TreePath, is_directory: bool) -> bool {
+        self.levels.last().is_some_and(|level| level.tow_ignored)
+            || self.tow_pattern(path, is_directory).is_some_and(|(pattern, _)| pattern.ignores())
+    }
+
+    /// The `.towignore` pattern that decides about a path.
+    fn tow_pattern(
         &self,
         path: &TreePath,
         is_directory: bool,
-        of: impl Fn(&Level) -> &Gitignore,
-    ) -> Option<bool> {
-        self.levels
-            .iter()
-            .rev()
-            .find_map(|level| answer(of(level), Path::new(level.inside(path)), is_directory))
+    ) -> Option<(Pattern<'_>, Source<'_>)> {
+        self.levels.iter().rev().find_map(|level| {
+            let pattern = level.tow.matching(level.inside(path), is_directory)?;
+            Some((pattern, Source::Directory(level, ".towignore")))
+        })
+    }
+
+    /// The pattern by which git decides about a path. Git does not look above the top of its working tree.
+    fn git_pattern(
+        &self,
+        path: &TreePath,
+        is_directory: bool,
+    ) -> Option<(Pattern<'_>, Source<'_>)> {
+        for level in self.levels.iter().rev() {
+            let inside = level.inside(path);
+            if let Some(pattern) = level.git.matching(inside, is_directory) {
+                return Some((pattern, Source::Directory(level, ".gitignore")));
+            }
+            if level.is_top {
+                return self.worktrees.get(&level.directory)?.excludes.iter().find_map(|file| {
+                    Some((file.matching(inside, is_directory)?, Source::Excludes(file)))
+                });
+            }
+        }
+        None
     }
 
     /// Whether a `.towignore` lets a path through by name, or has it go one way, in the directory that was
     /// entered last.
     pub fn lets_through(&self, path: &TreePath, is_directory: bool) -> bool {
-        self.innermost(path, is_directory, |level| &level.tow) == Some(false)
+        self.tow_pattern(path, is_directory).is_some_and(|(pattern, _)| !pattern.ignores())
             || self.ways.of(path, is_directory).is_some()
     }
 
     /// The rule that ignores a path in the directory that was entered last, and its file.
     pub fn ignoring(&self, path: &TreePath, is_directory: bool) -> Option<String> {
-        let rule = |rules: &Gitignore, inside: &Path| match rules.matched(inside, is_directory) {
-            ignore::Match::Ignore(glob) => Some(glob.original().to_owned()),
-            _ => None,
+        let tow = self.tow_pattern(path, is_directory);
+        let (pattern, source) = tow.or_else(|| self.git_pattern(path, is_directory))?;
+        let file = match source {
+            Source::Directory(level, name) => level.file(name),
+            Source::Excludes(file) => file.name.clone(),
         };
-        let named = |level: &Level, rules: &Gitignore, file: &str| {
-            let rule = rule(rules, Path::new(level.inside(path)))?;
-            let directory = level.directory.as_ref().map(|path| format!("{path}/"));
-            Some(format!("`{rule}` in {}{file}", directory.unwrap_or_default()))
-        };
-        let levels = || self.levels.iter().rev();
-        levels()
-            .find_map(|level| named(level, &level.tow, ".towignore"))
-            .or_else(|| levels().find_map(|level| named(level, &level.git, ".gitignore")))
-            .or_else(|| {
-                Some(format!("`{}` in git's own excludes", rule(&self.outside, path.as_path())?))
-            })
+        pattern.ignores().then(|| format!("`{}` in {file}", pattern.text()))
     }
-}
-
-/// Whether rules ignore a path; `Some(false)`: an exception from them names it.
-pub(crate) fn answer(rules: &Gitignore, path: &Path, is_directory: bool) -> Option<bool> {
-    let verdict = rules.matched(path, is_directory);
-    if verdict.is_ignore() {
-        Some(true)
-    } else if verdict.is_whitelist() {
-        Some(false)
-    } else {
-        None
-    }
-}
-
-fn compile(text: &[u8]) -> Gitignore {
-    compile_as(text, |line| Some(line.into()))
-}
-
-/// Makes rules of what each line stands for. Lines that are no rules are left out, as git does.
-pub(crate) fn compile_as(
-    text: &[u8],
-    stands_for: impl Fn(&str) -> Option<Cow<'_, str>>,
-) -> Gitignore {
-    if text.is_empty() {
-        return Gitignore::empty();
-    }
-    let mut builder = GitignoreBuilder::new("");
-    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
-    for line in text[..text.len().min(RULES_BYTES_MAX)].split(|byte| *byte == b'\n') {
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
-        if let Some(rule) = std::str::from_utf8(line).ok().and_then(&stands_for) {
-            let _ = builder.add_line(None, &rule);
-        }
-    }
-    builder.build().unwrap_or_else(|_| Gitignore::empty())
 }
 
 /// Files that only mean something to a process on their own side.
@@ -235,6 +348,7 @@ pub fn is_nobodys(path: &TreePath) -> bool {
     }
     if path.components().any(|component| component == b".git") {
         return is_git_lock(path)
+            || is_lfs_scratch(path)
             || name == b"gc.pid"
             || path.components().any(|component| component.starts_with(b"fsmonitor--daemon"));
     }
@@ -246,6 +360,11 @@ pub fn is_nobodys(path: &TreePath) -> bool {
 /// Whether it is a lock by which git commands keep each other out.
 pub fn is_git_lock(path: &TreePath) -> bool {
     path.name().ends_with(b".lock") && path.components().any(|name| name == b".git")
+}
+
+/// Whether the name of a file suggests that it holds a secret.
+pub fn may_be_secret(path: &TreePath) -> bool {
+    secret(path) != Class::Sync
 }
 
 /// Names that usually hold secrets. Examples and templates of them do not.
@@ -293,14 +412,18 @@ mod tests {
     }
 
     fn rules(git: bool, gitignore: &str, towignore: &str) -> Rules {
-        let mut rules = Rules::new(git, true, b"*.global\n", Tracked::default());
+        let mut rules = Rules::new(git, true);
+        let mut worktree = Worktree::new(&GitWorktree::default());
+        let (name, text) = ("git's own excludes".into(), b"*.global\n".into());
+        worktree.add(&GitIgnoreFile { name, text, prefix: Vec::new() }).unwrap();
+        rules.add(None, worktree);
         let files = RuleFiles { git: gitignore.into(), tow: towignore.into() };
-        rules.enter(None, &files, false);
+        rules.enter(None, &files, false).unwrap();
         rules
     }
 
     #[test]
-    fn gitignore_counts_in_a_repository_only() {
+    fn gitignore_counts_unless_it_is_turned_off() {
         let git = rules(true, "/target\n*.log\n!keep.log\nbuild/\n", "");
         assert_eq!(git.class(&path("target"), true), Class::Ignored);
         assert_eq!(git.class(&path("src/target"), true), Class::Sync);
@@ -323,7 +446,7 @@ mod tests {
         assert_eq!(rules.class(&path("big"), true), Class::Ignored);
         assert_eq!(rules.class(&path(".env"), false), Class::Sync, "let through by name");
         let files = RuleFiles { git: b"!*.o\n/gen\n".to_vec(), tow: Vec::new() };
-        rules.enter(Some(path("sub")), &files, false);
+        rules.enter(Some(path("sub")), &files, false).unwrap();
         assert_eq!(rules.class(&path("sub/x.o"), false), Class::Sync);
         assert_eq!(rules.class(&path("sub/gen"), false), Class::Ignored);
         rules.leave();

@@ -1,33 +1,100 @@
 //! What `.git/index` says. A path that git tracks is synced whatever the ignore rules say, and is no
 //! secret to anybody who has the repository; and an index that stages the same as before has not changed.
 //!
-//! Pure. Reads versions 2 to 4 with SHA-1; anything else counts as "nothing known".
+//! Pure. Reads versions 2 to 4 of gitformat-index(5), with SHA-1 or SHA-256, whole or split. Files below a
+//! directory entry of a sparse index are not checked out, and do not count as tracked.
 
 use std::collections::BTreeSet;
 
 use crate::content::ContentId;
-use crate::path::{PATH_BYTES_MAX, TreePath};
+use crate::path::TreePath;
 
 /// Largest index that is read.
 pub const INDEX_BYTES_MAX: u64 = 256 << 20;
 
-/// Bytes of an entry in front of its flags.
-const FIXED: usize = 60;
+/// Sizes of an object id: SHA-1 and SHA-256. An index does not say which it has.
+const ID_SIZES: [usize; 2] = [20, 32];
 
-/// Where an entry has its mode.
-const MODE: std::ops::Range<usize> = 24..28;
+/// Offset of an entry's mode.
+const MODE: usize = 24;
 
-/// Where it names its object, and says which stage of a merge it is of.
-const OBJECT_AND_FLAGS: std::ops::RangeFrom<usize> = 40..;
+/// Offset of an entry's object id, which the flags follow.
+const OBJECT: usize = 40;
+
+/// The bits of the flags that hold the length of the name.
+const NAME_LENGTH: u16 = 0xfff;
+
+/// The flag that announces two more bytes of flags.
+const EXTENDED: u16 = 0x4000;
+
+/// The entries of an index.
+#[derive(Debug)]
+pub struct Index(Vec<Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    name: Vec<u8>,
+    /// The mode, the object id and the flags, which include the merge stage.
+    staged: Vec<u8>,
+}
+
+impl Index {
+    /// Parses an index; `None` if it is malformed. `read_shared` reads the file of the given name beside it.
+    pub fn parse(bytes: &[u8], read_shared: impl FnOnce(&str) -> Option<Vec<u8>>) -> Option<Self> {
+        let file = ID_SIZES.into_iter().find_map(|id_size| IndexFile::parse(bytes, id_size))?;
+        let Some(mut link) = file.link else { return Some(Self(file.entries)) };
+        let id = link.split_off(..file.id_size)?;
+        if id.iter().all(|byte| *byte == 0) {
+            return Some(Self(file.entries));
+        }
+        let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let shared = read_shared(&format!("sharedindex.{id}"))?;
+        let shared = IndexFile::parse(&shared, file.id_size)?.entries;
+        let deleted = bitmap(&mut link, shared.len())?;
+        let replaced = bitmap(&mut link, shared.len())?;
+        // Replacements come first and have no names; the remaining entries are additions.
+        let mut own = file.entries.into_iter();
+        let mut entries = Vec::new();
+        for (at, mut entry) in shared.into_iter().enumerate() {
+            if replaced[at] {
+                let flags = 4 + file.id_size;
+                let mut staged = own.next()?.staged;
+                // Its flags lack the length of the name.
+                staged[flags] |= entry.staged[flags] & NAME_LENGTH.to_be_bytes()[0];
+                staged[flags + 1] = entry.staged[flags + 1];
+                entry.staged = staged;
+            }
+            if !deleted[at] {
+                entries.push(entry);
+            }
+        }
+        entries.extend(own);
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Some(Self(entries))
+    }
+
+    /// Identifies what is staged: each path with its mode, object and stage, without the cached file status.
+    pub fn staged(&self) -> ContentId {
+        let parts = self.0.iter().flat_map(|entry| [&entry.staged[..], &entry.name[..], &[0][..]]);
+        ContentId::of(&parts.collect::<Vec<_>>().concat())
+    }
+}
 
 /// The tracked paths.
 #[derive(Debug, Default, Clone)]
 pub struct Tracked(BTreeSet<TreePath>);
 
 impl Tracked {
-    /// Reads an index; empty when it cannot be understood.
+    /// Reads an index that is not split; empty when it cannot be understood.
     pub fn parse(index: &[u8]) -> Self {
-        Self(names(index).unwrap_or_default())
+        Index::parse(index, |_| None).map(|index| Self::of(&index, None)).unwrap_or_default()
+    }
+
+    /// The paths of an index whose working tree is at `top`; `None` is the root.
+    pub fn of(index: &Index, top: Option<&TreePath>) -> Self {
+        let prefix = top.map(|top| [top.as_bytes(), b"/"].concat()).unwrap_or_default();
+        let path = |entry: &Entry| TreePath::from_bytes(&[&prefix[..], &entry.name].concat()).ok();
+        index.0.iter().filter_map(path).collect()
     }
 
     /// Whether the path is tracked.
@@ -50,55 +117,97 @@ impl Tracked {
     }
 }
 
-/// Names what is staged: each path with its mode, object and stage. What git notes of files on the disk
-/// does not count. `None` when the index cannot be understood.
+impl FromIterator<TreePath> for Tracked {
+    fn from_iter<I: IntoIterator<Item = TreePath>>(paths: I) -> Self {
+        Self(paths.into_iter().collect())
+    }
+}
+
+/// [`Index::staged`] of an index that is not split; `None` when it cannot be understood.
 pub fn staged(index: &[u8]) -> Option<ContentId> {
-    let mut all = Vec::with_capacity(index.len());
-    each_entry(index, |name, entry| {
-        all.extend_from_slice(&entry[MODE]);
-        all.extend_from_slice(&entry[OBJECT_AND_FLAGS]);
-        all.extend_from_slice(name);
-        all.push(0);
-    })?;
-    Some(ContentId::of(&all))
+    Index::parse(index, |_| None).map(|index| index.staged())
 }
 
-fn names(index: &[u8]) -> Option<BTreeSet<TreePath>> {
-    let mut names = BTreeSet::new();
-    each_entry(index, |name, _| names.extend(TreePath::from_bytes(name)))?;
-    Some(names)
+/// One file of an index.
+struct IndexFile<'a> {
+    id_size: usize,
+    entries: Vec<Entry>,
+    /// The extension that refers to the shared part of a split index.
+    link: Option<&'a [u8]>,
 }
 
-/// Gives each name with the fixed part of its entry, which ends with the flags.
-fn each_entry(index: &[u8], mut each: impl FnMut(&[u8], &[u8])) -> Option<()> {
-    let number = |at: usize| Some(u32::from_be_bytes(index.get(at..at + 4)?.try_into().ok()?));
-    let version = number(4)?;
-    if index.get(..4)? != b"DIRC" || !(2..=4).contains(&version) {
-        return None;
-    }
-    let (mut at, mut name) = (12, Vec::new());
-    for _ in 0..number(8)? {
-        let start = at;
-        let flags = u16::from_be_bytes(index.get(at + FIXED..at + FIXED + 2)?.try_into().ok()?);
-        at += FIXED + 2 + if version >= 3 && flags & 0x4000 != 0 { 2 } else { 0 };
-        let fixed = index.get(start..at)?;
-        if version == 4 {
-            let keep = name.len().checked_sub(variable_length(index, &mut at)?)?;
-            name.truncate(keep);
-        } else {
-            name.clear();
+impl<'a> IndexFile<'a> {
+    /// With the wrong `id_size` the name lengths and the end of the file do not fit, and this returns `None`.
+    fn parse(bytes: &'a [u8], id_size: usize) -> Option<Self> {
+        let mut header = bytes.strip_prefix(b"DIRC")?;
+        let version = number(&mut header).filter(|version| (2..=4).contains(version))?;
+        let (mut at, mut name) = (12, Vec::new());
+        let (mut entries, mut names_size) = (Vec::new(), 0);
+        for _ in 0..number(&mut header)? {
+            let start = at;
+            at += OBJECT + id_size;
+            let flags = u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?);
+            at += if version >= 3 && flags & EXTENDED != 0 { 4 } else { 2 };
+            let fixed = bytes.get(start..at)?;
+            if version == 4 {
+                let keep = name.len().checked_sub(variable_length(bytes, &mut at)?)?;
+                name.truncate(keep);
+            } else {
+                name.clear();
+            }
+            let length = bytes.get(at..)?.iter().position(|byte| *byte == 0)?;
+            name.extend_from_slice(&bytes[at..at + length]);
+            // Version 4 can repeat a long name at almost no cost, so the total is bounded too.
+            names_size += name.len() as u64;
+            if name.len() != usize::from(flags & NAME_LENGTH) || names_size > INDEX_BYTES_MAX {
+                return None;
+            }
+            at += length + 1;
+            if version < 4 {
+                at = start + (at - start).next_multiple_of(8);
+            }
+            let staged = [&fixed[MODE..MODE + 4], &fixed[OBJECT..]].concat();
+            entries.push(Entry { name: name.clone(), staged });
         }
-        let length = index.get(at..)?.iter().position(|byte| *byte == 0)?;
-        name.extend_from_slice(&index[at..at + length]);
-        // A version 4 index could repeat a long one at hardly any cost.
-        (name.len() <= PATH_BYTES_MAX).then_some(())?;
-        at += length + 1;
-        if version < 4 {
-            at = start + (at - start).next_multiple_of(8);
+        let mut extensions = bytes.get(at..bytes.len().checked_sub(id_size)?)?;
+        let mut link = None;
+        while !extensions.is_empty() {
+            let signature = extensions.split_off(..4)?;
+            let size = number(&mut extensions)?;
+            let data = extensions.split_off(..size)?;
+            if signature == b"link" {
+                link = Some(data);
+            }
         }
-        each(&name, fixed);
+        Some(Self { id_size, entries, link })
     }
-    Some(())
+}
+
+/// Takes a 32-bit number.
+fn number(bytes: &mut &[u8]) -> Option<usize> {
+    usize::try_from(u32::from_be_bytes(bytes.split_off(..4)?.try_into().ok()?)).ok()
+}
+
+/// Takes an EWAH bitmap and returns its first `length` bits. Each marker word describes a run of equal words,
+/// and says how many literal words follow.
+fn bitmap(bytes: &mut &[u8], length: usize) -> Option<Vec<bool>> {
+    let (_bit_count, word_count) = (number(bytes)?, number(bytes)?);
+    let words = bytes.split_off(..word_count.checked_mul(8)?)?;
+    let _last_marker = number(bytes)?;
+    let mut words = words.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes);
+    let mut bits = Vec::new();
+    while bits.len() < length
+        && let Some(marker) = words.next()
+    {
+        let run = usize::try_from(((marker >> 1) & 0xffff_ffff) * 64).ok()?;
+        bits.extend(std::iter::repeat_n(marker & 1 == 1, run.min(length)));
+        let literals = usize::try_from(marker >> 33).ok()?;
+        for word in words.by_ref().take(literals.min(length.div_ceil(64))) {
+            bits.extend((0..64).map(|bit| (word >> bit) & 1 == 1));
+        }
+    }
+    bits.resize(length, false);
+    Some(bits)
 }
 
 /// Git's offset encoding, as in packs.
@@ -119,8 +228,8 @@ fn variable_length(index: &[u8], at: &mut usize) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn entry(version: u32, previous: &str, name: &str) -> Vec<u8> {
-        let mut entry = vec![0; FIXED];
+    fn entry(version: u32, id_size: usize, previous: &str, name: &str) -> Vec<u8> {
+        let mut entry = vec![0; OBJECT + id_size];
         entry.extend_from_slice(&u16::try_from(name.len()).unwrap().to_be_bytes());
         if version == 4 {
             let common = previous.bytes().zip(name.bytes()).take_while(|(a, b)| a == b).count();
@@ -137,16 +246,17 @@ mod tests {
 
     #[test]
     fn names_are_read_in_each_version() {
-        for version in 2..=4 {
+        for (version, id_size) in (2..=4).flat_map(|version| ID_SIZES.map(|size| (version, size))) {
             let names = ["a.log", "src/lib.rs", "src/main.rs", "target/kept"];
             let mut index = b"DIRC".to_vec();
             index.extend_from_slice(&u32::to_be_bytes(version));
             index.extend_from_slice(&4u32.to_be_bytes());
             let mut previous = "";
             for name in names {
-                index.extend(entry(version, previous, name));
+                index.extend(entry(version, id_size, previous, name));
                 previous = name;
             }
+            index.extend(vec![0; id_size]);
             let tracked = Tracked::parse(&index);
             let path = |name: &str| TreePath::from_bytes(name.as_bytes()).unwrap();
             assert!(names.iter().all(|name| tracked.contains(&path(name))), "{version}");

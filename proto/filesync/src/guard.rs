@@ -138,13 +138,46 @@ pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Optio
     in_bare_repository(path, &names, is_git_dir)
 }
 
-/// Whether this is the index of a repository or of a linked worktree: it goes up, whole, and never comes
-/// down.
+/// Splits a path in a `.git` directory into the depth of its git directory and the components below that. The git
+/// directory is the `.git` itself, or a submodule's `.git/modules/NAME`, where a name may have several components.
+fn split_at_git_directory(path: &TreePath) -> Option<(usize, Vec<&[u8]>)> {
+    if !path.components().any(|name| name == b".git") {
+        return None;
+    }
+    let mut names: Vec<&[u8]> = path.components().collect();
+    let mut depth = names.iter().rposition(|name| *name == b".git")? + 1;
+    if matches!(names[depth..], [b"modules", ..]) {
+        depth = (depth + 2..names.len()).find(|at| {
+            matches!(
+                names[*at..],
+                [_] | [b"objects" | b"refs" | b"logs" | b"reftable" | b"worktrees", ..]
+                    | [b"lfs", b"tmp" | b"incomplete" | b"cache", ..]
+            )
+        })?;
+    }
+    Some((depth, names.split_off(depth)))
+}
+
+/// The git directory that a path is in: a `.git`, or that of a submodule below it.
+pub fn git_directory(path: &TreePath) -> Option<TreePath> {
+    let (depth, _) = split_at_git_directory(path)?;
+    TreePath::from_components(&path.components().take(depth).collect::<Vec<_>>()).ok()
+}
+
+/// Whether this is the index of a repository, a submodule or a linked worktree, or the shared part of a split
+/// one: it goes up, whole, and never comes down.
 pub fn goes_up_only(path: &TreePath) -> bool {
-    let mut names = path.components().rev();
-    let mut next_is = |wanted: &[u8]| names.next().is_some_and(|name| name == wanted);
-    // What is no `.git` may be the name of a worktree.
-    next_is(b"index") && (next_is(b".git") || next_is(b"worktrees") && next_is(b".git"))
+    (path.name() == b"index" || path.name().starts_with(b"sharedindex."))
+        && split_at_git_directory(path)
+            .is_some_and(|(_, inside)| matches!(inside[..], [_] | [b"worktrees", _, _]))
+}
+
+/// Whether this is a temporary file, a cache or a crash log of Git LFS.
+pub(crate) fn is_lfs_scratch(path: &TreePath) -> bool {
+    path.components().any(|name| name == b"lfs")
+        && split_at_git_directory(path).is_some_and(|(_, inside)| {
+            matches!(inside[..], [b"lfs", b"tmp" | b"incomplete" | b"cache" | b"logs", ..])
+        })
 }
 
 /// Of what git only reads as data in a linked worktree's part of a repository (`.git/worktrees/NAME/HEAD`):
@@ -165,22 +198,19 @@ pub fn gitdir_of(path: &TreePath) -> Option<TreePath> {
 
 /// Where the packs are of the repository that a path is a loose object of (`.git/objects/12/3456…`).
 pub fn packs_of_loose(path: &TreePath) -> Option<TreePath> {
-    let fan = path.parent().filter(|fan| fan.name().len() == 2)?;
-    let objects = fan.parent().filter(|objects| objects.name() == b"objects")?;
-    objects.parent().filter(|git| git.name() == b".git")?;
-    objects.join(b"pack").ok()
+    let (_, inside) = split_at_git_directory(path)?;
+    let [b"objects", [_, _], _] = inside[..] else { return None };
+    path.parent()?.parent()?.join(b"pack").ok()
 }
 
 /// Whether this says where a repository's branches are: it waits while git holds a lock.
 pub fn waits_for_git(path: &TreePath) -> bool {
-    let mut inside = path.components().skip_while(|name| *name != b".git").skip(1).peekable();
-    if inside.next_if(|name| *name == b"worktrees").is_some() {
-        // The name of a linked one.
-        inside.next();
-    }
-    inside.next().is_some_and(|name| {
-        let names = [&b"refs"[..], b"packed-refs", b"reftable", b"index"];
-        names.contains(&name) || name.ends_with(b"HEAD")
+    split_at_git_directory(path).is_some_and(|(_, inside)| match inside[..] {
+        [b"worktrees", _, name, ..] | [name, ..] => {
+            matches!(name, b"refs" | b"packed-refs" | b"reftable" | b"index")
+                || name.ends_with(b"HEAD")
+        }
+        [] => false,
     })
 }
 
@@ -222,7 +252,16 @@ fn guarded_in_git(inside: &[String]) -> Option<Held> {
         "modules" => return guarded_in_modules(rest),
         data if GIT_DATA.contains(&data) => !is_led_astray(data, rest),
         "info" => rest.is_empty() || matches!(rest, [name] if name == "exclude" || name == "refs"),
-        "branches" | "reftable" => match rest {
+        "lfs" => match rest {
+            [] => true,
+            [objects, names @ ..] => objects == "objects" && names.iter().all(|name| is_hex(name)),
+        },
+        "reftable" => match rest {
+            [] => true,
+            [name] => name == "tables.list" || name.ends_with(".ref") || name.ends_with(".log"),
+            _ => false,
+        },
+        "branches" => match rest {
             [] => true,
             [name] => name != "head" && name != "commondir",
             _ => false,
@@ -230,6 +269,10 @@ fn guarded_in_git(inside: &[String]) -> Option<Held> {
         file => rest.is_empty() && (file == "index" || GIT_FILES.contains(&file)),
     };
     (!passes).then_some(Held::Git)
+}
+
+fn is_hex(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Whether git would find other objects by this, or a repository in the midst of its data: whatever has a
@@ -245,14 +288,20 @@ fn is_led_astray(data: &str, rest: &[String]) -> bool {
         [_, ..] if data == "logs" => return true,
         names => names,
     };
+    // For a submodule named `x/objects`, this directory is the git directory.
+    let is_obeyed = |name: &String| name == "hooks" || name.starts_with("config");
     leads_elsewhere
+        || rest.first().is_some_and(is_obeyed)
         || names.iter().any(|name| is_dot_git(name) || name == "refs" || name == "commondir")
 }
 
 /// `modules/NAME`, where a name may have several components, is a git directory of its own.
 fn guarded_in_modules(rest: &[String]) -> Option<Held> {
-    let is_known =
-        |name: &String| GIT_DATA.contains(&name.as_str()) || GIT_FILES.contains(&name.as_str());
+    let is_known = |name: &String| {
+        GIT_DATA.contains(&name.as_str())
+            || GIT_FILES.contains(&name.as_str())
+            || name == "reftable"
+    };
     match rest {
         [] => None,
         // As a file, it would make `modules` itself into one.
@@ -260,7 +309,7 @@ fn guarded_in_modules(rest: &[String]) -> Option<Held> {
             let is_part = is_known(name) || ["config", "commondir"].contains(&name.as_str());
             (is_part || is_dot_git(name)).then_some(Held::Git)
         }
-        [_, inside @ ..] => match inside.iter().position(is_known) {
+        [_, inside @ ..] => match inside.iter().position(is_known).or_else(|| lfs_at_end(inside)) {
             Some(at) if !inside[..at].iter().any(|name| is_dot_git(name)) => {
                 guarded_in_git(&inside[at..])
             }
@@ -268,6 +317,11 @@ fn guarded_in_modules(rest: &[String]) -> Option<Held> {
             _ => Some(Held::Git),
         },
     }
+}
+
+/// The position of a final `lfs`. Its `objects` pass as git's do, because `lfs` may also end a submodule's name.
+fn lfs_at_end(names: &[String]) -> Option<usize> {
+    names.last().filter(|name| *name == "lfs").map(|_| names.len() - 1)
 }
 
 /// Whether an entry at this path that is not a directory stands in for a `.git` directory.
@@ -373,6 +427,12 @@ mod tests {
             ".git/modules/a/refs/x/.git/config",
             ".git/modules/a/.git/refs/x",
             "x/commondir",
+            ".git/lfs/config",
+            ".git/lfs/objects/ab/HEAD",
+            ".git/modules/x/lfs/config",
+            ".git/modules/x/objects/config",
+            ".git/modules/x/refs/hooks/post-commit",
+            ".git/modules/x/reftable/config",
         ] {
             assert!(held(path), "{path}");
         }
@@ -399,6 +459,12 @@ mod tests {
             ".git/modules/a/modules/b/HEAD",
             ".gitignore",
             ".git/modules/a/objects/12/34",
+            ".git/lfs",
+            ".git/lfs/objects/ab/cd/abcd01",
+            ".git/modules/a/b/lfs",
+            ".git/modules/a/b/lfs/objects/ab/cd/abcd01",
+            ".git/modules/a/reftable/tables.list",
+            ".git/modules/a/refs/heads/config",
             ".git/modules",
             ".git/modules/a",
             ".git/info/exclude",
@@ -436,11 +502,25 @@ mod tests {
             assert_eq!(gitdir_of(&path(&format!(".git/worktrees/w/{other}"))), None, "{other}");
         }
         assert_eq!(gitdir_of(&path(".git/HEAD")), None);
-        let indexes = [".git/index", ".git/worktrees/w/index"];
+        let indexes = [
+            ".git/index",
+            ".git/worktrees/w/index",
+            ".git/modules/a/b/index",
+            ".git/sharedindex.1f",
+        ];
         assert!(indexes.iter().all(|index| goes_up_only(&path(index))));
-        let others = ["index", ".git/worktrees/index", ".git/modules/w/index", "worktrees/w/index"];
+        let others = [
+            "index",
+            ".git/worktrees/index",
+            ".git/modules/a/refs/heads/index",
+            "worktrees/w/index",
+        ];
         assert!(!others.iter().any(|other| goes_up_only(&path(other))));
         assert!(waits_for_git(&path(".git/worktrees/w/HEAD")));
+        assert!(waits_for_git(&path(".git/modules/a/modules/b/refs/heads/main")));
+        assert!(!waits_for_git(&path(".git/modules/a/logs/HEAD")));
+        assert!(is_lfs_scratch(&path(".git/modules/a/lfs/tmp/1")));
+        assert!(!is_lfs_scratch(&path(".git/modules/a/refs/heads/lfs/tmp")));
         assert!(!waits_for_git(&path(".git/worktrees/w/commondir")));
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Reading order: [`path`] and [`entry`] (what a tree consists of, checked), [`content`] (identity
 //! of a file's bytes), [`decide`] and [`reconcile`] (pure: three trees in, a plan out), [`guard`]
-//! and [`classes`] (what does not travel), [`ways`] (what goes one way only), [`wire`] and [`packed`]
+//! and [`classes`] (what does not travel; with [`patterns`], [`layout`] and [`git_index`]),
+//! [`ways`] (what goes one way only), [`wire`] and [`packed`]
 //! (frames, and how they are compressed), [`tree`] (the only part that touches a file system),
 //! [`chunks`] (frames without what the node has), [`copy`] (archives, `tow cp`'s).
 //! Leaves streams, sessions and saved state to the two ends.
@@ -18,8 +19,10 @@ pub mod decide;
 pub mod entry;
 pub mod git_index;
 pub mod guard;
+pub mod layout;
 pub mod packed;
 pub mod path;
+pub mod patterns;
 pub mod reconcile;
 pub mod tree;
 pub mod ways;

@@ -9,6 +9,7 @@ mod copy;
 mod listing;
 mod part;
 mod read;
+mod rule_files;
 mod scan;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use apply::{Outcome, Owner, Stage, Staged, StagedFile};
 pub use listing::Listing;
 pub use part::{PARTS_KEPT_MAX, Part, Parts};
 pub use read::{Read, Reading, content_of, read_blocks, read_small};
+pub use rule_files::read_index;
 pub use scan::{ENTRIES_MAX, LISTED_MAX, Left, Scan, ScanOptions, scan};
 
 use crate::entry::{Entry, Holds, Kind, Stamp};

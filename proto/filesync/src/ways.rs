@@ -3,10 +3,8 @@
 //! Pure, and for the laptop to say: a sandbox cannot change that file there. All that is in a directory
 //! which goes one way goes with it. What follows for a path is in `reconcile/one_way.rs`.
 
-use ignore::gitignore::Gitignore;
-
-use crate::classes::{answer, compile_as};
 use crate::path::TreePath;
+use crate::patterns::{Grammar, Pattern, Patterns, lines};
 
 /// The only way that a path goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,25 +16,20 @@ pub enum Way {
 }
 
 /// What goes one way: whatever these rules ignore goes up, and their exceptions go down.
-#[derive(Debug, Clone)]
-pub struct Ways(Gitignore);
-
-impl Default for Ways {
-    fn default() -> Self {
-        Self(Gitignore::empty())
-    }
-}
+#[derive(Debug, Clone, Default)]
+pub struct Ways(Patterns);
 
 impl Ways {
     /// Takes them from the `.towignore` at the root. Of several lines for a path the last one counts.
     pub fn new(towignore: &[u8]) -> Self {
-        Self(compile_as(towignore, |line| {
-            let (way, pattern) = parse(line)?;
-            Some(match way {
-                Way::Up => pattern.into(),
-                Way::Down => format!("!{pattern}").into(),
-            })
-        }))
+        let lines = lines(towignore, Grammar::Towignore).unwrap_or_default();
+        let patterns = lines.iter().filter_map(|line| match parse(str::from_utf8(line).ok()?)? {
+            (Way::Up, pattern) => Some(format!("{pattern}\n")),
+            (Way::Down, pattern) => Some(format!("!{pattern}\n")),
+        });
+        let patterns: String = patterns.collect();
+        // Errors are reported when the same file is compiled as ignore rules.
+        Self(Patterns::compile(patterns.as_bytes(), Grammar::Towignore).unwrap_or_default())
     }
 
     /// Whether everything goes both ways.
@@ -55,7 +48,7 @@ impl Ways {
         }
         let goes_up = above.iter().rev().take_while(|at| at.name() != b".git").find_map(|at| {
             let is_directory = is_directory || at != path;
-            answer(&self.0, at.as_path(), is_directory)
+            self.0.matching(at.as_bytes(), is_directory).map(Pattern::ignores)
         });
         goes_up.map(|goes_up| if goes_up { Way::Up } else { Way::Down })
     }

@@ -3067,10 +3067,10 @@ pub struct Entry {
 pub struct FilesHello {
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
-    /// Ignore rules from outside the folder (the user's global ones), gitignore's grammar.
+    /// The user's global ignore rules, in gitignore's grammar, for guests that do not read `git_layout`.
     #[prost(bytes = "vec", tag = "2")]
     pub excludes: ::prost::alloc::vec::Vec<u8>,
-    /// The folder is part of a git repository, so .gitignore files count.
+    /// .gitignore files count, also if the folder has no `.git`.
     #[prost(bool, tag = "3")]
     pub git: bool,
     /// The sender reads PACKED frames.
@@ -3082,6 +3082,47 @@ pub struct FilesHello {
     /// Base-two logarithm of the largest window that the sender unpacks; 0: 20.
     #[prost(uint32, tag = "6")]
     pub window_log: u32,
+    /// A GitLayout, compressed with zstd. Empty: one repository, at the root.
+    #[prost(bytes = "vec", tag = "7")]
+    pub git_layout: ::prost::alloc::vec::Vec<u8>,
+}
+/// The git working trees of the folder, as the laptop found them. Both ends classify paths by it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GitLayout {
+    #[prost(message, repeated, tag = "1")]
+    pub worktrees: ::prost::alloc::vec::Vec<GitWorktree>,
+}
+/// Paths are relative to the folder, with `/` between their components.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GitWorktree {
+    /// Its top directory. Empty: the folder, which may be a subdirectory of the working tree.
+    #[prost(bytes = "vec", tag = "1")]
+    pub top: ::prost::alloc::vec::Vec<u8>,
+    /// Its index and its `info/exclude`, which each end reads from its own copy. Empty: not in the folder.
+    #[prost(bytes = "vec", tag = "2")]
+    pub index: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub exclude: ::prost::alloc::vec::Vec<u8>,
+    /// The other ignore files that apply, highest precedence first.
+    #[prost(message, repeated, tag = "4")]
+    pub ignore_files: ::prost::alloc::vec::Vec<GitIgnoreFile>,
+    /// If the index is not in the folder: the tracked paths that are ignored or look like secrets.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub tracked: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// core.ignoreCase.
+    #[prost(bool, tag = "6")]
+    pub ignore_case: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GitIgnoreFile {
+    /// For messages.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The path from the directory that its patterns are relative to down to `top`; empty or ending in `/`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub prefix: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub text: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FilesReady {
@@ -3128,6 +3169,9 @@ pub struct FilesScan {
     /// What the laptop knows; when the guest knows another state, it lists everything.
     #[prost(message, optional, tag = "1")]
     pub known: ::core::option::Option<FilesIndex>,
+    /// Replaces that of the greeting. Empty: unchanged.
+    #[prost(bytes = "vec", tag = "2")]
+    pub git_layout: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FilesEntries {

@@ -133,9 +133,10 @@ impl Engine {
             let staying = here.secrets().chain(here.ignored()).chain(kept_back);
             self.state.head.committed.extend(staying.cloned());
         }
-        // Rules that may not be read are none.
+        // A change of mode can make rules unreadable.
         let changes = |step: &Step| comes(step) || matches!(step, Step::Mode(_));
-        let changed = steps.iter().filter(|(path, step)| changes(step) && has_rules(path));
+        let is_rules = |path: &TreePath| has_rules(path) || self.git.has_rules_from(path);
+        let changed = steps.iter().filter(|(path, step)| changes(step) && is_rules(path));
         let changed: Vec<TreePath> = changed.map(|(path, _)| path.clone()).collect();
         if changed.is_empty() {
             return Ok(None);
@@ -173,5 +174,5 @@ pub(super) fn rules_behind_removals(
 
 /// Whether git reads from a file what to ignore.
 fn has_rules(path: &TreePath) -> bool {
-    path.name() == b".gitignore" || path.as_bytes() == b".git/info/exclude"
+    path.name() == b".gitignore" || path.as_bytes().ends_with(b"/info/exclude")
 }

@@ -11,13 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use towline_filesync::git_index::{self, INDEX_BYTES_MAX};
 use towline_filesync::guard::{self, Held};
 use towline_filesync::packed::WINDOW_LOG;
 use towline_filesync::reconcile::{Facts, Step, reconcile};
-use towline_filesync::tree::{
-    LISTED_MAX, Listing, Parts, Root, Scan, ScanOptions, content_of, read_small,
-};
+use towline_filesync::tree::{LISTED_MAX, Listing, Parts, Root, Scan, content_of, read_index};
 use towline_filesync::ways::Way;
 use towline_filesync::wire::{self, Beginning, FilesKind};
 use towline_filesync::{ContentId, Entry, Kind, Stamp, TreePath};
@@ -25,6 +22,7 @@ use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
 use super::commits::share;
+use super::git_layout::Layout;
 use super::kept::Kept;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, Wish};
@@ -75,6 +73,7 @@ pub(super) struct Engine {
     /// Ancestors that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
     pub(super) kept: Kept,
+    pub(super) git: Layout,
     here: Listing,
     /// This side was looked at for whoever waits: that need not be done again.
     has_looked: bool,
@@ -145,6 +144,7 @@ impl Engine {
             state,
             unverified: Unverified::new(),
             kept,
+            git: Layout::new(&target.folder),
             here: Listing::default(),
             has_looked: false,
             suspects: None,
@@ -195,8 +195,9 @@ impl Engine {
     pub(super) fn greet(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
         let hello = v1::FilesHello {
             protocol: GUEST_PROTOCOL,
-            excludes: global_excludes(),
-            git: is_in_git(&self.folder),
+            excludes: self.git.excludes(),
+            git: true,
+            git_layout: self.git.for_hello(),
             packed: true,
             live: true,
             window_log: WINDOW_LOG,
@@ -327,6 +328,7 @@ impl Engine {
     ) -> Result<live::State, SyncError> {
         self.accepted.clone_from(&wish.accept);
         self.here.doubt();
+        self.git.expire();
         let report = self.barrier(wish.direction, out, incoming);
         self.accepted.clear();
         let report = report?;
@@ -472,6 +474,9 @@ impl Engine {
         let done = self
             .look_here(&mut here)
             .and_then(|()| incoming.watch(&here))
+            .and_then(
+                |()| if self.git.is_unsent() { self.scan_guest(out, incoming) } else { Ok(()) },
+            )
             .and_then(|()| self.agree(&mut here, pace, out, incoming));
         self.here = here;
         self.ahead.clear();
@@ -491,12 +496,9 @@ impl Engine {
         (self.progress)("looking at this folder's files".to_owned());
         // The folder may be another one than last time; one that is gone was not emptied.
         self.root = open(&self.folder)?;
-        let excludes = global_excludes();
-        let options =
-            ScanOptions { git: is_in_git(&self.folder), secrets_stay: true, excludes: &excludes };
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
-        let changed = self.kept.around(&self.root, || here.refresh(&self.root, options, &keep))?;
+        let changed = self.kept.around(&self.root, || self.git.refresh(&self.root, here, &keep))?;
         let changed = changed.map_err(SyncError::local("list the folder"))?;
         if let Some(suspects) = &mut self.suspects {
             suspects.extend(changed);
@@ -552,7 +554,8 @@ impl Engine {
         self.settle(&steps, here);
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
         let coming = steps.iter().filter(|(_, step)| comes(step)).map(|(path, _)| path);
-        let repositories = Handle::current().block_on(Repository::all(&self.folder, coming));
+        let repositories =
+            Handle::current().block_on(Repository::all(&self.folder, &self.git, coming));
         let done = self.bring_down(&steps, here, out, incoming);
         self.follow_commits(&repositories, stayed, &kept_back, listing);
         self.kept.commit(&self.state.head.committed)?;
@@ -732,10 +735,10 @@ fn open(folder: &Path) -> Result<Root, SyncError> {
 
 /// What a file here holds, where that can be read; of an index, what is staged.
 pub(super) fn content_id(root: &Root, path: &TreePath) -> Option<ContentId> {
-    if guard::goes_up_only(path) {
-        let max = usize::try_from(INDEX_BYTES_MAX).ok()?;
-        let index = read_small(root, path, max).ok().flatten()?;
-        return git_index::staged(&index).or_else(|| Some(ContentId::of(&index)));
+    if guard::goes_up_only(path)
+        && let Some(index) = read_index(root, path)
+    {
+        return Some(index.staged());
     }
     content_of(root, path).ok().flatten()
 }
@@ -743,17 +746,4 @@ pub(super) fn content_id(root: &Root, path: &TreePath) -> Option<ContentId> {
 /// The paths of one kind of step.
 pub(super) fn paths_of(steps: &BTreeMap<TreePath, Step>, wanted: Step) -> Vec<TreePath> {
     steps.iter().filter(|(_, step)| **step == wanted).map(|(path, _)| path.clone()).collect()
-}
-
-/// The user's own ignore rules for all repositories.
-fn global_excludes() -> Vec<u8> {
-    const MAX: u64 = 64 << 10;
-    let path = ignore::gitignore::gitconfig_excludes_path();
-    let small = |path: &PathBuf| std::fs::metadata(path).is_ok_and(|found| found.len() <= MAX);
-    path.filter(small).and_then(|path| std::fs::read(path).ok()).unwrap_or_default()
-}
-
-/// Whether the folder is part of a git repository.
-fn is_in_git(folder: &Path) -> bool {
-    folder.ancestors().any(|ancestor| ancestor.join(".git").symlink_metadata().is_ok())
 }

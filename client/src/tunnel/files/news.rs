@@ -24,7 +24,8 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         (self.progress)("looking at the sandbox's files".to_owned());
-        out.send(FilesKind::Scan, &v1::FilesScan { known: self.state.head.index.clone() })?;
+        let (known, git_layout) = (self.state.head.index.clone(), self.git.for_scan());
+        out.send(FilesKind::Scan, &v1::FilesScan { known, git_layout })?;
         let mut all = v1::FilesEntries::default();
         let scanned: v1::FilesScanned = loop {
             let frame = incoming.next("waiting for the sandbox's list of files")?;

@@ -10,20 +10,16 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::Duration;
 
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 use towline_filesync::{TreePath, guard};
 
-/// For git to compare two commits of a large repository.
-const GIT_MAX: Duration = Duration::from_secs(60);
+use super::git_layout::Layout;
+use crate::git::command;
 
 /// Linked worktrees of a repository that are looked at.
 const WORKTREES_MAX: usize = 100;
 
-/// A repository in the folder whose branches are about to move, or a linked worktree of one.
+/// A repository in the folder whose branches are about to move, or a submodule or linked worktree of one.
 #[derive(Debug)]
 pub(super) struct Repository {
     /// Its index.
@@ -41,13 +37,21 @@ impl Repository {
     /// All whose branches are at these paths. None where git is not installed.
     pub(super) async fn all<'a>(
         folder: &Path,
+        layout: &Layout,
         moving: impl Iterator<Item = &'a TreePath>,
     ) -> Vec<Self> {
         let directories =
-            moving.filter(|path| guard::waits_for_git(path)).filter_map(git_directory);
+            moving.filter(|path| guard::waits_for_git(path)).filter_map(guard::git_directory);
         let mut all = Vec::new();
         for directory in directories.collect::<BTreeSet<_>>() {
-            if let Some(mut main) = Self::at(folder, &directory, directory.parent()) {
+            let main = if directory.name() == b".git" {
+                Self::at(folder, &directory, directory.parent())
+            } else {
+                // A submodule that is not checked out has no index to update.
+                let top = directory.join(b"index").ok().and_then(|index| layout.top_of(&index));
+                top.and_then(|top| Self::at(folder, &directory, Some(top)))
+            };
+            if let Some(mut main) = main {
                 let before = match main.head().await {
                     Ok(before) => Ok(before),
                     // No commit yet, or none that is here.
@@ -158,11 +162,9 @@ impl Repository {
 
     /// Runs git in a repository of the user's, without what the repository would have it run.
     async fn git(&self, arguments: &[&str], input: &[u8]) -> io::Result<Vec<u8>> {
-        let mut command = Command::new("git");
-        command.arg("--git-dir").arg(&self.directory).arg("--work-tree").arg(&self.top);
-        command.args(["-c", "core.hooksPath=/dev/null", "-c", "core.fsmonitor=false"]);
-        command.args(arguments).current_dir(&self.top);
-        answer(command, input).await
+        let mut git = command::git(&self.directory, &self.top);
+        git.args(arguments);
+        command::output(git, input).await
     }
 }
 
@@ -176,18 +178,6 @@ pub(super) struct Followed {
     pub(super) gone: Vec<TreePath>,
     /// All else that they changed.
     pub(super) others: Vec<TreePath>,
-}
-
-/// The `.git` that a path is in.
-fn git_directory(path: &TreePath) -> Option<TreePath> {
-    let mut above = path.parent();
-    while let Some(directory) = above {
-        if directory.name() == b".git" {
-            return Some(directory);
-        }
-        above = directory.parent();
-    }
-    None
 }
 
 /// The linked worktrees of a repository whose files are in the folder, too.
@@ -209,27 +199,6 @@ pub(super) fn dot_git_of(folder: &Path, gitdir: &TreePath) -> Option<TreePath> {
     // From there or from the root.
     let dot_git = fs::canonicalize(gitdir.parent()?.join(said.trim_end())).ok()?;
     TreePath::from_bytes(dot_git.strip_prefix(folder).ok()?.as_os_str().as_bytes()).ok()
-}
-
-/// What a command says to its input.
-async fn answer(mut command: Command, input: &[u8]) -> io::Result<Vec<u8>> {
-    command.env_remove("GIT_INDEX_FILE").env("GIT_NO_LAZY_FETCH", "1").env("LC_ALL", "C");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.kill_on_drop(true).spawn()?;
-    let stdin = child.stdin.take();
-    let feed = async {
-        if let Some(mut stdin) = stdin {
-            // One that fails says why by itself.
-            drop(stdin.write_all(input).await);
-        }
-    };
-    let run = async { tokio::join!(feed, child.wait_with_output()).1 };
-    let output = tokio::time::timeout(GIT_MAX, run).await??;
-    if output.status.success() {
-        return Ok(output.stdout);
-    }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(said.lines().next().unwrap_or("git failed").to_owned()))
 }
 
 fn text(output: &[u8]) -> String {

@@ -7,6 +7,7 @@ mod disks;
 mod faults;
 mod git;
 mod hostile;
+mod ignored;
 mod kept;
 mod live;
 mod modes;

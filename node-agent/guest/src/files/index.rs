@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::task::AbortHandle;
+use towline_filesync::layout::GitLayout;
 use towline_filesync::tree::{Listing, Parts, Root, Scan, ScanOptions};
 use towline_filesync::{Entry, TreePath};
 use towline_proto::v1::FilesIndex;
@@ -114,8 +115,10 @@ impl Index {
         &mut self,
         root: &Root,
         options: ScanOptions<'_>,
+        layout: Option<Arc<GitLayout>>,
         thorough: bool,
     ) -> io::Result<()> {
+        self.listing.set_layout(layout);
         if thorough {
             self.listing.doubt();
         }

@@ -6,10 +6,12 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::packed::WINDOW_LOG;
 use towline_filesync::tree::{
     LISTED_MAX, Part, Parts, Reading, Root, Scan, ScanOptions, Stage, content_of,
@@ -68,6 +70,7 @@ pub(super) struct Session {
     turn: Turn,
     git: bool,
     excludes: Vec<u8>,
+    layout: Option<Arc<GitLayout>>,
     live: bool,
     /// The laptop has been told of all changes up to this one, as far as they came after the greeting.
     told: u64,
@@ -83,7 +86,20 @@ impl Session {
         let root = Root::open(root)?;
         let (git, excludes, live) = (false, Vec::new(), false);
         let (told, greeted, told_locked, flushed) = (0, 0, false, false);
-        Ok(Self { root, uid, gid, turn, git, excludes, live, told, greeted, told_locked, flushed })
+        Ok(Self {
+            root,
+            uid,
+            gid,
+            turn,
+            git,
+            excludes,
+            layout: None,
+            live,
+            told,
+            greeted,
+            told_locked,
+            flushed,
+        })
     }
 
     /// Answers until the laptop ends the stream.
@@ -143,6 +159,7 @@ impl Session {
         let hello: v1::FilesHello = wire::expect(frame, FilesKind::Hello, "HELLO")?;
         self.git = hello.git;
         self.excludes = hello.excludes;
+        self.set_layout(&hello.git_layout)?;
         self.live = hello.live;
         let birth =
             self.root.birth().map_err(|error| Refusal::io("looking at the folder", &error))?;
@@ -167,8 +184,17 @@ impl Session {
         self.watch(wire)
     }
 
+    /// Takes over the laptop's git layout, if it sent one.
+    fn set_layout(&mut self, encoded: &[u8]) -> Result<(), Fault> {
+        let layout =
+            layout::decode(encoded).map_err(|error| Refusal::invalid(error.to_string()))?;
+        self.layout = layout.map(Arc::new).or(self.layout.take());
+        Ok(())
+    }
+
     fn scan(&mut self, wire: &mut Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesScan = wire::expect(frame, FilesKind::Scan, "SCAN")?;
+        self.set_layout(&request.git_layout)?;
         self.look(Some(&*wire))?;
         let index = self.turn.index()?;
         let (told, greeted) = (index.state_at(self.told), self.greeted);
@@ -292,7 +318,7 @@ impl Session {
     fn refresh_as(&mut self, thorough: bool) -> Result<&Scan, Fault> {
         let options = ScanOptions { git: self.git, secrets_stay: false, excludes: &self.excludes };
         let index = self.turn.index()?;
-        let looked = index.refresh(&self.root, options, thorough);
+        let looked = index.refresh(&self.root, options, self.layout.clone(), thorough);
         looked.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
         Ok(index.scan())
     }

@@ -6,16 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
 
 use rustix::fs::{self as sys, Mode};
 use rustix::io::Errno;
 
-use super::scan::{DIRECTORY, Left, UNREADABLE, Walk, rules, tracked};
+use super::rule_files::{rules, track};
+use super::scan::{DIRECTORY, Left, UNREADABLE, Walk};
 use super::watch::{Extent, Told, Watch};
 use super::{Root, Scan, ScanOptions, look_at};
 use crate::classes::{Class, Rules, is_nobodys};
 use crate::content::ContentId;
 use crate::entry::{Entry, Kind};
+use crate::guard::goes_up_only;
+use crate::layout::GitLayout;
 use crate::path::TreePath;
 use crate::reconcile::{below, together};
 
@@ -24,6 +28,7 @@ use crate::reconcile::{below, together};
 pub struct Listing {
     scan: Scan,
     seen: Option<Seen>,
+    layout: Option<Arc<GitLayout>>,
     /// Found to be changed, and not yet told.
     changed: BTreeSet<TreePath>,
     doubts: bool,
@@ -36,6 +41,7 @@ struct Seen {
     git: bool,
     secrets_stay: bool,
     excludes: Vec<u8>,
+    layout: Option<Arc<GitLayout>>,
     rules: Rules,
     /// None where nobody tells.
     watch: Option<Watch>,
@@ -47,6 +53,11 @@ impl Listing {
     /// The tree.
     pub fn scan(&self) -> &Scan {
         &self.scan
+    }
+
+    /// Sets the git working trees for the next refresh; `None`: one repository, at the root.
+    pub fn set_layout(&mut self, layout: Option<Arc<GitLayout>>) {
+        self.layout = layout;
     }
 
     /// A descriptor that can be read as soon as something has changed; `None` where nobody tells.
@@ -155,6 +166,7 @@ impl Listing {
     ) -> io::Result<BTreeSet<TreePath>> {
         let mut before = self.seen.take();
         if let Some(seen) = &mut before
+            && seen.layout == self.layout
             && seen.is_of(root, options)?
             && let Some(mut told) = seen.told()
             && self.look_again(root, seen, keep, self.with_doubtful(root, &mut told))?
@@ -188,7 +200,8 @@ impl Listing {
         keep: &dyn Fn(&TreePath) -> bool,
         mut watch: Option<Watch>,
     ) -> io::Result<()> {
-        let (mut scan, mut rules) = (Scan::default(), rules(root, options)?);
+        let (mut scan, mut rules) =
+            (Scan::default(), rules(root, options, self.layout.as_deref())?);
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.everything()?;
         // Filled one by one, the nodes of a tree are half empty.
@@ -204,6 +217,7 @@ impl Listing {
             git: options.git,
             secrets_stay: options.secrets_stay,
             excludes: options.excludes.to_vec(),
+            layout: self.layout.clone(),
             rules,
             watch,
             racy: racy.map(|(path, _)| path.clone()).collect(),
@@ -219,8 +233,9 @@ impl Listing {
         keep: &dyn Fn(&TreePath) -> bool,
         told: &Told,
     ) -> io::Result<bool> {
-        let indexed = told.keys().any(|path| path.as_bytes() == b".git/index");
-        let newly = if indexed { seen.rules.track(tracked(root)) } else { Vec::new() };
+        let indexed = told.keys().any(goes_up_only)
+            || seen.rules.index_files().any(|file| touches(told, file));
+        let newly = if indexed { track(root, &mut seen.rules) } else { Vec::new() };
         let Seen { rules, watch, racy, .. } = seen;
         let walk = Walk { root, rules, keep, scan: &mut self.scan, watch: watch.as_mut() };
         let changed = &mut self.changed;
@@ -270,14 +285,15 @@ impl Seen {
         for path in std::mem::take(&mut self.racy) {
             told.entry(path).or_insert(Extent::Itself);
         }
+        if told.keys().any(|path| path.as_bytes() == b".git")
+            || self.rules.exclude_files().any(|file| touches(&told, file))
+        {
+            return None;
+        }
         let mut rules = Vec::new();
         for path in told.keys() {
-            match path.as_bytes() {
-                b".git" | b".git/info" | b".git/info/exclude" => return None,
-                _ if [&b".gitignore"[..], b".towignore"].contains(&path.name()) => {
-                    rules.push(path.parent()?);
-                }
-                _ => {}
+            if [&b".gitignore"[..], b".towignore"].contains(&path.name()) {
+                rules.push(path.parent()?);
             }
         }
         told.extend(rules.into_iter().map(|directory| (directory, Extent::Whole)));
@@ -387,6 +403,11 @@ impl Again<'_> {
             (0..levels).for_each(|_| self.walk.rules.leave());
         }
     }
+}
+
+/// Whether a file, or a directory that it is in, may have changed.
+fn touches(told: &Told, file: &TreePath) -> bool {
+    std::iter::successors(Some(file.clone()), TreePath::parent).any(|path| told.contains_key(&path))
 }
 
 fn take_all<T>(tree: &mut BTreeMap<TreePath, T>, path: &TreePath) -> BTreeMap<TreePath, T> {

@@ -11,13 +11,11 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use rustix::fs::{self as sys, Dir, Mode, OFlags};
 
 use super::read::read_small;
+use super::rule_files::{fail_closed, read_ignore_file, rules};
 use super::watch::Watch;
 use super::{Root, is_absence, look_at};
-use crate::classes::{
-    Class, RULES_BYTES_MAX, RuleFiles, Rules, holds_private_key, is_git_lock, is_nobodys,
-};
+use crate::classes::{Class, RuleFiles, Rules, holds_private_key, is_git_lock, is_nobodys};
 use crate::entry::{Entry, Kind};
-use crate::git_index::{INDEX_BYTES_MAX, Tracked};
 use crate::path::TreePath;
 use crate::reconcile::below;
 use crate::ways::Ways;
@@ -31,11 +29,11 @@ pub const LISTED_MAX: usize = 1000;
 /// How to look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanOptions<'a> {
-    /// Part of a git repository, beyond what the tree itself shows.
+    /// `.gitignore` files count even if the tree has no `.git`.
     pub git: bool,
-    /// This is the laptop: secrets stay.
+    /// This is the laptop: secrets stay, and an unusable ignore file is an error.
     pub secrets_stay: bool,
-    /// Ignore rules from outside.
+    /// Ignore rules from outside, unless a layout is set ([`super::Listing::set_layout`]).
     pub excludes: &'a [u8],
 }
 
@@ -121,7 +119,7 @@ pub fn scan(
     options: ScanOptions<'_>,
     keep: &dyn Fn(&TreePath) -> bool,
 ) -> io::Result<Scan> {
-    let (mut scan, mut rules) = (Scan::default(), rules(root, options)?);
+    let (mut scan, mut rules) = (Scan::default(), rules(root, options, None)?);
     Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: None }.everything()?;
     Ok(scan)
 }
@@ -131,27 +129,6 @@ pub(super) const UNREADABLE: &str = "it cannot be read (permission denied)";
 
 pub(super) const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-
-/// The rules that hold in the whole tree.
-pub(super) fn rules(root: &Root, options: ScanOptions<'_>) -> io::Result<Rules> {
-    let dot_git = TreePath::from_bytes(b".git").map_err(io::Error::other)?;
-    let git = options.git || root.is_taken(&dot_git)?;
-    let mut outside = options.excludes.to_vec();
-    outside.push(b'\n');
-    outside.extend(small(root, b".git/info/exclude", RULES_BYTES_MAX));
-    Ok(Rules::new(git, options.secrets_stay, &outside, tracked(root)))
-}
-
-/// What git tracks now.
-pub(super) fn tracked(root: &Root) -> Tracked {
-    let max = usize::try_from(INDEX_BYTES_MAX).unwrap_or(usize::MAX);
-    Tracked::parse(&small(root, b".git/index", max))
-}
-
-fn small(root: &Root, path: &[u8], max: usize) -> Vec<u8> {
-    let path = TreePath::from_bytes(path).ok();
-    path.and_then(|path| read_small(root, &path, max).ok().flatten()).unwrap_or_default()
-}
 
 /// Goes through a tree, or through parts of it, and lists what it finds.
 pub(super) struct Walk<'a> {
@@ -195,20 +172,16 @@ impl Walk<'_> {
         ignored: bool,
         has: impl Fn(&[u8]) -> bool,
     ) -> io::Result<()> {
-        let mut files = RuleFiles::default();
-        for (name, rules) in [(&b".gitignore"[..], &mut files.git), (b".towignore", &mut files.tow)]
-        {
-            if has(name)
-                && let Some(file) = child(path, name)
-            {
-                *rules = match read_small(self.root, &file, RULES_BYTES_MAX) {
-                    // As git does with what it cannot read.
-                    Err(error) if is_absence(&error) || is_denied(&error) => Vec::new(),
-                    read => read?.unwrap_or_default(),
-                };
-            }
-        }
-        self.rules.enter(path.cloned(), &files, ignored);
+        let in_git = path.is_some_and(|path| path.components().any(|name| name == b".git"));
+        let read = |name: &[u8]| match (!in_git && has(name)).then(|| child(path, name)).flatten() {
+            Some(file) => fail_closed(self.rules, read_ignore_file(self.root, &file)),
+            None => Ok(Vec::new()),
+        };
+        // Git does not read the `.gitignore` of an ignored directory.
+        let git = if ignored { Vec::new() } else { read(b".gitignore")? };
+        let files = RuleFiles { git, tow: read(b".towignore")? };
+        let entered = self.rules.enter(path.cloned(), &files, ignored);
+        fail_closed(self.rules, entered)?;
         if path.is_none() {
             self.scan.ways = self.rules.ways().clone();
         }

@@ -8,12 +8,18 @@ use std::process::Command;
 use super::support::{Pair, barrier, eventually, read, write};
 use crate::tunnel::files::Direction;
 
-/// Runs git as nobody in particular; what it said.
-fn git(folder: &Path, arguments: &[&str]) -> String {
+/// A git command that ignores this machine's configuration.
+pub(super) fn git_command(folder: &Path, arguments: &[&str]) -> Command {
     let mut git = Command::new("git");
-    git.args(["-c", "user.name=Ada", "-c", "user.email=ada@example.org"]).args(arguments);
+    git.args(["-c", "user.name=Ada", "-c", "user.email=ada@example.org"]);
+    git.args(["-c", "protocol.file.allow=always"]).args(arguments).current_dir(folder);
     git.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
-    let output = git.current_dir(folder).output().unwrap();
+    git
+}
+
+/// Runs git and returns its output.
+pub(super) fn git(folder: &Path, arguments: &[&str]) -> String {
+    let output = git_command(folder, arguments).output().unwrap();
     assert!(output.status.success(), "git {arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -366,4 +372,77 @@ async fn a_name_that_one_sandbox_commits_brings_the_next_one_nothing() {
         assert_eq!(next.push().await.kept_back.len(), 1, "{loosens_first}");
         assert!(!next.guest().join("notes").exists());
     }
+}
+
+/// A repository with a submodule at `vendor/lib`, on both sides.
+async fn with_submodule() -> Option<Pair> {
+    let (pair, library) = (repository().await?, repository().await?);
+    let url = library.laptop().to_str().unwrap();
+    git(pair.laptop(), &["submodule", "--quiet", "add", url, "vendor/lib"]);
+    git(pair.laptop(), &["commit", "--quiet", "-m", "submodule"]);
+    pair.push().await;
+    Some(pair)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_in_a_submodule_leaves_the_status_clean() {
+    let Some(pair) = with_submodule().await else { return };
+    let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join("vendor/lib"));
+    write(&here.join(".env"), "PASSWORD=mine");
+    write(&there.join(".env"), "bait");
+    write(&there.join("a"), "edited there");
+    write(&there.join("new"), "made there");
+    git(&there, &["add", "--all"]);
+    git(&there, &["commit", "--quiet", "-m", "second"]);
+    git(pair.guest(), &["commit", "--quiet", "--all", "-m", "newer submodule"]);
+    assert_eq!(pair.pull().await.held, []);
+    assert_eq!(status(&here), "D  .env\n?? .env\n", "only the secret is left out");
+    git(&here, &["reset", "--quiet"]);
+    pair.push().await;
+    assert_eq!(read(&there.join(".env")), "bait");
+
+    git(&there, &["rm", "--quiet", "--cached", ".env"]);
+    git(&there, &["commit", "--quiet", "-m", "third"]);
+    git(pair.guest(), &["commit", "--quiet", "--all", "-m", "newest submodule"]);
+    pair.pull().await;
+    fs::remove_file(here.join(".env")).unwrap();
+    assert_eq!(git(&here, &["log", "-1", "--format=%s"]), "third\n");
+    assert_eq!((status(&here), status(pair.laptop())), (String::new(), String::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lfs_objects_come_back_with_their_commits() {
+    let Some(pair) = with_submodule().await else { return };
+    for top in ["vendor/lib", ""] {
+        let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join(top));
+        git(&here, &["lfs", "install", "--local"]);
+        git(&here, &["lfs", "track", "*.bin"]);
+        pair.push().await;
+        for version in ["version 1", "version 2"] {
+            write(&there.join("model.bin"), version);
+            git(&there, &["add", "--all"]);
+            git(&there, &["commit", "--quiet", "-m", version]);
+        }
+        let held = pair.pull().await.held;
+        assert!(held.iter().all(|(path, _)| !path.to_string().contains("lfs")), "{held:?}");
+        assert_eq!(status(&here), "");
+        assert_eq!(git(&here, &["cat-file", "--filters", "HEAD~1:model.bin"]), "version 1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refreshing_a_split_index_here_unstages_nothing_there() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    git(laptop, &["config", "core.splitIndex", "true"]);
+    write(&laptop.join("c"), "staged here");
+    git(laptop, &["add", "c"]);
+    pair.push().await;
+    write(&guest.join("new"), "staged there");
+    git(guest, &["add", "new"]);
+    assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
+    write(&laptop.join("a"), "a");
+    status(laptop);
+    pair.push().await;
+    assert_eq!(status(guest), "A  c\nA  new\n");
 }

@@ -144,7 +144,7 @@ impl Greeted {
         &mut self,
         known: Option<v1::FilesIndex>,
     ) -> (BTreeSet<TreePath>, v1::FilesIndex) {
-        self.say(FilesKind::Scan, &v1::FilesScan { known }).await;
+        self.say(FilesKind::Scan, &v1::FilesScan { known, ..v1::FilesScan::default() }).await;
         let mut told = BTreeSet::new();
         loop {
             let frame = self.hear().await;

@@ -1,0 +1,87 @@
+//! The settings that decide what git ignores, from `git config`.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use super::command::{git, output};
+use super::worktree::Worktree;
+
+/// The effective configuration of one working tree.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Settings {
+    /// `core.excludesFile`, or its default.
+    pub(crate) excludes_file: Option<PathBuf>,
+    /// `core.ignoreCase`.
+    pub(crate) ignore_case: bool,
+    /// The digest of all settings, so that comparison notices any change.
+    digest: [u8; 32],
+}
+
+impl Settings {
+    /// Asks git. Without a working tree, only the system's and the user's configuration count.
+    pub(crate) async fn read(worktree: Option<&Worktree>) -> io::Result<Self> {
+        let all = match config(worktree, &["--null", "--list"]).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                // Git is not installed.
+                let excludes_file = ignore::gitignore::gitconfig_excludes_path();
+                return Ok(Self { excludes_file, ..Self::default() });
+            }
+            all => all?,
+        };
+        let digest = blake3::hash(&all).into();
+        let mut settings = Self { excludes_file: default_excludes(), digest, ..Self::default() };
+        let mut has_excludes_file = false;
+        // Records of `KEY LF VALUE NUL`; the last of a key is in effect.
+        for record in all.split(|byte| *byte == 0) {
+            let record = String::from_utf8_lossy(record).to_lowercase();
+            match record.split_once('\n').unwrap_or((record.as_str(), "true")) {
+                ("core.excludesfile", _) => has_excludes_file = true,
+                ("core.ignorecase", value) => {
+                    settings.ignore_case = !matches!(value, "" | "0" | "false" | "no" | "off");
+                }
+                _ => {}
+            }
+        }
+        if has_excludes_file {
+            // Git expands `~` and `%(prefix)` only when asked for a path.
+            let path = config(worktree, &["--null", "--path", "core.excludesFile"]).await?;
+            let path = path.strip_suffix(b"\0").filter(|path| !path.is_empty());
+            let top = worktree.map_or(Path::new("/"), |worktree| &worktree.top);
+            settings.excludes_file = path.map(|path| top.join(OsStr::from_bytes(path)));
+        }
+        Ok(settings)
+    }
+}
+
+async fn config(worktree: Option<&Worktree>, arguments: &[&str]) -> io::Result<Vec<u8>> {
+    let mut command = match worktree {
+        None => git(Path::new("/dev/null"), Path::new("/")),
+        Some(worktree) => {
+            let mut command = git(&worktree.git_directory, &worktree.top);
+            // Git skips these files if `HEAD` is invalid, and a sandbox can write `HEAD`.
+            for file in [worktree.config(), worktree.git_directory.join("config.worktree")] {
+                let mut include = OsString::from("include.path=");
+                include.push(file);
+                command.arg("-c").arg(include);
+            }
+            command
+        }
+    };
+    command.arg("config").args(arguments);
+    output(command, b"").await.map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("`git config` failed to name git's ignore files: {error}"),
+        )
+    })
+}
+
+/// The default of `core.excludesFile`, if its directory is accessible.
+fn default_excludes() -> Option<PathBuf> {
+    let variable =
+        |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let base = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")))?;
+    Some(base.join("git/ignore")).filter(|file| file.try_exists().is_ok())
+}

@@ -1,0 +1,332 @@
+//! The patterns of one ignore file: decoding, limits, and gitignore(5) grammar. Pure.
+//!
+//! The `ignore` crate does the matching. Its grammar differs from git's in braces, bracket expressions and
+//! trailing white space, so each line is translated first.
+
+use std::borrow::Cow;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use ignore::Match;
+use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
+
+/// Size limit of an ignore file.
+pub const RULES_BYTES_MAX: usize = 1 << 20;
+
+/// An ignore file that cannot be used. Without its rules, private files could be uploaded.
+#[derive(Debug, thiserror::Error)]
+#[error("the ignore file `{file}` {problem}")]
+pub struct IgnoreFileError {
+    /// Its path.
+    pub file: String,
+    /// The cause and the remedy.
+    pub problem: Problem,
+}
+
+/// Why an ignore file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Problem {
+    /// It exceeds [`RULES_BYTES_MAX`].
+    #[error("is larger than the limit of {} MiB; shorten it", RULES_BYTES_MAX >> 20)]
+    TooLarge,
+    /// Its patterns exceed the matcher's memory limit.
+    #[error("has too many wildcard patterns; shorten it")]
+    TooComplex,
+    /// It is binary, or its encoding is unknown.
+    #[error("is not valid text at line {0}; save it as UTF-8")]
+    Encoding(usize),
+    /// It is a symbolic link, a directory or a special file.
+    #[error("is not a regular file; replace it with one")]
+    NotAFile,
+    /// Reading it failed.
+    #[error("cannot be read: {0}; make it readable or remove it")]
+    Unreadable(io::Error),
+}
+
+impl Problem {
+    /// Names the file that has this problem.
+    pub fn in_file(self, file: impl ToString) -> IgnoreFileError {
+        IgnoreFileError { file: file.to_string(), problem: self }
+    }
+}
+
+impl From<IgnoreFileError> for io::Error {
+    fn from(error: IgnoreFileError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// The grammar of an ignore file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Grammar {
+    /// Exactly git's.
+    Git { ignore_case: bool },
+    /// Git's, with `{a,b}` alternatives. Any line ending and trailing white space are accepted.
+    Towignore,
+}
+
+/// A compiled ignore file.
+#[derive(Debug, Clone)]
+pub(crate) struct Patterns(Gitignore);
+
+impl Default for Patterns {
+    fn default() -> Self {
+        Self(Gitignore::empty())
+    }
+}
+
+impl Patterns {
+    /// Compiles a file. Malformed patterns match nothing, as in git.
+    pub(crate) fn compile(file: &[u8], grammar: Grammar) -> Result<Self, Problem> {
+        if file.is_empty() {
+            return Ok(Self::default());
+        }
+        let mut builder = GitignoreBuilder::new("");
+        if grammar == (Grammar::Git { ignore_case: true }) {
+            builder.case_insensitive(true).map_err(|_| Problem::TooComplex)?;
+        }
+        for line in lines(file, grammar)? {
+            // The crate keeps a source path with each pattern, which here holds the line as it was written.
+            let source = Some(PathBuf::from(OsStr::from_bytes(line.trim_ascii_end())));
+            let is_added = grammar == Grammar::Towignore
+                && str::from_utf8(&line).is_ok_and(|line| {
+                    !line.contains("[:") && builder.add_line(source.clone(), line).is_ok()
+                });
+            if !is_added && let Some(glob) = translate(&line) {
+                let _ = builder.add_line(source, &glob);
+            }
+        }
+        builder.build().map(Self).map_err(|_| Problem::TooComplex)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The last pattern that matches a path, which is relative to the file's directory.
+    pub(crate) fn matching(&self, path: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
+        match self.0.matched(Path::new(OsStr::from_bytes(path)), is_directory) {
+            Match::None => None,
+            Match::Ignore(glob) | Match::Whitelist(glob) => Some(Pattern(glob)),
+        }
+    }
+}
+
+/// One line of an ignore file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pattern<'a>(&'a Glob);
+
+impl<'a> Pattern<'a> {
+    /// False for a negated pattern.
+    pub(crate) fn ignores(self) -> bool {
+        !self.0.is_whitelist()
+    }
+
+    pub(crate) fn text(self) -> Cow<'a, str> {
+        self.0.from().map(Path::to_string_lossy).unwrap_or_default()
+    }
+}
+
+/// The lines of a file, without blank lines and comments.
+pub(crate) fn lines(file: &[u8], grammar: Grammar) -> Result<Vec<Vec<u8>>, Problem> {
+    if file.len() > RULES_BYTES_MAX {
+        return Err(Problem::TooLarge);
+    }
+    let text = match file {
+        [0xff, 0xfe, rest @ ..] => Cow::Owned(from_utf16(rest, u16::from_le_bytes)),
+        [0xfe, 0xff, rest @ ..] => Cow::Owned(from_utf16(rest, u16::from_be_bytes)),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => Cow::Borrowed(rest),
+    };
+    let is_towignore = grammar == Grammar::Towignore;
+    let mut lines = Vec::new();
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+        let line = line.strip_suffix(b"\r").unwrap_or(line);
+        for line in line.split(|byte| is_towignore && *byte == b'\r') {
+            let is_pattern = !line.is_empty() && !line.starts_with(b"#");
+            if line.contains(&0) || is_towignore && is_pattern && str::from_utf8(line).is_err() {
+                return Err(Problem::Encoding(number));
+            }
+            if is_pattern {
+                lines.push(line.to_vec());
+            }
+        }
+    }
+    Ok(lines)
+}
+
+/// Converts to UTF-8. Invalid input becomes NUL, which [`lines`] refuses.
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
+    let (units, odd) = bytes.as_chunks::<2>();
+    let decoded = char::decode_utf16(units.iter().copied().map(unit));
+    let mut text: String = decoded.map(|character| character.unwrap_or('\0')).collect();
+    text.extend(odd.first().map(|_| '\0'));
+    text.into_bytes()
+}
+
+/// Translates a line of git's grammar to the crate's; `None` if it matches nothing.
+fn translate(line: &[u8]) -> Option<String> {
+    let line = trim_spaces(line);
+    let (negation, line) = line.strip_prefix(b"!").map_or(("", line), |rest| ("!", rest));
+    let (line, slash) = line.strip_suffix(b"/").map_or((line, ""), |rest| (rest, "/"));
+    let is_anchored = line.contains(&b'/');
+    let line = String::from_utf8_lossy(line.strip_prefix(b"/").unwrap_or(line));
+    let is_lossy = matches!(line, Cow::Owned(_));
+    if line.is_empty() || is_lossy && !negation.is_empty() {
+        return None;
+    }
+    let mut glob = format!("{negation}/{}", if is_anchored { "" } else { "**/" });
+    let mut rest = &*line;
+    while let Some(character) = next(&mut rest) {
+        match character {
+            '*' => {
+                let is_double = rest.starts_with('*');
+                rest = rest.trim_start_matches('*');
+                let is_component =
+                    glob.ends_with('/') && rest.chars().next().is_none_or(|c| c == '/');
+                glob.push_str(if is_anchored && is_double && is_component { "**" } else { "*" });
+            }
+            '?' => glob.push('?'),
+            '[' => glob.push_str(&bracket_expression(&mut rest)?),
+            // The crate takes only UTF-8, so another byte stands for every byte above ASCII.
+            char::REPLACEMENT_CHARACTER if is_lossy => glob.push_str("[^\0-\x7f]"),
+            '\\' => push_literal(&mut glob, next(&mut rest)?),
+            literal => push_literal(&mut glob, literal),
+        }
+    }
+    (!glob.ends_with('/')).then(|| glob + slash)
+}
+
+fn next(text: &mut &str) -> Option<char> {
+    let mut characters = text.chars();
+    let first = characters.next();
+    *text = characters.as_str();
+    first
+}
+
+/// Removes trailing spaces that are not escaped.
+fn trim_spaces(line: &[u8]) -> &[u8] {
+    let end = line.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1);
+    let backslashes = line[..end].iter().rev().take_while(|byte| **byte == b'\\').count();
+    &line[..line.len().min(end + backslashes % 2)]
+}
+
+fn push_literal(glob: &mut String, character: char) {
+    match character {
+        '\\' => glob.push_str("[\\]"),
+        '*' | '?' | '[' | '{' | '}' => glob.extend(['\\', character]),
+        // The crate would trim it from the end of a line.
+        space if space.is_whitespace() => glob.extend(['{', space, '}']),
+        _ => glob.push(character),
+    }
+}
+
+/// Translates what follows a `[` to a plain list of characters; `None` if it is malformed.
+fn bracket_expression(rest: &mut &str) -> Option<String> {
+    let is_negated = rest.starts_with(['!', '^']);
+    *rest = &rest[usize::from(is_negated)..];
+    let ascii = || (1..=0x7f_u8).map(char::from);
+    let mut members = std::collections::BTreeSet::new();
+    let (mut range_start, mut is_first) = (None, true);
+    loop {
+        let character = next(rest)?;
+        let class = rest
+            .split_once(']')
+            .and_then(|(name, after)| Some((name.strip_prefix(':')?.strip_suffix(':')?, after)));
+        range_start = match (character, range_start, class) {
+            (']', ..) if !is_first => break,
+            ('[', _, Some((name, after))) => {
+                members.extend(ascii().filter(posix_class(name)?));
+                *rest = after;
+                None
+            }
+            ('-', Some(start), _) if !rest.starts_with(']') => {
+                let end = next(rest).and_then(|end| unescape(end, rest))?;
+                members.extend(ascii().chain([end]).filter(|c| (start..=end).contains(c)));
+                None
+            }
+            _ => {
+                let member = unescape(character, rest)?;
+                members.insert(member);
+                Some(member)
+            }
+        };
+        is_first = false;
+    }
+    // No bracket expression matches a slash.
+    members.remove(&'/');
+    let negation = if is_negated { "!" } else { "" };
+    let slash = if is_negated { "/" } else { "" };
+    // The crate has no escapes here: `]` must be first, `-` last, and `!` not first. No name contains NUL.
+    let first = if members.remove(&']') { ']' } else { '\0' };
+    let last = if members.remove(&'-') { "-" } else { "" };
+    Some(format!("[{negation}{first}{slash}{}{last}]", String::from_iter(members)))
+}
+
+fn unescape(character: char, rest: &mut &str) -> Option<char> {
+    if character == '\\' { next(rest) } else { Some(character) }
+}
+
+fn posix_class(name: &str) -> Option<fn(&char) -> bool> {
+    let contains: fn(&char) -> bool = match name {
+        "alnum" => char::is_ascii_alphanumeric,
+        "alpha" => char::is_ascii_alphabetic,
+        "blank" => |c| matches!(c, ' ' | '\t'),
+        "cntrl" => char::is_ascii_control,
+        "digit" => char::is_ascii_digit,
+        "graph" => char::is_ascii_graphic,
+        "lower" => char::is_ascii_lowercase,
+        "print" => |c| matches!(c, ' '..='~'),
+        "punct" => char::is_ascii_punctuation,
+        "space" => |c| matches!(c, ' ' | '\t' | '\n' | '\r'),
+        "upper" => char::is_ascii_uppercase,
+        "xdigit" => char::is_ascii_hexdigit,
+        _ => return None,
+    };
+    Some(contains)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ignores(file: &[u8], grammar: Grammar, path: &[u8]) -> bool {
+        let patterns = Patterns::compile(file, grammar).unwrap();
+        patterns.matching(path, false).is_some_and(Pattern::ignores)
+    }
+
+    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(bytes).collect()
+    }
+
+    #[test]
+    fn byte_order_marks_and_line_endings_are_understood() {
+        let text = "\u{feff}first\r\n# comment\r\nsécond\r\n";
+        for file in [text.into(), utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)] {
+            for grammar in [Grammar::Towignore, Grammar::Git { ignore_case: false }] {
+                assert!(ignores(&file, grammar, b"first"));
+                assert!(ignores(&file, grammar, "sécond".as_bytes()));
+            }
+        }
+        assert!(ignores(b"# comment\rfirst\rsecond\r", Grammar::Towignore, b"first"));
+        assert!(ignores(b"# caf\xe9\nfirst\t\n", Grammar::Towignore, b"first"));
+    }
+
+    #[test]
+    fn unknown_encodings_are_refused_with_the_line() {
+        let appended = [&b"first\n"[..], &utf16("second\r\n", u16::to_le_bytes)].concat();
+        for (file, line) in [(&appended[..], 2), (b"a\nb\ncaf\xe9\n", 3), (b"\xff\xfea\0b", 1)] {
+            let problem = Patterns::compile(file, Grammar::Towignore).unwrap_err();
+            assert!(matches!(problem, Problem::Encoding(at) if at == line), "{problem}");
+        }
+    }
+
+    #[test]
+    fn braces_are_alternatives_only_in_towignore() {
+        assert!(ignores(b"*.{key,crt}", Grammar::Towignore, b"a.key"));
+        assert!(ignores(b"v[[:digit:]]", Grammar::Towignore, b"v1"));
+        assert!(ignores(b"open{", Grammar::Towignore, b"open{"));
+        assert!(!ignores(b"*.{key,crt}", Grammar::Git { ignore_case: false }, b"a.key"));
+    }
+}
