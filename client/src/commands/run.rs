@@ -348,6 +348,9 @@ async fn find_or_create(
         let first = folder.to_have_git(&repository);
         env.printer.notice(format!("to have git in a sandbox, type `{first}` and the same again"));
     }
+    for notice in plan.folder.iter().flat_map(|folder| git::notices(&folder.path)) {
+        env.printer.notice(notice);
+    }
     Ok(created)
 }
 
