@@ -1,5 +1,7 @@
 //! `tow sync`: what does not pass between a folder and its sandbox, and why; and what the user lets pass.
 
+mod database;
+
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
@@ -8,6 +10,8 @@ use std::{fs, io};
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
+use towline_filesync::TreePath;
+use towline_filesync::reconcile::groups::database_of;
 use towline_proto::v1;
 
 use crate::cluster::{Cluster, Start};
@@ -15,7 +19,7 @@ use crate::commands::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
 use crate::output::{human, json as objects};
-use crate::tunnel::files::{Aside, CONFLICTS};
+use crate::tunnel::files::{Aside, CONFLICTS, conflict_reason};
 use crate::tunnel::guest::Guest;
 use crate::{sandbox, sync, user};
 
@@ -107,14 +111,14 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = choose(&cluster, &folder, args.sandbox.as_deref()).await?;
     let guest = Guest::of(env, cluster, &found)?;
-    let asked_why = !wish.why.is_empty();
+    let asked_why = OsString::from_vec(wish.why.clone());
     if pauses {
         sync::pause(&guest, &found, &folder, env).await?;
     } else if resumes {
         sync::resume(&found)?;
     }
     let paused = sync::is_paused(&found)?;
-    let synced = if paused {
+    let mut synced = if paused {
         v1::FolderSynced::default()
     } else if merges_fork && sync::fork::is_fork(&found) {
         sync::fork::merge(&guest, &found, &folder, env, wish).await?
@@ -122,11 +126,16 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         sync::ask(&guest, &found, &folder, env, wish).await?
     };
     let conflicts = conflicts(&folder.path)?;
+    // The daemon has given the sandbox this machine's version, and no longer knows of the conflict.
+    let is_stuck = ["held", "not synced"].iter().any(|label| synced.why.starts_with(label));
+    if let Some(conflict) = versions_of(&conflicts, &asked_why).last().filter(|_| !is_stuck) {
+        synced.why = format!("conflict: {}", conflict_reason(&conflict.kept));
+    }
     if env.printer.json() {
         env.printer.object(&object(&found, &synced, &conflicts, paused))?;
     } else if paused {
         env.printer.answer("paused: `tow sync resume` makes both sides the same again")?;
-    } else if asked_why {
+    } else if !asked_why.is_empty() {
         env.printer.answer(human::printable(&synced.why))?;
     } else {
         say(&synced, &conflicts, env)?;
@@ -236,9 +245,18 @@ fn conflicts(folder: &Path) -> anyhow::Result<Vec<Aside>> {
     Ok(found)
 }
 
+/// The kept versions of a path or, for a sidecar file that has none, of its database; the latest last.
+fn versions_of(conflicts: &[Aside], path: &OsString) -> Vec<Aside> {
+    let of = |path: &Path| conflicts.iter().filter(|it| it.path == path).cloned().collect();
+    let own: Vec<Aside> = of(Path::new(path));
+    match TreePath::from_bytes(path.as_bytes()).ok().as_ref().and_then(database_of) {
+        Some(database) if own.is_empty() => of(database.as_path()),
+        _ => own,
+    }
+}
+
 fn resolve(folder: &Path, path: &OsString, keep: Keep) -> anyhow::Result<()> {
-    let mut versions = conflicts(folder)?;
-    versions.retain(|version| version.path.as_os_str() == path);
+    let mut versions = versions_of(&conflicts(folder)?, path);
     let shown = Path::new(path).display().to_string();
     let Some(latest) = versions.last() else {
         let text = format!("there is no conflict over `{shown}`");
@@ -246,16 +264,23 @@ fn resolve(folder: &Path, path: &OsString, keep: Keep) -> anyhow::Result<()> {
     };
     let place = match keep {
         Keep::Mine => None,
-        Keep::Theirs => Some(folder.join(path)),
-        Keep::Both => Some(beside(&folder.join(path))),
+        Keep::Theirs => Some(folder.join(&latest.path)),
+        Keep::Both => Some(beside(&folder.join(&latest.path))),
     };
     if let Some(place) = place {
-        put(&folder.join(&latest.kept), latest.is_link, &place)
-            .with_context(|| format!("putting the sandbox's version at `{}`", place.display()))?;
+        let kept = folder.join(&latest.kept);
+        let is_database = !latest.is_link && database::check(folder, &kept, &place)?;
+        let done = match is_database {
+            true => database::put(&kept, &place),
+            false => put(&kept, latest.is_link, &place),
+        };
+        done.with_context(|| format!("putting the sandbox's version at `{}`", place.display()))?;
         versions.pop();
     }
     for version in versions {
-        fs::remove_file(folder.join(&version.kept))
+        let kept = folder.join(&version.kept);
+        database::remove_sidecars(&kept)
+            .and_then(|()| fs::remove_file(&kept))
             .with_context(|| format!("removing `{}`", version.kept.display()))?;
     }
     Ok(())
@@ -289,7 +314,7 @@ fn beside(path: &Path) -> PathBuf {
     };
     let mut place = named(".sandbox");
     let mut number = 2;
-    while place.symlink_metadata().is_ok() {
+    while place.symlink_metadata().is_ok() || database::has_sidecars(&place) {
         place = named(&format!(".sandbox.{number}"));
         number += 1;
     }

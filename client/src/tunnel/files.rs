@@ -9,6 +9,7 @@ mod commits;
 mod down;
 mod engine;
 mod git_layout;
+mod groups;
 mod kept;
 mod link;
 mod live;
@@ -17,6 +18,7 @@ mod moving;
 mod news;
 mod offers;
 mod one_way;
+mod reasons;
 mod recovery;
 mod report;
 mod staged;
@@ -25,6 +27,7 @@ mod trees;
 mod unlisted;
 mod up;
 mod waiting;
+mod why;
 
 #[cfg(test)]
 mod tests;
@@ -41,6 +44,7 @@ pub use aside::{Aside, CONFLICTS};
 pub use engine::Direction;
 pub use link::SyncError;
 pub use live::{Asker, Live, NoStream, Opener, State, Stream, Wish};
+pub use reasons::{Wait, conflict_reason};
 pub use report::Report;
 
 /// Told what is being done, in a few words.

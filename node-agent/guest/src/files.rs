@@ -5,6 +5,7 @@
 //! here is the plumbing around it. One session at a time has its turn on a tree (`turn.rs`).
 
 mod clean_stop;
+mod group;
 mod index;
 mod ops;
 mod session;

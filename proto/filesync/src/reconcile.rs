@@ -4,6 +4,7 @@
 //! survives, what would have no place is put aside, and what may not reach the laptop is held.
 //! Steps come in path order: parents before what is in them.
 
+pub mod groups;
 mod one_way;
 mod places;
 mod region;

@@ -6,6 +6,7 @@
 
 mod apply;
 mod copy;
+mod database;
 mod listing;
 mod part;
 mod read;
@@ -96,6 +97,14 @@ impl Root {
     pub fn is_open_for_writing(&self, path: &TreePath) -> bool {
         let parent = self.parent(path);
         parent.is_ok_and(|parent| writers::is_open_for_writing(parent.as_fd(), path.name()))
+    }
+
+    /// Whether a file has several names.
+    pub fn is_hard_linked(&self, path: &TreePath) -> bool {
+        let found = self.parent(path).and_then(|parent| look_at(parent.as_fd(), path.name()));
+        found.is_ok_and(|Found { stat, entry }| {
+            stat.st_nlink > 1 && entry.is_some_and(|entry| entry.kind == Kind::File)
+        })
     }
 
     /// Whether anything, of whatever kind, is at a path.

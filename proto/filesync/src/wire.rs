@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message;
 use towline_proto::frame::{Frame, FrameError};
+use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
 use crate::content::{BLOCK, ContentId};
@@ -55,7 +56,21 @@ pub enum FilesKind {
     Packed = 96,
     /// `FilesNews`.
     News = 97,
+    /// `FilesLookup`, answered by a `FilesFound` in which only files that are open for writing have a kind.
+    /// Since [`GROUPS_VERSION`].
+    Writers = 98,
+    /// `FilesLookup`: the next ops are on these paths, a database and its sidecar files. They are applied and
+    /// answered when the last has come, and none is applied if one is missing or would be refused. Since
+    /// [`GROUPS_VERSION`].
+    Group = 99,
 }
+
+/// The `protocol` in HELLO and READY of ends that sync groups. A guest answers with the lower of its own version
+/// and the laptop's; older guests ignore the laptop's.
+pub const GROUPS_VERSION: u32 = GUEST_PROTOCOL + 1;
+
+/// The `message` of a successful put that replaced a file with several names.
+pub const BROKE_HARD_LINK: &str = "hard link broken";
 
 /// Entries of one page, paths of one request, ops of one frame.
 pub const PAGE_ENTRIES_MAX: usize = 4096;

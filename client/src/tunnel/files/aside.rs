@@ -1,6 +1,8 @@
 //! Where the sandbox's versions of conflicts are kept: `.tow/conflicts/PATH.N` below the folder, with
 //! `-symlink` behind what is a link there.
 //!
+//! A database's sidecar files lie beside its version, as `PATH.N-wal` and so on, and are not listed.
+//!
 //! `%` is written `%25`. What git or a tool would obey keeps its directories in its name, with `%2F` for
 //! `/`: nothing obeys a file of that name.
 
@@ -9,6 +11,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use towline_filesync::reconcile::groups::SIDECARS;
 use towline_filesync::{TreePath, guard};
 
 /// The directory of all of them, below the folder.
@@ -34,6 +37,16 @@ pub struct Aside {
 
 /// The place for a version of a path.
 pub(super) fn place(path: &TreePath, number: u32, is_link: bool) -> io::Result<TreePath> {
+    place_within(path, number, is_link, NAME_MAX)
+}
+
+/// The same for a database, with room in the name for the suffixes of its sidecar files.
+pub(super) fn place_of_database(path: &TreePath, number: u32) -> io::Result<TreePath> {
+    let longest = SIDECARS.iter().map(|suffix| suffix.len()).max().unwrap_or(0);
+    place_within(path, number, false, NAME_MAX - longest)
+}
+
+fn place_within(path: &TreePath, number: u32, is_link: bool, max: usize) -> io::Result<TreePath> {
     let is_obeyed = guard::guarded(path, |_| false).is_some()
         || path.components().any(|name| name.eq_ignore_ascii_case(b".git"));
     let mut full = format!("{CONFLICTS}/").into_bytes();
@@ -46,7 +59,7 @@ pub(super) fn place(path: &TreePath, number: u32, is_link: bool) -> io::Result<T
     }
     let suffix = format!(".{number}{}", if is_link { LINK } else { "" });
     let start = full.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    full.truncate(full.len().min(start + NAME_MAX - suffix.len()));
+    full.truncate(full.len().min(start + max - suffix.len()));
     full.extend(suffix.as_bytes());
     TreePath::from_bytes(&full).map_err(io::Error::other)
 }

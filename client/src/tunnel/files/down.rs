@@ -4,11 +4,14 @@
 //! A guest may say anything: an answer counts only for the path that was asked, blocks only within
 //! the size that was announced, and the disk is never filled to the brim.
 
+mod groups;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
 use rustix::io::Errno;
+use towline_filesync::decide::Side;
 use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{Outcome, Part, Scan, Stage, StagedFile};
 use towline_filesync::ways::Way;
@@ -79,13 +82,15 @@ impl Engine {
                     | Step::Adopt
             )
         };
-        if wanted.is_empty() && !steps.values().any(changes) {
+        let transfers = self.groups.transfers.values();
+        let aside: Vec<TreePath> = transfers.flat_map(|it| it.aside.iter().cloned()).collect();
+        if wanted.is_empty() && aside.is_empty() && !steps.values().any(changes) {
             return Ok(());
         }
         if let Some(why) = self.root.why_unwritable() {
             // Commands go on all the same, and see what is here.
             let comes = |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
-            for (path, _) in steps.iter().filter(comes) {
+            for path in steps.iter().filter(comes).map(|(path, _)| path).chain(&aside) {
                 self.fail(path, format!("this folder cannot be written to: {why}"));
             }
             return Ok(());
@@ -94,7 +99,16 @@ impl Engine {
         let done = self
             .remove_here(steps, here, &mut stage)
             .and_then(|()| self.shape_here(steps, here, &mut stage))
-            .and_then(|()| self.fetch_all(wanted, here, &mut stage, out, incoming));
+            .and_then(|()| {
+                self.fetch_all(
+                    wanted,
+                    &mut stage,
+                    out,
+                    incoming,
+                    |this, it, fetched, stage, asked| this.place(it, fetched, here, stage, asked),
+                )
+            })
+            .and_then(|()| self.fetch_groups(steps, here, &mut stage, out, incoming));
         let Some(open) = stage.0 else { return done };
         done.and(open.close().map_err(SyncError::local("finish changes in the folder")))
     }
@@ -107,6 +121,9 @@ impl Engine {
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         for (path, _) in steps.iter().rev().filter(|(_, step)| **step == Step::RemoveLaptop) {
+            if self.groups.moves(path) {
+                continue;
+            }
             let outcome = stage.get(self)?.remove(path, here.entries.get(path));
             match self.judge(path, outcome)? {
                 Some(Outcome::Done(_)) => {
@@ -194,6 +211,7 @@ impl Engine {
                 continue;
             };
             let place = match step {
+                _ if self.groups.moves(path) => continue,
                 Step::ToLaptop(merged) => Place::Folder(Modes { merged: *merged, listed }),
                 Step::Conflict => Place::Aside,
                 _ => continue,
@@ -211,13 +229,20 @@ impl Engine {
         wanted
     }
 
+    /// Fetches files and gives each to `take`, with the stream unless it came unasked.
     fn fetch_all(
         &mut self,
         wanted: Vec<Wanted>,
-        here: &Scan,
         stage: &mut LazyStage,
         out: &Sender,
         incoming: &mut Receiver,
+        mut take: impl FnMut(
+            &mut Self,
+            &Wanted,
+            Fetched,
+            &mut LazyStage,
+            Option<&Receiver>,
+        ) -> Result<(), SyncError>,
     ) -> Result<(), SyncError> {
         let bytes = wanted.iter().map(|wanted| wanted.size).fold(0, u64::saturating_add);
         let moving = Moving::new(&self.progress, wanted.len(), bytes);
@@ -241,7 +266,9 @@ impl Engine {
             });
             let mut answers = Answers { incoming, ahead, page: Vec::new().into_iter(), moving };
             for wanted in wanted {
-                self.fetch(&wanted, here, stage, &mut answers)?;
+                let was_asked = !answers.ahead.contains_key(&wanted.path);
+                let fetched = answers.next(&wanted.path, self, stage)?;
+                take(self, &wanted, fetched, stage, was_asked.then_some(&*answers.incoming))?;
                 answers.moving.finished(wanted.size);
             }
             match asking.map_or(Ok(Ok(())), |asking| asking.join()) {
@@ -251,17 +278,16 @@ impl Engine {
         })
     }
 
-    /// Takes the answer for one file and puts it in its place.
-    fn fetch(
+    /// Puts a fetched file in its place.
+    fn place(
         &mut self,
         wanted: &Wanted,
+        fetched: Fetched,
         here: &Scan,
         stage: &mut LazyStage,
-        answers: &mut Answers<'_>,
+        asked: Option<&Receiver>,
     ) -> Result<(), SyncError> {
         let path = &wanted.path;
-        let was_ahead = answers.ahead.contains_key(path);
-        let fetched = answers.next(path, self, stage)?;
         let (there, file, content) = match fetched {
             Fetched::File { entry, file, content } => (entry, file, content),
             Fetched::Changed => {
@@ -273,8 +299,8 @@ impl Engine {
                 return Ok(());
             }
         };
-        if !was_ahead {
-            self.answered(path, Some(&there), answers.incoming);
+        if let Some(incoming) = asked {
+            self.answered(path, Some(&there), incoming);
         }
         self.report.bytes += there.stamp.size;
         match wanted.place {
@@ -300,6 +326,7 @@ impl Engine {
             stage.get(self)?.discard(file);
             return self.put_time(path, modes, content, now, there, stage);
         }
+        let was_linked = now.is_some() && self.root.is_hard_linked(path);
         let stage = stage.get(self)?;
         let mtime_ns = there.stamp.mtime_ns;
         let outcome = stage
@@ -307,6 +334,9 @@ impl Engine {
             .and_then(|staged| stage.put(path, staged, now));
         if let Some(done) = self.placed(path, outcome)? {
             self.report.came_down += 1;
+            if was_linked {
+                self.report.unlinked.push((path.clone(), Side::Laptop));
+            }
             let mut laptop = done.with_content(Some(content));
             if laptop.stamp.mtime_ns != mtime_ns || laptop.stamp.size != there.stamp.size {
                 // Edited again already: this is not what the sandbox has.
@@ -392,7 +422,13 @@ impl Engine {
             }
             Err(io::Error::other("there are too many versions of it already"))
         };
-        match keep() {
+        let kept = keep();
+        self.note_aside(path, kept)
+    }
+
+    /// Reports a conflict, or that the sandbox's version could not be kept.
+    fn note_aside(&mut self, path: &TreePath, kept: io::Result<TreePath>) -> Result<(), SyncError> {
+        match kept {
             Ok(aside) => {
                 self.must_last(&aside);
                 self.report.conflicts.push((path.clone(), PathBuf::from(aside.as_path())));

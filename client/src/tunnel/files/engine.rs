@@ -13,6 +13,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::packed::WINDOW_LOG;
+use towline_filesync::reconcile::groups::{group_of, members};
 use towline_filesync::reconcile::{Facts, Step, reconcile};
 use towline_filesync::tree::{LISTED_MAX, Listing, Parts, Root, Scan, content_of, read_index};
 use towline_filesync::ways::Way;
@@ -23,6 +24,7 @@ use towline_proto::v1;
 
 use super::commits::share;
 use super::git_layout::Layout;
+use super::groups::Groups;
 use super::kept::Kept;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, Wish};
@@ -74,13 +76,14 @@ pub(super) struct Engine {
     pub(super) unverified: Unverified,
     pub(super) kept: Kept,
     pub(super) git: Layout,
-    here: Listing,
+    pub(super) here: Listing,
     /// This side was looked at for whoever waits: that need not be done again.
     has_looked: bool,
     /// Where something may have happened since both sides agreed; `None`: anywhere.
     pub(super) suspects: Option<BTreeSet<TreePath>>,
     /// What goes one way only and was changed where it goes: no suspect for long.
-    one_way: OneWay,
+    pub(super) one_way: OneWay,
+    pub(super) groups: Groups,
     /// The `.towignore` that was here when it last differed from what both sides knew.
     lines: Option<Option<Stamp>>,
     /// The guest's tree is known as of its last word.
@@ -149,6 +152,7 @@ impl Engine {
             has_looked: false,
             suspects: None,
             one_way: OneWay::default(),
+            groups: Groups::default(),
             lines: None,
             knows_guest: false,
             is_live: false,
@@ -194,17 +198,18 @@ impl Engine {
     /// Greets the guest on a new stream.
     pub(super) fn greet(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
         let hello = v1::FilesHello {
-            protocol: GUEST_PROTOCOL,
             excludes: self.git.excludes(),
             git: true,
             git_layout: self.git.for_hello(),
+            protocol: wire::GROUPS_VERSION,
             packed: true,
             live: true,
             window_log: WINDOW_LOG,
         };
         out.send(FilesKind::Hello, &hello)?;
         let ready: v1::FilesReady = incoming.expect(FilesKind::Ready, "waiting for its READY")?;
-        if ready.protocol != GUEST_PROTOCOL || ready.incarnation.is_empty() {
+        let is_known = (GUEST_PROTOCOL..=wire::GROUPS_VERSION).contains(&ready.protocol);
+        if !is_known || ready.incarnation.is_empty() {
             return Err(SyncError::Protocol(format!("it speaks version {}", ready.protocol)));
         }
         if ready.packed {
@@ -228,6 +233,7 @@ impl Engine {
         }
         self.knows_guest = self.state.head.index.is_some() && self.state.head.index == ready.index;
         self.is_live = ready.live;
+        self.groups.is_supported = ready.protocol >= wire::GROUPS_VERSION;
         self.parts_there = wire::beginnings(ready.parts)?;
         self.answered.clear();
         self.unlisted.clear();
@@ -245,6 +251,8 @@ impl Engine {
         // refused by the guest, and then the next round looks.
         let mut look = !(self.knows_guest && direction == Direction::Up);
         self.failed_here.clear();
+        // Earlier failures are tried again now, except an update of git's index.
+        self.report.failed.retain(|(path, _)| guard::goes_up_only(path));
         for _ in 0..ROUNDS {
             if look {
                 let raced: Vec<TreePath> = std::mem::take(&mut self.raced).into_iter().collect();
@@ -261,10 +269,12 @@ impl Engine {
             self.forget_gone()?;
         }
         // What was held for a moment, until the commit had come that explains it.
-        let is_held =
-            |path: &TreePath| self.held.binary_search_by(|(held, _)| held.cmp(path)).is_ok();
-        self.report.held.retain(|(path, _)| is_held(path));
+        let told = std::mem::take(&mut self.report.held).into_iter();
+        self.report.held =
+            told.filter_map(|(path, _)| self.held_as(&path).map(|held| (path, held))).collect();
         self.report.unsettled = self.raced.iter().cloned().collect();
+        self.report.waits = self.waits(out, incoming)?;
+        self.report.orphans.clone_from(&self.groups.orphans);
         self.report.only_there = !self.failed_here.is_empty()
             || self.raced.iter().any(|path| self.is_news(path))
             || self.held.iter().any(|(path, held)| {
@@ -276,9 +286,12 @@ impl Engine {
         self.report.bound();
         if direction == Direction::Up {
             self.report.unwatched = self.here.is_blind();
-            let unfit = self.here.scan().unfit().take(LISTED_MAX);
-            self.report.skipped =
-                unfit.map(|(path, reason)| (path.clone(), reason.to_owned())).collect();
+        }
+        let unfit = self.here.scan().unfit().take(LISTED_MAX);
+        let unfit = unfit.map(|(path, reason)| (path.clone(), reason.to_owned())).collect();
+        match direction {
+            Direction::Up => self.report.skipped = unfit,
+            Direction::Down => self.report.unfit_here = unfit,
         }
         Ok(std::mem::take(&mut self.report))
     }
@@ -336,37 +349,13 @@ impl Engine {
             self.files_removed = 0;
             self.uncommitted.clear();
         }
-        let why = wish.why.as_ref().map(|path| self.why(path)).transpose()?;
+        let why = wish.why.as_ref().map(|path| self.why(path, &report, out, incoming));
+        let why = why.transpose()?;
         Ok(live::State { report, held: self.held.clone(), why })
     }
 
-    /// Why a path is, or is not, the same on both sides; in words.
-    fn why(&mut self, path: &TreePath) -> Result<String, SyncError> {
-        if let Some((_, held)) = self.held.iter().find(|(held, _)| held == path) {
-            return Ok(format!("held: {}", held.reason()));
-        }
-        let left = self.here.why_left(&self.root, path);
-        if let Some(why) = left.map_err(SyncError::local("look at the folder's rules"))? {
-            return Ok(format!("stays here: {why}"));
-        }
-        if let Some(why) = self.one_way.why(path, self.way(path)) {
-            return Ok(why.to_owned());
-        }
-        let (here, there) =
-            (self.here.scan().entries.contains_key(path), self.state.guest.contains_key(path));
-        let is_base = self.state.bases.contains_key(path);
-        Ok(match (here, there) {
-            (true, true) if is_base => "synced: both sides have the same",
-            (true, true) => "synced, and not yet the same on both sides",
-            (true, false) => "here only",
-            (false, true) => "in the sandbox only",
-            (false, false) => "on neither side, or ignored in the sandbox",
-        }
-        .to_owned())
-    }
-
     /// The only way that a path goes; `None`: both.
-    fn way(&self, path: &TreePath) -> Option<Way> {
+    pub(super) fn way(&self, path: &TreePath) -> Option<Way> {
         let here = self.here.scan();
         let is_directory = [here.entries.get(path), self.state.guest.get(path)]
             .into_iter()
@@ -395,7 +384,8 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<bool, SyncError> {
-        if pace == Pace::Quiet && self.unlisted.keys().any(|path| self.raced.contains(path)) {
+        let is_unlisted = || self.unlisted.keys().any(|path| self.raced.contains(path));
+        if pace == Pace::Quiet && (self.groups.is_waiting || is_unlisted()) {
             self.scan_guest(out, incoming)?;
         }
         self.round(pace, out, incoming)?;
@@ -516,7 +506,10 @@ impl Engine {
         self.look_at_doubtful(listing.scan());
         self.forget_what_a_line_kept(listing.scan())?;
         let suspects = self.one_way.join(self.suspects.take(), pace);
-        let unsettled = trees::unsettled(suspects, self.listings(listing.scan()));
+        let mut unsettled = trees::unsettled(suspects, self.listings(listing.scan()));
+        let databases = self.databases(&unsettled, listing.scan());
+        let grouped = databases.iter().flat_map(members).collect();
+        unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
         self.suspects = Some(unsettled.clone());
         self.list_left_behind(&unsettled, listing, out, incoming)?;
         let mut excluded = self.excluded(&unsettled, listing.scan(), pace, out, incoming)?;
@@ -529,7 +522,10 @@ impl Engine {
         excluded.extend(kept_back.iter().cloned());
         self.read_touched(&unsettled, listing);
         let mut steps = self.plan(&unsettled, listing.scan(), &excluded, pace);
-        let compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
+        let mut compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
+        if pace != Pace::Live {
+            compare.extend(self.touched_members(&databases, &steps));
+        }
         if !compare.is_empty() {
             self.compare(&compare, listing, out, incoming)?;
             steps = self.plan(&unsettled, listing.scan(), &excluded, pace);
@@ -544,6 +540,7 @@ impl Engine {
         }
         self.put_off(&mut steps, pace, incoming);
         let here = listing.scan();
+        self.plan_groups(databases, &mut steps, here, &excluded, pace, out, incoming)?;
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
         let stayed = self.state.head.committed.clone();
@@ -677,7 +674,15 @@ impl Engine {
 
     /// Whether the user takes over what is guarded at a path.
     pub(super) fn accepts(&self, path: &TreePath) -> bool {
-        self.accepted.iter().any(|accepted| path == accepted || path.is_below(accepted))
+        self.accepted.iter().any(|accepted| {
+            path == accepted || path.is_below(accepted) || group_of(path) == *accepted
+        })
+    }
+
+    /// Why a path is held, if it is.
+    pub(super) fn held_as(&self, path: &TreePath) -> Option<Held> {
+        let at = self.held.binary_search_by(|(held, _)| held.cmp(path)).ok()?;
+        Some(self.held[at].1)
     }
 
     /// Whether the sandbox changed it since it was last settled.

@@ -1,6 +1,7 @@
 //! Asks what is at paths of the sandbox, with many questions on their way at once: looking at ten thousand
 //! files costs little more than one trip.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc;
 
 use towline_filesync::wire::{self, FilesKind};
@@ -21,6 +22,31 @@ pub(super) fn lookup(
     contents: bool,
     out: &Sender,
     incoming: &mut Receiver,
+    take: impl FnMut(TreePath, Option<Entry>, &Receiver),
+) -> Result<(), SyncError> {
+    ask(FilesKind::Lookup, paths, contents, out, incoming, take)
+}
+
+/// Those of these paths that exist now ([`FilesKind::Lookup`]) or are open for writing ([`FilesKind::Writers`]).
+pub(super) fn find(
+    kind: FilesKind,
+    paths: &[TreePath],
+    out: &Sender,
+    incoming: &mut Receiver,
+) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
+    let mut found = BTreeMap::new();
+    ask(kind, paths, false, out, incoming, |path, entry, _| {
+        found.extend(entry.map(|entry| (path, entry)));
+    })?;
+    Ok(found)
+}
+
+fn ask(
+    kind: FilesKind,
+    paths: &[TreePath],
+    contents: bool,
+    out: &Sender,
+    incoming: &mut Receiver,
     mut take: impl FnMut(TreePath, Option<Entry>, &Receiver),
 ) -> Result<(), SyncError> {
     if paths.is_empty() {
@@ -37,7 +63,7 @@ pub(super) fn lookup(
                     break;
                 }
                 let paths = paths.iter().map(wire::path).collect();
-                out.send(FilesKind::Lookup, &v1::FilesLookup { paths, contents })?;
+                out.send(kind, &v1::FilesLookup { paths, contents })?;
             }
             Ok(())
         });

@@ -40,6 +40,7 @@ impl Engine {
         self.take_scan(all, scanned)?;
         self.unlisted.values_mut().for_each(|(_, lists)| *lists += 1);
         self.knows_guest = true;
+        self.groups.is_scanned = true;
         Ok(())
     }
 

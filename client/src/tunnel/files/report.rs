@@ -1,14 +1,18 @@
 //! What a barrier did, and the few lines of it that people should read.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use towline_filesync::TreePath;
+use towline_filesync::decide::Side;
 use towline_filesync::guard::Held;
+
+use super::reasons::{Reason, Wait, conflict_reason, place};
 
 /// Most paths that one line names.
 const NAMED: usize = 3;
 
-/// Most reasons that are told of one kind.
+/// Most reasons that are told under one label.
 const REASONS: usize = 20;
 
 /// What a barrier did.
@@ -38,10 +42,18 @@ pub struct Report {
     pub kept_back: Vec<TreePath>,
     /// What cannot be synced, and why.
     pub skipped: Vec<(TreePath, String)>,
+    /// After a command: what cannot go up, and why. Nothing is missing on this machine for that.
+    pub unfit_here: Vec<(TreePath, String)>,
     /// What failed, and why.
     pub failed: Vec<(TreePath, String)>,
-    /// What did not stop changing.
+    /// What has not synced yet.
     pub unsettled: Vec<TreePath>,
+    /// Why, for those that are open for writing; the others did not stop changing.
+    pub waits: BTreeMap<TreePath, Wait>,
+    /// Sidecar files that stay on their side because their database does.
+    pub orphans: Vec<TreePath>,
+    /// Files with several names that were replaced, and on which side.
+    pub unlinked: Vec<(TreePath, Side)>,
     /// Edits here are seen by commands only: the system watches too few directories, or none.
     pub unwatched: bool,
     /// The same in the sandbox.
@@ -59,33 +71,50 @@ impl Report {
         self.conflicts.truncate(KEPT_MAX);
         self.held.truncate(KEPT_MAX);
         self.failed.truncate(KEPT_MAX);
+        self.unlinked.truncate(KEPT_MAX);
+    }
+
+    /// Each path that did not sync, and why; most important first.
+    pub(super) fn reasons(&self) -> impl Iterator<Item = (&TreePath, Reason<'_>)> {
+        let held = self.held.iter().map(|(path, held)| (path, Reason::Held(*held)));
+        let failed = self.failed.iter().chain(&self.skipped);
+        let wait = |path: &TreePath| self.waits.get(path).copied().unwrap_or(Wait::Changing);
+        held.chain(failed.map(|(path, why)| (path, Reason::Failed(why))))
+            .chain(self.unsettled.iter().map(move |path| (path, Reason::Waiting(wait(path)))))
+            .chain(self.unfit_here.iter().map(|(path, why)| (path, Reason::UnfitHere(why))))
+            .chain(self.secrets.iter().map(|path| (path, Reason::Secret)))
+            .chain(self.kept_back.iter().map(|path| (path, Reason::KeptBack)))
+            .chain(self.orphans.iter().map(|path| (path, Reason::Orphan)))
     }
 
     /// The lines to show, most important first.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (path, aside) in &self.conflicts {
-            let aside = aside.display();
-            lines.push(format!("conflict: {path} changed on both sides; this machine's stays, the sandbox's is in {aside}"));
+            lines.push(format!("conflict: {path} {}", conflict_reason(aside)));
         }
         lines.truncate(20);
         if self.conflicts.len() > 20 {
             lines.push(format!("conflict: {} more, see .tow/conflicts", self.conflicts.len() - 20));
         }
-        for (held, paths) in by_reason(&self.held) {
-            lines.push(format!("held: {} ({})", named(&paths), held.reason()));
+        for (reason, paths) in by_reason(self.reasons()) {
+            lines.push(format!(
+                "{}: {} ({})",
+                reason.label(),
+                named(&paths),
+                reason.text(paths[0])
+            ));
         }
-        for (reason, paths) in by_reason(&self.failed) {
-            lines.push(format!("not synced: {} ({reason})", named(&paths)));
+        for side in [Side::Laptop, Side::Guest] {
+            let unlinked = self.unlinked.iter().filter(|(_, other)| *other == side);
+            let paths: Vec<&TreePath> = unlinked.map(|(path, _)| path).collect();
+            if !paths.is_empty() {
+                let (paths, place) = (named(&paths), place(side));
+                lines.push(format!(
+                    "hard link broken: {paths} (replaced {place}; its other names keep the old content)"
+                ));
+            }
         }
-        if !self.unsettled.is_empty() {
-            let paths: Vec<&TreePath> = self.unsettled.iter().collect();
-            lines.push(format!("not synced yet: {} (still being written)", named(&paths)));
-        }
-        for (reason, paths) in by_reason(&self.skipped) {
-            lines.push(format!("not synced: {} ({reason})", named(&paths)));
-        }
-        lines.extend(self.stayed_here());
         if self.unwatched {
             lines.push(
                 "edits here reach the sandbox with the next command only: the folder is on a \
@@ -111,37 +140,18 @@ impl Report {
         }
         lines
     }
-
-    fn stayed_here(&self) -> Vec<String> {
-        let mut lines = Vec::new();
-        if !self.secrets.is_empty() {
-            let paths: Vec<&TreePath> = self.secrets.iter().collect();
-            let first = String::from_utf8_lossy(self.secrets[0].name()).into_owned();
-            lines.push(format!(
-                "stayed here: {} (looks like a secret; a line `!{first}` in .towignore lets it go up)",
-                named(&paths)
-            ));
-        }
-        if !self.kept_back.is_empty() {
-            let paths: Vec<&TreePath> = self.kept_back.iter().collect();
-            let first = String::from_utf8_lossy(self.kept_back[0].name()).into_owned();
-            lines.push(format!(
-                "stayed here: {} (it would go up only because a sandbox changed what git ignores or tracks; a line `!{first}` in .towignore lets it)",
-                named(&paths)
-            ));
-        }
-        lines
-    }
 }
 
-/// Groups paths by why; a sandbox may give any number of reasons, of which the first are told.
-fn by_reason<R: PartialEq>(items: &[(TreePath, R)]) -> Vec<(&R, Vec<&TreePath>)> {
-    let mut groups: Vec<(&R, Vec<&TreePath>)> = Vec::new();
+/// Groups paths by reason; a sandbox may give any number of reasons, of which the first are told.
+fn by_reason<'a>(
+    items: impl Iterator<Item = (&'a TreePath, Reason<'a>)>,
+) -> Vec<(Reason<'a>, Vec<&'a TreePath>)> {
+    let mut groups: Vec<(Reason<'a>, Vec<&TreePath>)> = Vec::new();
     for (path, reason) in items {
-        match groups.iter().position(|(other, _)| *other == reason) {
-            Some(at) => groups[at].1.push(path),
-            None if groups.len() < REASONS => groups.push((reason, vec![path])),
-            None => {}
+        if let Some((_, paths)) = groups.iter_mut().find(|(other, _)| *other == reason) {
+            paths.push(path);
+        } else if groups.iter().filter(|(it, _)| it.label() == reason.label()).count() < REASONS {
+            groups.push((reason, vec![path]));
         }
     }
     groups

@@ -10,7 +10,9 @@ use std::sync::mpsc;
 
 use prost::Message as _;
 use towline_filesync::chunks::Chunked;
+use towline_filesync::decide::Side;
 use towline_filesync::reconcile::Step;
+use towline_filesync::reconcile::groups::group_of;
 use towline_filesync::tree::{Reading, Root, Scan};
 use towline_filesync::ways::Way;
 use towline_filesync::wire::{self, Beginning, FilesKind, PAGE_BYTES};
@@ -39,6 +41,8 @@ struct Job {
     path: TreePath,
     expected: Option<Entry>,
     kind: JobKind,
+    /// How many consecutive jobs its group has; 0: it is in none.
+    group_size: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -56,6 +60,19 @@ impl Job {
         match &self.kind {
             JobKind::Put(now, _) => now.stamp.size,
             JobKind::Remove | JobKind::Set(..) => 0,
+        }
+    }
+
+    /// Whether this version of its file may be sent. A group's files are only valid as they were listed.
+    fn takes(&self, read: &Entry) -> bool {
+        self.group_size == 0 || matches!(&self.kind, JobKind::Put(it, _) if read.survived_as(it))
+    }
+
+    fn op(&self, what: What) -> v1::FilesOp {
+        v1::FilesOp {
+            expected: Some(entry::to_wire(&self.path, self.expected.as_ref())),
+            what: Some(what),
+            ..v1::FilesOp::default()
         }
     }
 }
@@ -94,10 +111,12 @@ impl Engine {
         let root = self.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let (tell, sent) = mpsc::channel();
         let out = Outlet::new(out.clone(), incoming.begin_offers());
+        let is_atomic = self.groups.is_supported;
         std::thread::scope(|scope| {
             let sending = scope.spawn(move || {
                 let page = v1::FilesOps::default();
-                Uploader { root, begun, out, tell, moving, page, bytes: 0 }.send_all(jobs)
+                Uploader { root, begun, out, tell, moving, page, bytes: 0, is_torn: false }
+                    .send_all(jobs, is_atomic)
             });
             let taken = self.take_results(sent, incoming);
             // Without that, and without `sent`, the sending thread stops.
@@ -123,10 +142,11 @@ impl Engine {
         if self.is_live { answers.end() } else { Ok(()) }
     }
 
-    /// Removals from the leaves up, then the rest downwards, branches last.
+    /// Removals from the leaves up, then the rest downwards, branches and groups last.
     fn jobs(&self, steps: &BTreeMap<TreePath, Step>, here: &Scan) -> Vec<Job> {
         let mut removals = Vec::new();
         let mut puts = Vec::new();
+        let mut groups: BTreeMap<TreePath, Vec<Job>> = BTreeMap::new();
         for (path, step) in steps {
             let (now, there) = (here.entries.get(path), self.state.guest.get(path));
             let kind = match (step, now) {
@@ -153,13 +173,44 @@ impl Engine {
                 _ => continue,
             };
             let is_removal = matches!(kind, JobKind::Remove);
-            let job = Job { path: path.clone(), expected: there.cloned(), kind };
-            if is_removal { removals.push(job) } else { puts.push(job) }
+            let job = Job { path: path.clone(), expected: there.cloned(), kind, group_size: 0 };
+            let transfer = self.groups.moves(path).then(|| group_of(path));
+            match transfer.as_ref().and_then(|it| self.groups.transfers.get_key_value(it)) {
+                // The sandbox's version is not safe yet.
+                Some((_, transfer)) if !transfer.aside.is_empty() => {}
+                Some((database, transfer))
+                    if transfer.from == Side::Laptop
+                        && (!is_removal || here.entries.contains_key(database)) =>
+                {
+                    groups.entry(database.clone()).or_default().push(job);
+                }
+                _ if is_removal => removals.push(job),
+                _ => puts.push(job),
+            }
         }
         removals.reverse();
         puts.sort_by_key(|job| guard::waits_for_git(&job.path));
         removals.extend(puts);
+        for (database, jobs) in groups {
+            removals.extend(self.group_jobs(&database, jobs, here));
+        }
         removals
+    }
+
+    /// Completes a group's jobs: its unchanged files are checked too. Old sidecar files go first.
+    fn group_jobs(&self, database: &TreePath, mut jobs: Vec<Job>, here: &Scan) -> Vec<Job> {
+        for path in self.groups.transfers.get(database).into_iter().flat_map(|it| &it.members) {
+            if let (Some(now), Some(there)) = (here.entries.get(path), self.state.guest.get(path))
+                && jobs.iter().all(|job| job.path != *path)
+            {
+                let kind = JobKind::Set(self.settled(path, now), there.mode);
+                let expected = Some(there.clone());
+                jobs.push(Job { path: path.clone(), expected, kind, group_size: 0 });
+            }
+        }
+        jobs.sort_by_key(|job| (!matches!(job.kind, JobKind::Remove), job.path.clone()));
+        let group_size = jobs.len();
+        jobs.into_iter().map(|job| Job { group_size, ..job }).collect()
     }
 
     /// Whether the sandbox's version of a conflict is safe: only then may it be replaced.
@@ -203,6 +254,9 @@ impl Engine {
         let result = answers.next(path)?;
         if result.outcome == v1::FilesOutcome::Done {
             self.answered(path, result.entry.as_ref(), answers.incoming);
+            if result.message == wire::BROKE_HARD_LINK {
+                self.report.unlinked.push((path.clone(), Side::Guest));
+            }
         }
         match (result.outcome, laptop) {
             (v1::FilesOutcome::Done, None) => {
@@ -277,16 +331,36 @@ struct Uploader {
     moving: Moving,
     page: v1::FilesOps,
     bytes: usize,
+    /// A file of the current group was not sent whole, so the rest is not sent.
+    is_torn: bool,
 }
 
 impl Uploader {
-    fn send_all(mut self, jobs: Vec<Job>) -> Result<(), SyncError> {
-        for job in jobs {
+    /// `is_atomic`: the guest answers a group only when it has all of it, so no answer is awaited before.
+    fn send_all(mut self, jobs: Vec<Job>, is_atomic: bool) -> Result<(), SyncError> {
+        let (mut untold, mut rest_of_group) = (Vec::new(), 0);
+        let mut jobs = jobs.into_iter();
+        while let Some(job) = jobs.next() {
+            if rest_of_group == 0 {
+                rest_of_group = job.group_size.max(1);
+                self.is_torn = false;
+                if is_atomic && job.group_size > 0 {
+                    let group = std::iter::once(&job).chain(jobs.as_slice()).take(job.group_size);
+                    let paths = group.map(|job| wire::path(&job.path)).collect();
+                    self.flush()?;
+                    let group = v1::FilesLookup { paths, contents: false };
+                    self.frame(wire::frame(FilesKind::Group, &group).into())?;
+                }
+            }
+            rest_of_group -= 1;
             let size = job.bytes();
-            let sent = self.send(job)?;
+            untold.push(if self.is_torn { Sent::Raced(job.path) } else { self.send(job)? });
             self.moving.finished(size);
+            if is_atomic && rest_of_group > 0 {
+                continue;
+            }
             // The receiving end is gone only when the barrier failed.
-            if self.tell.send(sent).is_err() {
+            if untold.drain(..).any(|sent| self.tell.send(sent).is_err()) {
                 return Ok(());
             }
         }
@@ -367,7 +441,8 @@ impl Uploader {
         if let Some(error) = broken {
             return Err(error);
         }
-        let whole = read.as_ref().is_ok_and(|read| !read.changed);
+        let whole = read.as_ref().is_ok_and(|read| !read.changed && job.takes(&read.entry));
+        self.is_torn = !whole;
         if streamed {
             self.frame(wire::frame(FilesKind::OpEnd, &v1::FilesEnd { whole, entry: None }).into())?;
         }
@@ -377,7 +452,7 @@ impl Uploader {
             Err(_) if streamed => {
                 Ok(Sent::Job(Box::new((job, Some(Entry::new(Kind::File, mode))))))
             }
-            Ok(read) if read.changed => Ok(Sent::Raced(job.path)),
+            Ok(_) if !whole => Ok(Sent::Raced(job.path)),
             Ok(read) => {
                 let wanted = Entry { mode, holds: None, ..read.entry.clone() };
                 self.add(&job, What::Put(wanted.to_wire(&job.path)), inline)?;
@@ -400,16 +475,14 @@ impl Uploader {
     /// Says that the blocks of a file follow, from this byte on.
     fn announce(&mut self, job: &Job, now: &Entry, mode: u32, from: u64) -> Result<(), SyncError> {
         let wanted = Entry { mode, ..now.clone() };
-        let what = Some(What::Put(wanted.to_wire(&job.path)));
-        let expected = Some(entry::to_wire(&job.path, job.expected.as_ref()));
-        let op = v1::FilesOp { expected, what, inline: Vec::new(), streamed: true, from };
+        let op =
+            v1::FilesOp { streamed: true, from, ..job.op(What::Put(wanted.to_wire(&job.path))) };
         self.page.ops.push(op);
         self.flush()
     }
 
     fn add(&mut self, job: &Job, what: What, inline: Vec<u8>) -> Result<(), SyncError> {
-        let expected = Some(entry::to_wire(&job.path, job.expected.as_ref()));
-        let op = v1::FilesOp { expected, what: Some(what), inline, streamed: false, from: 0 };
+        let op = v1::FilesOp { inline, ..job.op(what) };
         self.bytes += op.encoded_len();
         self.page.ops.push(op);
         if self.bytes < PAGE_BYTES && self.page.ops.len() < OPS { Ok(()) } else { self.flush() }

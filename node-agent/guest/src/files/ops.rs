@@ -8,12 +8,14 @@ use std::io;
 use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
 use towline_filesync::reconcile::below;
+use towline_filesync::reconcile::groups::GROUP_MAX;
 use towline_filesync::tree::{Outcome, Part, Stage, Staged};
 use towline_filesync::wire::{self, Change, FilesKind, Op, PAGE_ENTRIES_MAX, Payload};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry};
 use towline_proto::frame::{Frame, FrameError};
 use towline_proto::v1;
 
+use super::group::{Group, refuse_alone};
 use super::session::{Fault, Session};
 use super::wire::Wire;
 use crate::refusal::Refusal;
@@ -24,12 +26,13 @@ pub(super) struct Ops {
     stage: Option<Stage>,
     /// A file whose blocks come in frames of their own.
     streaming: Option<(Op, Entry, Result<Part, io::Error>)>,
+    group: Group,
 }
 
 impl Ops {
     /// Whether a frame is one of these.
     pub(super) fn takes(&self, frame: &Frame) -> bool {
-        [FilesKind::Ops, FilesKind::Data, FilesKind::OpEnd]
+        [FilesKind::Ops, FilesKind::Data, FilesKind::OpEnd, FilesKind::Group]
             .iter()
             .any(|kind| wire::is(frame, *kind))
     }
@@ -62,27 +65,32 @@ impl Ops {
             return Err(unexpected(frame, "DATA or OP_END"));
         }
         let mut results = v1::FilesResults::default();
+        if wire::is(frame, FilesKind::Group) {
+            let group: v1::FilesLookup = wire::expect(frame, FilesKind::Group, "GROUP")?;
+            results.results = self.abort_group(session)?;
+            self.group = Group::new(wire::paths(group.paths)?)?;
+            return send(wire, &results);
+        }
         let message: v1::FilesOps = wire::expect(frame, FilesKind::Ops, "OPS")?;
         let last = message.last;
         for op in wire::ops(message)? {
             if self.streaming.is_some() {
                 return Err(Refusal::invalid("an op follows a streamed one in its frame").into());
             }
-            if let Some(result) = self.op(session, op)? {
-                results.results.push(result);
+            if !self.group.awaits(&op) {
+                results.results.extend(self.abort_group(session)?);
             }
+            results.results.extend(self.op(session, op)?);
         }
-        debug_assert!(results.results.len() <= PAGE_ENTRIES_MAX, "a frame of ops is bounded");
+        debug_assert!(results.results.len() <= PAGE_ENTRIES_MAX + GROUP_MAX, "ops are bounded");
         if last {
+            results.results.extend(self.abort_group(session)?);
             self.finish()?;
             // What was begun has come by now, or is not wanted any more.
             session.drop_parts()?;
             results.last = true;
         }
-        if results == v1::FilesResults::default() {
-            return Ok(());
-        }
-        wire.send(FilesKind::Results, &results)
+        send(wire, &results)
     }
 
     /// Ends a run of changes.
@@ -90,13 +98,20 @@ impl Ops {
         if self.streaming.is_some() {
             return Err(Refusal::invalid("a BARRIER came in the middle of a file").into());
         }
+        self.group = Group::default();
         match self.stage.take().map(Stage::close) {
             Some(Err(error)) => Err(Refusal::io("changing the sandbox's folder", &error).into()),
             Some(Ok(())) | None => Ok(()),
         }
     }
 
-    fn stage(&mut self, session: &mut Session) -> Result<&mut Stage, Fault> {
+    fn abort_group(&mut self, session: &mut Session) -> Result<Vec<v1::FilesResult>, Fault> {
+        let mut group = std::mem::take(&mut self.group);
+        self.stage.as_mut().map_or(Ok(Vec::new()), |stage| group.abort(stage, session))
+    }
+
+    /// The stage, which is opened if need be, and the group that waits in it.
+    fn stage(&mut self, session: &mut Session) -> Result<(&mut Stage, &mut Group), Fault> {
         if self.stage.is_none() {
             let owner = (rustix::process::geteuid().is_root())
                 .then(|| (Uid::from_raw(session.uid), Gid::from_raw(session.gid)));
@@ -107,12 +122,13 @@ impl Ops {
                 Refusal::io("preparing changes in the sandbox's folder", &error)
             })?);
         }
-        self.stage.as_mut().ok_or_else(|| Refusal::invalid("no stage").into())
+        let stage = self.stage.as_mut().ok_or_else(|| Refusal::invalid("no stage"))?;
+        Ok((stage, &mut self.group))
     }
 
-    /// `None`: the answer follows its blocks.
-    fn op(&mut self, session: &mut Session, op: Op) -> Result<Option<v1::FilesResult>, Fault> {
-        let stage = self.stage(session)?;
+    /// Returns the results that are due: an op's own may follow its blocks, or the rest of its group.
+    fn op(&mut self, session: &mut Session, op: Op) -> Result<Vec<v1::FilesResult>, Fault> {
+        let (stage, group) = self.stage(session)?;
         let expected = op.expected.as_ref();
         let outcome = match &op.change {
             Change::Put(new, Payload::Streamed(from)) => {
@@ -123,10 +139,18 @@ impl Ops {
                 };
                 let new = new.clone();
                 self.streaming = Some((op, new, file));
-                return Ok(None);
+                return Ok(Vec::new());
             }
+            Change::Put(new, Payload::Inline(bytes)) if group.awaits(&op) => {
+                let staged = with_room(session, |_| inline(stage, new, bytes))?;
+                return group.add((op, staged.map(Some)), stage, session);
+            }
+            _ if group.awaits(&op) => return group.add((op, Ok(None)), stage, session),
             Change::Put(new, Payload::Inline(bytes)) => {
-                with_room(session, |_| put(stage, &op.path, new, bytes, expected))?
+                let result = replace(session, &op, |session| {
+                    with_room(session, |_| put(stage, &op.path, new, bytes, expected))
+                });
+                return Ok(vec![result?]);
             }
             Change::Set(new) => match expected {
                 Some(expected) => stage.set(&op.path, new.mode, new.stamp.mtime_ns, expected),
@@ -134,7 +158,7 @@ impl Ops {
             },
             Change::Remove => remove(stage, session, &op.path, expected)?,
         };
-        answer(session, &op.path, outcome).map(Some)
+        Ok(vec![answer(session, &op.path, outcome, false)?])
     }
 
     fn block(&mut self, session: &mut Session, frame: &Frame) -> Result<(), Fault> {
@@ -155,24 +179,36 @@ impl Ops {
         let Some((op, new, file)) = self.streaming.take() else {
             return Err(unexpected(frame, "OPS"));
         };
-        let stage = self.stage(session)?;
-        let outcome = match file {
+        let (stage, group) = self.stage(session)?;
+        let staged = match file {
             Ok(file) if !end.whole => {
                 stage.discard(file.into_file().0);
-                Ok(Outcome::Changed(op.expected.clone()))
+                Err(io::ErrorKind::NotFound.into())
             }
-            Ok(file) => stage
-                .finish(file.into_file().0, new.mode, new.stamp.mtime_ns)
-                .and_then(|staged| stage.put(&op.path, staged, op.expected.as_ref())),
-            // Its beginning is here no longer: the laptop sends it again, whole.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(Outcome::Changed(op.expected.clone()))
-            }
+            Ok(file) => stage.finish(file.into_file().0, new.mode, new.stamp.mtime_ns),
             Err(error) => Err(error),
         };
-        let result = answer(session, &op.path, outcome)?;
-        wire.send(FilesKind::Results, &v1::FilesResults { results: vec![result], last: false })
+        let results = match staged {
+            staged if group.awaits(&op) => group.add((op, staged.map(Some)), stage, session)?,
+            Ok(staged) => {
+                let put = |_: &mut Session| Ok(stage.put(&op.path, staged, op.expected.as_ref()));
+                vec![replace(session, &op, put)?]
+            }
+            // It did not come whole, or its beginning is here no longer: the laptop sends it again.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                vec![answer(session, &op.path, Ok(Outcome::Changed(op.expected.clone())), false)?]
+            }
+            Err(error) => vec![answer(session, &op.path, Err(error), false)?],
+        };
+        send(wire, &v1::FilesResults { results, last: false })
     }
+}
+
+fn send(wire: &Wire, results: &v1::FilesResults) -> Result<(), Fault> {
+    if *results == v1::FilesResults::default() {
+        return Ok(());
+    }
+    wire.send(FilesKind::Results, results)
 }
 
 /// Does something; on a full disk once more, without what is kept of earlier streams.
@@ -233,16 +269,33 @@ fn remove(
     Ok(stage.remove_all(path).map(|()| Outcome::Done(None)))
 }
 
-fn answer(
+/// Carries out a put that is in no group.
+fn replace(
+    session: &mut Session,
+    op: &Op,
+    put: impl FnOnce(&mut Session) -> Result<io::Result<Outcome>, Fault>,
+) -> Result<v1::FilesResult, Fault> {
+    let was_linked = op.expected.is_some() && session.root.is_hard_linked(&op.path);
+    let outcome = match refuse_alone(session, op)? {
+        Some(refusal) => refusal,
+        None => put(session)?,
+    };
+    answer(session, &op.path, outcome, was_linked)
+}
+
+/// `was_linked`: the op was to replace a file that had several names.
+pub(super) fn answer(
     session: &mut Session,
     path: &TreePath,
     outcome: io::Result<Outcome>,
+    was_linked: bool,
 ) -> Result<v1::FilesResult, Fault> {
     use v1::FilesOutcome as Said;
     let (said, now, message) = match outcome {
         Ok(Outcome::Done(now)) => {
             session.record(path, now.as_ref())?;
-            (Said::Done, now, String::new())
+            let message = if was_linked { wire::BROKE_HARD_LINK } else { "" };
+            (Said::Done, now, message.to_owned())
         }
         Ok(Outcome::Changed(now)) => (Said::Changed, now, String::new()),
         Ok(Outcome::NotEmpty) => (Said::NotEmpty, None, String::new()),

@@ -79,6 +79,8 @@ pub(super) struct Session {
     /// Whether it has been told that git holds a lock.
     told_locked: bool,
     flushed: bool,
+    /// The version that both ends speak.
+    pub(super) version: u32,
 }
 
 impl Session {
@@ -99,6 +101,7 @@ impl Session {
             greeted,
             told_locked,
             flushed,
+            version: GUEST_PROTOCOL,
         })
     }
 
@@ -147,6 +150,7 @@ impl Session {
             kind if kind == FilesKind::Hello as u8 => self.hello(wire, frame),
             kind if kind == FilesKind::Scan as u8 => self.scan(wire, frame),
             kind if kind == FilesKind::Lookup as u8 => self.lookup(wire, frame),
+            kind if kind == FilesKind::Writers as u8 => self.writers(wire, frame),
             kind if kind == FilesKind::Get as u8 => {
                 let wire = &*wire;
                 still_at_it(self.live.then_some(wire), FilesKind::News, || self.get(wire, frame))
@@ -161,6 +165,7 @@ impl Session {
         self.excludes = hello.excludes;
         self.set_layout(&hello.git_layout)?;
         self.live = hello.live;
+        self.version = hello.protocol.clamp(GUEST_PROTOCOL, wire::GROUPS_VERSION);
         let birth =
             self.root.birth().map_err(|error| Refusal::io("looking at the folder", &error))?;
         let index = self.turn.index()?;
@@ -169,7 +174,7 @@ impl Session {
         self.greeted = index.sequence();
         self.told = self.greeted;
         let ready = v1::FilesReady {
-            protocol: GUEST_PROTOCOL,
+            protocol: self.version,
             incarnation: birth.to_vec(),
             index: Some(index.state_at(self.told)),
             packed: true,
@@ -368,6 +373,17 @@ impl Session {
                 let read = still_at_it(waiting, FilesKind::News, || content_of(&self.root, &path));
                 entry.learn(read.ok().flatten().filter(|_| self.root.is_still(&path, entry)));
             }
+            found.entries.push(entry::to_wire(&path, entry.as_ref()));
+        }
+        wire.send(FilesKind::Found, &found)
+    }
+
+    fn writers(&self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
+        let request: v1::FilesLookup = wire::expect(frame, FilesKind::Writers, "WRITERS")?;
+        let mut found = v1::FilesFound::default();
+        for path in wire::paths(request.paths)? {
+            let is_open = self.root.is_open_for_writing(&path);
+            let entry = is_open.then(|| self.root.look(&path).ok().flatten()).flatten();
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
         }
         wire.send(FilesKind::Found, &found)

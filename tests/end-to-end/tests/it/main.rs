@@ -2,6 +2,7 @@
 
 mod diff;
 mod drain;
+mod file_sync;
 mod fleet;
 mod folder_safety;
 mod images;

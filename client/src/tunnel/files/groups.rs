@@ -1,0 +1,328 @@
+//! Plans the transfer of groups: databases with their sidecar files (`towline_filesync::reconcile::groups`).
+//!
+//! A group moves only when the folder is quiet or at a barrier, after a fresh look at all of its files on both
+//! sides, ignored ones included. `down/groups.rs` and `up.rs` then carry out all of its steps or none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_filesync::decide::Side;
+use towline_filesync::reconcile::Step;
+use towline_filesync::reconcile::groups::{
+    Verdict, database_of, decide, group_of, is_log, is_transfer, members, mirror, unsynced_log,
+};
+use towline_filesync::tree::{Reading, Scan};
+use towline_filesync::wire::FilesKind;
+use towline_filesync::{Entry, Kind, Stamp, TreePath};
+
+use super::engine::{Engine, Pace, ancestors};
+use super::link::{Receiver, Sender, SyncError};
+use super::lookup::find;
+use super::reasons::Wait;
+
+/// Above this many paths, one pass over the listings is cheaper than looking up each path's sidecar names.
+const MANY: usize = 1000;
+
+type Steps = BTreeMap<TreePath, Step>;
+
+/// The engine's state for groups.
+#[derive(Debug, Default)]
+pub(super) struct Groups {
+    /// The guest applies a group atomically and reports open files.
+    pub(super) is_supported: bool,
+    /// The guest has listed its files since the last round, so a file that it does not list is ignored.
+    pub(super) is_scanned: bool,
+    /// A group did not move in the last round.
+    pub(super) is_waiting: bool,
+    /// This round's transfers, by database.
+    pub(super) transfers: BTreeMap<TreePath, Transfer>,
+    /// Members that wait because a side has their group open.
+    pub(super) open: BTreeMap<TreePath, Wait>,
+    /// Sidecar files of databases that are not synced.
+    pub(super) orphans: Vec<TreePath>,
+    /// The guest's versions that were kept aside and have not been replaced yet, by database.
+    pub(super) kept: BTreeMap<TreePath, Vec<Stamp>>,
+}
+
+/// A group that moves.
+#[derive(Debug, Clone)]
+pub(super) struct Transfer {
+    pub(super) from: Side,
+    /// Its synced files on either side, the database first.
+    pub(super) members: Vec<TreePath>,
+    /// The guest's files that must still be kept aside before it gets the laptop's.
+    pub(super) aside: Vec<TreePath>,
+}
+
+impl Groups {
+    /// Whether a path moves with a group in this round.
+    pub(super) fn moves(&self, path: &TreePath) -> bool {
+        !self.transfers.is_empty()
+            && self.transfers.get(&group_of(path)).is_some_and(|it| it.members.contains(path))
+    }
+}
+
+/// One path of a group as both sides have it now.
+struct Member {
+    path: TreePath,
+    laptop: Option<Entry>,
+    guest: Option<Entry>,
+    is_open_there: bool,
+    /// A side has it and does not sync it.
+    is_unsynced: bool,
+    /// A side has another version than the plan was made for.
+    is_stale: bool,
+}
+
+impl Member {
+    fn is_file(&self) -> bool {
+        [&self.laptop, &self.guest].into_iter().flatten().all(|entry| entry.kind == Kind::File)
+    }
+
+    fn exists(&self) -> bool {
+        self.laptop.is_some() || self.guest.is_some()
+    }
+}
+
+impl Engine {
+    /// The databases of the groups that these paths may be in.
+    pub(super) fn databases(&self, paths: &BTreeSet<TreePath>, here: &Scan) -> BTreeSet<TreePath> {
+        let (guest, bases) = (&self.state.guest, &self.state.bases);
+        let mut databases: BTreeSet<TreePath> = paths.iter().filter_map(database_of).collect();
+        if paths.len() > MANY {
+            let all = here.entries.keys().chain(here.left.keys());
+            let all = all.chain(guest.keys()).chain(bases.keys());
+            databases.extend(all.filter_map(database_of).filter(|path| paths.contains(path)));
+        } else {
+            let is_known = |path: TreePath| {
+                here.entries.contains_key(&path)
+                    || here.left.contains_key(&path)
+                    || guest.contains_key(&path)
+                    || bases.contains_key(&path)
+            };
+            let has_sidecar = |path: &&TreePath| members(path).skip(1).any(is_known);
+            databases.extend(paths.iter().filter(has_sidecar).cloned());
+        }
+        databases.retain(|database| self.root.may_be_database(database));
+        databases
+    }
+
+    /// The guest's members that may only have been touched, in groups that the laptop changed. They must be read,
+    /// or a touch would make a conflict.
+    pub(super) fn touched_members(
+        &self,
+        databases: &BTreeSet<TreePath>,
+        steps: &Steps,
+    ) -> Vec<TreePath> {
+        let goes_up =
+            |path: TreePath| matches!(steps.get(&path), Some(Step::ToGuest(_) | Step::RemoveGuest));
+        let may_be_touched = |path: &TreePath| {
+            let versions = self.state.guest.get(path).zip(self.state.bases.get(path));
+            matches!(steps.get(path), Some(Step::ToLaptop(_)))
+                && versions.is_some_and(|(there, base)| {
+                    there.content().is_none() && there.stamp.size == base.guest.stamp.size
+                })
+        };
+        let changed = databases.iter().filter(|database| members(database).any(goes_up));
+        changed.flat_map(members).filter(may_be_touched).collect()
+    }
+
+    /// Makes the steps of each group's members agree, or takes them out.
+    #[expect(clippy::too_many_arguments, reason = "a round's plan, and its stream")]
+    pub(super) fn plan_groups(
+        &mut self,
+        mut databases: BTreeSet<TreePath>,
+        steps: &mut Steps,
+        here: &Scan,
+        excluded: &BTreeSet<TreePath>,
+        pace: Pace,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let is_scanned = std::mem::take(&mut self.groups.is_scanned);
+        self.groups.is_waiting = false;
+        self.groups.transfers.clear();
+        self.groups.open.clear();
+        self.groups.orphans.clear();
+        self.groups.kept.retain(|database, _| databases.contains(database));
+        let moves = |path: TreePath| steps.get(&path).is_some_and(|step| is_transfer(*step));
+        databases.retain(|database| members(database).any(moves));
+        if pace == Pace::Live || !is_scanned {
+            for database in &databases {
+                let waiting = self.put_off_group(database, steps);
+                self.raced.extend(waiting.into_iter().filter(|_| pace != Pace::Live));
+            }
+            return Ok(());
+        }
+        let paths: Vec<TreePath> = databases.iter().flat_map(members).collect();
+        let open = self.open_there(&paths, out, incoming)?;
+        let mut found = find(FilesKind::Lookup, &paths, out, incoming)?;
+        for database in &databases {
+            let look = |path: TreePath| {
+                let (there, is_open) = (found.remove(&path), open.contains(&path));
+                self.member(path, there, is_open, here, excluded)
+            };
+            let mut group: Vec<Member> = members(database).map(look).collect();
+            if group[0].is_file() && group[0].exists() {
+                group.retain(Member::is_file);
+                if self.is_group_ready(&group, steps) {
+                    self.plan_group(&group, steps, here, pace);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Those of these paths that are open for writing in the sandbox. An older guest cannot tell.
+    pub(super) fn open_there(
+        &self,
+        paths: &[TreePath],
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<BTreeSet<TreePath>, SyncError> {
+        let paths = if self.groups.is_supported { paths } else { &[] };
+        Ok(find(FilesKind::Writers, paths, out, incoming)?.into_keys().collect())
+    }
+
+    fn member(
+        &self,
+        path: TreePath,
+        guest: Option<Entry>,
+        is_open_there: bool,
+        here: &Scan,
+        excluded: &BTreeSet<TreePath>,
+    ) -> Member {
+        let laptop = self.root.look(&path).ok().flatten();
+        let (listed_here, listed_there) = (here.entries.get(&path), self.state.guest.get(&path));
+        let differs = |now: &Option<Entry>, listed: Option<&Entry>| {
+            listed.is_some_and(|listed| !now.as_ref().is_some_and(|now| now.survived_as(listed)))
+        };
+        let is_unlisted_here = laptop.is_some() && listed_here.is_none();
+        let is_stale = differs(&laptop, listed_here)
+            || differs(&guest, listed_there)
+            || is_unlisted_here && !here.leaves(&path)
+            || self.raced.contains(&path);
+        let is_unsynced = is_unlisted_here
+            || guest.is_some() && listed_there.is_none()
+            || excluded.contains(&path);
+        Member { path, laptop, guest, is_open_there, is_unsynced, is_stale }
+    }
+
+    /// Whether a group can be decided on now. If not, its steps are taken out.
+    fn is_group_ready(&mut self, group: &[Member], steps: &mut Steps) -> bool {
+        let database = &group[0].path;
+        if group[0].is_unsynced && !group[0].is_stale {
+            // A directory that is removed in the sandbox takes its ignored files with it.
+            if database.parent().is_none_or(|it| steps.get(&it) != Some(&Step::RemoveGuest)) {
+                let orphans = self.put_off_group(database, steps);
+                self.groups.orphans.extend(orphans);
+            }
+            return false;
+        }
+        let open = if self.root.is_group_open(database) {
+            Some(Wait::DatabaseOpen(Side::Laptop))
+        } else {
+            group.iter().any(|it| it.is_open_there).then_some(Wait::DatabaseOpen(Side::Guest))
+        };
+        if open.is_some() || group.iter().any(|member| member.is_stale) {
+            for path in self.put_off_group(database, steps) {
+                self.groups.open.extend(open.map(|wait| (path.clone(), wait)));
+                self.raced.insert(path);
+            }
+            if open.is_none() {
+                self.raced.extend(group.iter().filter(|it| it.is_stale).map(|it| it.path.clone()));
+            }
+            return false;
+        }
+        if group.iter().any(|member| self.put_off.contains(&member.path)) {
+            self.put_off_group(database, steps);
+            return false;
+        }
+        true
+    }
+
+    fn plan_group(&mut self, group: &[Member], steps: &mut Steps, here: &Scan, pace: Pace) {
+        let database = &group[0].path;
+        let own: Vec<Step> = group.iter().filter_map(|it| steps.get(&it.path).copied()).collect();
+        let (from, is_conflict) = match decide(&own, self.accepts(database)) {
+            None => return,
+            Some(Verdict::Take(side)) => (side, false),
+            // An older guest may have the group open, and would then get a new copy kept aside every second.
+            Some(Verdict::Conflict) if self.groups.is_supported || pace != Pace::Quiet => {
+                (Side::Laptop, true)
+            }
+            Some(Verdict::Conflict | Verdict::Compare) => {
+                self.put_off_group(database, steps);
+                return;
+            }
+            Some(Verdict::Held(held)) => {
+                let paths = self.put_off_group(database, steps);
+                steps.extend(paths.into_iter().map(|path| (path, Step::Held(held))));
+                return;
+            }
+        };
+        if let Some(why) = self.obstacle(group, from) {
+            for path in self.put_off_group(database, steps) {
+                if from == Side::Guest || is_conflict {
+                    self.failed_here.insert(path.clone());
+                }
+                self.report.failed.push((path, why.clone()));
+            }
+            return;
+        }
+        let synced = || group.iter().filter(|it| it.exists() && !it.is_unsynced);
+        let members: Vec<TreePath> = synced().map(|it| it.path.clone()).collect();
+        // Without a database, only the guest's changes are worth keeping.
+        let is_worth_keeping = |member: &&Member| {
+            let step = steps.get(&member.path);
+            let is_changed = matches!(step, Some(Step::ToLaptop(_) | Step::Conflict));
+            is_conflict && member.guest.is_some() && (group[0].guest.is_some() || is_changed)
+        };
+        let aside: Vec<TreePath> =
+            synced().filter(is_worth_keeping).map(|it| it.path.clone()).collect();
+        let mode = |side: Side, path: &TreePath| match side {
+            Side::Laptop => here.entries.get(path).map(|entry| entry.mode),
+            Side::Guest => self.state.guest.get(path).map(|entry| entry.mode),
+        };
+        mirror(from, &members, mode, steps);
+        let puts =
+            |path: &TreePath| matches!(steps.get(path), Some(Step::ToGuest(_) | Step::ToLaptop(_)));
+        // Removals alone stay with the other removals, which precede those of their directories.
+        if members.iter().any(puts) || !aside.is_empty() {
+            self.groups.transfers.insert(database.clone(), Transfer { from, members, aside });
+        }
+    }
+
+    /// Why a side's group cannot replace the other's.
+    fn obstacle(&self, group: &[Member], from: Side) -> Option<String> {
+        group.iter().find_map(|member| {
+            let (replaced, place) = match from {
+                Side::Laptop => (&member.guest, "in the sandbox: "),
+                Side::Guest => (&member.laptop, ""),
+            };
+            if member.is_unsynced {
+                let has_data = replaced.as_ref().is_some_and(|entry| entry.stamp.size > 0);
+                let is_in_the_way = has_data && is_log(&member.path);
+                return is_in_the_way.then(|| format!("{place}{}", unsynced_log(&member.path)));
+            }
+            member.laptop.as_ref().filter(|_| from == Side::Laptop)?;
+            let error = Reading::open(&self.root, &member.path).err()?;
+            Some(format!("{} cannot be read: {error}", member.path))
+        })
+    }
+
+    /// Takes a group's transfers out of the plan, with the removals of its directories. Returns their paths.
+    fn put_off_group(&mut self, database: &TreePath, steps: &mut Steps) -> Vec<TreePath> {
+        let moves = |path: &TreePath| steps.get(path).is_some_and(|step| is_transfer(*step));
+        let paths: Vec<TreePath> = members(database).filter(moves).collect();
+        let is_removed = |path: &TreePath| {
+            matches!(steps.get(path), Some(Step::RemoveGuest | Step::RemoveLaptop))
+        };
+        let directories: Vec<TreePath> = ancestors(database).filter(is_removed).collect();
+        for path in paths.iter().chain(&directories) {
+            steps.remove(path);
+            self.put_off.insert(path.clone());
+        }
+        self.groups.is_waiting = true;
+        paths
+    }
+}

@@ -1,0 +1,86 @@
+//! Finds out why a path is, or is not, the same on both sides after a barrier.
+
+use std::collections::BTreeMap;
+
+use towline_filesync::classes::is_nobodys;
+use towline_filesync::decide::Side;
+use towline_filesync::tree::LISTED_MAX;
+use towline_filesync::wire::FilesKind;
+use towline_filesync::{TreePath, guard};
+
+use super::engine::{Engine, ancestors};
+use super::link::{Receiver, Sender, SyncError};
+use super::lookup::find;
+use super::reasons::{Reason, Wait};
+use super::report::Report;
+
+impl Engine {
+    /// Which of the paths that did not settle are open for writing, and where.
+    pub(super) fn waits(
+        &self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<BTreeMap<TreePath, Wait>, SyncError> {
+        let mut waits = self.groups.open.clone();
+        let others = self.raced.iter().filter(|path| !waits.contains_key(*path));
+        let (here, mut there): (Vec<TreePath>, Vec<TreePath>) =
+            others.take(LISTED_MAX).cloned().partition(|path| self.root.is_open_for_writing(path));
+        waits.extend(here.into_iter().map(|path| (path, Wait::Open(Side::Laptop))));
+        there.retain(|path| self.state.guest.contains_key(path));
+        let open = self.open_there(&there, out, incoming)?;
+        waits.extend(open.into_iter().map(|path| (path, Wait::Open(Side::Guest))));
+        Ok(waits)
+    }
+
+    /// The answer of `tow sync why`, after the barrier that made this report.
+    pub(super) fn why(
+        &mut self,
+        path: &TreePath,
+        report: &Report,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<String, SyncError> {
+        if let Some(reason) = self.reason(path, report) {
+            return Ok(format!("{}: {}", reason.label(), reason.text(path)));
+        }
+        let left = self.here.why_left(&self.root, path);
+        if let Some(why) = left.map_err(SyncError::local("look at the folder's rules"))? {
+            return Ok(format!("stays here: {why}"));
+        }
+        if let Some(why) = self.one_way.why(path, self.way(path)) {
+            return Ok(why.to_owned());
+        }
+        let (here, there) = (self.here.scan().entries.get(path), self.state.guest.get(path));
+        if there.is_some() && guard::goes_up_only(path) {
+            return Ok("it only goes up: each side's git keeps its own".to_owned());
+        }
+        if here.is_some() && there.is_some() && self.state.bases.contains_key(path) {
+            return Ok("synced: both sides have the same".to_owned());
+        }
+        for above in ancestors(path) {
+            if let Some(reason) = self.reason(&above, report) {
+                return Ok(format!("{}: {above}: {}", reason.label(), reason.text(&above)));
+            }
+        }
+        let is_unlisted_there = there.is_none()
+            && !find(FilesKind::Lookup, std::slice::from_ref(path), out, incoming)?.is_empty();
+        Ok(match (here, there) {
+            _ if is_unlisted_there && is_nobodys(path) => {
+                "stays in the sandbox: it is a lock or a temporary file"
+            }
+            _ if is_unlisted_there => "stays in the sandbox: it is ignored there",
+            (Some(_), Some(_)) => "not yet the same on both sides",
+            (Some(here), None) if here.only_ignored => "stays here: it holds only ignored files",
+            (Some(_), None) => "here only",
+            (None, Some(_)) => "in the sandbox only",
+            (None, None) => "on neither side",
+        }
+        .to_owned())
+    }
+
+    /// A report names a held path only when it has changed; the engine knows all of them.
+    fn reason<'a>(&self, path: &TreePath, report: &'a Report) -> Option<Reason<'a>> {
+        let reported = || report.reasons().find(|(other, _)| *other == path).map(|(_, it)| it);
+        self.held_as(path).map(Reason::Held).or_else(reported)
+    }
+}
