@@ -26,7 +26,8 @@ pub struct Config {
     /// Where `/metrics` and `/healthz` are served, over plain HTTP and to anybody. Nowhere by default.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
-    /// `host:port` of members of the cluster to join. Empty: the first start makes a new cluster.
+    /// `host:port` of other members, used only while the data directory is empty. If there are none, a
+    /// start founds a new cluster; otherwise only `init` does.
     #[serde(default)]
     pub join: Vec<String>,
     /// The join token of `tow member add`, for the first start.

@@ -27,6 +27,9 @@ const JOIN_MAX: RetryPolicy = RetryPolicy {
     deadline: Duration::from_secs(120),
 };
 
+/// Holds the certificate of a join that has not finished, in the data directory.
+pub(crate) const JOINING_DIR: &str = "joining";
+
 /// Who we are before we have an id.
 struct Candidate {
     dir: PathBuf,
@@ -40,7 +43,7 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
         return Ok(());
     }
     info!(members = ?config.join, "joining the control plane");
-    let dir = config.data_dir.join("joining");
+    let dir = config.data_dir.join(JOINING_DIR);
     let candidate = match Candidate::load(&dir) {
         Some(candidate) => candidate,
         None => {

@@ -5,6 +5,7 @@
 
 mod api;
 mod arriving;
+pub mod bootstrap;
 pub mod config;
 pub mod disk;
 pub mod driver;

@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
-use towline_control_plane::{Config, offline, recovery, start};
+use towline_control_plane::{Config, bootstrap, offline, recovery, start};
 
 /// Records are many small allocations, made by one thread and freed by another: glibc took a fifth of all time.
 #[global_allocator]
@@ -30,6 +30,12 @@ struct Args {
 /// What is done with a member's data. The member must not run, but for a backup.
 #[derive(Debug, Subcommand)]
 enum Offline {
+    /// Found a new cluster in an empty data directory, unless a member named in `join` is running
+    Init {
+        /// Print an object
+        #[arg(long)]
+        json: bool,
+    },
     /// Check the log and the state that it makes, as a start would and more
     Verify {
         /// Print an object
@@ -86,6 +92,9 @@ fn look(config: &Path, what: &Offline) -> anyhow::Result<()> {
     let config = Config::load(config)?;
     let mut out = std::io::stdout().lock();
     match what {
+        Offline::Init { json } => {
+            say(&mut out, *json, &bootstrap::init(&config)?, bootstrap::summary)?
+        }
         Offline::Verify { json } => {
             let seen = offline::verify(&config)?;
             say(&mut out, *json, &seen, |seen| offline::summary(&config.data_dir, seen))?;

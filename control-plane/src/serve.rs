@@ -29,8 +29,10 @@ use crate::keys::{Keys, random};
 use crate::log_store::LogStore;
 use crate::metrics::{self, Durations};
 use crate::peers::{Own, Peers};
-use crate::recovery;
+use crate::{bootstrap, recovery};
 
+/// Holds the listen address of the latest start, in the data directory.
+pub(crate) const ENDPOINT_FILE: &str = "endpoint";
 /// A snapshot is due after so many log entries.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 /// How often to see whether our own certificate wants renewal.
@@ -54,6 +56,7 @@ pub struct Running {
 pub async fn start(config: Config) -> Result<Running> {
     let lock = lock(&config.data_dir)?;
     recovery::finish(&config.data_dir)?;
+    bootstrap::check_start(&config)?;
     let tcp = TcpListener::bind(config.listen)
         .await
         .with_context(|| format!("listening on {} (is it in use?)", config.listen))?;
@@ -77,7 +80,7 @@ pub async fn start(config: Config) -> Result<Running> {
     peers.set(&keys.member.peers.iter().cloned().map(Into::into).collect::<Vec<_>>());
     // Whoever reaches the admin socket finds the endpoint of this start.
     towline_link::authority::write_private(
-        &config.data_dir.join("endpoint"),
+        &config.data_dir.join(ENDPOINT_FILE),
         &format!("{address}\n"),
     )?;
     let unix = bind_admin(&config.admin_socket())?;

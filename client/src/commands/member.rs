@@ -159,6 +159,10 @@ async fn add(args: MemberAddArgs, env: &Env) -> Outcome {
         args.name,
         addresses.join(", ")
     ));
+    env.printer.hint(
+        "set `join` on the first member too: without it, a start with an empty disk founds a second \
+         cluster",
+    );
     env.printer.answer(made.token)?;
     Ok(Exit::OK)
 }

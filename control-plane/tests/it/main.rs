@@ -1,5 +1,6 @@
 //! Integration tests of the control plane, as real processes. One binary, because each link costs seconds.
 
+mod bootstrap;
 mod common;
 mod kill;
 mod members;

@@ -1,0 +1,110 @@
+//! When an empty data directory may found a new cluster.
+//!
+//! A member cannot tell its first start from a start after it lost its disk, and unreachable peers prove
+//! nothing: they may all be restarting. So a member that names peers in `join` never founds a cluster by
+//! starting. The operator founds it once, with [`init`].
+
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use serde_json::{Value, json};
+use tracing::warn;
+
+use crate::config::Config;
+use crate::disk::lock;
+use crate::join::JOINING_DIR;
+use crate::keys::{self, Keys};
+use crate::serve::ENDPOINT_FILE;
+
+/// Deadline for connecting to one address of a peer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How a member without data becomes part of an existing cluster.
+fn rejoin_steps(config: &Config) -> String {
+    let name = &config.member_name;
+    format!(
+        "run `tow member remove {name}` if it was a member, then `tow member add {name}`, and set \
+         `join` and `token_file`"
+    )
+}
+
+/// Refuses a start that would found a cluster by accident, or vote without its log.
+pub(crate) fn check_start(config: &Config) -> Result<()> {
+    let (dir, rejoin) = (&config.data_dir, rejoin_steps(config));
+    if keys::is_member(dir) {
+        ensure!(
+            !has_lost_log(dir),
+            "`{}` has a member's keys, but its log is gone: mount or restore it. If it is lost, \
+             empty the directory, {rejoin}; for an only member, `recover` a backup",
+            dir.display()
+        );
+        return Ok(());
+    }
+    let joining = dir.join(JOINING_DIR).exists();
+    match (config.join.is_empty(), config.token_file.is_some() || joining) {
+        (false, true) => {}
+        (false, false) => bail!(
+            "`{}` is empty, `join` names other members, and token_file is not set. To join their \
+             cluster, {rejoin}. Only if no cluster exists yet, found it once with \
+             `towline-control-plane --config FILE init`",
+            dir.display()
+        ),
+        (true, true) => bail!(
+            "`{}` holds no member's data, and {} but `join` is not set: name the cluster's members \
+             in `join = [\"host:port\"]`. To found a new cluster instead, remove token_file and \
+             empty the directory",
+            dir.display(),
+            if joining { "a join was started" } else { "token_file is set" }
+        ),
+        (true, false) => warn!(
+            data_dir = %dir.display(),
+            "founding a new cluster: the data directory is empty and `join` names no other member"
+        ),
+    }
+    Ok(())
+}
+
+/// Whether a member that has served before has no log now. The endpoint file is written after the log.
+fn has_lost_log(dir: &Path) -> bool {
+    let no_log = match std::fs::read_dir(dir.join("log")) {
+        Ok(mut files) => files.next().is_none(),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    };
+    no_log && dir.join(ENDPOINT_FILE).exists()
+}
+
+/// Founds a new cluster in an empty data directory, unless a peer named in `join` is running.
+pub fn init(config: &Config) -> Result<Value> {
+    let dir = &config.data_dir;
+    let _lock = lock(dir)?;
+    ensure!(!keys::is_member(dir), "`{}` already holds a member: start it", dir.display());
+    ensure!(
+        config.token_file.is_none() && !dir.join(JOINING_DIR).exists(),
+        "this member is set up to join a cluster: start it without `init`. To found a new cluster \
+         instead, remove token_file and empty `{}`",
+        dir.display()
+    );
+    if let Some(peer) = config.join.iter().find(|peer| accepts_connections(peer)) {
+        bail!(
+            "no cluster was founded: `{peer}` is running, so a cluster may exist already. To join \
+             it, {}",
+            rejoin_steps(config)
+        );
+    }
+    let keys = Keys::load_or_create(dir)?;
+    Ok(json!({ "schema": "towline.init/1", "cluster_id": keys.member.cluster_id }))
+}
+
+/// The result of [`init`] as text.
+pub fn summary(done: &Value) -> String {
+    let cluster = done["cluster_id"].as_str().unwrap_or_default();
+    format!("founded {cluster}. Start this member, then add the others (`tow member add`)")
+}
+
+/// Without the cluster's CA a peer cannot be authenticated, so any listener counts.
+fn accepts_connections(peer: &str) -> bool {
+    let mut addresses = peer.to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
+}
