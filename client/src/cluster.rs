@@ -93,6 +93,11 @@ impl Cluster {
         self.session.name()
     }
 
+    /// The caller's name in this cluster, as its certificate has it.
+    pub fn user(&self) -> String {
+        self.session.store().info().identity.name().to_owned()
+    }
+
     /// Makes a call, again where that may help.
     pub async fn call<T, F, Fut>(&self, call: F) -> anyhow::Result<T>
     where

@@ -1,5 +1,6 @@
 //! `tow prune`: removes stopped sandboxes and images that nobody uses, and says what that freed.
 //!
+//! An operator sees every sandbox, but prunes only their own unless `--all-projects` is given.
 //! Asks on a terminal before anything is destroyed, and elsewhere does nothing without `--force`.
 //! Which images are used is the control plane's to say, what a node frees is the node's.
 
@@ -28,6 +29,9 @@ pub struct PruneArgs {
     /// Only images
     #[arg(long)]
     pub images: bool,
+    /// Also other users' sandboxes, in every project, if you are an operator
+    #[arg(long)]
+    pub all_projects: bool,
     /// Do not ask
     #[arg(short, long, visible_short_alias = 'y')]
     pub force: bool,
@@ -77,7 +81,8 @@ impl Plan {
         let mut plan = Self::default();
         if !args.images {
             plan.sandboxes = sandbox::list(cluster, None).await?;
-            plan.sandboxes.retain(is_at_rest);
+            let user = cluster.user();
+            plan.sandboxes.retain(|it| is_at_rest(it) && (args.all_projects || it.owner == user));
         }
         if !args.sandboxes {
             let call = |mut client: Client| async move {
@@ -95,7 +100,11 @@ impl Plan {
         lines.extend(self.sandboxes.iter().map(|found| {
             let since = human::age(found.since_ms);
             let phase = objects::phase(found);
-            format!("  sandbox {} with its disk ({phase} for {since})", sandbox::name(found))
+            let (owner, project) = (human::printable(&found.owner), human::printable(&found.project));
+            format!(
+                "  sandbox {} with its disk ({phase} for {since}; owner {owner}, project {project})",
+                sandbox::name(found)
+            )
         }));
         lines.extend(self.images.iter().map(|image| {
             let (name, size) = (human::printable(&image.name), human::bytes(image.bytes));
@@ -153,6 +162,7 @@ async fn remove_sandbox(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> an
         true => env.printer.object(&json!({
             "schema": "towline.pruned/1", "kind": "sandbox", "name": name,
             "id": objects::id_text::<SandboxId>(&found.id), "freed_bytes": freed,
+            "owner": found.owner, "project": found.project,
         }))?,
         false => env.printer.answer(format!("removed {name}{}", rm::lost(found, freed)))?,
     }
