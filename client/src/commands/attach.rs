@@ -82,6 +82,7 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     let follow = ports::appear_around(appear, &guest, env, BTreeSet::new(), follow);
     let ended = Box::pin(follow).await?;
     let ended = back::after(ended, Box::pin(bring_back(&guest, known, env)), &env.printer).await?;
+    super::exec::stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &again))
 }
 

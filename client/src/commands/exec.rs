@@ -2,6 +2,8 @@
 //!
 //! It talks to the daemon only, unless it was typed in the sandbox's folder or something is wrong.
 
+pub(super) mod stop_reason;
+
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
@@ -96,8 +98,9 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
         return Ok(Exit::OK);
     }
     let ended = back::bring_back(&guest, synced, ended, env).await?;
-    if let Some((found, _)) = synced {
-        say_news(&guest, found, &ended, env).await;
+    match synced {
+        Some((found, _)) => say_news(&guest, found, &ended, env).await,
+        None => stop_reason::report(&guest, &ended, env).await,
     }
     blocked.iter().for_each(|line| env.printer.hint(line));
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
@@ -170,6 +173,7 @@ pub(super) async fn start_and_follow(
 /// After a command that failed without saying why, says what was said of its sandbox meanwhile:
 /// that it met a file of the local image which changed, for one.
 pub(super) async fn say_news(guest: &Guest<'_>, before: &v1::Sandbox, ended: &Ended, env: &Env) {
+    stop_reason::report(guest, ended, env).await;
     let Ended::Exited(status) = ended else { return };
     if ended.exit() == Exit::OK || !status.reason.is_empty() {
         return;

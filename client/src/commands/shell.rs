@@ -74,6 +74,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let appear = !args.appear.no_auto_publish;
     let ended = Box::pin(ports::appear_around(appear, &guest, env, given, follow)).await?;
     let ended = back::bring_back(&guest, synced, ended, env).await?;
+    super::exec::stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
 }
 

@@ -43,7 +43,7 @@ pub struct TokenCreateArgs {
     /// Only this user or node may use it
     #[arg(long, value_name = "NAME", default_value = "")]
     pub name: String,
-    /// Project of those who come with it
+    /// Project of its users; left out: the current project of the user in --name, else `default`
     #[arg(long, value_name = "PROJECT", default_value = "")]
     pub project: String,
     /// How often it may be used
@@ -104,15 +104,24 @@ async fn create(args: TokenCreateArgs, env: &Env) -> Outcome {
         Role::Node => TokenRole::Node,
         Role::Operator => TokenRole::Operator,
     };
+    let current = match args.role {
+        Role::User | Role::Operator => project_of(&operator, &args.name).await?,
+        Role::Node => None,
+    };
+    // Members of an older version do not look up the current project themselves.
+    let project = current.clone().filter(|_| args.project.is_empty()).unwrap_or(args.project);
     let request = v1::CreateTokenRequest {
         idempotency_key: new_key(),
         role: role.into(),
-        project: args.project,
+        project,
         ttl_s: args.ttl,
         uses_max: args.uses,
         name: args.name,
     };
-    let made = make(&operator, request).await?;
+    let made = make(&operator, request.clone()).await?;
+    if let Some(current) = current {
+        describe_effect(&request, &current, env);
+    }
     if env.printer.json() {
         let id = TokenId::try_from(made.token_id.as_slice()).map(|id| id.to_string());
         let object = json!({"schema": "towline.token/1", "id": id.ok(), "token": made.token});
@@ -121,6 +130,33 @@ async fn create(args: TokenCreateArgs, env: &Env) -> Outcome {
         env.printer.answer(&made.token)?;
     }
     Ok(Exit::OK)
+}
+
+/// The project of a user who is already enrolled.
+async fn project_of(operator: &Operator, name: &str) -> anyhow::Result<Option<String>> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let call =
+        |mut client: Client| async move { client.list_access(v1::ListAccessRequest {}).await };
+    let all = operator.call(call).await?.access;
+    let user = all.into_iter().find(|it| it.role() == TokenRole::User && it.name == name);
+    Ok(user.map(|user| user.project).filter(|project| !project.is_empty()))
+}
+
+/// Tells the operator what a token does to a user who is already enrolled in project `current`.
+fn describe_effect(token: &v1::CreateTokenRequest, current: &str, env: &Env) {
+    let [name, from, to] = [token.name.as_str(), current, &token.project].map(human::printable);
+    let role = format!(
+        "the machine that uses this token gets role `{}`, and other machines keep their roles",
+        role(token.role())
+    );
+    match token.project == current {
+        true => env.printer.note(format!("`{name}` stays in project `{from}`; {role}")),
+        false => env
+            .printer
+            .warning(format!("`{name}` will move from project `{from}` to `{to}`; {role}")),
+    }
 }
 
 pub(super) async fn make(

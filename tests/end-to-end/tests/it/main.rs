@@ -13,6 +13,7 @@ mod local_image;
 mod lost_node;
 mod nemesis;
 mod network;
+mod operators;
 mod ports;
 mod ready;
 mod recovery;
