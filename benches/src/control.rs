@@ -125,7 +125,7 @@ fn key() -> Vec<u8> {
 async fn put_image(client: &mut ControlPlaneClient<Channel>) -> anyhow::Result<()> {
     let digest = format!("sha256:{}", "0".repeat(64));
     let image = v1::Image { name: IMAGE.to_owned(), digest, ..Default::default() };
-    let request = v1::PutImageRequest { idempotency_key: key(), image: Some(image) };
+    let request = v1::PutImageRequest { idempotency_key: key(), image: Some(image), shared: true };
     client.put_image(request).await.context("naming an image")?;
     Ok(())
 }

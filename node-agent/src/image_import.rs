@@ -14,6 +14,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{ImageImportProgress, ImageImported, StreamErrorCode};
 
 use crate::gates::Refused;
+use crate::image_access::ImageAccess;
 use crate::{image_pull, streams, tunnel};
 
 /// Frames of up to 1 MiB that wait for the importer.
@@ -22,7 +23,8 @@ const WAITING_MAX: usize = 4;
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves one import.
-pub(crate) async fn serve(store: Store, name: String, stream: LinkStream) {
+pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, stream: LinkStream) {
+    let store = access.store(store);
     let LinkStream { mut reader, mut writer } = stream;
     let (data, archive) = mpsc::channel(WAITING_MAX);
     let (progress, mut told) = watch::channel(None);
@@ -71,7 +73,7 @@ pub(crate) async fn serve(store: Store, name: String, stream: LinkStream) {
         Ok(Ok(imported)) => {
             let Imported { digest, bytes, layers } = imported;
             tracing::info!(name, %digest, bytes, layers, "image imported");
-            answer(stream, &imported).await;
+            answer(stream, &imported, access).await;
         }
         Ok(Err(error)) => {
             let reason = crate::chain(&error);
@@ -86,10 +88,13 @@ pub(crate) async fn serve(store: Store, name: String, stream: LinkStream) {
     }
 }
 
-/// Says what came out, at the stream's end.
-pub(crate) async fn answer(mut stream: LinkStream, imported: &Imported) {
+/// Records the upload and sends the result, at the stream's end.
+pub(crate) async fn answer(mut stream: LinkStream, imported: &Imported, access: &ImageAccess) {
     let Imported { digest, bytes, layers } = *imported;
     let imported = ImageImported { digest: digest.to_string(), bytes, layers };
+    if let Err(refused) = access.record_upload(&imported.digest, bytes).await {
+        return streams::refuse(&mut stream.writer, &refused).await;
+    }
     let frame = Frame::message(FrameKind::Imported, &imported);
     if stream.writer.send(&frame).await.is_err() || stream.writer.finish().await.is_err() {
         tunnel::give_up(stream);

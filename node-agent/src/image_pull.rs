@@ -15,6 +15,7 @@ use towline_proto::v1::{ImageImportProgress, ImagePullOpen, RegistryCredentials,
 use towline_streams::FrameWriter;
 
 use crate::gates::Refused;
+use crate::image_access::ImageAccess;
 use crate::images::Images;
 use crate::{image_import, streams};
 
@@ -37,7 +38,12 @@ impl Pulls {
     }
 
     /// Serves one pull.
-    pub(crate) async fn serve(&self, open: ImagePullOpen, stream: LinkStream) {
+    pub(crate) async fn serve(
+        &self,
+        open: ImagePullOpen,
+        access: &ImageAccess,
+        stream: LinkStream,
+    ) {
         let LinkStream { mut reader, mut writer } = stream;
         let reference = open.reference.clone();
         let credentials = match open.credentials.map(checked).transpose() {
@@ -51,7 +57,8 @@ impl Pulls {
             let waiting = Progress { stage: "waiting for other pulls".into(), done: 0, total: 0 };
             progress.send_replace(Some(waiting));
             let _permit = self.at_once.acquire().await;
-            self.puller.pull(request, &progress).await
+            let puller = Puller { store: access.store(&self.puller.store), ..self.puller.clone() };
+            puller.pull(request, &progress).await
         };
         // The reports end with the pull, which drops its end: no frame is cut in the middle.
         let work = async { tokio::join!(pull, report(&mut told, &mut writer)) };
@@ -67,7 +74,7 @@ impl Pulls {
         match result {
             Ok(imported) => {
                 tracing::info!(reference, digest = %imported.digest, "image pulled");
-                image_import::answer(stream, &imported).await;
+                image_import::answer(stream, &imported, access).await;
             }
             Err(error) => {
                 let mut stream = stream;

@@ -26,6 +26,7 @@ pub mod guest_configure;
 pub mod guest_link;
 pub mod guests;
 pub mod hypervisor;
+mod image_access;
 mod image_export;
 mod image_import;
 mod image_pull;
@@ -255,6 +256,7 @@ pub async fn run(
     let feeds = Feeds::new(Arc::clone(&store));
     let egress =
         Egress::new(config.egress.clone(), outside.own, outside.resolver, capacity::sockets_max());
+    let (neighbours, traces) = (Arc::<Neighbours>::default(), Arc::<Traces>::default());
     let tunnel = Tunnel::new(
         Arc::clone(&gates),
         Arc::clone(&guests),
@@ -262,10 +264,10 @@ pub async fn run(
         Arc::clone(&feeds),
         Arc::clone(&store),
         chunks::Chunks::open(&config.data_dir, config.chunk_store_mib),
+        Arc::clone(&neighbours),
     );
     let (wishes, wanted) = templates::wishes();
     let ready = Arc::new(ReadyGuests::new(config.ready_guests, &store, &config.cache_dir));
-    let (neighbours, traces) = (Arc::<Neighbours>::default(), Arc::<Traces>::default());
     let image_store = images.store().clone();
     let machine = Arc::new(Machine {
         neighbours: Arc::clone(&neighbours),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
+use tonic::transport::Channel;
 use towline_images::{Digest, Progress, Store, import};
 use towline_link::endpoint::LinkClient;
 use towline_link::identity::Role;
@@ -17,6 +18,7 @@ use towline_link::leader::ask_leader;
 use towline_link::members::Members;
 use towline_link::retry::RetryPolicy;
 use towline_link::rpc;
+use towline_link::status::RpcError;
 use towline_link::stream::{LinkStream, Priority};
 use towline_link::tls::{ALPN_H2, Trust, client_config};
 use towline_link::trace;
@@ -82,17 +84,14 @@ impl Neighbours {
         }
         let turn = self.turn(digest);
         let _turn = turn.lock().await;
-        let mut known = self.membership.subscribe();
-        let known = timeout(MEMBERSHIP_WAIT, known.wait_for(Option::is_some)).await;
-        let known = known.ok().and_then(Result::ok).and_then(|known| known.clone());
         let passing = |reason: String| Failure { reason, transient: true };
-        let membership = known.ok_or_else(|| {
+        let membership = self.membership().await.ok_or_else(|| {
             passing(format!("the image {digest} is not here, and this node has no certificate"))
         })?;
         let mut not_nodes = Vec::new();
         let mut last = String::new();
         while !store.has_image(&digest) {
-            let ticket = self.ticket(&membership, &digest, &not_nodes).await.map_err(|error| {
+            let ticket = self.ticket(&digest, &not_nodes).await.map_err(|error| {
                 let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
                 let reason = format!(
                     "the image {digest} is not on this node, and no other gives it: {error}{why}; \
@@ -138,18 +137,40 @@ impl Neighbours {
         }
     }
 
-    async fn ticket(
+    async fn membership(&self) -> Option<Membership> {
+        let mut known = self.membership.subscribe();
+        let known = timeout(MEMBERSHIP_WAIT, known.wait_for(Option::is_some)).await;
+        known.ok().and_then(Result::ok).and_then(|known| known.clone())
+    }
+
+    /// Makes a call to the control plane's leader as this node. It must be safe to repeat.
+    pub(crate) async fn ask_control_plane<T, F>(
         &self,
-        membership: &Membership,
-        digest: &Digest,
-        not_nodes: &[Vec<u8>],
-    ) -> Result<IssueTicketResponse, towline_link::status::RpcError> {
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, RpcError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let invalid = RpcError::Invalid;
+        let membership = self.membership().await;
+        let membership =
+            membership.ok_or_else(|| invalid("this node has no certificate".into()))?;
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let invalid = towline_link::status::RpcError::Invalid;
         let mut members = members.ok_or_else(|| invalid("no member is known".into()))?;
         let trust = Trust::Ca(membership.ca.clone());
         let tls = client_config(Some(&membership.store), trust, Role::Member, &[ALPN_H2]);
         let tls = tls.map_err(|error| invalid(error.to_string()))?;
+        let answer = ask_leader(&mut members, &tls, RetryPolicy::default(), call).await;
+        // The next call starts at the member that answered.
+        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
+        answer
+    }
+
+    async fn ticket(
+        &self,
+        digest: &Digest,
+        not_nodes: &[Vec<u8>],
+    ) -> Result<IssueTicketResponse, RpcError> {
         let request = IssueTicketRequest {
             image_digest: digest.to_string(),
             not_nodes: not_nodes.to_vec(),
@@ -159,7 +180,7 @@ impl Neighbours {
             let request = request.clone();
             async move { rpc::control_plane(channel).issue_ticket(request).await }
         };
-        ask_leader(&mut members, &tls, RetryPolicy::default(), call).await
+        self.ask_control_plane(call).await
     }
 }
 

@@ -25,6 +25,7 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter, MuxRecv, MuxSend};
 
 use crate::gates::{Pass, Refused};
+use crate::image_access::ImageAccess;
 use crate::image_pull::image_code;
 use crate::streams;
 
@@ -65,7 +66,13 @@ impl Saves {
     }
 
     /// Serves one.
-    pub(crate) async fn serve(&self, open: SaveOpen, source: Source, stream: LinkStream) {
+    pub(crate) async fn serve(
+        &self,
+        open: SaveOpen,
+        source: Source,
+        access: &ImageAccess,
+        stream: LinkStream,
+    ) {
         let LinkStream { mut reader, mut writer } = stream;
         let Source { base, base_name, guest, pass } = source;
         let work = async {
@@ -85,6 +92,13 @@ impl Saves {
                 let why = "the sandbox was stopped while it was saved";
                 Err(Refused::new(StreamErrorCode::NotRunning, why))
             }
+        };
+        let result = match result {
+            Ok(Outcome::Saved(saved)) => {
+                let recorded = access.record_upload(&saved.digest, saved.bytes).await;
+                recorded.map(|()| Outcome::Saved(saved))
+            }
+            other => other,
         };
         let frame = match result {
             Ok(Outcome::Saved(saved)) => {

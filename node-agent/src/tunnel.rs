@@ -34,9 +34,11 @@ use crate::chunks::{Access, Chunks};
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
 use crate::guests::Guests;
+use crate::image_access::ImageAccess;
 use crate::image_pull::Pulls;
 use crate::image_push::Pushes;
 use crate::images::Images;
+use crate::neighbours::Neighbours;
 use crate::save::{self, Saves};
 use crate::store::Store;
 use crate::{image_export, image_import, streams};
@@ -78,6 +80,7 @@ pub struct Tunnel {
     chunks: Option<Chunks>,
     exports: Semaphore,
     pushes: Pushes,
+    neighbours: Arc<Neighbours>,
 }
 
 impl Tunnel {
@@ -89,6 +92,7 @@ impl Tunnel {
         feeds: Arc<Feeds>,
         sandboxes: Arc<Store>,
         chunks: Option<Chunks>,
+        neighbours: Arc<Neighbours>,
     ) -> Arc<Self> {
         let imports = Arc::new(Semaphore::new(IMPORTS_MAX));
         let pulls = Pulls::new(&images, Arc::clone(&imports));
@@ -110,6 +114,7 @@ impl Tunnel {
             saves,
             sandboxes,
             chunks,
+            neighbours,
         })
     }
 
@@ -207,6 +212,7 @@ impl Tunnel {
         mut stream: LinkStream,
         stalled: Stalled,
     ) {
+        let access = || ImageAccess::new(&self.neighbours, &checked.identity);
         let refusal = match (&open.kind, checked.target) {
             (kind, _)
                 if checked.identity.role() == Role::Node
@@ -254,7 +260,8 @@ impl Tunnel {
             (Some(Kind::Save(save)), TicketTarget::Sandbox(sandbox)) => {
                 match self.source(sandbox, checked.epoch).await {
                     Ok(source) => {
-                        return Box::pin(self.saves.serve(save.clone(), source, stream)).await;
+                        return Box::pin(self.saves.serve(save.clone(), source, &access(), stream))
+                            .await;
                     }
                     Err(refused) => refused,
                 }
@@ -266,17 +273,23 @@ impl Tunnel {
             }
             (Some(Kind::ImageImport(import)), TicketTarget::Images) => {
                 let Ok(_permit) = self.imports.acquire().await else { return };
-                let (store, name) = (self.images.store().clone(), import.name.clone());
-                return image_import::serve(store, name, stream).await;
+                let (store, name) = (self.images.store(), import.name.clone());
+                return image_import::serve(store, name, &access(), stream).await;
             }
             (Some(Kind::ImagePull(pull)), TicketTarget::Images) => {
-                return self.pulls.serve(pull.clone(), stream).await;
+                return Box::pin(self.pulls.serve(pull.clone(), &access(), stream)).await;
             }
             (Some(Kind::ImageExport(open)), TicketTarget::Images) => {
+                if let Err(refused) = access().authorize_read(&open.digest).await {
+                    return streams::refuse(&mut stream.writer, &refused).await;
+                }
                 let Ok(_permit) = self.exports.acquire().await else { return };
                 return image_export::serve(self.images.store().clone(), open, stream).await;
             }
             (Some(Kind::ImagePush(push)), TicketTarget::Images) => {
+                if let Err(refused) = access().authorize_read(&push.digest).await {
+                    return streams::refuse(&mut stream.writer, &refused).await;
+                }
                 return Box::pin(self.pushes.serve(push.clone(), stream)).await;
             }
             (Some(Kind::ImageCollect(open)), TicketTarget::Images) => {

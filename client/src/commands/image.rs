@@ -5,8 +5,10 @@
 //! `push` are the way back.
 
 pub(super) mod export;
+pub(super) mod names;
 pub(super) mod pull;
 pub(super) mod push;
+pub(super) mod second_copy;
 
 use std::path::PathBuf;
 
@@ -17,9 +19,10 @@ use towline_proto::v1;
 
 use crate::cluster::{self, Cluster, Start};
 use crate::commands::Env;
+use crate::config::EMBEDDED;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::{human, json};
-use crate::session::{Client, new_key};
+use crate::session::Client;
 use crate::tunnel::export::NotHere;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::import::{self, Source};
@@ -52,6 +55,9 @@ pub struct ImportArgs {
     pub path: PathBuf,
     /// The name that it gets, for example debian:12
     pub name: String,
+    /// Publish the name to all projects (operators only)
+    #[arg(long)]
+    pub shared: bool,
     /// Print an object
     #[arg(long)]
     pub json: bool,
@@ -60,6 +66,9 @@ pub struct ImportArgs {
 /// Arguments of `tow image ls`.
 #[derive(Debug, Args)]
 pub struct ImageLsArgs {
+    /// List the images of every project (operators only)
+    #[arg(long)]
+    pub all_projects: bool,
     /// Print an object per image
     #[arg(long)]
     pub json: bool,
@@ -73,6 +82,9 @@ pub struct TagArgs {
     pub image: String,
     /// The new name
     pub name: String,
+    /// Publish the name to all projects (operators only)
+    #[arg(long)]
+    pub shared: bool,
     /// Print an object
     #[arg(long)]
     pub json: bool,
@@ -84,9 +96,26 @@ pub struct ImageNamesArgs {
     /// Names
     #[arg(required = true, value_name = "REF")]
     pub names: Vec<String>,
+    /// Select shared names, also those that your project shadows (operators only)
+    #[arg(long, conflicts_with = "project")]
+    pub shared: bool,
+    /// Select the names of this project (operators only)
+    #[arg(long, value_name = "PROJECT")]
+    pub project: Option<String>,
     /// Print an object per image
     #[arg(long)]
     pub json: bool,
+}
+
+impl ImageNamesArgs {
+    /// The images among which the names are looked up.
+    async fn candidates(&self, env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
+        let owner = if self.shared { Some("") } else { self.project.as_deref() };
+        let cluster = Cluster::open(env, Start::UnlessDown).await?;
+        let mut images = names::list(&cluster, owner.is_some(), env).await?;
+        images.retain(|image| owner.is_none_or(|owner| image.project == owner));
+        Ok((cluster, images))
+    }
 }
 
 impl ImageVerb {
@@ -110,7 +139,7 @@ pub(super) async fn run(verb: ImageVerb, env: &Env) -> Outcome {
         ImageVerb::Push(args) => push::run(args, env).await,
         ImageVerb::Export(args) => export::run(args, env).await,
         ImageVerb::Tag(args) => tag(args, env).await,
-        ImageVerb::Ls(_) => ls(env).await,
+        ImageVerb::Ls(args) => ls(args, env).await,
         ImageVerb::Inspect(args) => inspect(args, env).await,
         ImageVerb::Rm(args) => rm(args, env).await,
     }
@@ -127,7 +156,7 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     let imported = import::run(&guest, &args.name, source, show).await?;
     drop(progress);
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let image = put(&cluster, &args.name, &imported).await?;
+    let image = names::put(&cluster, (&args.name, args.shared), &imported, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,
         false => env.printer.answer(&image.digest)?,
@@ -147,27 +176,6 @@ pub(super) fn check_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells the control plane what a name means now.
-pub(super) async fn put(
-    cluster: &Cluster,
-    name: &str,
-    imported: &v1::ImageImported,
-) -> anyhow::Result<v1::Image> {
-    let image = v1::Image {
-        name: name.to_owned(),
-        digest: imported.digest.clone(),
-        bytes: imported.bytes,
-        created_ms: 0,
-        sandboxes: 0,
-    };
-    let request = v1::PutImageRequest { idempotency_key: new_key(), image: Some(image) };
-    let call = |mut client: Client| {
-        let request = request.clone();
-        async move { client.put_image(request).await }
-    };
-    cluster.call(call).await
-}
-
 pub(super) fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) -> String {
     let (name, stage) = (human::printable(name), human::printable(&step.stage));
     match (step.done, step.total) {
@@ -181,9 +189,7 @@ pub(super) fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) 
 
 pub(super) async fn list(env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let call =
-        |mut client: Client| async move { client.list_images(v1::ListImagesRequest {}).await };
-    let images = cluster.call(call).await?.images;
+    let images = names::list(&cluster, false, env).await?;
     Ok((cluster, images))
 }
 
@@ -209,17 +215,25 @@ async fn where_it_is<T>(
     }))
 }
 
-async fn ls(env: &Env) -> Outcome {
-    let (_, images) = list(env).await?;
+async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let images = names::list(&cluster, args.all_projects, env).await?;
     if env.printer.json() {
         images.iter().try_for_each(|image| env.printer.object(&json::image_record(image)))?;
         return Ok(Exit::OK);
     }
-    let mut rows = vec![["NAME", "DIGEST", "SIZE", "AGE"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["NAME", "DIGEST", "SIZE", "AGE", "PROJECT"].map(str::to_owned).to_vec()];
     rows.extend(images.iter().map(|image| {
         let age = human::age(image.created_ms);
-        vec![image.name.clone(), short(&image.digest), human::bytes(image.bytes), age]
+        let (name, size) = (human::printable(&image.name), human::bytes(image.bytes));
+        vec![name, short(&image.digest), size, age, names::owner(image)]
     }));
+    if cluster.context() == EMBEDDED && !args.all_projects {
+        // Its owner can change every name that is listed.
+        for row in &mut rows {
+            row.pop();
+        }
+    }
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     Ok(Exit::OK)
 }
@@ -229,7 +243,8 @@ fn short(digest: &str) -> String {
 }
 
 fn pick<'a>(images: &'a [v1::Image], name: &str) -> anyhow::Result<&'a v1::Image> {
-    let found = images.iter().find(|image| image.name == name || image.digest == name);
+    let matching = images.iter().filter(|image| image.name == name || image.digest == name);
+    let found = matching.min_by_key(|image| names::is_shared(image));
     found.ok_or_else(|| {
         let text = format!("there is no image `{}`", human::printable(name));
         Failure::new(text).hint("`tow image ls` lists them, `tow image pull` brings one in").into()
@@ -237,7 +252,7 @@ fn pick<'a>(images: &'a [v1::Image], name: &str) -> anyhow::Result<&'a v1::Image
 }
 
 async fn inspect(args: ImageNamesArgs, env: &Env) -> Outcome {
-    let (_, images) = list(env).await?;
+    let (_, images) = args.candidates(env).await?;
     for name in &args.names {
         let object = json::image_record(pick(&images, name)?);
         match env.printer.json() {
@@ -253,7 +268,7 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
     let (cluster, images) = list(env).await?;
     let image = pick(&images, &args.image)?;
     let same = v1::ImageImported { digest: image.digest.clone(), bytes: image.bytes, layers: 0 };
-    let image = put(&cluster, &args.name, &same).await?;
+    let image = names::put(&cluster, (&args.name, args.shared), &same, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,
         false => env.printer.answer(&image.digest)?,
@@ -262,16 +277,11 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
 }
 
 async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
-    let (cluster, images) = list(env).await?;
+    let (cluster, images) = args.candidates(env).await?;
     for name in &args.names {
         let image = pick(&images, name)?;
-        let request =
-            v1::DeleteImageRequest { idempotency_key: new_key(), name: image.name.clone() };
-        let call = |mut client: Client| {
-            let request = request.clone();
-            async move { client.delete_image(request).await }
-        };
-        cluster.call(call).await.with_context(|| format!("removing image `{name}`"))?;
+        let deleted = names::delete(&cluster, image, args.project.is_some(), env).await;
+        deleted.with_context(|| format!("removing image `{name}`"))?;
         match env.printer.json() {
             true => env.printer.object(&json::image_record(image))?,
             false => env.printer.answer(format!("removed image {}", image.name))?,

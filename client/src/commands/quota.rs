@@ -44,7 +44,7 @@ pub struct QuotaSetArgs {
     /// Most memory of sandboxes that run, for example 64g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub memory: Option<u64>,
-    /// Most disk of all sandboxes
+    /// Most disk of all sandboxes and images
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub disk: Option<u64>,
     #[command(flatten)]

@@ -13,8 +13,10 @@ use towline_proto::v1::{
 };
 
 use super::image;
+use super::image::second_copy::{self, SecondCopy};
 use crate::cluster::{Cluster, Start};
 use crate::commands::Env;
+use crate::config::EMBEDDED;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
 use crate::output::{human, json as objects};
@@ -32,6 +34,9 @@ pub struct SaveArgs {
     /// What the image is to be called, for example web:2
     #[arg(value_name = "REF")]
     pub image: String,
+    /// Publish the name to all projects (operators only)
+    #[arg(long)]
+    pub shared: bool,
     /// How the new layer is packed; gzip is for docker before 23
     #[arg(long, value_enum, default_value_t = Packing::Zstd, value_name = "HOW")]
     pub compression: Packing,
@@ -127,7 +132,14 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let imported =
         ImageImported { digest: saved.digest.clone(), bytes: saved.bytes, layers: saved.layers };
-    let image = image::put(&cluster, &args.image, &imported).await?;
+    let image = image::names::put(&cluster, (&args.image, args.shared), &imported, env).await?;
+    let copy = second_copy::wait(&cluster, &image, &found.node_id, env).await;
+    if matches!(copy, SecondCopy::NoNode) && cluster.context() != EMBEDDED {
+        env.printer.warning(format!(
+            "{} is on one node only: no other node is ready to keep a second copy",
+            args.image
+        ));
+    }
     if !saved.one_instant {
         env.printer.warning(
             "the files in the image are not all of one instant: the sandbox, or the sync of its \
@@ -135,7 +147,11 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         );
     }
     match env.printer.json() {
-        true => env.printer.object(&object(&found, &args.image, &saved))?,
+        true => {
+            let mut object = object(&found, &args.image, &saved);
+            object["second_copy"] = matches!(copy, SecondCopy::Confirmed).into();
+            env.printer.object(&object)?;
+        }
         false => env.printer.answer(&saved.digest)?,
     }
     env.printer.hint(said(&args.image, args.squash, &saved));
@@ -148,6 +164,12 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         let to = (&args.image[..], &registry);
         let pushed = image::push::send(&cluster, (&image, &images), to, args.insecure, env);
         env.printer.hint(image::push::said(&pushed.await.with_context(is_kept)?));
+    }
+    if let SecondCopy::Unconfirmed(why) = copy {
+        let text =
+            format!("{} is saved, but its second copy is not confirmed: {why:#}", args.image);
+        let hint = "the image can be used, and copying goes on; `tow node ls` shows the nodes";
+        return Err(Failure::new(text).hint(hint).into());
     }
     Ok(Exit::OK)
 }

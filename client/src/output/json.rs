@@ -120,6 +120,8 @@ pub fn image_record(image: &v1::Image) -> Value {
         "digest": image.digest,
         "bytes": image.bytes,
         "created_ms": image.created_ms,
+        "project": (!image.project.is_empty()).then_some(&image.project),
+        "shared": image.project.is_empty(),
     })
 }
 

@@ -185,6 +185,21 @@ pub async fn run(
     taken
 }
 
+/// Whether the node has the whole image. Starts an export and ends it at the first answer: a node checks that
+/// it has every blob before it sends anything.
+pub async fn probe(guest: &Guest<'_>, digest: &str) -> anyhow::Result<bool> {
+    let open = v1::ImageExportOpen { digest: digest.to_owned(), name: String::new() };
+    let mut opened = guest.open(Kind::ImageExport(open)).await.map_err(open_failed)?;
+    match opened.reader.next().await {
+        Ok(Some(frame)) if frame.is(FrameKind::Error) => match refused(&frame.decode()?) {
+            error if error.is::<NotHere>() => Ok(false),
+            error => Err(error),
+        },
+        Ok(Some(_)) => Ok(true),
+        Ok(None) | Err(_) => Err(Failure::new("the connection to the node broke").into()),
+    }
+}
+
 /// The node's own words.
 pub(super) fn refused(error: &v1::StreamError) -> anyhow::Error {
     let text = human::printable(&error.message);

@@ -10,6 +10,7 @@ mod authorization;
 mod creating;
 mod draining;
 mod enrollment;
+mod images;
 mod members;
 mod preempting;
 mod questions;

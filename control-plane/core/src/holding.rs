@@ -81,7 +81,7 @@ mod tests {
         }
         for n in 0..images {
             let image = Image { name: n.to_string(), digest: n.to_string(), ..Default::default() };
-            state.images.by_name.insert(image.name.clone(), image);
+            state.images.insert(image);
         }
         state
     }

@@ -75,8 +75,14 @@ pub enum Request {
     IssueTicket(v1::IssueTicketRequest),
     /// Name an image.
     PutImage(v1::PutImageRequest),
-    /// All images.
+    /// The images that the caller's project can use.
     ListImages,
+    /// The images of every project.
+    ListAllImages,
+    /// A node has received an image from a user.
+    RecordImageUpload(v1::RecordImageUploadRequest),
+    /// A node asks whether a user may read an image.
+    AuthorizeImageRead(v1::AuthorizeImageReadRequest),
     /// Forget a name.
     DeleteImage(v1::DeleteImageRequest),
     /// All nodes.

@@ -1,7 +1,7 @@
 //! Answers to questions, from the applied state. Whether it is new enough (`read_index`) is the
 //! caller's business. Users see what is theirs; what is not theirs does not exist.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, get_sandbox_request::Which};
@@ -157,19 +157,6 @@ pub(crate) fn projects(state: &State, caller: &Caller) -> Vec<v1::Project> {
     let names = state.projects.by_name.keys().map(String::as_str);
     let seen = names.filter(|name| caller.role == Role::Operator || *name == own);
     seen.map(|name| state.project(name)).collect()
-}
-
-/// All images, with how many sandboxes were made from each.
-pub(crate) fn images(state: &State) -> Vec<v1::Image> {
-    let mut used: BTreeMap<&str, u32> = BTreeMap::new();
-    for (_, record) in state.sandboxes.after(None) {
-        *used.entry(record.image_digest.as_str()).or_default() += 1;
-    }
-    let counted = |image: &v1::Image| {
-        let sandboxes = used.get(image.digest.as_str()).copied().unwrap_or(0);
-        v1::Image { sandboxes, ..image.clone() }
-    };
-    state.images.iter().map(counted).collect()
 }
 
 fn node(state: &State, id: NodeId) -> Result<v1::Node, Refusal> {

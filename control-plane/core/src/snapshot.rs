@@ -77,6 +77,7 @@ impl Frozen {
             members: state.members.iter().cloned().collect(),
             forgotten: state.forgotten.clone(),
             revoked: state.revoked.iter().cloned().collect(),
+            image_uploads: state.images.uploads().cloned().collect(),
             ..StateSnapshot::default()
         };
         let dedup = match is_planted(Planted::SnapshotPartial) {
@@ -166,8 +167,8 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     state.projects.by_name = projects.collect();
     let users = snapshot.users.into_iter().map(|member| (member.user, member.project));
     state.projects.users = users.collect();
-    let images = snapshot.images.into_iter().map(|image| (image.name.clone(), image));
-    state.images.by_name = images.collect();
+    snapshot.images.into_iter().for_each(|image| state.images.insert(image));
+    snapshot.image_uploads.into_iter().for_each(|upload| state.images.insert_upload(upload));
     state.members.by_id = snapshot.members.into_iter().map(|member| (member.id, member)).collect();
     snapshot.revoked.into_iter().for_each(|revocation| state.revoked.insert(revocation));
     Ok(state)

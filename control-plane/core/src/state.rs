@@ -119,6 +119,7 @@ impl State {
         self.now_ms = self.now_ms.max(batch.now_ms);
         self.dedup.expire(self.now_ms);
         self.tokens.expire(self.now_ms);
+        self.images.expire_uploads(self.now_ms);
         self.stop_expired(&mut changes);
         let results =
             batch.commands.iter().map(|command| self.apply_once(command, &mut changes)).collect();
@@ -148,15 +149,11 @@ impl State {
             Some(What::RegisterNode(register)) => self.register_node(register, changes),
             Some(What::ReportObserved(report)) => self.report_observed(report, changes),
             Some(What::SetNodeState(set)) => self.set_node_state(set, changes),
-            Some(What::PutImage(image)) => {
-                self.revision += 1;
-                Ok(Done::Image(self.images.put(image, self.now_ms)))
-            }
-            Some(What::DeleteImage(name)) => {
-                self.images.delete(name)?;
-                self.revision += 1;
-                Ok(Done::Nothing)
-            }
+            Some(What::PutImage(image)) => Ok(self.put_shared_image(image)),
+            Some(What::DeleteImage(name)) => self.delete_image(images::SHARED, name),
+            Some(What::PutProjectImage(put)) => self.put_project_image(put),
+            Some(What::DeleteProjectImage(it)) => self.delete_image(&it.project, &it.name),
+            Some(What::RecordImageUpload(upload)) => Ok(self.record_image_upload(upload)),
             Some(What::CreateToken(token)) => {
                 let id = self.tokens.create(token)?;
                 self.projects.ensure(&token.project, self.now_ms);

@@ -42,6 +42,8 @@ pub(crate) enum Feature {
     Revocation,
     /// Node labels set by operators.
     OperatorLabels,
+    /// Image names that belong to a project.
+    ProjectImages,
 }
 
 /// One row of the version table.
@@ -55,7 +57,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::OperatorLabels;
+    pub(crate) const LATEST: Self = Self::ProjectImages;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -72,6 +74,7 @@ impl Feature {
             Self::NodeLabels => (10, 9),
             Self::Revocation => (11, 10),
             Self::OperatorLabels => (12, 11),
+            Self::ProjectImages => (13, 12),
         };
         Versions { command, snapshot }
     }
@@ -191,8 +194,14 @@ fn of_observed(observed: &v1::Observed) -> Feature {
 }
 
 fn of_image(image: &v1::Image) -> Feature {
-    let v1::Image { name: _, digest: _, bytes: _, created_ms: _, sandboxes: _ } = image;
-    Feature::Base
+    let v1::Image { name: _, digest: _, bytes: _, created_ms: _, sandboxes: _, project, holders } =
+        image;
+    Feature::ProjectImages.when(!project.is_empty() || !holders.is_empty())
+}
+
+fn of_image_upload(upload: &v1::ImageUpload) -> Feature {
+    let v1::ImageUpload { project: _, digest: _, bytes: _, expires_ms: _ } = upload;
+    Feature::ProjectImages
 }
 
 fn of_token(token: &v1::TokenRecord) -> Feature {

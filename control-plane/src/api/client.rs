@@ -289,7 +289,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListImagesRequest>,
     ) -> Reply<v1::ListImagesResponse> {
-        let answer = self.look(&request, Ask::ListImages).await?;
+        let ask = if request.get_ref().all_projects { Ask::ListAllImages } else { Ask::ListImages };
+        let answer = self.look(&request, ask).await?;
         expect!(answer, Answer::Images(images) => v1::ListImagesResponse { images })
     }
 
@@ -299,6 +300,22 @@ impl ControlPlane for Service {
     ) -> Reply<v1::DeleteImageResponse> {
         let answer = self.ask(&request, Ask::DeleteImage(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::DeleteImageResponse {})
+    }
+
+    async fn record_image_upload(
+        &self,
+        request: Request<v1::RecordImageUploadRequest>,
+    ) -> Reply<v1::RecordImageUploadResponse> {
+        let answer = self.ask(&request, Ask::RecordImageUpload(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::RecordImageUploadResponse {})
+    }
+
+    async fn authorize_image_read(
+        &self,
+        request: Request<v1::AuthorizeImageReadRequest>,
+    ) -> Reply<v1::AuthorizeImageReadResponse> {
+        let answer = self.ask(&request, Ask::AuthorizeImageRead(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::AuthorizeImageReadResponse {})
     }
 
     async fn list_nodes(

@@ -65,6 +65,12 @@ pub fn collect(
     sweep(&store.blobs_folder(), grace, &mut collected, |name| {
         Digest::from_hex(name).is_ok_and(|blob| !needed.blobs.contains(&blob))
     })?;
+    if store.proofs_folder().exists() {
+        // Empty files, which are not worth reporting.
+        sweep(&store.proofs_folder(), grace, &mut Collected::default(), |name| {
+            layer_of(name).is_some_and(|blob| !needed.blobs.contains(&blob))
+        })?;
+    }
     // Nobody goes on with them; those that come right now are held.
     for bytes in store.remove_partials(grace) {
         collected.files += 1;

@@ -176,7 +176,7 @@ impl<'s> Staged<'s> {
         input: &mut dyn Read,
         copied: &mut dyn FnMut(u64),
     ) -> Result<(), ImageError> {
-        if self.blobs.contains_key(&digest) || self.store.blob(&digest).exists() {
+        if self.blobs.contains_key(&digest) || self.store.has_blob(&digest) {
             return Ok(());
         }
         self.store.check_space(size)?;
@@ -208,7 +208,7 @@ impl<'s> Staged<'s> {
             other => other,
         })?;
         self.docker.add_part(path, Blob { digest, size });
-        let known = self.blobs.contains_key(&digest) || self.store.blob(&digest).exists();
+        let known = self.blobs.contains_key(&digest) || self.store.has_blob(&digest);
         if known {
             return fs::remove_file(&scratch).map_err(|e| ImageError::io("remove", scratch, e));
         }
@@ -230,9 +230,9 @@ impl<'s> Staged<'s> {
         Ok(digest)
     }
 
-    /// Where a blob is: in the store, or still in the scratch folder.
+    /// Where a blob is: in the store, or still in the scratch folder. Another tenant's is in neither.
     fn path_of(&self, digest: &Digest) -> PathBuf {
-        if self.blobs.contains_key(digest) {
+        if self.blobs.contains_key(digest) || !self.store.has_blob(digest) {
             return self.scratch.path(&digest.hex());
         }
         self.store.blob(digest)
@@ -269,7 +269,7 @@ impl<'s> Staged<'s> {
     fn keep(&mut self, digest: Digest) -> Result<(), ImageError> {
         if self.blobs.remove(&digest).is_some() {
             let from = self.scratch.path(&digest.hex());
-            self.store.publish_file(&from, &self.store.blob(&digest))?;
+            self.store.publish_blob(&from, &digest)?;
         }
         Ok(())
     }

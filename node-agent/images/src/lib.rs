@@ -26,6 +26,7 @@ pub mod save;
 pub mod secrets;
 mod store;
 mod tar;
+mod tenant;
 
 pub use collect::{Collected, collect};
 pub use digest::Digest;

@@ -97,11 +97,11 @@ pub(crate) fn make_layers(
     let mut below: Option<&Disk> = None;
     let mut files = Vec::new();
     for disk in &disks {
+        let needed: Vec<_> = disk.layers.iter().map(|(_, blob, _)| *blob).collect();
         let is_empty = match state(store, disk) {
             Some(is_empty) => is_empty,
             None => {
                 // Before the lock, which others wait for: blobs may take long to come.
-                let needed: Vec<_> = disk.layers.iter().map(|(_, blob, _)| *blob).collect();
                 blobs.wait(&needed)?;
                 // Before the lock, too: whoever holds that must not wait for one who waits for it.
                 let _turn = blobs.turn();
@@ -112,6 +112,14 @@ pub(crate) fn make_layers(
                 }
             }
         };
+        if store.tenant.is_some() {
+            // The disk was found by diff ids that the config only claims: it may be another tenant's.
+            blobs.wait(&needed)?;
+            for layer @ (_, blob, diff_id) in &disk.layers {
+                let archive = archive(blobs, *layer);
+                store.verify_diff_id((&blob.digest, diff_id), &archive, &mut budget)?;
+            }
+        }
         if !is_empty {
             files.push(store.layer(&disk.key, "squashfs"));
         }
@@ -218,6 +226,9 @@ fn make_disk(
     };
     let archives: Vec<_> = disk.layers.iter().map(|layer| archive(blobs, *layer)).collect();
     let outcome = normal::scan(&archives, &lower, budget)?;
+    for (_, blob, diff_id) in &disk.layers {
+        store.record_diff_id(&blob.digest, diff_id)?;
+    }
     let is_empty = outcome.is_empty();
     if !is_empty {
         // About what the layers took compressed; a full disk in spite of this is noticed too.

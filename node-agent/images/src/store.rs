@@ -1,5 +1,5 @@
 //! The folder that images are kept in, by content: `<cache>/images/{blobs/sha256,partial,layers,
-//! images,locks,tmp}`.
+//! images,proofs,locks,tmp}`.
 //!
 //! A file appears under its final name only when it is whole and on disk (written in `tmp`,
 //! synced, renamed), so whoever finds a file may use it, and work that was cut off leaves nothing
@@ -62,6 +62,8 @@ struct Record {
 #[derive(Debug, Clone)]
 pub struct Store {
     root: PathBuf,
+    /// Set by [`Store::for_tenant`].
+    pub(crate) tenant: Option<Digest>,
 }
 
 impl Store {
@@ -77,7 +79,7 @@ impl Store {
                 .create(&folder)
                 .map_err(|e| ImageError::io("make", folder, e))?;
         }
-        let store = Store { root };
+        let store = Store { root, tenant: None };
         store.remove_leftovers();
         store.remove_partials(PARTIAL_AGE_MAX);
         Ok(store)
@@ -116,6 +118,10 @@ impl Store {
         self.root.join("layers")
     }
 
+    pub(crate) fn proofs_folder(&self) -> PathBuf {
+        self.root.join("proofs")
+    }
+
     /// Records an image whose blobs are all here.
     pub(crate) fn record(&self, image: &StoredImage) -> Result<(), ImageError> {
         let record = Record { bytes: image.bytes, layers: image.layers };
@@ -127,9 +133,10 @@ impl Store {
         self.root.join("blobs/sha256").join(digest.hex())
     }
 
-    /// Where a blob is while it is downloaded.
+    /// Where a blob is while it is downloaded. No tenant resumes another's download.
     pub(crate) fn partial(&self, digest: &Digest) -> PathBuf {
-        self.root.join("partial").join(digest.hex())
+        let suffix = self.tenant.map_or(String::new(), |tenant| format!(".{}", tenant.hex()));
+        self.root.join("partial").join(format!("{}{suffix}", digest.hex()))
     }
 
     /// The file of a layer disk, or of what belongs to it.

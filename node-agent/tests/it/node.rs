@@ -496,6 +496,22 @@ async fn an_image_that_a_laptop_sent_comes_back_whole_or_not_at_all() {
         let error: StreamError = answer(&mut stream, FrameKind::Error).await.decode().unwrap();
         assert_eq!(error.code(), code, "{}", error.message);
     }
+
+    // A user reads no image that the control plane denies or fails to confirm. An operator reads all.
+    for (status, code) in [
+        (tonic::Code::NotFound, StreamErrorCode::NotFound),
+        (tonic::Code::Internal, StreamErrorCode::Unreachable),
+    ] {
+        world.control.answer_calls_with(status);
+        for open in [export(&images, &digest), push(&images, &digest, "No Name")] {
+            let mut stream = laptop.open(&open).await;
+            let error: StreamError = answer(&mut stream, FrameKind::Error).await.decode().unwrap();
+            assert_eq!(error.code(), code, "{}", error.message);
+        }
+    }
+    let identity = images.identity.replace("/user/", "/operator/");
+    let mut stream = laptop.open(&export(&Ticket { identity, ..images.clone() }, &digest)).await;
+    answer(&mut stream, FrameKind::ExportData).await;
 }
 
 /// The first frame that is not progress.

@@ -994,33 +994,76 @@ pub struct Image {
     pub bytes: u64,
     #[prost(uint64, tag = "4")]
     pub created_ms: u64,
-    /// How many sandboxes were made from it; only in answers.
+    /// How many sandboxes were made from it; only in answers. Other projects' sandboxes are counted only for
+    /// an operator, and only of a shared image.
     #[prost(uint32, tag = "5")]
     pub sandboxes: u32,
+    /// The project that owns the name; empty for a shared name. Ignored in requests.
+    #[prost(string, tag = "6")]
+    pub project: ::prost::alloc::string::String,
+    /// Ids of the nodes that are assigned to keep a copy; only in lists.
+    #[prost(bytes = "vec", repeated, tag = "7")]
+    pub holders: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
+/// Names an image in the caller's project. A user may name only a digest that the project can already use or
+/// has uploaded within the last hour. When an operator updates a shared name, it stays shared.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutImageRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
     #[prost(message, optional, tag = "2")]
     pub image: ::core::option::Option<Image>,
+    /// Operators only: publish the name to all projects.
+    #[prost(bool, tag = "3")]
+    pub shared: bool,
 }
+/// Lists the names of the caller's project, and the shared names that these do not shadow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListImagesRequest {}
+pub struct ListImagesRequest {
+    /// Operators only: list every name.
+    #[prost(bool, tag = "1")]
+    pub all_projects: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListImagesResponse {
     #[prost(message, repeated, tag = "1")]
     pub images: ::prost::alloc::vec::Vec<Image>,
 }
+/// Removes a name of the caller's project or, for an operator whose project has no such name, the shared one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteImageRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// Remove the name of exactly this project, or the shared name if empty. Users may give only their own.
+    #[prost(string, optional, tag = "3")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteImageResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordImageUploadRequest {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Of the manifest.
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// Compressed size of all layers.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordImageUploadResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuthorizeImageReadRequest {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuthorizeImageReadResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3865,6 +3908,8 @@ pub struct StateSnapshot {
     /// Who was shut out.
     #[prost(message, repeated, tag = "14")]
     pub revoked: ::prost::alloc::vec::Vec<Revocation>,
+    #[prost(message, repeated, tag = "15")]
+    pub image_uploads: ::prost::alloc::vec::Vec<ImageUpload>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SandboxRecord {
@@ -4004,7 +4049,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -4083,7 +4128,43 @@ pub mod command {
         /// From version 12 on.
         #[prost(message, tag = "30")]
         LabelNode(super::LabelNodeCommand),
+        /// From version 13 on. `put_image` and `delete_image` change shared names.
+        #[prost(message, tag = "31")]
+        PutProjectImage(super::PutProjectImageCommand),
+        #[prost(message, tag = "32")]
+        DeleteProjectImage(super::DeleteProjectImageCommand),
+        #[prost(message, tag = "33")]
+        RecordImageUpload(super::ImageUpload),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutProjectImageCommand {
+    /// With its project.
+    #[prost(message, optional, tag = "1")]
+    pub image: ::core::option::Option<Image>,
+    /// An operator asked, who may name any digest.
+    #[prost(bool, tag = "2")]
+    pub by_operator: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteProjectImageCommand {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+/// An image that a project has sent to a node and not named yet.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageUpload {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Replicated time; set when the command is applied.
+    #[prost(uint64, tag = "4")]
+    pub expires_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Idempotency {

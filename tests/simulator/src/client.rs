@@ -77,8 +77,11 @@ impl Client {
         }
     }
 
-    pub(crate) fn caller(&self) -> Caller {
-        Caller { role: Role::User, name: self.name.clone() }
+    pub(crate) fn caller(&self, request: &Request) -> Caller {
+        // No node reports uploads here, and only an operator may name an image without one.
+        let role =
+            if matches!(request, Request::PutImage(_)) { Role::Operator } else { Role::User };
+        Caller { role, name: self.name.clone() }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -102,7 +105,8 @@ impl Client {
         if self.on_other_machines && self.operation == 1 {
             let digest = format!("sha256:{:064}", 1);
             let image = v1::Image { name: IMAGE.to_owned(), digest, ..Default::default() };
-            let put = v1::PutImageRequest { idempotency_key: key, image: Some(image) };
+            let put =
+                v1::PutImageRequest { idempotency_key: key, image: Some(image), shared: false };
             return Operation {
                 request: Request::PutImage(put),
                 mark: String::new(),

@@ -671,7 +671,7 @@ impl World {
             let refusal = Refusal { kind, message: "another member leads".to_owned(), ask: None };
             return self.member_effect(member, Effect::Answer(id, Err(refusal)));
         }
-        let caller = self.clients[client].caller();
+        let caller = self.clients[client].caller(&request);
         self.member_input(member, Input::Request(id, caller, request))
     }
 

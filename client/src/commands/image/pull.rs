@@ -1,19 +1,18 @@
 //! `tow image pull`, and the same before a sandbox is made of an image that nobody brought in yet.
 //!
-//! The name that was typed is the name that the cluster gets; pulling again moves it to what the
+//! The name that was typed is the name that the project gets; pulling again moves it to what the
 //! registry has by then. Sandboxes keep the image that they were made with.
 
 use clap::Args;
 use oci_spec::distribution::Reference;
 use towline_proto::v1::{self, image_ref::Source};
 
-use super::put;
+use super::names;
 use crate::cluster::{self, Cluster, Start};
 use crate::commands::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 use crate::registry_login;
-use crate::session::Client;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::pull;
 
@@ -26,6 +25,9 @@ pub struct PullArgs {
     /// Allow plain HTTP, which anybody on the way can read and change
     #[arg(long)]
     pub insecure: bool,
+    /// Publish the name to all projects (operators only)
+    #[arg(long)]
+    pub shared: bool,
     /// Print an object
     #[arg(long)]
     pub json: bool,
@@ -36,7 +38,7 @@ pub(super) async fn run(args: PullArgs, env: &Env) -> Outcome {
     let context = cluster::ensure(env, Start::Always).await?;
     let imported = fetch(&args.name, args.insecure, &context, env).await?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let image = put(&cluster, &args.name, &imported).await?;
+    let image = names::put(&cluster, (&args.name, args.shared), &imported, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,
         false => env.printer.answer(&image.digest)?,
@@ -57,16 +59,14 @@ pub(in crate::commands) fn may_need(spec: &v1::SandboxSpec) -> bool {
     named(spec).is_some()
 }
 
-/// Pulls a new sandbox's image unless the cluster knows it.
+/// Pulls a new sandbox's image unless the project can use it already.
 pub(in crate::commands) async fn ensure(
     cluster: &Cluster,
     spec: &v1::SandboxSpec,
     env: &Env,
 ) -> anyhow::Result<()> {
     let Some(name) = named(spec) else { return Ok(()) };
-    let call =
-        |mut client: Client| async move { client.list_images(v1::ListImagesRequest {}).await };
-    let known = cluster.call(call).await?.images;
+    let known = names::list(cluster, false, env).await?;
     let latest = format!("{name}:latest");
     let is_known =
         |image: &v1::Image| image.name == name || image.name == latest || image.digest == name;
@@ -76,7 +76,7 @@ pub(in crate::commands) async fn ensure(
     }
     env.printer.hint(format!("no image {name} here yet, pulling it"));
     let imported = fetch(name, false, cluster.context(), env).await?;
-    put(cluster, name, &imported).await?;
+    names::put(cluster, (name, false), &imported, env).await?;
     Ok(())
 }
 

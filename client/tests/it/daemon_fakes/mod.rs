@@ -477,6 +477,8 @@ impl rpc::ControlPlane for FakeControlPlane {
         put_image: PutImageRequest => Image,
         list_images: ListImagesRequest => ListImagesResponse,
         delete_image: DeleteImageRequest => DeleteImageResponse,
+        record_image_upload: RecordImageUploadRequest => RecordImageUploadResponse,
+        authorize_image_read: AuthorizeImageReadRequest => AuthorizeImageReadResponse,
         get_cluster_status: GetClusterStatusRequest => ClusterStatus,
         list_members: ListMembersRequest => ListMembersResponse,
         cordon_node: CordonNodeRequest => Node,

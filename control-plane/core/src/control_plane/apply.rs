@@ -254,6 +254,8 @@ fn moves_images(command: &v1::Command) -> bool {
         Some(
             What::PutImage(_)
                 | What::DeleteImage(_)
+                | What::PutProjectImage(_)
+                | What::DeleteProjectImage(_)
                 | What::RegisterNode(_)
                 | What::SetNodeState(_)
                 | What::DeclareNodeLost(_)

@@ -1,7 +1,7 @@
 //! Which roles may make each request.
 //!
 //! The match has no wildcard: a new request does not compile until it is given a rule. Ownership of a
-//! particular sandbox is checked where the request is answered or applied.
+//! particular sandbox or image is checked where the request is answered or applied.
 
 use crate::input::{Caller, Request, Role};
 use crate::refusal::Refusal;
@@ -46,6 +46,7 @@ fn allowed(request: &Request) -> Allowed {
         Request::UseToken { .. } => Allowed::Anyone,
         // A node fetches an image from another node.
         Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
+        Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
         Request::AddMember { .. } => Allowed::Members,
         Request::CreateSandbox(_)
         | Request::CreateGang(_)
@@ -70,6 +71,7 @@ fn allowed(request: &Request) -> Allowed {
         | Request::RevokeToken(_)
         | Request::ListTokens
         | Request::ListAccess
+        | Request::ListAllImages
         | Request::RevokeAccess(_)
         | Request::ChangeMember(_)
         | Request::CordonNode(_)

@@ -97,7 +97,8 @@ impl ControlPlane {
         let mut want = check_spec(&mut spec)?;
         let mut node_id = Vec::new();
         if !repeated {
-            want.near = self.near(&self.state.images.digest_of(spec.image.as_ref())?);
+            let project = self.state.projects.of_user(&creation.key.caller);
+            want.near = self.near(&self.state.images.resolve(project, spec.image.as_ref())?);
             // A system is lent only where no node has room that serves its own.
             let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
             let own = matches!(source, Some(v1::image_ref::Source::Local(_)))

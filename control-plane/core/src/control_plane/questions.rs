@@ -159,6 +159,7 @@ fn is_of_state(request: &Request) -> bool {
         Request::GetSandbox(_)
             | Request::ListSandboxes(_)
             | Request::ListImages
+            | Request::ListAllImages
             | Request::ListNodes
             | Request::ListProjects
     )

@@ -82,11 +82,8 @@ impl ControlPlane {
             }
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
             Request::PutImage(put) => self.put_image(id, &caller, &put),
-            Request::DeleteImage(delete) => {
-                let key = keyed(&caller, &delete.idempotency_key, &delete)?;
-                self.pend(id, Some(key), What::DeleteImage(delete.name));
-                Ok(())
-            }
+            Request::DeleteImage(delete) => self.delete_image(id, &caller, delete),
+            Request::RecordImageUpload(upload) => self.record_image_upload(id, upload),
             Request::CreateToken { request, id: token, secret_sha256 } => {
                 self.create_token(id, &caller, &request, token, secret_sha256)
             }
@@ -128,6 +125,8 @@ impl ControlPlane {
             | Request::ListSandboxes(_)
             | Request::IssueTicket(_)
             | Request::ListImages
+            | Request::ListAllImages
+            | Request::AuthorizeImageRead(_)
             | Request::ListNodes
             | Request::GetNode(_)
             | Request::ExplainPlacement(_)
@@ -245,26 +244,6 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn put_image(
-        &mut self,
-        id: RequestId,
-        caller: &Caller,
-        put: &v1::PutImageRequest,
-    ) -> Result<(), Refusal> {
-        let key = keyed(caller, &put.idempotency_key, put)?;
-        let image = put.image.clone().unwrap_or_default();
-        let hex = image.digest.strip_prefix("sha256:").unwrap_or("");
-        if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(Refusal::invalid(
-                "an image needs its manifest digest, `sha256:` and 64 hex",
-            ));
-        }
-        check_name("an image", &image.name)?;
-        let image = v1::Image { sandboxes: 0, ..image };
-        self.pend(id, Some(key), What::PutImage(image));
-        Ok(())
-    }
-
     fn create_token(
         &mut self,
         id: RequestId,
@@ -310,7 +289,9 @@ impl ControlPlane {
             }
             Request::ListSandboxes(request) => list(&self.state, caller, request),
             Request::IssueTicket(request) => ticket(&self.state, caller, request),
-            Request::ListImages => Ok(Answer::Images(crate::reads::images(&self.state))),
+            Request::ListImages => Ok(self.list_images(caller, false)),
+            Request::ListAllImages => Ok(self.list_images(caller, true)),
+            Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
             Request::ListNodes => {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
                 Ok(Answer::Nodes(nodes.collect()))
@@ -324,7 +305,8 @@ impl ControlPlane {
             Request::ExplainPlacement(request) => {
                 let mut spec = request.spec.clone().unwrap_or_default();
                 let mut want = check_spec(&mut spec)?;
-                let digest = self.state.images.digest_of(spec.image.as_ref());
+                let project = self.state.projects.of_user(&caller.name);
+                let digest = self.state.images.resolve(project, spec.image.as_ref());
                 want.near = self.near(&digest.unwrap_or_default());
                 Ok(Answer::Placement(explain(self.view(), &want)))
             }
@@ -348,6 +330,7 @@ impl ControlPlane {
             | Request::ResizeSandbox(_)
             | Request::PutImage(_)
             | Request::DeleteImage(_)
+            | Request::RecordImageUpload(_)
             | Request::CreateToken { .. }
             | Request::RevokeToken(_)
             | Request::RevokeAccess(_)
@@ -397,7 +380,7 @@ pub(super) fn keyed(
     })
 }
 
-fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     let good = !name.is_empty() && name.len() <= NAME_MAX && !name.chars().any(char::is_control);
     if good {
         return Ok(());

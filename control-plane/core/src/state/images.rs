@@ -1,55 +1,195 @@
-//! Imported images: a name and what it means now. Their bytes lie on nodes.
+//! Image names and their owners. The content is on the nodes.
+//!
+//! A name belongs to a project or is shared. A project can use its own names, the shared ones, and the digests
+//! that these point to. To name any other digest it must upload the content first, which a node reports.
+//! Names from before projects owned any have no project, so they are the shared ones.
 
 use std::collections::BTreeMap;
 
-use towline_proto::v1::{self, Image, image_ref::Source};
+use towline_proto::v1::{self, Image, ImageUpload, image_ref::Source};
 
+use super::quotas::Used;
+use super::{Done, State};
 use crate::refusal::Refusal;
 
-/// Images by name.
+/// The project of shared names. No real project has an empty name.
+pub(crate) const SHARED: &str = "";
+/// How long an upload can be named. Nodes keep an unnamed image for at least as long.
+const UPLOAD_LIFETIME_MS: u64 = 3600 * 1000;
+/// Most unnamed uploads of one project; beyond it the oldest is forgotten.
+const UPLOADS_MAX: usize = 256;
+
+/// Image names, and uploads that have none yet.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Images {
-    pub(crate) by_name: BTreeMap<String, Image>,
+    /// By project and name.
+    names: BTreeMap<(String, String), Image>,
+    /// By project and digest.
+    uploads: BTreeMap<(String, String), ImageUpload>,
+}
+
+fn key(project: &str, name: &str) -> (String, String) {
+    (project.to_owned(), name.to_owned())
 }
 
 impl Images {
-    /// All, in order of name.
+    /// All, in order of project and name; the shared ones come first.
     pub fn iter(&self) -> impl Iterator<Item = &Image> {
-        self.by_name.values()
+        self.names.values()
     }
 
-    pub(super) fn put(&mut self, image: &Image, now_ms: u64) -> Image {
-        let image = Image { created_ms: now_ms, ..image.clone() };
-        self.by_name.insert(image.name.clone(), image.clone());
-        image
+    pub(crate) fn uploads(&self) -> impl Iterator<Item = &ImageUpload> {
+        self.uploads.values()
     }
 
-    pub(super) fn delete(&mut self, name: &str) -> Result<(), Refusal> {
-        match self.by_name.remove(name) {
-            Some(_) => Ok(()),
-            None => Err(no_image(name)),
-        }
+    pub(crate) fn insert(&mut self, image: Image) {
+        self.names.insert(key(&image.project, &image.name), image);
     }
 
-    /// The manifest digest that a reference means: by digest, by name, by name with `:latest`.
-    /// A local image has none.
+    pub(crate) fn insert_upload(&mut self, upload: ImageUpload) {
+        self.uploads.insert(key(&upload.project, &upload.digest), upload);
+    }
+
+    /// Exactly this project's name.
+    pub(crate) fn get(&self, project: &str, name: &str) -> Option<&Image> {
+        self.names.get(&key(project, name))
+    }
+
+    fn owned_by<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Image> {
+        let from_first = self.names.range(key(project, "")..).map(|(_, image)| image);
+        from_first.take_while(move |image| image.project == project)
+    }
+
+    /// A project's names and the shared ones that these do not shadow, in order of name.
+    pub(crate) fn visible_to<'a>(&'a self, project: &'a str) -> Vec<&'a Image> {
+        let all = self.owned_by(SHARED).chain(self.owned_by(project));
+        let by_name: BTreeMap<_, _> = all.map(|image| (&image.name, image)).collect();
+        by_name.into_values().collect()
+    }
+
+    /// An image of this digest that the project may use. Any other is reported as missing.
+    pub(crate) fn by_digest<'a>(
+        &'a self,
+        project: &'a str,
+        digest: &str,
+    ) -> Result<&'a Image, Refusal> {
+        let mut usable = self.owned_by(project).chain(self.owned_by(SHARED));
+        usable.find(|image| image.digest == digest).ok_or_else(|| no_image(digest))
+    }
+
+    /// The manifest digest that a reference means for a project without names of its own.
     pub fn digest_of(&self, image: Option<&v1::ImageRef>) -> Result<String, Refusal> {
+        self.resolve(SHARED, image)
+    }
+
+    /// The manifest digest that a reference means for a project: by digest, by name, by name with `:latest`.
+    /// A local image has none.
+    pub fn resolve(&self, project: &str, image: Option<&v1::ImageRef>) -> Result<String, Refusal> {
         match image.and_then(|image| image.source.as_ref()) {
             None => Err(Refusal::invalid("no image: name one with --image, or use --image local")),
             Some(Source::Local(_)) => Ok(String::new()),
             Some(Source::Oci(name)) if name.starts_with("sha256:") => {
-                match self.by_name.values().any(|image| &image.digest == name) {
-                    true => Ok(name.clone()),
-                    false => Err(no_image(name)),
-                }
+                self.by_digest(project, name).map(|image| image.digest.clone())
             }
             Some(Source::Oci(name)) => {
-                let found = self.by_name.get(name);
-                let found = found.or_else(|| self.by_name.get(&format!("{name}:latest")));
+                let find = |name: &str| self.get(project, name).or_else(|| self.get(SHARED, name));
+                let found = find(name).or_else(|| find(&format!("{name}:latest")));
                 found.map(|image| image.digest.clone()).ok_or_else(|| no_image(name))
             }
         }
     }
+
+    /// MiB that a project's images count against its disk quota.
+    pub(super) fn disk_mib(&self, project: &str) -> u64 {
+        disk_mib(self.owned_by(project))
+    }
+
+    pub(super) fn expire_uploads(&mut self, now_ms: u64) {
+        self.uploads.retain(|_, upload| upload.expires_ms > now_ms);
+    }
+}
+
+/// Each digest counts once, however many names it has.
+fn disk_mib<'a>(images: impl Iterator<Item = &'a Image>) -> u64 {
+    let sizes: BTreeMap<_, _> = images.map(|image| (&image.digest, image.bytes)).collect();
+    sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(bytes.div_ceil(1 << 20)))
+}
+
+impl State {
+    pub(super) fn put_shared_image(&mut self, image: &Image) -> Done {
+        self.put_image(Image { project: SHARED.to_owned(), ..image.clone() })
+    }
+
+    pub(super) fn put_project_image(
+        &mut self,
+        put: &v1::PutProjectImageCommand,
+    ) -> Result<Done, Refusal> {
+        let mut image = put.image.clone().unwrap_or_default();
+        let project = image.project.clone();
+        if project == SHARED {
+            return Err(Refusal::invalid("the image has no project"));
+        }
+        let upload = key(&project, &image.digest);
+        // The size counts against the quota, so a user's word for it is not taken.
+        image.bytes = match self.images.uploads.get(&upload) {
+            Some(upload) => upload.bytes,
+            None if put.by_operator => image.bytes,
+            None => {
+                let usable = self.images.by_digest(&project, &image.digest);
+                usable.map_err(|_| not_uploaded(&image.digest))?.bytes
+            }
+        };
+        let kept = self.images.owned_by(&project).filter(|other| other.name != image.name);
+        let more = disk_mib(kept.chain([&image])).saturating_sub(self.images.disk_mib(&project));
+        self.within_quota(&project, Used::disk(more))?;
+        self.images.uploads.remove(&upload);
+        Ok(self.put_image(image))
+    }
+
+    fn put_image(&mut self, image: Image) -> Done {
+        let image = Image { created_ms: self.now_ms, ..image };
+        self.images.insert(image.clone());
+        self.revision += 1;
+        Done::Image(image)
+    }
+
+    pub(super) fn delete_image(&mut self, project: &str, name: &str) -> Result<Done, Refusal> {
+        if self.images.names.remove(&key(project, name)).is_none() {
+            let is_shared = self.images.get(SHARED, name).is_some();
+            return Err(if is_shared { operators_only() } else { no_image(name) });
+        }
+        self.revision += 1;
+        Ok(Done::Nothing)
+    }
+
+    pub(super) fn record_image_upload(&mut self, upload: &ImageUpload) -> Done {
+        let others = || {
+            let of_project = self.images.uploads().filter(|it| it.project == upload.project);
+            of_project.filter(|it| it.digest != upload.digest)
+        };
+        if others().count() >= UPLOADS_MAX
+            && let Some(oldest) = others().min_by_key(|it| it.expires_ms)
+        {
+            let oldest = key(&oldest.project, &oldest.digest);
+            self.images.uploads.remove(&oldest);
+        }
+        let expires_ms = self.now_ms.saturating_add(UPLOAD_LIFETIME_MS);
+        self.images.insert_upload(ImageUpload { expires_ms, ..upload.clone() });
+        self.revision += 1;
+        Done::Nothing
+    }
+}
+
+pub(crate) fn operators_only() -> Refusal {
+    Refusal::denied("only an operator may change a shared image name or another project's")
+}
+
+fn not_uploaded(digest: &str) -> Refusal {
+    Refusal::not_found(format!(
+        "no image `{digest}` in your project: bring it in with `tow image pull` or `tow image \
+         import`; if you just did, the node agent is older than the control plane and must be \
+         upgraded"
+    ))
 }
 
 fn no_image(name: &str) -> Refusal {

@@ -1,4 +1,4 @@
-//! What the sandboxes of each project have together, and what they may have.
+//! What the sandboxes and images of each project have together, and what they may have.
 //!
 //! It is counted with each change of the state, and checked by the applier, so that no two requests use the
 //! same rest. What a project has already it keeps, also when its quota shrinks.
@@ -26,6 +26,11 @@ impl Used {
     /// So many, with so much.
     pub(crate) fn new(sandboxes: u64, held: Resources) -> Self {
         Self([sandboxes, held.cpus, held.memory_mib, held.disk_mib, held.gpus.total()])
+    }
+
+    /// Only disk.
+    pub(super) fn disk(mib: u64) -> Self {
+        Self([0, 0, 0, mib, 0])
     }
 
     /// CPUs, MiB of memory and thousandths of GPUs.
@@ -66,31 +71,39 @@ fn each(of: &Amounts) -> [Option<u64>; 5] {
 /// How much of it is said, and its name.
 type Kind = (fn(u64) -> String, &'static str);
 
+const DISK: &str = "of disk";
+
 const KINDS: [Kind; 5] = [
     (|count| count.to_string(), "sandboxes"),
     (|count| count.to_string(), "CPUs"),
     (amount, "of memory"),
-    (amount, "of disk"),
+    (amount, DISK),
     (|milli| format!("{}.{:03}", milli / 1000, milli % 1000), "GPUs"),
 ];
 
 impl State {
+    /// What a project's sandboxes and images count for.
+    fn used_by(&self, project: &str) -> Used {
+        self.sandboxes.used_by(project).plus(Used::disk(self.images.disk_mib(project)))
+    }
+
     /// Refuses what a project may not have beside what it has.
     pub(crate) fn within_quota(&self, project: &str, more: Used) -> Result<(), Refusal> {
         let record = self.projects.by_name.get(project);
         let Some(quota) = record.and_then(|record| record.quota.as_ref()) else { return Ok(()) };
-        let used = self.sandboxes.used_by(project);
+        let used = self.used_by(project);
         let over = each(quota).into_iter().zip(used.0).zip(more.0).zip(KINDS);
         for (((most, used), more), (say, what)) in over {
             let Some(most) = most.filter(|most| more > 0 && used.saturating_add(more) > *most)
             else {
                 continue;
             };
+            let images = if what == DISK { " or images" } else { "" };
             return Err(Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
                     "project `{project}` may have {} {what}, has {}, and {} more would be needed: stop or \
-                     remove some of its sandboxes, or have an operator raise it (`tow quota set {project}`)",
+                     remove some of its sandboxes{images}, or have an operator raise it (`tow quota set {project}`)",
                     say(most),
                     say(used),
                     say(more)
@@ -125,7 +138,7 @@ impl State {
     /// A project as people see it.
     pub(crate) fn project(&self, name: &str) -> v1::Project {
         let quota = self.projects.by_name.get(name).and_then(|record| record.quota);
-        let used = Some(self.sandboxes.used_by(name).into());
+        let used = Some(self.used_by(name).into());
         v1::Project { name: name.to_owned(), quota, used }
     }
 }

@@ -205,7 +205,7 @@ impl State {
         let node = node_id(&create.node_id)?;
         let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("no spec"))?;
         let shape = spec.shape.ok_or_else(|| Refusal::invalid("no shape"))?;
-        let image_digest = self.images.digest_of(spec.image.as_ref())?;
+        let image_digest = self.images.resolve(&create.project, spec.image.as_ref())?;
         if self.sandboxes.by_id.contains_key(&id) {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} exists already")));
         }

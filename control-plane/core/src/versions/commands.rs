@@ -3,8 +3,8 @@
 use towline_proto::v1::{self, command::What};
 
 use super::{
-    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_member, of_observed,
-    of_spec, of_token,
+    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
+    of_member, of_observed, of_spec, of_token,
 };
 
 /// The newest feature that a member must support to apply `command`.
@@ -35,6 +35,13 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             newest(observed.iter().map(of_observed))
         }
         What::PutImage(image) => of_image(image),
+        What::PutProjectImage(v1::PutProjectImageCommand { image, by_operator: _ }) => {
+            Feature::ProjectImages.max(newest(image.iter().map(of_image)))
+        }
+        What::DeleteProjectImage(v1::DeleteProjectImageCommand { project: _, name: _ }) => {
+            Feature::ProjectImages
+        }
+        What::RecordImageUpload(upload) => of_image_upload(upload),
         What::CreateToken(token) => of_token(token),
         What::SetExpiry(v1::SetExpiryCommand { id: _, ttl_s: _, owner: _ }) => Feature::Timeouts,
         What::ForkSandbox(fork) => {

@@ -3,8 +3,8 @@
 use towline_proto::v1::{self, outcome::What};
 
 use super::{
-    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_member, of_observed,
-    of_spec, of_token,
+    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
+    of_member, of_observed, of_spec, of_token,
 };
 
 /// The newest feature that a member must support to read `snapshot`.
@@ -24,6 +24,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         members,
         forgotten,
         revoked,
+        image_uploads,
     } = snapshot;
     newest([
         newest(sandboxes.iter().map(of_sandbox_record)),
@@ -36,6 +37,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         newest(members.iter().map(of_member)),
         newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _ }| Feature::Recovery)),
         newest(revoked.iter().map(of_revocation)),
+        newest(image_uploads.iter().map(of_image_upload)),
     ])
 }
 

@@ -96,6 +96,7 @@ impl Group {
         let request = Request::PutImage(v1::PutImageRequest {
             idempotency_key: format!("key-{:012}", self.asked).into_bytes(),
             image: Some(v1::Image { name, digest, ..Default::default() }),
+            shared: true,
         });
         self.ask(member, request)
     }
@@ -104,7 +105,7 @@ impl Group {
     fn ask(&mut self, member: usize, request: Request) -> Option<Result<Answer, Refusal>> {
         self.asked += 1;
         self.answer = None;
-        let caller = Caller { role: Role::User, name: "ada".into() };
+        let caller = Caller { role: Role::Operator, name: "ada".into() };
         self.input(member, Input::Request(RequestId(self.asked), caller, request));
         self.answer.take()
     }

@@ -7,6 +7,7 @@ mod drains;
 mod enrollment;
 mod golden;
 mod group;
+mod images;
 mod labels;
 mod members;
 mod newcomers;

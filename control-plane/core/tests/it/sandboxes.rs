@@ -307,8 +307,9 @@ fn a_ticket_to_collect_images_names_all_that_are_used() {
             sandboxes: 9,
             ..Default::default()
         };
-        let put = v1::PutImageRequest { idempotency_key: world.key(), image: Some(image) };
-        world.ask("ada", Request::PutImage(put)).unwrap();
+        let put =
+            v1::PutImageRequest { idempotency_key: world.key(), image: Some(image), shared: false };
+        world.ask("root", Request::PutImage(put)).unwrap();
     }
     let source = Some(v1::image_ref::Source::Oci("used:1".into()));
     let spec = v1::SandboxSpec {
@@ -321,7 +322,11 @@ fn a_ticket_to_collect_images_names_all_that_are_used() {
     let Ok(Answer::Images(images)) = world.ask("eve", Request::ListImages) else { panic!() };
     let used: Vec<_> = images.iter().map(|image| image.sandboxes).collect();
     assert_eq!(used, [0, 1], "somebody else's count too");
-    let delete = v1::DeleteImageRequest { idempotency_key: world.key(), name: "used:1".into() };
+    let delete = v1::DeleteImageRequest {
+        idempotency_key: world.key(),
+        name: "used:1".into(),
+        project: None,
+    };
     world.ask("ada", Request::DeleteImage(delete)).unwrap();
 
     let request = |collect| v1::IssueTicketRequest {

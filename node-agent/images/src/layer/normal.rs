@@ -76,17 +76,8 @@ fn scan_one(
         entries += 1;
     }
     // The digest is over everything, also what comes after the end marker.
-    let mut rest = reader.into_inner();
-    io::copy(&mut rest, &mut io::sink()).map_err(|e| archive.damaged(TarError::Input(e)))?;
-    let (_, found, bytes) = rest.finish();
     budget.entries -= entries;
-    budget.bytes = budget.bytes.saturating_sub(bytes);
-    match archive.diff_id {
-        Some(expected) if expected != found => {
-            Err(ImageError::WrongDigest { what: archive.name.clone(), expected, found })
-        }
-        _ => Ok(()),
-    }
+    archive.finish(reader.into_inner(), budget)
 }
 
 /// Second pass: writes the plain tar stream.
@@ -187,6 +178,26 @@ fn header(kind: Type, path: &[u8], meta: &Meta, size: u64) -> Header {
 }
 
 impl Archive<'_> {
+    /// Checks the diff id without parsing the archive.
+    pub(crate) fn verify(&self, budget: &mut Budget) -> Result<(), ImageError> {
+        let input = compression::unpack((self.open)()?, budget.bytes)
+            .map_err(|error| self.damaged(TarError::Input(error)))?;
+        self.finish(Hashing::new(input), budget)
+    }
+
+    /// Reads the unpacked stream to its end and checks the diff id.
+    fn finish(&self, mut rest: Hashing<impl Read>, budget: &mut Budget) -> Result<(), ImageError> {
+        io::copy(&mut rest, &mut io::sink()).map_err(|e| self.damaged(TarError::Input(e)))?;
+        let (_, found, bytes) = rest.finish();
+        budget.bytes = budget.bytes.saturating_sub(bytes);
+        match self.diff_id {
+            Some(expected) if expected != found => {
+                Err(ImageError::WrongDigest { what: self.name.clone(), expected, found })
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn damaged(&self, error: TarError) -> ImageError {
         if let TarError::Input(error) = &error
             && let Some(bound) = error.get_ref().and_then(|e| e.downcast_ref::<BoundMet>())

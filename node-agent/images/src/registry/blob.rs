@@ -2,7 +2,7 @@
 //!
 //! What came so far is in a file of its own, `partial/<digest>`, which outlives the pull: the next
 //! one goes on from there. Whoever holds the file's lock downloads, everybody else waits and takes
-//! over if the holder fails; so a blob is fetched once, whoever asks, in whatever process. A blob
+//! over if the holder fails; so a blob is fetched once per tenant, in whatever process. A blob
 //! gets its name in the store only when its bytes are what its digest says.
 
 use std::fs::{self, File};
@@ -68,7 +68,7 @@ pub(crate) async fn fetch(
             let _ = fs::remove_file(&partial);
             return Err(ImageError::WrongDigest { what, expected: blob.digest, found });
         }
-        store.publish_file(&partial, &store.blob(&blob.digest))?;
+        store.publish_blob(&partial, &blob.digest)?;
         // Only now: whoever waits for the lock must find the blob.
         drop(file);
         Ok(())
@@ -121,6 +121,9 @@ enum Claim {
 
 fn try_claim(store: &Store, blob: Blob, what: &str) -> Result<Claim, ImageError> {
     let there = || -> Result<bool, ImageError> {
+        if !store.has_blob(&blob.digest) {
+            return Ok(false);
+        }
         let Ok(meta) = fs::metadata(store.blob(&blob.digest)) else { return Ok(false) };
         if meta.len() != blob.size {
             let why = format!("{what} has {} bytes, not {}", meta.len(), blob.size);

@@ -79,6 +79,9 @@ fn next(index: &[u8]) -> Result<Digest, ImageError> {
 
 /// A manifest that was pulled before and is named by its digest need not be asked for.
 fn kept(store: &Store, digest: &Digest) -> Option<Vec<u8>> {
+    if !store.has_blob(digest) {
+        return None;
+    }
     crate::store::read_document(&store.blob(digest), digest, "manifest").ok()
 }
 
@@ -108,10 +111,10 @@ async fn fetch(
 /// Puts a manifest into the store under its digest.
 pub(crate) fn keep(store: &Store, chosen: &Chosen) -> Result<(), ImageError> {
     let path = store.blob(&chosen.digest);
-    if path.exists() {
-        return Ok(());
+    if !path.exists() {
+        store.publish(&path, |file| file.write_all(&chosen.bytes))?;
     }
-    store.publish(&path, |file| file.write_all(&chosen.bytes))
+    store.record_supplied(&chosen.digest)
 }
 
 #[cfg(test)]

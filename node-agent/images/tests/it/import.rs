@@ -10,7 +10,7 @@ use towline_images::{ImageError, Prepared, Store, import, import_layout, prepare
 /// `cap_net_raw+ep` as the kernel stores it.
 const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-fn has_tools() -> bool {
+pub(crate) fn has_tools() -> bool {
     let there = |tool: &str| Command::new(tool).arg("-version").output().is_ok();
     let has = there("mksquashfs") && there("unsquashfs");
     if !has {

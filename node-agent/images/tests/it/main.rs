@@ -10,3 +10,4 @@ mod push;
 mod real_registry;
 mod registry;
 mod save;
+mod tenants;

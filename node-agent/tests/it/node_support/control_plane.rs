@@ -1,8 +1,11 @@
 //! A control plane that wants what a test says, commits every report at once, and forgets nothing.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::net::TcpListener;
@@ -11,7 +14,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Code, Request, Response, Status, Streaming};
 use towline_link::authority::CertificateAuthority;
 use towline_link::identity::Role;
 use towline_link::rpc::{self, Listener, NodeUplink, Routes};
@@ -43,6 +48,30 @@ struct Shared {
     /// Counts cuts: sessions of before end.
     cuts: watch::Sender<u32>,
     revoked: watch::Sender<Vec<Revocation>>,
+    /// The answer to every call outside the node's session.
+    api_status: Mutex<Code>,
+}
+
+/// The `ControlPlane` service, which only refuses.
+#[derive(Clone)]
+struct Api(Arc<Shared>);
+
+impl tonic::server::NamedService for Api {
+    const NAME: &'static str = "towline.v1.ControlPlane";
+}
+
+impl tonic::codegen::Service<http::Request<Body>> for Api {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+        ready(Ok(Status::new(*self.0.api_status.lock().unwrap(), "refused").into_http()))
+    }
 }
 
 pub(crate) struct ControlPlane {
@@ -69,6 +98,7 @@ impl ControlPlane {
             keys: vec![signer.public_key()],
             cuts: watch::Sender::new(0),
             revoked: watch::Sender::new(Vec::new()),
+            api_status: Mutex::new(Code::Unimplemented),
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
@@ -76,7 +106,7 @@ impl ControlPlane {
         let auth = ClientAuth::Required;
         let tls = tls::server_config(&member, ca.certificate(), auth, &[ALPN_H2]).unwrap();
         let service = rpc::node_uplink_server(Service(Arc::clone(&shared)));
-        let routes = Routes::new(service);
+        let routes = Routes::new(service).add_service(Api(Arc::clone(&shared)));
         let task = tokio::spawn(async move {
             let listener = Listener::Tcp(listener, tls);
             rpc::serve(listener, routes, std::future::pending()).await.unwrap();
@@ -98,6 +128,11 @@ impl ControlPlane {
     /// Ends all sessions; new ones are welcome.
     pub(crate) fn cut(&self) {
         self.shared.cuts.send_modify(|cuts| *cuts += 1);
+    }
+
+    /// Sets the answer to calls about images. At first they are unimplemented, as in an older member.
+    pub(crate) fn answer_calls_with(&self, code: Code) {
+        *self.shared.api_status.lock().unwrap() = code;
     }
 
     /// Shuts a person out.

@@ -635,6 +635,62 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteImage"));
             self.inner.unary(req, path, codec).await
         }
+        /// Nodes only: a user has imported, pulled or saved an image, so the user's project may name it.
+        pub async fn record_image_upload(
+            &mut self,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::RecordImageUploadRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RecordImageUploadResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RecordImageUpload",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RecordImageUpload"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Nodes only: NOT_FOUND unless the user may export or push the image.
+        pub async fn authorize_image_read(
+            &mut self,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::AuthorizeImageReadRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::AuthorizeImageReadResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/AuthorizeImageRead",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("towline.v1.ControlPlane", "AuthorizeImageRead"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_nodes(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListNodesRequest>,
@@ -1156,6 +1212,22 @@ pub mod control_plane_server {
             request: tonic::Request<::towline_proto::v1::DeleteImageRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::DeleteImageResponse>,
+            tonic::Status,
+        >;
+        /// Nodes only: a user has imported, pulled or saved an image, so the user's project may name it.
+        async fn record_image_upload(
+            &self,
+            request: tonic::Request<::towline_proto::v1::RecordImageUploadRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RecordImageUploadResponse>,
+            tonic::Status,
+        >;
+        /// Nodes only: NOT_FOUND unless the user may export or push the image.
+        async fn authorize_image_read(
+            &self,
+            request: tonic::Request<::towline_proto::v1::AuthorizeImageReadRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::AuthorizeImageReadResponse>,
             tonic::Status,
         >;
         async fn list_nodes(
@@ -2366,6 +2438,104 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteImageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/RecordImageUpload" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordImageUploadSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RecordImageUploadRequest,
+                    > for RecordImageUploadSvc<T> {
+                        type Response = ::towline_proto::v1::RecordImageUploadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RecordImageUploadRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::record_image_upload(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordImageUploadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/AuthorizeImageRead" => {
+                    #[allow(non_camel_case_types)]
+                    struct AuthorizeImageReadSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::AuthorizeImageReadRequest,
+                    > for AuthorizeImageReadSvc<T> {
+                        type Response = ::towline_proto::v1::AuthorizeImageReadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::AuthorizeImageReadRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::authorize_image_read(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AuthorizeImageReadSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

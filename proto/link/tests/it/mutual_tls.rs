@@ -116,6 +116,8 @@ impl rpc::ControlPlane for Fake {
         put_image: PutImageRequest => Image,
         list_images: ListImagesRequest => ListImagesResponse,
         delete_image: DeleteImageRequest => DeleteImageResponse,
+        record_image_upload: RecordImageUploadRequest => RecordImageUploadResponse,
+        authorize_image_read: AuthorizeImageReadRequest => AuthorizeImageReadResponse,
         list_nodes: ListNodesRequest => ListNodesResponse,
         list_members: ListMembersRequest => ListMembersResponse,
         cordon_node: CordonNodeRequest => Node,
