@@ -98,6 +98,11 @@ impl Cluster {
         self.session.store().info().identity.name().to_owned()
     }
 
+    /// Whether the caller's certificate is an operator's.
+    pub fn is_operator(&self) -> bool {
+        self.session.store().info().identity.role() == towline_link::identity::Role::Operator
+    }
+
     /// Makes a call, again where that may help.
     pub async fn call<T, F, Fut>(&self, call: F) -> anyhow::Result<T>
     where

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
+use towline_link::config_file;
 
 /// Longest path of a Unix socket that Linux takes, less the socket's own name.
 const SOCKET_DIR_MAX: usize = 107 - "/admin.sock".len();
@@ -41,9 +42,10 @@ pub struct Config {
 impl Config {
     /// Reads and checks a file.
     pub fn load(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path)
+        let text = config_file::read(path, config_file::CONFIG_BYTES_MAX)
             .with_context(|| format!("reading the configuration `{}`", path.display()))?;
         let config: Self = toml::from_str(&text)
+            .map_err(|error| anyhow::Error::msg(config_file::shorten(&error.to_string())))
             .with_context(|| format!("in the configuration `{}`", path.display()))?;
         config.check()?;
         Ok(config)

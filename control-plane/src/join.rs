@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use towline_link::authority::{CaCertificate, CertificateAuthority, write_private};
+use towline_link::config_file;
 use towline_link::enroll::{self, JoinToken};
 use towline_link::identity::Role;
 use towline_link::leader::ask_leader;
@@ -126,7 +127,7 @@ impl Candidate {
         let path = config.token_file.as_ref().context(
             "token_file is not set: make a token with `tow member add` and name its file there",
         )?;
-        let token = std::fs::read_to_string(path)
+        let token = config_file::read(path, config_file::TOKEN_BYTES_MAX)
             .with_context(|| format!("reading the join token `{}`", path.display()))?;
         let token: JoinToken = token.parse()?;
         let (_, enrolled) =

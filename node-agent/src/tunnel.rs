@@ -202,7 +202,11 @@ impl Tunnel {
             }
         };
         let _step = follow("node stream", &mut open);
-        self.admitted(checked, open, stream, stalled).await;
+        let sandbox = match checked.target {
+            TicketTarget::Sandbox(sandbox) => Some(sandbox),
+            _ => None,
+        };
+        crate::crashes::scope(sandbox, self.admitted(checked, open, stream, stalled)).await;
     }
 
     async fn admitted(

@@ -14,9 +14,10 @@ use towline_proto::v1::{self, Desired, NodeState, Phase, stream_open::Kind};
 
 use crate::cluster::{Cluster, Start};
 use crate::commands::Env;
+use crate::commands::image::names;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::{human, json as objects};
-use crate::session::{Client, new_key};
+use crate::session::Client;
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::{commands::rm, sandbox};
 
@@ -29,7 +30,7 @@ pub struct PruneArgs {
     /// Only images
     #[arg(long)]
     pub images: bool,
-    /// Also other users' sandboxes, in every project, if you are an operator
+    /// Also other users' sandboxes, other projects' images and shared images, if you are an operator
     #[arg(long)]
     pub all_projects: bool,
     /// Do not ask
@@ -49,7 +50,7 @@ struct Plan {
 
 pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let plan = Plan::new(&cluster, &args).await?;
+    let plan = Plan::new(&cluster, &args, env).await?;
     let destroys = !plan.sandboxes.is_empty() || !plan.images.is_empty();
     if destroys && !args.force && !ask(&plan)? {
         return Ok(Exit::NO);
@@ -59,7 +60,7 @@ pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
         freed += remove_sandbox(&cluster, found, env).await?;
     }
     for image in &plan.images {
-        remove_image(&cluster, image, env).await?;
+        remove_image(&cluster, image, args.all_projects, env).await?;
     }
     let mut exit = Exit::OK;
     if !args.sandboxes {
@@ -77,7 +78,7 @@ pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
 }
 
 impl Plan {
-    async fn new(cluster: &Cluster, args: &PruneArgs) -> anyhow::Result<Self> {
+    async fn new(cluster: &Cluster, args: &PruneArgs, env: &Env) -> anyhow::Result<Self> {
         let mut plan = Self::default();
         if !args.images {
             plan.sandboxes = sandbox::list(cluster, None).await?;
@@ -85,12 +86,14 @@ impl Plan {
             plan.sandboxes.retain(|it| is_at_rest(it) && (args.all_projects || it.owner == user));
         }
         if !args.sandboxes {
-            let call = |mut client: Client| async move {
-                client.list_images(v1::ListImagesRequest {}).await
-            };
-            plan.images = cluster.call(call).await?.images;
-            let going = plan.sandboxes.iter().map(objects_image).collect::<Vec<_>>();
-            plan.images.retain(|image| is_unused(image, &going));
+            plan.images = names::prunable(cluster, args.all_projects, env).await?;
+            plan.images.retain(|image| {
+                // The count of a project's name covers only that project's sandboxes.
+                let counted =
+                    |it: &&v1::Sandbox| image.project.is_empty() || it.project == image.project;
+                let going = plan.sandboxes.iter().filter(counted).map(objects_image);
+                is_unused(image, &going.collect::<Vec<_>>())
+            });
         }
         Ok(plan)
     }
@@ -108,7 +111,10 @@ impl Plan {
         }));
         lines.extend(self.images.iter().map(|image| {
             let (name, size) = (human::printable(&image.name), human::bytes(image.bytes));
-            format!("  image {name} ({size}), which no sandbox uses")
+            format!(
+                "  image {name} ({size}), which no sandbox uses; project {}",
+                names::owner(image)
+            )
         }));
         lines
     }
@@ -169,13 +175,13 @@ async fn remove_sandbox(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> an
     Ok(freed.unwrap_or(0))
 }
 
-async fn remove_image(cluster: &Cluster, image: &v1::Image, env: &Env) -> anyhow::Result<()> {
-    let request = v1::DeleteImageRequest { idempotency_key: new_key(), name: image.name.clone() };
-    let call = |mut client: Client| {
-        let request = request.clone();
-        async move { client.delete_image(request).await }
-    };
-    cluster.call(call).await?;
+async fn remove_image(
+    cluster: &Cluster,
+    image: &v1::Image,
+    all_projects: bool,
+    env: &Env,
+) -> anyhow::Result<()> {
+    names::delete(cluster, image, all_projects, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json!({
             "schema": "towline.pruned/1", "kind": "image", "name": image.name,

@@ -16,6 +16,8 @@ use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
 const KEEP_MAX: usize = 10_000;
 /// Most sandboxes on one page.
 const PAGE_MAX: usize = 1000;
+/// A page ends once its sandboxes have this size, so that large specs fit a gRPC message too.
+const PAGE_BYTES_MAX: usize = 2 << 20;
 
 /// Finds the caller's sandbox.
 pub(crate) fn find<'a>(
@@ -63,7 +65,14 @@ pub(crate) fn list(
         .sandboxes
         .after(from)
         .filter(|(_, record)| sees(caller, record) && in_folder(record, request.folder.as_ref()));
-    let page: Vec<_> = wanted.by_ref().take(limit).collect();
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for (id, record) in wanted.by_ref().take(limit) {
+        bytes += prost::Message::encoded_len(record);
+        page.push((id, record));
+        if bytes >= PAGE_BYTES_MAX {
+            break;
+        }
+    }
     let more = wanted.next().is_some();
     let next_page = match page.last() {
         Some((id, _)) if more => id.to_vec(),

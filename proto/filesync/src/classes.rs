@@ -146,8 +146,24 @@ pub struct RuleFiles {
 }
 
 impl Rules {
-    /// Rules for a tree. `git`: `.gitignore` files count. `secrets_stay`: this is the laptop.
-    pub fn new(git: bool, secrets_stay: bool) -> Self {
+    /// Rules for a tree that is one git working tree. `outside` holds the user's excludes and
+    /// `.git/info/exclude`; if it is unusable, everything that is not tracked is ignored.
+    pub fn new(git: bool, secrets_stay: bool, outside: &[u8], tracked: Tracked) -> Self {
+        let index = b".git/index".to_vec();
+        let mut worktree = Worktree::new(&GitWorktree { index, ..Default::default() });
+        let file = |text: &[u8]| GitIgnoreFile {
+            name: "git's own excludes".into(),
+            text: text.to_vec(),
+            ..Default::default()
+        };
+        let _ = worktree.add(&file(outside)).or_else(|_| worktree.add(&file(b"*")));
+        let mut rules = Self::empty(git, secrets_stay);
+        rules.add(None, Worktree { tracked, ..worktree });
+        rules
+    }
+
+    /// Rules without working trees. `git`: `.gitignore` files count. `secrets_stay`: this is the laptop.
+    pub(crate) fn empty(git: bool, secrets_stay: bool) -> Self {
         let (worktrees, ways, levels) = Default::default();
         Self { git, secrets_stay, worktrees, ways, levels }
     }
@@ -171,9 +187,18 @@ impl Rules {
         self.worktrees.values().filter_map(|worktree| worktree.exclude.as_ref())
     }
 
+    /// Like [`Self::try_enter`], but treats a directory with an unusable rule file as ignored.
+    pub fn enter(&mut self, directory: Option<TreePath>, files: &RuleFiles, ignored: bool) {
+        if self.try_enter(directory, files, ignored).is_err()
+            && let Some(level) = self.levels.last_mut()
+        {
+            level.ignored = true;
+        }
+    }
+
     /// Enters a directory (`None`: the root) that has these rule files. It is entered even if one of them is
     /// unusable.
-    pub fn enter(
+    pub fn try_enter(
         &mut self,
         directory: Option<TreePath>,
         files: &RuleFiles,
@@ -209,9 +234,17 @@ impl Rules {
         self.levels.pop();
     }
 
+    /// Replaces the tracked paths of the root's working tree. Returns the paths that differ, and whether
+    /// each is tracked now.
+    pub fn track(&mut self, tracked: Tracked) -> Vec<(TreePath, bool)> {
+        let Some(worktree) = self.worktrees.get_mut(&None) else { return Vec::new() };
+        let before = std::mem::replace(&mut worktree.tracked, tracked);
+        worktree.tracked.differing_from(&before)
+    }
+
     /// Replaces the tracked paths by what `read` returns for each index and the top of its working tree. Returns
     /// the paths that differ, and whether each is tracked now.
-    pub fn track(
+    pub fn track_all(
         &mut self,
         read: impl Fn(&TreePath, Option<&TreePath>) -> Tracked,
     ) -> Vec<(TreePath, bool)> {
@@ -412,13 +445,13 @@ mod tests {
     }
 
     fn rules(git: bool, gitignore: &str, towignore: &str) -> Rules {
-        let mut rules = Rules::new(git, true);
+        let mut rules = Rules::new(git, true, b"", Tracked::default());
         let mut worktree = Worktree::new(&GitWorktree::default());
         let (name, text) = ("git's own excludes".into(), b"*.global\n".into());
         worktree.add(&GitIgnoreFile { name, text, prefix: Vec::new() }).unwrap();
         rules.add(None, worktree);
         let files = RuleFiles { git: gitignore.into(), tow: towignore.into() };
-        rules.enter(None, &files, false).unwrap();
+        rules.enter(None, &files, false);
         rules
     }
 
@@ -446,7 +479,7 @@ mod tests {
         assert_eq!(rules.class(&path("big"), true), Class::Ignored);
         assert_eq!(rules.class(&path(".env"), false), Class::Sync, "let through by name");
         let files = RuleFiles { git: b"!*.o\n/gen\n".to_vec(), tow: Vec::new() };
-        rules.enter(Some(path("sub")), &files, false).unwrap();
+        rules.enter(Some(path("sub")), &files, false);
         assert_eq!(rules.class(&path("sub/x.o"), false), Class::Sync);
         assert_eq!(rules.class(&path("sub/gen"), false), Class::Ignored);
         rules.leave();

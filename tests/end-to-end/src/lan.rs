@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::cluster::in_path;
 pub use crate::switch::Link;
@@ -40,7 +41,9 @@ impl Lan {
                 return Err(format!("`{tool}` is not installed"));
             }
         }
-        let id = std::process::id();
+        // `cargo test` runs several tests in one process.
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let id = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let mut lan = Self { switch: None, machines: BTreeMap::new() };
         for (number, machine) in machines.iter().enumerate() {
             let netns = format!("tow-l{id}-{machine}");

@@ -9,6 +9,7 @@ mod golden;
 mod group;
 mod images;
 mod labels;
+mod large_specs;
 mod members;
 mod newcomers;
 mod sandboxes;

@@ -21,7 +21,7 @@ pub(super) fn rules(
     layout: Option<&GitLayout>,
 ) -> io::Result<Rules> {
     let dot_git = TreePath::from_bytes(b".git").map_err(io::Error::other)?;
-    let mut rules = Rules::new(options.git || root.is_taken(&dot_git)?, options.secrets_stay);
+    let mut rules = Rules::empty(options.git || root.is_taken(&dot_git)?, options.secrets_stay);
     let (name, text) = ("git's own excludes".to_owned(), options.excludes.to_vec());
     let excludes = GitIgnoreFile { name, text, prefix: Vec::new() };
     let plain = [GitWorktree { ignore_files: vec![excludes], ..plain_worktree() }];
@@ -45,7 +45,7 @@ pub(super) fn rules(
 
 /// Reads the indexes again; returns the paths that differ, and whether each is tracked now.
 pub(super) fn track(root: &Root, rules: &mut Rules) -> Vec<(TreePath, bool)> {
-    rules.track(|index, top| {
+    rules.track_all(|index, top| {
         read_index(root, index).map(|index| Tracked::of(&index, top)).unwrap_or_default()
     })
 }

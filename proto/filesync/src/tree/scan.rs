@@ -180,7 +180,7 @@ impl Walk<'_> {
         // Git does not read the `.gitignore` of an ignored directory.
         let git = if ignored { Vec::new() } else { read(b".gitignore")? };
         let files = RuleFiles { git, tow: read(b".towignore")? };
-        let entered = self.rules.enter(path.cloned(), &files, ignored);
+        let entered = self.rules.try_enter(path.cloned(), &files, ignored);
         fail_closed(self.rules, entered)?;
         if path.is_none() {
             self.scan.ways = self.rules.ways().clone();

@@ -9,7 +9,8 @@ use towline_end_to_end::{Fleet, skipped};
 /// Enrolls a person with a context of the same name, which becomes the current one.
 fn enroll(fleet: &Fleet, name: &str, role: &str, project: &str) {
     let socket = fleet.admin_socket("m1").display().to_string();
-    let token = ["token", "create", "--role", role, "--project", project, "--admin-socket", &socket];
+    let token =
+        ["token", "create", "--role", role, "--project", project, "--admin-socket", &socket];
     let file = fleet.laptop.root().join(format!("{name}.token")).display().to_string();
     std::fs::write(&file, fleet.laptop.tow(token).finish(SHORT).ok().out()).unwrap();
     let member = fleet.endpoint("m1");
@@ -73,7 +74,8 @@ fn images_belong_to_their_project_and_a_saved_one_is_on_two_nodes() {
         tow(who, "prune --images --force").ok();
     }
     let all = laptop.json(["--context", "root", "image", "ls", "--all-projects", "--json"]);
-    let names: Vec<_> = all.iter().map(|it| (it["project"].as_str(), it["name"].as_str())).collect();
+    let names: Vec<_> =
+        all.iter().map(|it| (it["project"].as_str(), it["name"].as_str())).collect();
     let red = Some("red");
     assert_eq!(names, [(None, Some("common:1")), (red, Some("app:1")), (red, Some("base:1"))]);
 }

@@ -5,6 +5,7 @@ mod drain;
 mod file_sync;
 mod fleet;
 mod folder_safety;
+mod image_owners;
 mod images;
 mod isolation;
 mod kills;

@@ -21,7 +21,7 @@ fn port_of(object: &serde_json::Value) -> u16 {
 
 #[test]
 fn a_server_in_a_sandbox_answers_here_whatever_dies() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
