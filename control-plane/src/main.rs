@@ -93,7 +93,7 @@ fn look(config: &Path, what: &Offline) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match what {
         Offline::Init { json } => {
-            say(&mut out, *json, &bootstrap::init(&config)?, bootstrap::summary)?
+            say(&mut out, *json, &bootstrap::init(&config)?, bootstrap::summary)?;
         }
         Offline::Verify { json } => {
             let seen = offline::verify(&config)?;

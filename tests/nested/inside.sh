@@ -14,9 +14,6 @@ part() {
 modprobe kvm-amd
 [ -e /dev/kvm ] || mknod /dev/kvm c 10 232
 chmod 600 /dev/kvm
-# With it a restored guest's memory comes as it is used.
-minor=$(sed -n 's/^ *\([0-9]*\) userfaultfd$/\1/p' /proc/misc)
-[ -z "$minor" ] || [ -e /dev/userfaultfd ] || mknod /dev/userfaultfd c 10 "$minor"
 modprobe loop
 [ -e /dev/loop0 ] || mknod /dev/loop0 b 7 0
 truncate -s 7G /nested.img
@@ -57,7 +54,6 @@ figures() {
   # Without the helper: the memory of other users' processes cannot be read.
   unset TOWLINE_HELPER
   chown $user /dev/kvm
-  [ ! -e /dev/userfaultfd ] || chown $user /dev/userfaultfd
   (cd /opt/nested && as_user ./towline-benches --bin-dir . --nested --write false \
     --cold-runs "$1" --warm-runs "$1" --fork-runs "$2")
 }

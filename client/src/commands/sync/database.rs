@@ -37,7 +37,7 @@ pub(super) fn check(folder: &Path, kept: &Path, place: &Path) -> anyhow::Result<
         Ok(TreePath::from_bytes(path.strip_prefix(folder)?.as_os_str().as_bytes())?)
     };
     let paths = [below(place)?, below(kept)?];
-    if !has_sidecars(kept) && !(has_sidecars(place) && root.may_be_database(&paths[0])) {
+    if !(has_sidecars(kept) || has_sidecars(place) && root.may_be_database(&paths[0])) {
         return Ok(false);
     }
     if let Some(open) = paths.iter().find(|path| root.is_group_open(path)) {

@@ -206,7 +206,7 @@ impl Layout {
         let is_linked = fs::canonicalize(&exclude).is_ok_and(|real| real != exclude);
         match self.inside(&exclude).filter(|_| !is_linked) {
             None => {
-                described.ignore_files.push(self.read(&exclude, prefix(&worktree.top, directory))?)
+                described.ignore_files.push(self.read(&exclude, prefix(&worktree.top, directory))?);
             }
             inside => described.exclude = bytes(inside),
         }

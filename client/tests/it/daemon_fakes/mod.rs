@@ -1,5 +1,6 @@
 //! A control plane and a node for tests of the daemon: the real transports, identities and
 //! tickets, with answers that a test decides.
+#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::collections::HashMap;
 use std::ffi::OsString;

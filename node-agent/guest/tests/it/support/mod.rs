@@ -1,4 +1,5 @@
 //! A durable client of execs for tests: what `tow` does, over in-memory streams that can be cut.
+#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::sync::Arc;
 use std::time::Duration;

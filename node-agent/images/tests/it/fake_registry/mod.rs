@@ -1,5 +1,6 @@
 //! A registry whose every answer a test decides: enough HTTP to be believed, over plain sockets, so
 //! that it can also break off, stall and lie.
+#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 #![allow(dead_code, reason = "each test binary uses its part")]
 
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,5 @@
 //! A cluster's certificates for tests.
-
+#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::time::{Duration, SystemTime};
