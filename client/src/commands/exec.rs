@@ -149,10 +149,10 @@ pub(super) async fn apply_config(
 
 /// Refuses what no guest could start.
 pub(super) fn check(start: &v1::ExecStart) -> anyhow::Result<()> {
-    let too_long = start.argv.iter().chain(&start.env).map(Vec::len).sum::<usize>()
-        > towline_proto::limits::ARGV_ENV_MAX;
-    if too_long {
-        return Err(Failure::usage("the arguments and environment are too long").into());
+    // The request travels in one frame.
+    if prost::Message::encoded_len(start) > 1 << 20 {
+        let failure = Failure::usage("the arguments and environment are over the limit of 1 MiB");
+        return Err(failure.hint("pass large values in a file or on standard input").into());
     }
     if start.argv.iter().chain([&start.cwd]).any(|word| word.contains(&0)) {
         return Err(Failure::usage("an argument holds a NUL byte").into());
