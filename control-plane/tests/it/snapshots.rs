@@ -18,8 +18,9 @@ const LOOK: Duration = Duration::from_millis(50);
 /// Bytes towards the new member after which a connection breaks.
 const BREAKS_AFTER: u64 = 2 << 20;
 /// Sandboxes, and what each adds to the state: several times that.
-const SANDBOXES: usize = 6;
-const ENV_BYTES: usize = 1 << 20;
+const SANDBOXES: usize = 7;
+const VARIABLES: usize = 10;
+const VARIABLE_BYTES: usize = 100_000;
 
 /// The way to who listens at the endpoint that this file names. Counts the connections that broke.
 async fn lossy_way(listener: TcpListener, endpoint: PathBuf, broken: Arc<AtomicUsize>) {
@@ -51,8 +52,9 @@ async fn large_member() -> Server {
     let mut client = server.client().await;
     let create = async {
         for number in 0..SANDBOXES {
-            let variable = [b"FILL=".to_vec(), vec![b'x'; ENV_BYTES]].concat();
-            let spec = v1::SandboxSpec { env: vec![variable], ..spec(&format!("s-{number}")) };
+            let variable = |n| format!("FILL{n}={}", "x".repeat(VARIABLE_BYTES)).into_bytes();
+            let env = (0..VARIABLES).map(variable).collect();
+            let spec = v1::SandboxSpec { env, ..spec(&format!("s-{number}")) };
             let request = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec) };
             while client.create_sandbox(request.clone()).await.is_err() {
                 tokio::time::sleep(LOOK).await;

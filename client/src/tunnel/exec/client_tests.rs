@@ -99,7 +99,9 @@ proptest! {
         input in prop::collection::vec(1usize..1_000_000, 0..20),
         steps in prop::collection::vec((0u8..6, 1usize..400_000), 0..400),
     ) {
-        let whole: Vec<u8> = (0..=250).cycle().take(input.iter().sum()).collect();
+        let total: usize = input.iter().sum();
+        let mut whole = Vec::from_iter(0..=250u8).repeat(total / 251 + 1);
+        whole.truncate(total);
         let (mut client, mut guest) = (start(), Guest::default());
         let (mut input, mut read) = (VecDeque::from(input), 0);
         let mut got = BytesMut::new();

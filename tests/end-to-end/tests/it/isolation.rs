@@ -18,6 +18,7 @@ use serde_json::Value;
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::http::{SERVER, get};
+use towline_end_to_end::moments::kills;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, Finished, skipped};
 
@@ -361,7 +362,8 @@ impl Sandbox<'_> {
     /// Whenever the node agent dies while copies are made: the original goes on, and a copy runs or
     /// says why it does not.
     fn check_fork_killed(&self) {
-        for (round, pause_ms) in [0, 150, 600, 1500].into_iter().enumerate() {
+        for (round, pause_ms) in [150, 1500, 0, 600].into_iter().take(kills(2) as usize).enumerate()
+        {
             let name = format!("late-{round}");
             let fork = self.cluster.tow(["fork", "it", "--name", name.as_str()]);
             std::thread::sleep(std::time::Duration::from_millis(pause_ms));

@@ -161,7 +161,7 @@ fn a_package_comes_where_the_registry_is_allowed_and_the_rule_is_named_where_it_
     }
     let Some(index) = index() else { skipped!("this pip does not say which index it asks") };
     let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster,
+        Ok(cluster) => cluster.without_vms(),
         Err(why) => skipped!("{why}"),
     };
     let rules: String = index

@@ -95,7 +95,7 @@ fn a_saved_image_is_what_the_sandbox_was() {
     assert_ne!(cluster.json(gzip)[0]["digest"], digest.as_str());
 
     for (name, image) in [("copy", "saved:1"), ("copy-gz", "saved:gz")] {
-        create(name, image, "vm");
+        create(name, image, cheapest());
         same(&look(name), &seen);
     }
     assert_eq!(save("copy", "saved:3"), digest, "nothing was added to the copy");
@@ -138,7 +138,7 @@ fn a_saved_image_is_what_the_sandbox_was() {
     let squash = |name: &str, image: &str| here.squash(name, image);
     let squashed = squash("vm", "squashed:1");
     assert_eq!(squashed["layers"], 1, "{squashed}");
-    create("squashed", "squashed:1", "vm");
+    create("squashed", "squashed:1", cheapest());
     same(&look("squashed"), &seen);
     assert_eq!(squash("squashed", "squashed:2")["digest"], squashed["digest"]);
 
@@ -164,6 +164,11 @@ fn a_saved_image_is_what_the_sandbox_was() {
     same(&there.look("process"), &seen);
     assert_eq!(there.save("process", "saved:6"), digest);
     assert_eq!(there.squash("process", "squashed:3")["digest"], squashed["digest"]);
+}
+
+/// The isolation of sandboxes whose driver is not the subject.
+fn cheapest() -> &'static str {
+    if rustix::process::geteuid().is_root() { "process" } else { "vm" }
 }
 
 /// What the tests do with a cluster.
@@ -277,7 +282,7 @@ fn a_save_that_is_cut_off_leaves_the_sandbox_as_it_was() {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
     let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.with_own_images(),
+        Ok(cluster) => cluster.allowing("process").with_own_images(),
         Err(why) => skipped!("{why}"),
     };
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
@@ -289,7 +294,7 @@ fn a_save_that_is_cut_off_leaves_the_sandbox_as_it_was() {
     layout(&folder, &[base], &json!({ "Env": ["PATH=/bin"] }));
     cluster.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
     let here = Saves(&cluster);
-    here.create("it", "base:1", "vm");
+    here.create("it", "base:1", cheapest());
     let shell = |script: &str| here.shell("it", script);
     // Enough to be in the middle of, and a workload that shows whether it runs.
     shell("dd if=/dev/urandom of=/large bs=1M count=128 2>/dev/null");

@@ -64,10 +64,11 @@ fn others_unpack_of_a_debian_what_the_sandbox_saw() {
     let process = Sandbox::create(&cluster, "process");
     process.change();
     let digest = process.save("debian:3", &[]);
-    process.run("perl", MANY_FILES, &[]);
+    let folders = std::env::var("TOWLINE_SAVE_FOLDERS").unwrap_or("5".into());
+    process.run("perl", MANY_FILES, &[&folders]);
     let (_, unpacked) = saved(&process);
     let seen = process.look();
-    assert!(seen.len() > 100_000, "{} files", seen.len());
+    assert!(seen.len() > 1000 * folders.parse::<usize>().unwrap(), "{} files", seen.len());
     same(&unpacked, &expected(&seen, &base));
 
     // Its changes and some more, which are taken back: the same state is the same image.

@@ -37,6 +37,8 @@ fn a_cluster_is_upgraded_and_back_under_load() {
     };
     exec("echo work > /kept; exec sleep 100000 > /dev/null 2>&1 &");
     fleet.log_in("ops", "operator");
+    // A user's image name belongs to a project, which the older build cannot store.
+    let tag = || laptop.tow("--context fleet image tag base:1 mine:1".split(' ')).finish(SHORT);
 
     let (over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let made = std::thread::scope(|scope| {
@@ -89,10 +91,8 @@ fn a_cluster_is_upgraded_and_back_under_load() {
             laptop.tow(["member", "transfer", "m1"]).finish(SHORT);
             (fleet.leader() == "m1").then_some(())
         });
-        wait_for("a drain to be refused because of m3", SHORT, || {
-            let refused = laptop.tow(["node", "drain", "n1", "--detach"]).finish(SHORT);
-            refused.err().contains("`m3` of the control plane is of an older version").then_some(())
-        });
+        let refused = tag().expect(1).err();
+        assert!(refused.contains("of the control plane is of an older version"), "{refused}");
         replace("m3", None);
         // Nothing that is new was used, so there is a way back.
         replace("m2", Some(&old));
@@ -113,8 +113,10 @@ fn a_cluster_is_upgraded_and_back_under_load() {
     }
     assert_eq!(exec("cat /kept"), "work");
     // Everybody knows it now.
-    wait_for("drains to be known to all", SHORT, || {
-        let drain = laptop.tow(["node", "drain", "n1", "--detach"]).finish(SHORT);
-        (drain.code == 0).then_some(())
-    });
+    wait_for("project images to be accepted", SHORT, || (tag().code == 0).then_some(()));
+    let images = laptop.json(["--context", "fleet", "image", "ls", "--json"]);
+    let mut owners: Vec<_> =
+        images.iter().map(|it| (it["name"].as_str(), it["project"].as_str())).collect();
+    owners.sort_unstable();
+    assert_eq!(owners, [(Some("base:1"), None), (Some("mine:1"), Some("default"))]);
 }

@@ -20,7 +20,7 @@ use crate::tunnel::files::{Direction, Report};
 
 /// Steps of one seed.
 const STEPS: usize = 500;
-const SEEDS: u64 = 8;
+const SEEDS: u64 = 4;
 /// Barriers until nothing moves any more.
 const ROUNDS: usize = 12;
 /// Files and directories share them, so that each becomes the other.

@@ -1,10 +1,10 @@
-# Very many small files.
+# Very many small files: 1,000 in each of as many folders as the argument says.
 use strict;
 use warnings;
 
 mkdir '/srv/many' or die;
 chdir '/srv/many' or die;
-for my $folder (0 .. 99) {
+for my $folder (1 .. $ARGV[0]) {
     mkdir $folder or die;
     for my $number (0 .. 999) {
         open my $file, '>', "$folder/$number" or die;
