@@ -1,4 +1,4 @@
-//! What the node agent keeps on disk: `<data_dir>/{lock,node,link_port,crashes,sandboxes/<id>/…}`.
+//! The node agent's data directory: `<data_dir>/{lock,node,link_port,crashes,sandboxes/<id>/…}`.
 //!
 //! A file is written beside its name, synced and renamed, so what is found is whole. Each sandbox's
 //! folder holds `spec` (its record), `state` (of its newest start), `vm/` (the VMM's own folder),

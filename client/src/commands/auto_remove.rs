@@ -15,7 +15,7 @@ use crate::{sandbox, sync};
 /// How long the final sync, and then the removal, may each take after a termination signal.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What `--rm` does with its sandbox.
+/// The outcome of `--rm` for its sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Disposal {
     /// `ignored` describes the ignored paths that go with it, if there are any.

@@ -184,7 +184,7 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     Ok(finish(env, &ended, &format!("tow attach {name}")))
 }
 
-/// What `--rm` does with a sandbox unless a final sync shows that all of its changes are here.
+/// The outcome of `--rm` for a sandbox, unless a final sync shows that all of its changes are here.
 fn disposal_without_sync(fate: Fate, is_given_up: bool, has_folder: bool) -> Disposal {
     match fate {
         Fate::NeverBegan => Disposal::REMOVE,

@@ -46,7 +46,7 @@ pub struct Report {
     pub unfit_here: Vec<(TreePath, String)>,
     /// What failed, and why.
     pub failed: Vec<(TreePath, String)>,
-    /// What has not synced yet.
+    /// The paths that have not synced yet.
     pub unsettled: Vec<TreePath>,
     /// Why, for those that are open for writing; the others did not stop changing.
     pub waits: BTreeMap<TreePath, Wait>,

@@ -1,4 +1,4 @@
-//! What the sandboxes and images of each project have together, and what they may have.
+//! Each project's resource usage, by sandboxes and images, and its quota.
 //!
 //! It is counted with each change of the state, and checked by the applier, so that no two requests use the
 //! same rest. What a project has already it keeps, also when its quota shrinks.
@@ -82,7 +82,7 @@ const KINDS: [Kind; 5] = [
 ];
 
 impl State {
-    /// What a project's sandboxes and images count for.
+    /// The resource usage of a project's sandboxes and images.
     fn used_by(&self, project: &str) -> Used {
         self.sandboxes.used_by(project).plus(Used::disk(self.images.disk_mib(project)))
     }

@@ -15,7 +15,7 @@ use crate::hypervisor::qmp::Qmp;
 /// Largest file: a guest that has just booted holds about 100 MiB that are not zero.
 pub(super) const SIZE_MAX: u64 = 1 << 30;
 
-/// What a saved guest's file holds besides its memory and a few bytes for each page.
+/// The size of a saved guest's file besides its memory and a few bytes for each page.
 pub(super) const DEVICES_MIB: u64 = 256;
 /// Reading all of a guest's memory back, on a busy disk.
 const LOAD_MAX: Duration = Duration::from_secs(120);

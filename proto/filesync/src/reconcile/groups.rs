@@ -66,7 +66,7 @@ fn source(step: Step) -> Option<Side> {
     }
 }
 
-/// What to do about a group.
+/// The action to take for a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The other side gets this side's files.
