@@ -12,6 +12,7 @@ pub mod labels;
 pub mod limits;
 pub mod mux;
 pub mod process;
+pub mod reason;
 mod secret;
 
 /// Messages generated from `schema/towline/v1`; `tests/tidy` checks that they are current.

@@ -7,6 +7,7 @@ mod around;
 pub mod authority;
 pub mod config_file;
 pub mod congestion;
+pub mod details;
 pub mod endpoint;
 pub mod enroll;
 pub mod identity;

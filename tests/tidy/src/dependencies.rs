@@ -44,6 +44,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "tests/simulator",
         &["towline-control-core", "towline-node-core", "towline-filesync", "towline-proto"],
     ),
+    ("towline-compat", "tests/compat", &["*"]),
     ("towline-end-to-end", "tests/end-to-end", &["*"]),
     ("towline-fuzz-targets", "tests/fuzz-targets", &["*"]),
     ("towline-test-support", "tests/support", &[]),
