@@ -61,6 +61,8 @@ pub(crate) struct Tree<'l> {
     opaque: BTreeSet<Vec<u8>>,
     /// Bytes of the names that were made.
     made: usize,
+    /// Limit on `made`. Tests lower it.
+    path_bytes_limit: usize,
 }
 
 /// The tree as it is written: what a layer disk holds.
@@ -92,13 +94,15 @@ impl<'l> Tree<'l> {
             hidden: BTreeSet::new(),
             opaque: BTreeSet::new(),
             made: 0,
+            path_bytes_limit: NAMES_BYTES_MAX,
         }
     }
 
     fn charge(&mut self, path: &[u8]) -> Result<(), String> {
         self.made += path.len();
-        if self.made > NAMES_BYTES_MAX {
-            return Err(format!("the names so far have more than {NAMES_BYTES_MAX} bytes"));
+        if self.made > self.path_bytes_limit {
+            let limit = self.path_bytes_limit;
+            return Err(format!("the names so far have more than {limit} bytes"));
         }
         Ok(())
     }
@@ -518,12 +522,16 @@ mod tests {
     }
 
     #[test]
-    fn few_entries_do_not_make_folders_without_number() {
-        let deep = |number: u32| file(&format!("{number:05}{}", "/a".repeat(2040)));
-        let few: Vec<Header> = (0..20).map(deep).collect();
-        assert!(build(&Listing::default(), &[few]).is_ok());
-        let many: Vec<Header> = (0..200).map(deep).collect();
-        assert!(build(&Listing::default(), &[many]).unwrap_err().contains("names"));
+    fn implicit_directories_count_towards_the_path_limit() {
+        let deep = |number: u32| file(&format!("{number:05}{}", "/a".repeat(200)));
+        // Each entry has a path of 405 bytes, but its parents' paths add up to 40 KiB.
+        let apply = |entries: u32| {
+            let lower = Listing::default();
+            let mut tree = Tree { path_bytes_limit: 1 << 20, ..Tree::new(&lower) };
+            (0..entries).try_for_each(|number| tree.apply(deep(number), (0, number.into())))
+        };
+        assert!(apply(20).is_ok());
+        assert!(apply(40).unwrap_err().contains("1048576 bytes"));
     }
 
     fn text(paths: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<String> {

@@ -3,6 +3,7 @@
 //! So a tag never names what is not all there, and a push that is dropped in the middle leaves whole
 //! blobs, which the next one finds. A few layers go out at once, as they come in at once.
 
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use super::push_error::PushError;
 use super::reach::Private;
 use super::reference::{Reference, Version};
 use super::session::{Ask, Body, Options, Session};
-use super::upload::{How, Mounts, upload};
+use super::upload::{CHUNK_SIZE, How, Mounts, upload};
 use crate::document::Blob;
 use crate::export::{CONFIG, Stored, open_blob};
 use crate::{Digest, ImageError, Progress, Store};
@@ -84,6 +85,16 @@ impl Pusher {
         request: PushRequest,
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<Pushed, PushError> {
+        self.push_with_chunk_size(request, progress, CHUNK_SIZE).await
+    }
+
+    /// Like [`Pusher::push`], but uploads large blobs in chunks of `chunk_size` bytes, not 64 MiB.
+    pub async fn push_with_chunk_size(
+        &self,
+        request: PushRequest,
+        progress: &watch::Sender<Option<Progress>>,
+        chunk_size: NonZeroU64,
+    ) -> Result<Pushed, PushError> {
         let to = Reference::parse(&request.reference)?;
         let version = match &to.version {
             Version::Tag(tag) => tag.clone(),
@@ -117,7 +128,8 @@ impl Pusher {
             scopes: scopes.chain(from.iter().map(|f| format!("repository:{f}:pull"))).collect(),
         };
         let session = Session::open(&to, options).await.map_err(|e| PushError::of(&to, e))?;
-        let pushing = Pushing { session: &session, store: &self.store, tally: Tally::default() };
+        let pushing =
+            Pushing { session: &session, store: &self.store, chunk_size, tally: Tally::default() };
         let sent = pushing.blobs(&image, &Mounts::new(from), progress).await;
         sent.map_err(|error| PushError::of(&to, error))?;
         say("naming it".into());
@@ -152,6 +164,7 @@ fn repositories(to: &Reference, names: &[String]) -> Vec<String> {
 struct Pushing<'a> {
     session: &'a Session,
     store: &'a Store,
+    chunk_size: NonZeroU64,
     tally: Tally,
 }
 
@@ -178,7 +191,9 @@ impl Pushing<'_> {
         for (number, (blob, what)) in layers.iter().enumerate() {
             let line = board.line(number);
             uploads.push(Box::pin(async move {
-                let how = upload(self.session, self.store, *blob, what, mounts, line).await?;
+                let how =
+                    upload(self.session, self.store, *blob, what, mounts, line, self.chunk_size)
+                        .await?;
                 self.tally.add(*blob, how);
                 Ok(())
             }));
@@ -197,7 +212,8 @@ impl Pushing<'_> {
         if let Some((blob, what)) = config {
             let nobody = Board::sending([blob.size]);
             let line = nobody.line(0);
-            let how = upload(self.session, self.store, blob, &what, mounts, line).await?;
+            let how = upload(self.session, self.store, blob, &what, mounts, line, self.chunk_size)
+                .await?;
             self.tally.add(blob, how);
         }
         Ok(())

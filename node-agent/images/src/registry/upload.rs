@@ -5,6 +5,7 @@
 //! upload goes on there, or begins anew where it is not known any more. Nothing of an upload that
 //! broke off has a name in the registry.
 
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::document::Blob;
 
 /// Bytes of one request: large enough for every registry's idea of a part, small enough that one
 /// which keeps only whole parts loses little.
-const PART: u64 = 64 << 20;
+pub(crate) const CHUNK_SIZE: NonZeroU64 = NonZeroU64::new(64 << 20).expect("not zero");
 /// What is sent in one request, without parts.
 const SMALL: u64 = 1 << 20;
 /// Repositories that are tried for one blob.
@@ -66,8 +67,10 @@ pub(crate) async fn upload(
     what: &str,
     mounts: &Mounts,
     line: &Line,
+    chunk_size: NonZeroU64,
 ) -> Result<How, PullError> {
-    let mut sending = Sending { session, blob, what, line, place: Place::Nowhere, furthest: 0 };
+    let mut sending =
+        Sending { session, blob, what, line, chunk_size, place: Place::Nowhere, furthest: 0 };
     if session.retrying(|| sending.is_there()).await? {
         line.finish();
         return Ok(How::There);
@@ -114,6 +117,7 @@ struct Sending<'a> {
     blob: Blob,
     what: &'a str,
     line: &'a Line,
+    chunk_size: NonZeroU64,
     place: Place,
     /// Bytes that the registry ever said it has.
     furthest: u64,
@@ -252,7 +256,7 @@ impl Sending<'_> {
 
     /// Sends the next part; returns where the upload is then, and how much of it there is.
     async fn part(&self, url: Url, from: u64, content: &Content) -> Result<(Url, u64), PullError> {
-        let end = self.blob.size.min(from + PART);
+        let end = self.blob.size.min(from.saturating_add(self.chunk_size.get()));
         let range = (CONTENT_RANGE, format!("{from}-{}", end - 1));
         let headers = vec![binary(), range];
         let body = Body::Part(content, from..end);

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -20,6 +21,11 @@ use towline_images::{Digest, Store, export, import, import_layout};
 
 /// alice, s3cret; bcrypt is all that docker-registry reads.
 const HTPASSWD: &str = "alice:$2b$04$iLT2zAvq2PBJxKNKdlCs8eQPTzryHAu6p3YHozNBSqsFLjCjH8v3O\n";
+
+/// Upload chunk size. It is far below the default, so that a small layer needs two chunks.
+const CHUNK_SIZE: NonZeroU64 = NonZeroU64::new(1 << 20).unwrap();
+/// Size of the large file in [`layout`].
+const LARGE: usize = 3 << 19;
 
 fn has_tools() -> bool {
     for (tool, version) in
@@ -122,7 +128,7 @@ impl Drop for Registry {
 /// Layers of noise and of zeros: one is larger than what goes out in one part.
 fn layout() -> Layout {
     let lower = Layer::new().file("lower", 0o644, b"lower").finish();
-    let upper = Layer::new().file("upper", 0o644, &vec![7; 70 << 20]).finish();
+    let upper = Layer::new().file("upper", 0o644, &vec![7; LARGE]).finish();
     let mut layout = Layout::new(vec![lower, upper]);
     layout.compression = Compression::Plain;
     layout
@@ -151,7 +157,7 @@ async fn push(
         insecure: false,
         mount_from,
     };
-    pusher.push(request, &watch::Sender::new(None)).await
+    pusher.push_with_chunk_size(request, &watch::Sender::new(None), CHUNK_SIZE).await
 }
 
 #[tokio::test]
@@ -172,7 +178,7 @@ async fn docker_registry_has_what_was_pushed() {
         }
         let pushed = push(&pusher, digest, &name("a/x:1"), login, &[]).await.unwrap();
         assert_eq!((pushed.blobs_sent, pushed.blobs_there), (3, 0));
-        assert!(pushed.bytes_sent > 70 << 20);
+        assert!(pushed.bytes_sent > LARGE as u64);
         assert_eq!(Digest::of(&registry.manifest("a/x:1")), digest);
         assert_eq!(registry.copied("a/x:1"), digest);
 
@@ -242,7 +248,7 @@ async fn an_upload_that_docker_registry_lost_begins_anew() {
     let (mut pusher, digest) = stored(&layout(), cache.path());
     pusher.pace.first_pause = Duration::from_millis(10);
     // It keeps no part that did not come whole, and forgets the upload with it.
-    let (address, _serving) = cutting(registry.address.clone(), 9 << 20, 3).await;
+    let (address, _serving) = cutting(registry.address.clone(), CHUNK_SIZE.get() / 2, 3).await;
     let name = format!("{address}/x:1");
     let pushed = push(&pusher, digest, &name, None, &[]).await.unwrap();
     assert_eq!(pushed.blobs_sent, 3);
@@ -261,14 +267,14 @@ async fn what_is_damaged_here_is_not_there() {
     let blobs = blobs.map(|entry| entry.unwrap().path());
     let largest = blobs.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let mut bytes = fs::read(&largest).unwrap();
-    bytes[65 << 20] ^= 1;
+    bytes[LARGE - 1] ^= 1;
     fs::write(&largest, &bytes).unwrap();
     let name = format!("{}/x", registry.address);
     let error = push(&pusher, digest, &name, None, &[]).await.unwrap_err();
     assert!(error.to_string().contains("is damaged on this node"), "{error}");
     let hex = largest.file_name().unwrap().to_str().unwrap();
     assert!(!registry.has_blob(&format!("sha256:{hex}")));
-    bytes[65 << 20] ^= 1;
+    bytes[LARGE - 1] ^= 1;
     fs::write(&largest, &bytes).unwrap();
     push(&pusher, digest, &name, None, &[]).await.unwrap();
     assert_eq!(registry.copied("x:latest"), digest);
