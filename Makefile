@@ -115,10 +115,10 @@ sim: ## Simulate clusters with faults for SIM_SECONDS (default 3600)
 	cargo sim --for $${SIM_SECONDS:-3600}
 
 soak: tools test-guests ## The long runs: 200 kills, 30 minutes of a nemesis, an hour of a hostile guest, many seeds
-	TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
+	TOWLINE_LONG=1 TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
 	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 TOWLINE_SAVE_FOLDERS=100 \
 	  cargo nextest run --profile soak --workspace \
-	  -E 'package(towline-simulator) or test(/kill|siege|random_work|^nemesis::/) or (package(towline-end-to-end) and test(/^(link|isolation|save_debian)::/))'
+	  -E 'package(towline-simulator) or package(towline-end-to-end) or test(/kill|siege|random_work|^(conformance|vm_boot|vmm_faults)::/)'
 
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}

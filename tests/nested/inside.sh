@@ -32,6 +32,7 @@ grep -q ' /sys/fs/cgroup' /proc/mounts || mount -t cgroup2 cgroup2 /sys/fs/cgrou
 
 export HOME="$place/home" XDG_CACHE_HOME="$place/xdg" TMPDIR="$place/tmp"
 export TOWLINE_GUEST_AGENT=/opt/nested/towline-guest-agent-static
+export TOWLINE_LONG=1
 export TOWLINE_HELPER=/run/towline/helper.sock
 uname -r
 cloud-hypervisor --version

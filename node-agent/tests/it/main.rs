@@ -3,6 +3,7 @@
 mod conformance;
 mod doctor;
 mod failed_forks;
+mod form;
 mod large_specs;
 mod lent_image;
 mod node;

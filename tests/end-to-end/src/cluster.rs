@@ -31,7 +31,7 @@ pub struct Cluster {
     variables: Vec<(&'static str, String)>,
     own_cache: bool,
     /// Whether `run` and `create` get `--isolation process`.
-    without_vms: bool,
+    pub(crate) without_vms: bool,
     /// Name of the network namespace that everything runs in, if not the test's own.
     netns: Option<String>,
 }
@@ -146,6 +146,12 @@ impl Cluster {
         crate::busybox::Busybox::find()?.import(&self);
         self.set("TOWLINE_IMAGE", "base:1");
         Ok(self)
+    }
+
+    /// Applies [`Self::on_busybox`] in the short form, and keeps the local image in the long one.
+    #[track_caller]
+    pub fn on_busybox_unless_long(self) -> Result<Self, String> {
+        if crate::form::is_long() { Ok(self) } else { self.on_busybox() }
     }
 
     /// Makes everything that is started from now on run in a network namespace (`ip netns`).

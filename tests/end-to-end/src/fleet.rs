@@ -295,9 +295,10 @@ impl Fleet {
         let text = format!(
             "name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
              token_file = {token:?}\nlink_listen = {:?}\nembedded = {embedded}\n\
-             isolation_process = {}\n{ROOM}",
+             isolation_process = {}\nwarm = {}\n{ROOM}",
             self.listens(name, 7430),
-            self.lan.is_some(),
+            self.lan.is_some() || self.laptop.without_vms,
+            !self.laptop.without_vms,
         );
         write(dir.with_extension("toml"), text).expect("a configuration");
         self.start_node_agent(name);

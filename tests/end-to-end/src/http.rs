@@ -17,5 +17,6 @@ pub fn get(address: &str, path: &str) -> Option<Vec<u8>> {
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok()?;
     let body = answer.windows(4).position(|w| w == b"\r\n\r\n")? + 4;
-    answer.starts_with(b"HTTP/1.0 200").then(|| answer.split_off(body))
+    (answer.starts_with(b"HTTP/1.0 200") || answer.starts_with(b"HTTP/1.1 200"))
+        .then(|| answer.split_off(body))
 }

@@ -8,6 +8,7 @@ pub mod busybox;
 pub mod cluster;
 pub mod debian;
 pub mod fleet;
+pub mod form;
 pub mod history;
 pub mod http;
 pub mod lan;
