@@ -142,11 +142,14 @@ fn all(mut pipe: impl Read) -> Vec<u8> {
 pub fn wait_for<T>(what: &str, bound: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = deadline(bound);
     loop {
+        let probed_at = Instant::now();
         if let Some(found) = probe() {
             return found;
         }
         assert!(Instant::now() < deadline, "waited {bound:?} for {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        // Many probes start a process. Resting for longer than the probe took leaves the CPU to the cluster.
+        let rest = 3 * probed_at.elapsed();
+        std::thread::sleep(rest.clamp(Duration::from_millis(20), Duration::from_millis(400)));
     }
 }
 
