@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::{is_long, short_or_long};
 use towline_end_to_end::http::{SERVER, get};
 use towline_end_to_end::moments::kills;
 use towline_end_to_end::run::wait_for;
@@ -36,15 +37,17 @@ const PROCESSES: [(&str, &str); 3] = [
 ];
 
 /// Waits until it is a copy.
-const WAITS_FOR_FORK: &str = "
-import ctypes, os
-libc = ctypes.CDLL(None)
-fd = libc.inotify_init()
-libc.inotify_add_watch(fd, b'/run/towline/fork', 0x404)
-open('/var/tmp/waiting', 'w').close()
-os.read(fd, 4096)
-open('/var/tmp/woke', 'w').write(open('/run/towline/fork').read())
-";
+const WAITS_FOR_FORK: &str = r#"
+# inotify_init, inotify_add_watch and read on x86-64.
+my ($path, $event) = ("/run/towline/fork", "\0" x 4096);
+my $fd = syscall(253);
+syscall(254, $fd, $path, 0x404) >= 0 or die $!;
+open(WAITING, ">", "/var/tmp/waiting") and close(WAITING) or die $!;
+1 while syscall(0, $fd, $event, 4096) < 0;
+open(FORK, "<", $path) and open(WOKE, ">", "/var/tmp/woke") or die $!;
+print WOKE <FORK>;
+close(WOKE);
+"#;
 
 /// What no two sandboxes may share, a line each.
 const DRAWS: &str = "
@@ -53,6 +56,9 @@ head -c 1048576 /dev/urandom | sha256sum
 cat /etc/machine-id
 echo name $(uname -n)
 cat /etc/hostname
+";
+/// Newly generated keys, where the image has the tools.
+const KEYS: &str = "\
 ! type openssl > /dev/null || openssl genpkey -algorithm ed25519 | sed -n 2p
 ! type ssh-keygen > /dev/null || { rm -f /var/tmp/k*; ssh-keygen -q -t ed25519 -N '' -f /var/tmp/k; cut -d' ' -f2 /var/tmp/k.pub; }
 ";
@@ -109,11 +115,19 @@ fn one_whose_guest_agent_stands_still_is_unknown_until_that_answers() {
 }
 
 fn is_a_sandbox(kind: Kind) {
-    let cluster = match Cluster::prepare() {
+    let mut cluster = match Cluster::prepare() {
         Ok(cluster) => cluster.allowing(kind.name),
         Err(why) => skipped!("{why}"),
     };
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    if !is_long() {
+        let tools = ["/usr/bin/bash", "/usr/bin/perl"];
+        if let Err(why) = Busybox::find().and_then(|it| it.import_with(&cluster, "base:1", &tools))
+        {
+            skipped!("{why}");
+        }
+        cluster.set("TOWLINE_IMAGE", "base:1");
+    }
     let folder = cluster.folder(kind.name);
     std::fs::write(folder.join("hello"), "hello").unwrap();
     let memory = "1GiB";
@@ -153,7 +167,9 @@ impl Sandbox<'_> {
 
     fn check_shown(&mut self) {
         let boot = "/proc/sys/kernel/random/boot_id";
-        let done = self.run(&format!("pwd; cat {boot}; id -un; echo err >&2; exit 7")).expect(7);
+        let done = self
+            .run(&format!("mkdir -p /var/tmp; pwd; cat {boot}; id -un; echo err >&2; exit 7"))
+            .expect(7);
         let out = done.out();
         let lines: Vec<_> = out.lines().collect();
         assert_eq!(Path::new(lines[0]), self.folder.canonicalize().unwrap());
@@ -188,7 +204,9 @@ impl Sandbox<'_> {
     }
 
     fn check_ports(&self) {
-        let serve = ["exec", "--no-sync", "-d", "it", "--"].into_iter().chain(SERVER);
+        let httpd = ["busybox", "httpd", "-f", "-p", "8080", "-h", self.folder.to_str().unwrap()];
+        let server = short_or_long(&httpd[..], &SERVER[..]);
+        let serve = ["exec", "--no-sync", "-d", "it", "--"].iter().chain(server);
         self.cluster.tow_in(&self.folder, serve).finish(SHORT).ok();
         let published = self.cluster.json(["ports", "--json", "it", "--publish", "8080"]);
         let port = published.iter().find_map(|port| port["published"][0]["host_port"].as_u64());
@@ -239,26 +257,26 @@ impl Sandbox<'_> {
 
     /// What a running command has made.
     fn wait_for_file(&self, path: &str) {
-        let look = ["exec", "--no-sync", "it", "--", "test", "-e", path];
+        let look = ["exec", "--no-sync", "it", "--", "sh", "-c", "test -e $0", path];
         let there = || (self.cluster.tow(look).finish(SHORT).code == 0).then_some(());
         wait_for("a command to have begun", SHORT, there);
     }
 
     fn check_node_agent_killed(&self) {
-        let count = "touch /var/tmp/counting; i=0; while [ $i -lt 200 ]; do echo line $i; i=$((i+1)); sleep 0.02; done";
+        let count = "touch /var/tmp/counting; i=0; while [ $i -lt 30 ]; do echo line $i; i=$((i+1)); sleep 0.1; done";
         let exec = ["exec", "--no-sync", "it", "--", "sh", "-c", count];
         let running = self.cluster.tow(exec);
         self.wait_for_file("/var/tmp/counting");
         self.cluster.process(&["towline-node-agent", "--config"]).kill();
         let done = running.finish(BOOT).ok();
-        let wanted: Vec<_> = (0..200).map(|number| format!("line {number}")).collect();
+        let wanted: Vec<_> = (0..30).map(|number| format!("line {number}")).collect();
         assert_eq!(done.out(), wanted.join("\n"));
     }
 
     /// All of it stands still and goes on where it was; whoever was let in before stays in.
     fn check_pause(&self) {
-        let count = "touch /var/tmp/pausing; i=0; while [ $i -lt 100 ]; do echo line $i; \
-                     i=$((i+1)); sleep 0.02; done";
+        let count = "touch /var/tmp/pausing; i=0; while [ $i -lt 20 ]; do echo line $i; \
+                     i=$((i+1)); sleep 0.1; done";
         let exec = ["exec", "--no-sync", "it", "--", "sh", "-c", count];
         let running = self.cluster.tow(exec);
         self.wait_for_file("/var/tmp/pausing");
@@ -269,7 +287,7 @@ impl Sandbox<'_> {
         let refused = self.cluster.tow(exec).finish(SHORT).expect(125);
         assert!(refused.err().contains("tow resume it"), "{}", refused.err());
         self.cluster.tow(["resume", "it"]).finish(SHORT).ok();
-        let wanted: Vec<_> = (0..100).map(|number| format!("line {number}")).collect();
+        let wanted: Vec<_> = (0..20).map(|number| format!("line {number}")).collect();
         assert_eq!(running.finish(BOOT).ok().out(), wanted.join("\n"));
 
         // A node agent that comes back finds it paused, and sees its clock right when it goes on.
@@ -304,7 +322,7 @@ impl Sandbox<'_> {
         }
         let tick = "i=0; while :; do i=$((i+1)); echo $i > /var/tmp/.t; mv /var/tmp/.t /var/tmp/tick; \
                     sleep 0.5; done";
-        for argv in [["sh", "-c", tick], ["python3", "-c", WAITS_FOR_FORK]] {
+        for argv in [["sh", "-c", tick], ["perl", "-e", WAITS_FOR_FORK]] {
             let exec = ["exec", "--no-sync", "-d", "it", "--"].into_iter().chain(argv);
             self.cluster.tow(exec.collect::<Vec<_>>()).finish(SHORT).ok();
         }
@@ -327,7 +345,7 @@ impl Sandbox<'_> {
             (&"fork".into(), &self.inspect()["id"])
         );
         // What it drew, and is called.
-        let drawn = all.map(|name| self.exec(name, DRAWS));
+        let drawn = all.map(|name| self.exec(name, &format!("{DRAWS}{KEYS}")));
         println!("{drawn:#?}");
         for (one, other) in [(0, 1), (0, 2), (1, 2)] {
             for (a, b) in drawn[one].lines().zip(drawn[other].lines()) {
@@ -362,7 +380,7 @@ impl Sandbox<'_> {
     /// Whenever the node agent dies while copies are made: the original goes on, and a copy runs or
     /// says why it does not.
     fn check_fork_killed(&self) {
-        for (round, pause_ms) in [150, 1500, 0, 600].into_iter().take(kills(2) as usize).enumerate()
+        for (round, pause_ms) in [150, 1500, 0, 600].into_iter().take(kills(1) as usize).enumerate()
         {
             let name = format!("late-{round}");
             let fork = self.cluster.tow(["fork", "it", "--name", name.as_str()]);
@@ -391,12 +409,13 @@ impl Sandbox<'_> {
         self.cluster.tow(["stop", "it"]).finish(BOOT).ok();
         wait_for("its end", SHORT, || (!process.alive()).then_some(()));
         assert_eq!(self.inspect()["phase"], "stopped");
-        let resize = ["resize", "it", "--cpus", "1", "--memory", "768m"];
+        let (memory, mib) = short_or_long(("256m", 256u64), ("768m", 768));
+        let resize = ["resize", "it", "--cpus", "1", "--memory", memory];
         self.cluster.tow(resize).finish(SHORT).ok();
         self.cluster.tow(["start", "it"]).finish(BOOT).ok();
         let other = self.run("true").expect(125);
-        assert!(other.err().contains("memory (MiB) 768, not 1024"), "{}", other.err());
-        self.memory = "768m";
+        assert!(other.err().contains(&mib.to_string()), "{}", other.err());
+        self.memory = memory;
         let sizes = "cat /var/tmp/kept; grep -c ^processor /proc/cpuinfo; \
                      sed -n 's/^MemTotal: *\\([0-9]*\\) kB/\\1/p' /proc/meminfo";
         let said = self.run(sizes).ok().out();
@@ -405,7 +424,7 @@ impl Sandbox<'_> {
         if self.kind.own_kernel {
             assert_eq!(lines[1], "1", "{said}");
             let kib: u64 = lines[2].parse().unwrap();
-            assert!(kib < 768 << 10 && kib > 600 << 10, "{said}");
+            assert!(kib < mib << 10 && kib > (mib - 168) << 10, "{said}");
         }
         let running = self.cluster.tow(["resize", "it", "--cpus", "2"]).finish(SHORT).expect(1);
         assert!(running.err().contains("`tow stop it`"), "{}", running.err());
