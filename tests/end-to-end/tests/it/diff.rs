@@ -69,7 +69,7 @@ fn what_a_sandbox_changed_is_told_whichever_its_isolation() {
 
     let of = |isolation: &str| {
         let create = ["create", "--image", "base:1", "--no-sync", "--name", isolation];
-        let shape = ["--isolation", isolation, "--memory", "512MiB", "--disk", "2GiB"];
+        let shape = ["--isolation", isolation, "--memory", "1GiB", "--disk", "2GiB"];
         cluster.tow(create.into_iter().chain(shape)).finish(BOOT).ok();
         let nothing = cluster.tow(["diff", isolation]).finish(SHORT).ok().out();
         assert_eq!(nothing, "", "a sandbox that ran nothing changed nothing");
