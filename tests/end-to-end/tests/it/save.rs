@@ -12,6 +12,7 @@ use std::process::Command;
 
 use serde_json::json;
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::oci::{File, layer, layout};
 use towline_end_to_end::registry::Registry;
 use towline_end_to_end::run::wait_for;
@@ -27,13 +28,19 @@ rm file; mkdir file; echo in > file/in
 rm -r replaced; echo file > replaced
 rm -r back; mkdir -p back/deep; echo kept > back/kept; echo deeply > back/deep/kept
 ln -sf elsewhere link; ln new new-2; ln same same-2; mkfifo -m 640 pipe
-dd if=/dev/zero of=sparse bs=1 count=1 seek=67108863 2>/dev/null; echo mid | dd of=sparse bs=1M seek=32 conv=notrunc 2>/dev/null
+dd if=/dev/zero of=sparse bs=1 count=1 seek=$((mib * 1048576 - 1)) 2>/dev/null; echo mid | dd of=sparse bs=1M seek=$((mib / 2)) conv=notrunc 2>/dev/null
 touch 'a b' "$(printf 'new\nline')" "$(printf 'latin\351')" -- '-dash' 'a*?[x]'
-i=0; while [ $i -lt 300 ]; do echo $i > many-$i; i=$((i+1)); done
+i=0; while [ $i -lt $files ]; do echo $i > many-$i; i=$((i+1)); done
 (mkdir -p "$(printf 'n%.0s' $(seq 200))/$(printf 'm%.0s' $(seq 200))"; cd n*/m*; echo deep > file)
-seq 1 300000 > large; truncate -s 0 empty; mkdir -p deep/er; touch deep/er/.hidden
+seq 1 $lines > large; truncate -s 0 empty; mkdir -p deep/er; touch deep/er/.hidden
 chmod 1777 sticky; touch -d '1999-12-31 23:59:59' old
 "#;
+
+/// Returns [`CHANGES`] with the sizes of the current form.
+fn changes() -> String {
+    let sizes = short_or_long("mib=4 files=160 lines=60000", "mib=64 files=300 lines=300000");
+    format!("{sizes}{CHANGES}")
+}
 
 /// All that a tree has, a line each.
 const LOOK: &str = r"
@@ -87,7 +94,7 @@ fn a_saved_image_is_what_the_sandbox_was() {
     create("vm", "base:1", "vm");
     let base = cluster.json(["image", "inspect", "--json", "base:1"])[0]["digest"].clone();
     assert_eq!(save("vm", "nothing:1"), base, "nothing changed: it is the base itself");
-    shell("vm", CHANGES);
+    shell("vm", &changes());
     let seen = look("vm");
     let digest = save("vm", "saved:1");
     assert_eq!(save("vm", "saved:2"), digest, "the same state is the same image");
@@ -153,14 +160,14 @@ fn a_saved_image_is_what_the_sandbox_was() {
     }
     // Another node, another driver, another time: the same bytes.
     let there = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process").with_own_images(),
+        Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off").with_own_images(),
         Err(why) => skipped!("{why}"),
     };
     there.tow(["up", "--detach"]).finish(BOOT).ok();
     there.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
     let there = Saves(&there);
     there.create("process", "base:1", "process");
-    there.shell("process", CHANGES);
+    there.shell("process", &changes());
     same(&there.look("process"), &seen);
     assert_eq!(there.save("process", "saved:6"), digest);
     assert_eq!(there.squash("process", "squashed:3")["digest"], squashed["digest"]);
@@ -177,7 +184,7 @@ struct Saves<'a>(&'a Cluster);
 impl Saves<'_> {
     fn create(&self, name: &str, image: &str, isolation: &str) {
         let create = ["create", "--image", image, "--no-sync", "--name", name];
-        let shape = ["--isolation", isolation, "--memory", "512MiB", "--disk", "2GiB"];
+        let shape = ["--isolation", isolation, "--memory", "1GiB", "--disk", "2GiB"];
         self.0.tow(create.into_iter().chain(shape)).finish(BOOT).ok();
     }
 
@@ -225,7 +232,7 @@ fn the_project_folder_goes_into_an_image_when_it_is_asked_for() {
     fs::write(folder.path().join("src/main"), "from here\n").unwrap();
     let make = "cat src/main && echo there > built && ln -s built link";
     let run = |name: &str, folder: &Path, rest: &[&str]| {
-        let run = ["run", "--image", "base:1", "--name", name, "--memory", "512MiB"];
+        let run = ["run", "--image", "base:1", "--name", name, "--memory", "1GiB"];
         let shell = ["--disk", "2GiB", "--", "/bin/busybox", "sh", "-c"];
         let all = [&run[..], &shell, rest].concat();
         cluster.tow_in(folder, all).finish(BOOT).ok().out()
