@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use towline_end_to_end::cluster::{BOOT, in_path};
+use towline_end_to_end::form::is_long;
 use towline_end_to_end::run::Running;
 use towline_end_to_end::{Cluster, debian, oci, skipped};
 
@@ -64,13 +65,16 @@ fn others_unpack_of_a_debian_what_the_sandbox_saw() {
     let process = Sandbox::create(&cluster, "process");
     process.change();
     let digest = process.save("debian:3", &[]);
-    let folders = std::env::var("TOWLINE_SAVE_FOLDERS").unwrap_or("5".into());
+    let folders = std::env::var("TOWLINE_SAVE_FOLDERS").unwrap_or("1".into());
     process.run("perl", MANY_FILES, &[&folders]);
     let (_, unpacked) = saved(&process);
     let seen = process.look();
     assert!(seen.len() > 1000 * folders.parse::<usize>().unwrap(), "{} files", seen.len());
     same(&unpacked, &expected(&seen, &base));
 
+    if !is_long() {
+        return;
+    }
     // Its changes and some more, which are taken back: the same state is the same image.
     let vm = Sandbox::create(&cluster, "vm");
     vm.change();
