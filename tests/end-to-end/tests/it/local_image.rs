@@ -7,6 +7,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::{Finished, wait_for};
 use towline_end_to_end::{Cluster, Fleet, On, skipped};
 
@@ -100,7 +101,7 @@ fn secrets(cluster: &Cluster, folder: &Path) {
     let home = cluster.home();
     let home = home.to_str().unwrap();
     assert_eq!(cluster.sh(folder, "PATH=$HOME/.cargo/bin:$PATH tool").ok().out(), "tool-runs");
-    let mut script = String::from("cd /\n");
+    let mut script = String::from("cd /\ncat");
     for secret in SECRETS {
         for form in [
             format!("{home}/{secret}"),
@@ -108,9 +109,10 @@ fn secrets(cluster: &Cluster, folder: &Path) {
             format!("/proc/self/root/{home}/{secret}"),
             format!("/proc/1/root/{home}/{secret}"),
         ] {
-            script += &format!("cat '{form}' 2>/dev/null\n");
+            script += &format!(" '{form}'");
         }
     }
+    script += " 2>/dev/null\n";
     for link in ["absolute-link", "relative-link", "proc-link"] {
         script += &format!("cat {home}/.cargo/bin/{link} 2>/dev/null\n");
     }
@@ -190,9 +192,10 @@ fn through_a_kill(cluster: &Cluster, folder: &Path) {
     if !towline_end_to_end::cluster::in_path("cc") {
         skipped!("no C compiler: make test installs one");
     }
-    let script = "for i in 1 2 3 4 5; do cc -O1 -o hello hello.c || exit 1; done; ./hello";
-    let build = cluster.tow_in(folder, ["run", "--", "sh", "-c", script]);
-    for _ in 0..3 {
+    let (builds, kills) = short_or_long(("1", 2), ("1 2 3 4 5", 3));
+    let script = format!("for i in {builds}; do cc -O1 -o hello hello.c || exit 1; done; ./hello");
+    let build = cluster.tow_in(folder, ["run", "--", "sh", "-c", &script]);
+    for _ in 0..kills {
         std::thread::sleep(std::time::Duration::from_millis(1500));
         cluster.process(&["towline-node-agent", "--config"]).kill();
         wait_for("the node agent's restart", SHORT, || {
