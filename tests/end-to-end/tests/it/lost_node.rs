@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::wire::{Side, Wire};
 use towline_end_to_end::{Cluster, Fleet, On, skipped};
@@ -30,7 +31,7 @@ while True:
 ";
 /// Says which boot of which kernel this is, again and again.
 const SPEAK: &str =
-    "while :; do cat /proc/sys/kernel/random/boot_id | nc -w 1 11.77.0.1 7777; sleep 0.1; done";
+    "while :; do cat /proc/sys/kernel/random/boot_id | nc -w 1 11.77.0.1 7777; sleep $0; done";
 
 #[test]
 fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
@@ -61,6 +62,8 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
             "create",
             "--quiet",
             "--no-sync",
+            "--cpus",
+            "1",
             "--memory",
             "256m",
             "--disk",
@@ -83,7 +86,17 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
     };
     exec("waits", "echo work > /kept").ok();
     let speak = || {
-        let exec = ["exec", "--no-sync", "-d", "goes-on", "--", "sh", "-c", SPEAK];
+        let exec = [
+            "exec",
+            "--no-sync",
+            "-d",
+            "goes-on",
+            "--",
+            "sh",
+            "-c",
+            SPEAK,
+            short_or_long("0.7", "0.1"),
+        ];
         laptop.tow(exec).finish(BOOT).ok();
     };
     speak();
@@ -113,7 +126,7 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
         let id = before["id"].as_str()?;
         laptop.find(&["qemu", &of_lost, id]).is_none().then_some(())
     });
-    let more = || voices(&heard).len() > spoken + 20;
+    let more = || voices(&heard).len() > spoken + short_or_long(5, 20);
     wait_for("the new one to go on", SHORT, || more().then_some(()));
     let since = voices(&heard).split_off(spoken);
     assert!(since.iter().all(|voice| *voice == second), "{first} was heard again: {since:?}");
