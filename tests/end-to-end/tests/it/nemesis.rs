@@ -15,6 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use towline_end_to_end::busybox::{Busybox, SMALL, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::history::{Operation, check};
 use towline_end_to_end::lan::Link;
 use towline_end_to_end::moments::Moments;
@@ -172,7 +173,7 @@ impl Run<'_> {
                 (false, None) => continue,
             };
             history.lock().unwrap().push(operation);
-            moments.pause(Duration::from_millis(100));
+            moments.pause(Duration::from_millis(short_or_long(500, 100)));
         }
     }
 
@@ -193,7 +194,7 @@ impl Run<'_> {
             if number >= KEPT {
                 self.remove(&format!("made-{}", number - KEPT));
             }
-            moments.pause(Duration::from_secs(1));
+            moments.pause(Duration::from_secs(short_or_long(4, 1)));
         }
     }
 
@@ -224,7 +225,7 @@ impl Run<'_> {
                 (done.code != TOWLINE_FAILED).then_some(done)
             });
             assert_eq!(done.ok().out(), expected);
-            moments.pause(Duration::from_secs(1));
+            moments.pause(Duration::from_secs(short_or_long(4, 1)));
         }
     }
 
