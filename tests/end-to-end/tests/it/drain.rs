@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::{Over, wait_for};
 use towline_end_to_end::{Fleet, skipped};
 
@@ -61,6 +62,7 @@ fn a_drain_keeps_within_its_budget_whoever_leads() {
                 });
                 most = most.max(moves.count());
                 looks += usize::from(done.code == 0);
+                std::thread::sleep(Duration::from_millis(short_or_long(250, 0)));
             }
             (looks, most)
         });
