@@ -2,19 +2,25 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use serde_json::Value;
+use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Fleet, Running, skipped};
+use towline_end_to_end::{Cluster, Fleet, On, Running, skipped};
 
 /// Says a number twice a second, and ends with a code of its own.
 const COUNT: &str = "for n in $(seq 24); do echo $n; sleep 0.5; done; exit 9";
 
 #[test]
 fn a_leader_dies_and_the_laptop_does_not_feel_it() {
-    let fleet = match Fleet::start(&["m1", "m2", "m3"]) {
-        Ok(fleet) => fleet,
+    let mut fleet = match Cluster::prepare().map(Cluster::without_vms) {
+        Ok(laptop) => Fleet::of(laptop, &["m1", "m2", "m3"], &["n1"], On::Laptop),
         Err(why) => skipped!("{why}"),
     };
+    match Busybox::find() {
+        Ok(busybox) => busybox.import(&fleet.laptop),
+        Err(why) => skipped!("{why}"),
+    }
+    fleet.laptop.set("TOWLINE_IMAGE", "base:1");
     let folder = fleet.laptop.folder("project");
     let watched = fleet.laptop.root().join("watched");
     let mut watch = fleet.laptop.command("sh", &folder);
@@ -30,7 +36,7 @@ fn a_leader_dies_and_the_laptop_does_not_feel_it() {
     let leader = fleet.leader();
     fleet.kill(&leader);
     // What is new and what is known both go on through the members that are left.
-    let create = ["create", "--quiet", "--no-sync", "--image", "local", "--name", "other"];
+    let create = ["create", "--quiet", "--no-sync", "--name", "other"];
     fleet.laptop.tow(create).finish(BOOT).ok();
     assert_eq!(run(&fleet, "cat made").finish(BOOT).ok().out(), "here");
     let counted = counting.finish(BOOT).expect(9).out();
