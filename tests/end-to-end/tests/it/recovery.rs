@@ -4,7 +4,9 @@
 
 use rustix::process::Signal;
 use serde_json::Value;
+use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Fleet, skipped};
 
@@ -15,8 +17,13 @@ fn one_of_three_members_goes_on_and_no_sandbox_is_lost() {
         Ok(fleet) => fleet,
         Err(why) => skipped!("{why}"),
     };
+    match Busybox::find() {
+        Ok(busybox) => busybox.import(&fleet.laptop),
+        Err(why) => skipped!("{why}"),
+    }
+    let image = short_or_long("base:1", "local");
     let create = |name: &str| {
-        let fixed = ["create", "--quiet", "--no-sync", "--image", "local", "--name", name];
+        let fixed = ["create", "--quiet", "--no-sync", "--image", image, "--name", name];
         fleet.laptop.tow(fixed).finish(BOOT).ok();
     };
     let exec = |name: &str, script: &str| {
