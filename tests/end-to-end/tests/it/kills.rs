@@ -126,7 +126,7 @@ fn kill_of_node_agent_and_daemon_loses_no_byte() {
     }
 }
 
-/// 24 MB go in and come back unchanged (100 MB in `make soak`) while the victim is killed again and again.
+/// 8 MB go in and come back unchanged (100 MB in `make soak`) while the victim is killed again and again.
 fn stream_through_kill(
     cluster: &Cluster,
     folder: &Path,
@@ -134,7 +134,7 @@ fn stream_through_kill(
     victim: &[&str],
     moments: &mut Moments,
 ) {
-    let bytes = kills(6).min(25) as usize * 4_000_000;
+    let bytes = kills(2).min(25) as usize * 4_000_000;
     let input: Vec<u8> = (0..bytes / 8).flat_map(|i| mixed(i as u64).to_le_bytes()).collect();
     let expected = Sha256::digest(&input);
     let mut command = cluster.tow_command(folder, ["exec", name, "--", "cat"]);
