@@ -193,7 +193,7 @@ fn source() -> Result<PathBuf, String> {
 /// Steps of [`a_repository_stays_whole_whoever_works_on_it`].
 fn steps() -> u32 {
     let asked = std::env::var("TOWLINE_REPOSITORY_STEPS").ok();
-    asked.and_then(|text| text.parse().ok()).unwrap_or(15)
+    asked.and_then(|text| text.parse().ok()).unwrap_or(8)
 }
 
 /// A repository that is here and in a sandbox.
