@@ -112,7 +112,7 @@ fn detach(terminal: &Terminal, tow: &str, cluster: &Cluster, folder: &Path) {
 
 #[test]
 fn whatever_is_killed_somebody_says_so() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up().and_then(Cluster::on_busybox_unless_long) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
