@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::leftovers::Leftovers;
 use towline_end_to_end::moments::{Moments, kills};
 use towline_end_to_end::run::wait_for;
@@ -42,7 +43,11 @@ fn leaves_nothing_behind(isolation: usize) {
     };
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     // The process driver mounts the local image on this machine, which is one more thing to leak.
-    let cluster = match if isolation == "vm" { cluster.on_busybox() } else { Ok(cluster) } {
+    let cluster = match if isolation == "vm" {
+        cluster.on_busybox()
+    } else {
+        cluster.on_busybox_unless_long()
+    } {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -119,7 +124,7 @@ impl<'c> Soak<'c> {
         let running = self.cluster.tow(arguments);
         for victim in victims {
             // Creation takes seconds; the rest is done in a moment.
-            let bound = if arguments[0] == "create" { 4000 } else { 800 };
+            let bound = if arguments[0] == "create" { short_or_long(1500, 4000) } else { 800 };
             self.moments.pause(Duration::from_millis(bound));
             if let Some(process) = self.cluster.find(victim) {
                 process.kill();
