@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, Finished, skipped};
 
@@ -28,10 +29,12 @@ fn claim(cluster: &Cluster, prefix: &str) -> String {
     let until = Instant::now() + READY_MAX;
     for number in 0.. {
         let name = format!("{prefix}{number}");
-        let create = ["create", "--no-sync", "--name", &name, "--image", "local"];
+        let create = ["create", "--no-sync", "--name", &name];
         // Two of them, and a copy, on a small machine.
-        let shape = ["--memory", "384MiB", "--disk", "2GiB"];
-        cluster.tow(create.into_iter().chain(shape)).finish(CREATE_MAX).ok();
+        let shape: &[&str] =
+            short_or_long(&["--cpus", "1", "--memory", "256MiB"][..], &["--memory", "384MiB"][..]);
+        let disk = ["--disk", "2GiB"];
+        cluster.tow(create.iter().chain(shape).chain(&disk)).finish(CREATE_MAX).ok();
         if cluster.inspect(&name)["start"] == "ready" {
             return name;
         }
@@ -55,6 +58,10 @@ fn vm_that_waited_becomes_a_sandbox_like_any_other() {
     };
     cluster.configure_node("ready_guests = 1\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    let cluster = match cluster.on_busybox_unless_long() {
+        Ok(cluster) => cluster,
+        Err(why) => skipped!("{why}"),
+    };
     let first = claim(&cluster, "first");
     let second = claim(&cluster, "second");
     let draws = [&first, &second].map(|name| exec(&cluster, name, DRAWS).out());
@@ -64,7 +71,7 @@ fn vm_that_waited_becomes_a_sandbox_like_any_other() {
     assert_eq!((draws[0].lines().count(), draws[1].lines().count()), (5, 5));
 
     // It outlives its node agent, and keeps its disk over a stop.
-    exec(&cluster, &first, "echo kept > /var/tmp/kept; sync");
+    exec(&cluster, &first, "mkdir -p /var/tmp; echo kept > /var/tmp/kept; sync");
     cluster.process(&["towline-node-agent"]).kill();
     assert_eq!(exec(&cluster, &first, "cat /var/tmp/kept").out(), "kept");
     cluster.tow(["stop", &first]).finish(SHORT).ok();
@@ -73,7 +80,7 @@ fn vm_that_waited_becomes_a_sandbox_like_any_other() {
     assert_eq!(exec(&cluster, &first, "cat /var/tmp/kept").out(), "kept");
 
     // It is halted, goes on, and is copied.
-    exec(&cluster, &second, "echo too > /var/tmp/kept");
+    exec(&cluster, &second, "mkdir -p /var/tmp; echo too > /var/tmp/kept");
     cluster.tow(["pause", &second]).finish(SHORT).ok();
     cluster.tow(["resume", &second]).finish(SHORT).ok();
     cluster.tow(["fork", "-n", "1", &second]).finish(BOOT).ok();
