@@ -13,8 +13,8 @@ const TEMPLATE_MAX: Duration = Duration::from_secs(300);
 
 /// How a new sandbox of this name was started.
 fn start(cluster: &Cluster, name: &str) -> String {
-    let run = ["run", "--no-sync", "--name", name, "--image", "local", "--memory", "384MiB", "--"];
-    let said = cluster.tow(run.into_iter().chain(["echo", "said"])).finish(BOOT).ok();
+    let run = ["run", "--no-sync", "--name", name, "--cpus", "1", "--memory", "256MiB", "--"];
+    let said = cluster.tow(run.into_iter().chain(["sh", "-c", "echo said"])).finish(BOOT).ok();
     assert_eq!(said.out(), "said");
     let start = cluster.inspect(name)["start"].as_str().unwrap().to_owned();
     cluster.tow(["rm", name]).finish(SHORT).ok();
@@ -23,7 +23,7 @@ fn start(cluster: &Cluster, name: &str) -> String {
 
 #[test]
 fn a_later_sandbox_of_the_same_shape_starts_warm_unless_that_is_off() {
-    let cluster = match Cluster::up() {
+    let cluster = match Cluster::up().and_then(Cluster::on_busybox_unless_long) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
@@ -36,5 +36,6 @@ fn a_later_sandbox_of_the_same_shape_starts_warm_unless_that_is_off() {
     }
     let booting = Cluster::prepare().unwrap().with("TOWLINE_WARM", "off");
     booting.tow(["up", "--detach"]).finish(BOOT).ok();
+    let booting = booting.on_busybox_unless_long().unwrap();
     assert_eq!(start(&booting, "box"), "cold");
 }
