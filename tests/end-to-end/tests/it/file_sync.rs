@@ -17,7 +17,7 @@ impl Project {
     /// A folder with these files, each holding `old`, and its sandbox `box`.
     fn new(files: &[&str]) -> Result<Self, String> {
         let busybox = Busybox::find()?;
-        let cluster = Cluster::prepare()?.allowing("process");
+        let cluster = Cluster::prepare()?.allowing("process").with("TOWLINE_WARM", "off");
         cluster.configure_node("");
         cluster.tow(["up", "--detach"]).finish(BOOT).ok();
         busybox.import(&cluster);

@@ -18,7 +18,7 @@ fn a_small_node_is_shared_out() {
         Err(why) => skipped!("{why}"),
     };
     let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process"),
+        Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off"),
         Err(why) => skipped!("{why}"),
     };
     cluster.configure_node(NODE);
