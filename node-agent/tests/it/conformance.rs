@@ -37,7 +37,7 @@ use towline_proto::v1::{
 fn qemu_keeps_to_what_every_driver_does() {
     run_async(async {
         let Some(driver) = qemu().await else { return };
-        conforms(&driver).await;
+        conforms(&driver, Checks::All).await;
     });
 }
 
@@ -45,7 +45,7 @@ fn qemu_keeps_to_what_every_driver_does() {
 fn cloud_hypervisor_keeps_to_what_every_driver_does() {
     run_async(async {
         let Some(driver) = cloud_hypervisor().await else { return };
-        conforms(&driver).await;
+        conforms(&driver, Checks::All).await;
     });
 }
 
@@ -53,23 +53,35 @@ fn cloud_hypervisor_keeps_to_what_every_driver_does() {
 fn process_keeps_to_what_every_driver_does() {
     run_async(async {
         let Some(driver) = process() else { return };
-        conforms(&driver).await;
+        conforms(&driver, Checks::All).await;
     });
 }
 
-pub(crate) async fn conforms(driver: &dyn Hypervisor) {
+/// The part of the suite to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Checks {
+    All,
+    /// Only the checks that depend on how the VMM was started.
+    Lifecycle,
+}
+
+pub(crate) async fn conforms(driver: &dyn Hypervisor, checks: Checks) {
     let (_guard, dir) = vm_dir();
     let Some(mut guest) = Guest::boot(driver, &dir).await else { return };
     guest.check_host_side();
     guest.check_commands().await;
-    guest.check_terminal().await;
-    guest.check_isolation().await;
-    guest.check_hostile_root().await;
-    guest.check_fork_bomb().await;
-    guest.check_out_of_memory().await;
-    guest.check_full_disk().await;
+    if checks == Checks::All {
+        guest.check_terminal().await;
+        guest.check_isolation().await;
+        guest.check_hostile_root().await;
+        guest.check_fork_bomb().await;
+        guest.check_out_of_memory().await;
+        guest.check_full_disk().await;
+    }
     guest = guest.check_adoption(driver).await;
-    guest.check_reboot_inside().await;
+    if checks == Checks::All {
+        guest.check_reboot_inside().await;
+    }
     guest.check_shutdown().await;
     assert!(driver.adopt(&dir).unwrap().is_none(), "what has ended is not found");
     let again = Guest::boot(driver, &dir).await.expect("it boots again");

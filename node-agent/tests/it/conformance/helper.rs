@@ -15,7 +15,8 @@ use towline_node_agent::hypervisor::{Hypervisor, Starter};
 use towline_node_helper::client::Helper;
 
 use super::guest::{BOOT_MAX, Guest, cache_dir, config, guest_agent, run_async, spec, vm_dir};
-use super::{conforms, fork, warm};
+use super::{Checks, conforms, fork, warm};
+use crate::form::short_or_long;
 
 const UIDS_FIRST: u32 = 0x7001_0000;
 const UIDS: u32 = 16;
@@ -94,7 +95,7 @@ fn qemu_of_another_user_keeps_to_what_every_driver_does() {
     run_async(async {
         let Some((_helper, starter)) = OwnHelper::start() else { return };
         let Some(driver) = qemu(starter, None).await else { return };
-        conforms(&driver).await;
+        conforms(&driver, short_or_long(Checks::Lifecycle, Checks::All)).await;
     });
 }
 
