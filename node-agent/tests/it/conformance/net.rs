@@ -15,9 +15,12 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter, Incoming, MuxDriver, MuxRecv, MuxSend};
 
 use crate::conformance::guest::{Guest, cloud_hypervisor, process, qemu, run_async, vm_dir};
+use crate::form::short_or_long;
 
-/// What the guest sends: `seq 1 LINES`, some 50 MB.
-const LINES: u32 = 6_500_000;
+/// Returns the number of lines that the guest sends: about 3 MB, or 50 MB in the long form.
+fn lines() -> u32 {
+    short_or_long(450_000, 6_500_000)
+}
 
 type Notes = Arc<Mutex<Vec<EgressOpen>>>;
 
@@ -103,10 +106,11 @@ impl Guest {
     }
 
     async fn check_bytes(&self) {
+        let lines = lines();
         // Up, half-closed, and the node's digest of it back.
         let script = format!(
             r#"socket(S, 2, 1, 6) or die; connect(S, pack("SnC4x8", 2, 9, 203, 0, 113, 9)) or die $!;
-            open(F, "seq 1 {LINES} |"); while (sysread(F, my $b, 65536)) {{
+            open(F, "seq 1 {lines} |"); while (sysread(F, my $b, 65536)) {{
                 my $o = 0; while ($o < length $b) {{ $o += syswrite(S, $b, length($b) - $o, $o) or die $! }}
             }}
             shutdown(S, 1); while (sysread(S, my $b, 100)) {{ print $b }}"#
@@ -209,5 +213,5 @@ async fn serve_egress(
 
 /// What `seq 1 LINES` writes.
 fn numbers() -> Vec<u8> {
-    (1..=LINES).flat_map(|number| format!("{number}\n").into_bytes()).collect()
+    (1..=lines()).flat_map(|number| format!("{number}\n").into_bytes()).collect()
 }
