@@ -18,6 +18,7 @@ use super::guest::{
     BOOT_MAX, Guest, Machine, SECRET, cloud_hypervisor, frame, layer, message, process, qemu,
     run_async, spec, start, to_the_end, vm_dir,
 };
+use crate::form::short_or_long;
 
 /// A line each of what no two guests may share.
 const DRAW: &str = "cat /proc/sys/kernel/random/uuid /etc/machine-id /etc/hostname; uname -n; \
@@ -75,7 +76,7 @@ async fn check_pause(guest: &Guest) {
 /// The node agent dies while it is halted and has more to say; the next one lets it go on and reaches
 /// it, whichever it does first.
 async fn check_node_agent_gone(mut guest: Guest) -> Guest {
-    for round in 0..4 {
+    for round in 0..short_or_long(2, 4) {
         let (mut reader, _writer) = guest.open(start(&["seq", "100000"])).await;
         let _started: ExecStarted = message(&mut reader, FrameKind::Started).await;
         guest.vm.pause().await.unwrap();
