@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::form::short_or_long;
 use crate::vm_support::{BOOT_MAX, SECRET, cache_dir, config, driver, run_async, vm_dir};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use towline_node_agent::disks;
@@ -125,7 +126,7 @@ fn vm_boots_says_hello_and_carries_bytes() {
         times.sort();
         println!("echo of 16 bytes on a new stream: p50 {:?}, worst {:?}", times[25], times[49]);
         tokio::join!(echo(&link.handle, 300_000), echo(&link.handle, 1_000_000));
-        let mib = 64;
+        let mib = short_or_long(8, 64);
         let (there, back) =
             (sink(&link.handle, mib << 20).await, make(&link.handle, mib << 20).await);
         let rate = |time: Duration| (mib << 20) as f64 / 1e6 / time.as_secs_f64();
@@ -195,7 +196,7 @@ fn vm_outlives_a_kill_of_whoever_started_it_and_is_taken_over() {
     run_async(async {
         let Some(driver) = driver().await else { return };
         let (_guard, dir) = vm_dir();
-        let rounds = 6;
+        let rounds = short_or_long(2, 6);
         for round in 0..rounds {
             let mut child = Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "vm_boot::vm_child_that_plays_the_node_agent", "--nocapture"])
