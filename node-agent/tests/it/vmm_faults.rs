@@ -13,6 +13,8 @@ use towline_node_agent::hypervisor::{
 };
 use towline_node_agent::kernel::Kernel;
 
+use crate::form::short_or_long;
+
 /// The orders of a start, in their order.
 const ORDERS: [&str; 3] = ["vmm.ping", "vm.create", "vm.boot"];
 
@@ -122,9 +124,11 @@ async fn after_a_fault_it_is_told_nothing_more_and_killed() {
 
 #[tokio::test]
 async fn one_that_hangs_is_given_up_and_killed() {
-    let hang = async |order| start(&format!("hang.{order}")).await;
-    let (ping, create, boot) = tokio::join!(hang(ORDERS[0]), hang(ORDERS[1]), hang(ORDERS[2]));
-    for (number, (error, told)) in [ping, create, boot].into_iter().enumerate() {
+    let hang = |order| async move { start(&format!("hang.{order}")).await };
+    // The timeouts are real: 30 s for `vm.create` and 60 s for `vm.boot`.
+    let hung = ORDERS.into_iter().take(short_or_long(2, 3)).map(hang);
+    let results = futures_util::future::join_all(hung).await;
+    for (number, (error, told)) in results.into_iter().enumerate() {
         assert_eq!(told, ORDERS[..=number], "{error}");
         assert!(error.contains("no answer within") && error.contains(ORDERS[number]), "{error}");
     }
