@@ -16,9 +16,9 @@ use towline_link::identity::Role as LinkRole;
 use towline_link::peer::Peer;
 use towline_link::status::RpcError;
 
-use crate::arriving::Arriving;
 use crate::driver::Handle;
 use crate::keys::Keys;
+use crate::snapshot_receiver::Arriving;
 
 /// When to try again what is refused for now.
 const RETRY_AFTER: Duration = Duration::from_millis(200);

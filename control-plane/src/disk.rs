@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
 use rustix::fs::{FlockOperation, flock};
-use towline_control_core::wal::{Disk, DiskError, SEGMENT_BYTES};
+use towline_control_core::raft::wal::{Disk, DiskError, SEGMENT_BYTES};
 
 /// Bytes of a new file between two syncs.
 const PIECE: usize = 1 << 20;
@@ -206,7 +206,7 @@ fn failed(what: &'static str, name: &str, error: &io::Error) -> DiskError {
 
 #[cfg(test)]
 mod tests {
-    use towline_control_core::wal::Wal;
+    use towline_control_core::raft::wal::Wal;
     use towline_proto::v1::{LogEntry, WalRecord};
 
     use super::*;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot, watch};
 use towline_control_core::{
-    Answer, Caller, ControlPlane, Effect, Figures, Input, Now, Refusal, Request, RequestId,
+    Answer, Caller, ControlPlane, Effect, Input, Metrics, Now, Refusal, Request, RequestId,
     SessionId, WatchId,
 };
 use towline_link::identity::Identity;
@@ -73,7 +73,7 @@ enum Message {
     Open(Box<v1::RegisterNode>, oneshot::Sender<(SessionId, Directives)>),
     Report(Input),
     Hello(v1::CarryHello),
-    Figures(oneshot::Sender<Figures>),
+    Metrics(oneshot::Sender<Metrics>),
     Time(oneshot::Sender<u64>),
 }
 
@@ -105,7 +105,7 @@ impl Handle {
     async fn ask(&self, caller: Caller, request: Request) -> Result<Answer, tonic::Status> {
         let (reply, answer) = oneshot::channel();
         let makes = matches!(request, Request::CreateSandbox(_));
-        let most = if makes { ROOM_MAX } else { ANSWER_MAX };
+        let most = if makes { PREEMPTION_TIMEOUT } else { REQUEST_TIMEOUT };
         // Who only looks has nothing done.
         let looks = matches!(request, Request::GetSandbox(_));
         let traceparent = if looks { String::new() } else { trace::traceparent() };
@@ -206,16 +206,16 @@ impl Handle {
             self.send(Message::Time(reply)).await?;
             time.await.map_err(|_| stopping())
         };
-        let time = tokio::time::timeout(ANSWER_MAX, ask).await.map_err(|_| {
+        let time = tokio::time::timeout(REQUEST_TIMEOUT, ask).await.map_err(|_| {
             tonic::Status::unavailable("this member does not get on: try again, or ask another one")
         })??;
         Ok(SystemTime::now().min(UNIX_EPOCH + Duration::from_millis(time)))
     }
 
     /// What operators watch, as this member sees it now.
-    pub async fn figures(&self) -> Result<Figures, tonic::Status> {
+    pub async fn figures(&self) -> Result<Metrics, tonic::Status> {
         let (reply, figures) = oneshot::channel();
-        self.send(Message::Figures(reply)).await?;
+        self.send(Message::Metrics(reply)).await?;
         figures.await.map_err(|_| stopping())
     }
 
@@ -255,9 +255,9 @@ impl Handle {
 }
 
 /// Longest wait for an answer. Longer than raft's own bounds, which say more.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same for a new sandbox: others may have to stop for it first, and the core bounds that.
-const ROOM_MAX: Duration = Duration::from_secs(90);
+const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn stopping() -> tonic::Status {
     tonic::Status::unavailable("the control plane is stopping: try again when it is back")
@@ -471,8 +471,8 @@ impl Driver {
                 self.sessions.insert(id, sender);
                 inputs.push(Input::OpenSession(id, *node));
             }
-            Message::Figures(reply) => {
-                let figures = self.core.figures();
+            Message::Metrics(reply) => {
+                let figures = self.core.metrics();
                 tokio::task::spawn_blocking(move || drop(reply.send(figures.count())));
             }
             Message::Time(reply) => {

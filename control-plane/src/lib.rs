@@ -4,7 +4,6 @@
 //! every decision (the core) and how bytes are carried (`towline-link`).
 
 mod api;
-mod arriving;
 pub mod bootstrap;
 pub mod config;
 pub mod disk;
@@ -17,6 +16,7 @@ pub mod offline;
 pub mod peers;
 pub mod recovery;
 mod serve;
+mod snapshot_receiver;
 mod traces;
 
 pub use config::Config;

@@ -6,8 +6,8 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use towline_control_core::snapshot::Unencoded;
-use towline_control_core::wal::{Disk, DiskError, Wal, WalError, write_snapshot};
+use towline_control_core::raft::snapshot::Unencoded;
+use towline_control_core::raft::wal::{Disk, DiskError, Wal, WalError, write_snapshot};
 use towline_link::metrics::Histogram;
 use towline_proto::v1::{HardState, LogEntry, SnapshotRecord, WalRecord};
 

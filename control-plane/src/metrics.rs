@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::net::TcpListener;
-use towline_control_core::{Figures, Resources};
+use towline_control_core::{Metrics, Resources};
 use towline_link::metrics::{self, Condition, Histogram, Outcomes, histogram, resources};
 use towline_proto::v1;
 
@@ -51,7 +51,7 @@ async fn condition(core: &Handle) -> Result<Condition, String> {
     Ok(Condition { unwell, figures: named(&figures, core.durations()) })
 }
 
-fn named(figures: &Figures, durations: &Durations) -> metrics::Figures {
+fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
     let mut all = metrics::Figures::default();
     all.one("leader", "Whether this member leads", figures.leads.into());
     all.one("raft_term", "Raft's term", figures.term);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use towline_control_core::wal::{Disk, DiskError, Wal};
+use towline_control_core::raft::wal::{Disk, DiskError, Wal};
 use towline_control_core::{Recovered, State, command, invariants, snapshot};
 use towline_proto::v1::{Command, LogEntry, MembershipChange, command::What};
 

@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 
 use crate::driver::Handle;
 use crate::join;
-use snapshots::{SNAPSHOT_MAX, Snapshots};
+use snapshots::{SNAPSHOT_TIMEOUT, Snapshots};
 
 /// Messages that wait for one member's connection.
 const QUEUE_MAX: usize = 1024;
@@ -43,7 +43,7 @@ enum CarryError {
     Transport(#[from] RpcTransportError),
     #[error("{0}")]
     Status(#[from] tonic::Status),
-    #[error("no end within {} s", SNAPSHOT_MAX.as_secs())]
+    #[error("no end within {} s", SNAPSHOT_TIMEOUT.as_secs())]
     TooLong(#[from] tokio::time::error::Elapsed),
 }
 

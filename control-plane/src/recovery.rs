@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use towline_control_core::command::VERSION;
-use towline_control_core::wal::Wal;
+use towline_control_core::raft::command::VERSION;
+use towline_control_core::raft::wal::Wal;
 use towline_control_core::{Recovered, snapshot};
 use towline_link::authority::write_private;
 use towline_proto::v1::{ConfState, HardState, MemberRecord, SnapshotRecord, WalRecord};
@@ -26,7 +26,7 @@ const RECOVERED_FILE: &str = "recovered.toml";
 const NEW_LOG: &str = "log.new";
 /// How often a log is looked at that is being written, and the pause before the next look.
 const LOOKS_MAX: usize = 20;
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Entries that are written at once.
 const PIECE: usize = 64;
 
@@ -54,7 +54,7 @@ fn read_while_written(log: &Path, member: u64) -> Result<Recovered> {
         match Wal::open(ReadOnly(log.to_owned()), member) {
             Ok((_, recovered)) => return Ok(recovered),
             Err(error) if looks == LOOKS_MAX => return Err(error).context("reading the log"),
-            Err(_) => std::thread::sleep(LOOK_AGAIN),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
         looks += 1;
     }

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
-use towline_control_core::wal::Wal;
+use towline_control_core::raft::wal::Wal;
 use towline_control_core::{Config as CoreConfig, ControlPlane};
 use towline_link::rpc::{self, Listener, Routes};
 use towline_link::tls::{ALPN_H2, CertStore, ClientAuth, server_config};
@@ -20,7 +20,6 @@ use tracing::{info, warn};
 
 use crate::api::Service;
 use crate::api::revoked::Door;
-use crate::arriving::Arriving;
 use crate::config::Config;
 use crate::disk::{FileDisk, lock};
 use crate::driver::{Driver, Handle};
@@ -29,6 +28,7 @@ use crate::keys::{Keys, random};
 use crate::log_store::LogStore;
 use crate::metrics::{self, Durations};
 use crate::peers::{Own, Peers};
+use crate::snapshot_receiver::Arriving;
 use crate::{bootstrap, recovery};
 
 /// Holds the listen address of the latest start, in the data directory.
@@ -40,7 +40,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(300);
 /// How often to see whether a snapshot that broke off is still sent.
 const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 /// Calls under way have so long to end when the process stops.
-const DRAIN_MAX: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A control plane that runs.
 #[derive(Debug)]
@@ -185,7 +185,7 @@ async fn serve(listener: Listener, routes: Routes, stopped: watch::Receiver<bool
     let serving = rpc::serve(listener, routes, until(stopped.clone()));
     let too_long = async {
         until(stopped).await;
-        tokio::time::sleep(DRAIN_MAX).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
     tokio::select! {
         served = serving => served.context("serving"),

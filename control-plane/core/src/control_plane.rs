@@ -4,56 +4,44 @@
 //! nothing is left to do. Left out: IO of any kind. The invariant: callers and nodes hear only of
 //! what is committed and applied.
 
-mod access;
 mod apply;
-mod authorization;
-mod creating;
-mod draining;
-mod enrollment;
-mod images;
-mod members;
-mod preempting;
-mod questions;
-mod replacing;
-mod requests;
-mod upgrading;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Command, command::What, node_directive::Directive};
 
-use crate::admission::check_spec;
-use crate::clocks::Clocks;
-use crate::command::{
+use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, WatchId};
+use crate::planted::{Planted, is_planted};
+use crate::raft::clocks::Clocks;
+use crate::raft::command::{
     self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, UNANSWERED, internal,
     is_unanswered,
 };
-use crate::fragmentation::Demand;
-use crate::holding;
-use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, WatchId};
-use crate::liveness::{LEASE_MS, Liveness};
-use crate::overview::Overview;
-use crate::placement::{Placement, View, Want, place, room_for};
-use crate::planted::{Planted, is_planted};
-use crate::proposals::{Proposals, Waiter};
+use crate::raft::proposals::{Proposals, Waiter};
+use crate::raft::replica::{Replica, Start};
+use crate::raft::snapshot;
 use crate::random::{IdSource, mix};
-use crate::ranking::Ranking;
-use crate::reconcile::{Sessions, directive, must_reset};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::replica::{Replica, Start};
-use crate::snapshot;
+use crate::requests::admission::check_spec;
+use crate::requests::follower_reads::FollowerReads;
+use crate::scheduler::fragmentation::Demand;
+use crate::scheduler::image_placement;
+use crate::scheduler::liveness::{LEASE_MS, Liveness};
+use crate::scheduler::placement::{Placement, View, Want, place, room_for};
+use crate::scheduler::preempt::Expectant;
+use crate::scheduler::ranking::Ranking;
 use crate::state::State;
-use crate::watch::Watches;
-use preempting::Expectant;
-use questions::Questions;
+use crate::watch::node_sessions::{Sessions, directive, must_reset};
+use crate::watch::sandbox::Watches;
+use crate::watch::watch_cache::WatchCache;
 
 /// Entries of the log that are kept behind a snapshot for slow members.
 const TAIL_ENTRIES: u64 = 5000;
 /// A snapshot is due after so many bytes of entries, whatever their number.
 const SNAPSHOT_BYTES: usize = 16 << 20;
 /// Ticks after which a read that raft dropped is asked again, and is given up.
-const READ_AGAIN_TICKS: u64 = 3;
+pub(crate) const READ_AGAIN_TICKS: u64 = 3;
 const READ_GIVE_UP_TICKS: u64 = 50;
 /// Ticks between two entries that only bring time forward.
 const ADVANCE_TICKS: u64 = 600;
@@ -95,45 +83,45 @@ pub struct Recovered {
 /// One member of the control plane.
 #[derive(Debug)]
 pub struct ControlPlane {
-    config: Config,
-    now: Now,
+    pub(crate) config: Config,
+    pub(crate) now: Now,
     clocks: Clocks,
-    ticks: u64,
-    replica: Replica,
-    state: State,
-    applied: u64,
+    pub(crate) ticks: u64,
+    pub(crate) replica: Replica,
+    pub(crate) state: State,
+    pub(crate) applied: u64,
     ids: IdSource,
-    pending: Vec<(Waiter, Command)>,
-    proposals: Proposals,
+    pub(crate) pending: Vec<(Waiter, Command)>,
+    pub(crate) proposals: Proposals,
     ranking: Ranking,
-    demand: Demand,
-    reads: Reads,
+    pub(crate) demand: Demand,
+    pub(crate) reads: Reads,
     /// Those that this member answers though another may lead.
-    questions: Questions,
-    sessions: Sessions,
+    pub(crate) follower_reads: FollowerReads,
+    pub(crate) sessions: Sessions,
     watches: Watches,
-    overview: Overview,
+    watch_cache: WatchCache,
     /// Images or nodes changed since it was last thought about which lie where.
     images_moved: bool,
     /// Nodes that have an image, by its manifest digest.
-    near: BTreeMap<String, Vec<NodeId>>,
+    pub(crate) near: BTreeMap<String, Vec<NodeId>>,
     /// Nodes whose labels were left out, as not all members know labels.
-    unlabelled: BTreeSet<String>,
-    liveness: Liveness,
+    pub(crate) unlabelled: BTreeSet<String>,
+    pub(crate) liveness: Liveness,
     /// By the node that they leave: sandboxes that are being placed anew.
-    replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
+    pub(crate) replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
     /// Creations for which others make room.
-    waiting: Vec<Expectant>,
+    pub(crate) waiting: Vec<Expectant>,
     /// With the drain's number: sandboxes whose leave was proposed.
-    leaving: BTreeMap<SandboxId, u64>,
+    pub(crate) leaving: BTreeMap<SandboxId, u64>,
     /// Some node was drained at the last look, or nodes have changed since.
-    may_drain: bool,
+    pub(crate) may_drain: bool,
     led: bool,
     /// It leads and has applied an entry of its own term, so its state holds all that was ever
     /// acknowledged. Before that it must not decide on it.
-    ready: bool,
+    pub(crate) ready: bool,
     /// Requests that came before it was.
-    early: Vec<(RequestId, Caller, Request)>,
+    pub(crate) early: Vec<(RequestId, Caller, Request)>,
     init_proposed: bool,
     advanced_at: u64,
     /// The expiry for which time was asked to go forward, and when.
@@ -144,23 +132,23 @@ pub struct ControlPlane {
     /// Index of the newest snapshot on disk.
     saved: u64,
     /// Index of the last change of the group that this leader asked for.
-    changing: u64,
+    pub(crate) changing: u64,
     /// The members that the driver was told of.
-    members_told: Vec<v1::MemberRecord>,
+    pub(crate) members_told: Vec<v1::MemberRecord>,
     /// Somebody was shut out, and nobody was told yet.
-    revoked_untold: bool,
+    pub(crate) revoked_untold: bool,
     halted: bool,
 }
 
 /// Questions that wait until it is known that this member still leads.
 #[derive(Debug, Default)]
-struct Reads {
-    fresh: Vec<Read>,
+pub(crate) struct Reads {
+    pub(crate) fresh: Vec<Read>,
     /// Heartbeats that came since the last tick, which asks for all of them at once.
     beats: Vec<(SessionId, v1::Heartbeat)>,
     asked: Vec<ReadRound>,
     /// Of the newest question to raft: by it the answer is known.
-    context: u64,
+    pub(crate) context: u64,
 }
 
 #[derive(Debug)]
@@ -174,7 +162,7 @@ struct ReadRound {
 }
 
 #[derive(Debug)]
-enum Read {
+pub(crate) enum Read {
     Request(RequestId, Caller, Box<Request>),
     Watch(WatchId, Caller, v1::GetSandboxRequest),
     WatchAll(WatchId, Caller, u64),
@@ -207,8 +195,8 @@ impl ControlPlane {
         })?;
         let ids = IdSource::new(config.seed);
         let reads = Reads { context: first_context(&config), ..Reads::default() };
-        let mut overview = Overview::default();
-        overview.restart(state.revision);
+        let mut watch_cache = WatchCache::default();
+        watch_cache.restart(state.revision);
         Ok(Self {
             config,
             now: Now::default(),
@@ -223,10 +211,10 @@ impl ControlPlane {
             ranking: Ranking::default(),
             demand: Demand::default(),
             reads,
-            questions: Questions::default(),
+            follower_reads: FollowerReads::default(),
             sessions: Sessions::default(),
             watches: Watches::default(),
-            overview,
+            watch_cache,
             images_moved: true,
             near: BTreeMap::new(),
             unlabelled: BTreeSet::new(),
@@ -349,12 +337,12 @@ impl ControlPlane {
             },
             Input::Unwatch(id) => {
                 self.watches.remove(id);
-                self.overview.remove(id);
+                self.watch_cache.remove(id);
             }
         }
     }
 
-    fn not_leading(&self) -> Option<Refusal> {
+    pub(crate) fn not_leading(&self) -> Option<Refusal> {
         if self.replica.leads() {
             return None;
         }
@@ -392,8 +380,8 @@ impl ControlPlane {
         self.note_versions();
         self.label_again(effects);
         if self.ticks.is_multiple_of(HOLD_TICKS) && std::mem::take(&mut self.images_moved) {
-            let holders = holding::holders(&self.state);
-            self.near = holding::by_digest(&holders);
+            let holders = image_placement::holders(&self.state);
+            self.near = image_placement::by_digest(&holders);
             effects.extend(self.sessions.hold(&holders));
         }
         self.arrange_members();
@@ -504,7 +492,7 @@ impl ControlPlane {
     }
 
     /// The node for a new sandbox, if one has room beside all that is on its way.
-    fn find_room(&mut self, want: &Want) -> Option<Placement> {
+    pub(crate) fn find_room(&mut self, want: &Want) -> Option<Placement> {
         self.note_changed_nodes();
         let (nodes, in_flight) = (&self.state.nodes, self.proposals.reserved());
         let view = View { nodes, in_flight, demand: &self.demand };
@@ -523,17 +511,17 @@ impl ControlPlane {
     }
 
     /// Nodes that have the image of this manifest digest.
-    fn near(&self, digest: &str) -> Vec<NodeId> {
+    pub(crate) fn near(&self, digest: &str) -> Vec<NodeId> {
         self.near.get(digest).cloned().unwrap_or_default()
     }
 
-    fn view(&self) -> View<'_> {
+    pub(crate) fn view(&self) -> View<'_> {
         let in_flight = self.proposals.reserved();
         View { nodes: &self.state.nodes, in_flight, demand: &self.demand }
     }
 
     /// Why there is none, from a look at all nodes.
-    fn no_room(&self, want: &Want) -> Refusal {
+    pub(crate) fn no_room(&self, want: &Want) -> Refusal {
         let refusal = place(self.view(), want).err();
         refusal.unwrap_or_else(|| Refusal::unavailable("room was found late: try again"))
     }
@@ -544,12 +532,12 @@ impl ControlPlane {
         changed.into_iter().chain(reserved).for_each(|node| self.ranking.note(node));
     }
 
-    fn new_id(&mut self) -> [u8; 16] {
+    pub(crate) fn new_id(&mut self) -> [u8; 16] {
         *towline_proto::ids::SandboxId::from_parts(self.time_ms(), self.ids.next()).as_bytes()
     }
 
     /// What time it is for the cluster. It never goes back, and no single clock decides it.
-    fn time_ms(&self) -> u64 {
+    pub(crate) fn time_ms(&self) -> u64 {
         let unix_ms = match is_planted(Planted::ClockTrusted) {
             true => self.now.unix_ms,
             false => self.clocks.time_ms(self.config.member, self.replica.voters(), self.now),
@@ -688,7 +676,7 @@ impl ControlPlane {
         effects.extend(self.end_waiting(&lost));
         effects.extend(self.sessions.end_all(&lost));
         effects.extend(self.watches.end_all(&lost));
-        effects.extend(self.overview.end_all(&lost));
+        effects.extend(self.watch_cache.end_all(&lost));
         self.proposals = Proposals::default();
         self.ranking = Ranking::default();
         self.init_proposed = false;

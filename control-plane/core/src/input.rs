@@ -3,8 +3,8 @@
 use towline_proto::ids::TokenId;
 use towline_proto::v1;
 
+use crate::raft::snapshot::Unencoded;
 use crate::refusal::Refusal;
-use crate::snapshot::Unencoded;
 
 /// The driver's clocks, read once per input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

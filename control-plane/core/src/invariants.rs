@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::NodeId;
 use towline_proto::v1::Desired;
 
-use crate::resources::Resources;
+use crate::scheduler::resources::Resources;
 use crate::state::State;
 use crate::state::draining::{drain_of, held_there, leaves_for};
 use crate::state::nodes::{ceiling_of, limits_of, reserved_of};

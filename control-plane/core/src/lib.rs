@@ -9,41 +9,28 @@
 //! Left to the driver: disk, sockets, clocks, randomness (it gives a seed). The invariant: nothing
 //! is answered or told to a node before the log entry that decided it is committed.
 
-pub mod command;
-pub mod fragmentation;
-pub mod gpus;
 pub mod input;
 pub mod invariants;
-pub mod placement;
 pub mod planted;
-pub mod ranking;
+pub mod raft;
 pub mod refusal;
-pub mod resources;
-pub mod snapshot;
+pub mod scheduler;
 pub mod state;
-pub mod wal;
 
-mod admission;
-mod clocks;
+#[doc(hidden)]
+mod compat;
 mod control_plane;
-mod figures;
-mod holding;
-mod liveness;
-mod membership;
-mod names;
-mod overview;
-mod proposals;
+mod metrics;
 mod random;
-mod reads;
-mod reconcile;
-mod replica;
-mod storage;
+mod requests;
 mod versions;
 mod watch;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use control_plane::{Config, ControlPlane, Recovered};
-pub use figures::{Figures, Uncounted};
 pub use input::{Answer, Caller, Effect, Input, Now, Request, RequestId, Role, SessionId, WatchId};
+pub use metrics::{Metrics, MetricsSnapshot};
 pub use refusal::{Refusal, RefusalKind};
-pub use resources::Resources;
+pub use scheduler::resources::Resources;
 pub use state::State;

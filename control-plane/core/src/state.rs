@@ -29,6 +29,8 @@ use std::collections::BTreeSet;
 use towline_proto::ids::{NodeId, SandboxId, TokenId};
 use towline_proto::v1::{self, Command, CommandBatch, command::What};
 
+#[doc(hidden)]
+pub use crate::compat::Done;
 use crate::refusal::{Refusal, RefusalKind};
 
 /// All that is replicated.
@@ -62,7 +64,7 @@ pub struct State {
 
 /// What one command did.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Done {
+pub enum ApplyResult {
     /// The sandbox after it.
     Sandbox(Box<v1::Sandbox>),
     /// What it made together.
@@ -114,7 +116,7 @@ pub struct Changes {
 
 impl State {
     /// Applies one batch: results are in the order of its commands.
-    pub fn apply(&mut self, batch: &CommandBatch) -> (Vec<Result<Done, Refusal>>, Changes) {
+    pub fn apply(&mut self, batch: &CommandBatch) -> (Vec<Result<ApplyResult, Refusal>>, Changes) {
         let mut changes = Changes::default();
         self.now_ms = self.now_ms.max(batch.now_ms);
         self.dedup.expire(self.now_ms);
@@ -126,7 +128,11 @@ impl State {
         (results, changes)
     }
 
-    fn apply_once(&mut self, command: &Command, changes: &mut Changes) -> Result<Done, Refusal> {
+    fn apply_once(
+        &mut self,
+        command: &Command,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
         if let Some(key) = &command.idempotency
             && let Some(earlier) = self.dedup.earlier(key)
         {
@@ -139,7 +145,11 @@ impl State {
         Ok(done)
     }
 
-    fn apply_command(&mut self, command: &Command, changes: &mut Changes) -> Result<Done, Refusal> {
+    fn apply_command(
+        &mut self,
+        command: &Command,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
         match &command.what {
             Some(What::CreateSandbox(create)) => self.create_sandbox(create, changes),
             Some(What::SetDesired(set)) => self.set_desired(set, changes),
@@ -158,12 +168,12 @@ impl State {
                 let id = self.tokens.create(token)?;
                 self.projects.ensure(&token.project, self.now_ms);
                 self.revision += 1;
-                Ok(Done::Token(id))
+                Ok(ApplyResult::Token(id))
             }
             Some(What::RevokeToken(id)) => {
                 self.tokens.revoke(id)?;
                 self.revision += 1;
-                Ok(Done::Nothing)
+                Ok(ApplyResult::Nothing)
             }
             Some(What::UseToken(used)) => self.use_token(used),
             Some(What::RevokeIdentity(revoke)) => self.revoke_identity(revoke, changes),
@@ -181,12 +191,12 @@ impl State {
             Some(What::AddMember(add)) => self.add_member(add),
             Some(What::SetMember(set)) => self.set_member(set),
             Some(What::InitCluster(id)) => self.init_cluster(id),
-            Some(What::AdvanceTime(_)) => Ok(Done::Nothing),
+            Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
             None => Err(Refusal::invalid("an empty command")),
         }
     }
 
-    fn init_cluster(&mut self, id: &str) -> Result<Done, Refusal> {
+    fn init_cluster(&mut self, id: &str) -> Result<ApplyResult, Refusal> {
         if !self.cluster_id.is_empty() && self.cluster_id != id {
             return Err(Refusal::new(
                 RefusalKind::AlreadyExists,
@@ -196,17 +206,17 @@ impl State {
         id.clone_into(&mut self.cluster_id);
         self.projects.ensure(projects::DEFAULT_PROJECT, self.now_ms);
         self.revision += 1;
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
-    fn use_token(&mut self, used: &v1::UseTokenCommand) -> Result<Done, Refusal> {
+    fn use_token(&mut self, used: &v1::UseTokenCommand) -> Result<ApplyResult, Refusal> {
         let (role, project) = self.tokens.use_once(used, self.now_ms)?;
         if matches!(role, v1::TokenRole::User | v1::TokenRole::Operator) {
             self.projects.admit(&used.name, &project);
         }
         self.note_admitted(role, &used.name);
         self.revision += 1;
-        Ok(Done::Admitted { role, project })
+        Ok(ApplyResult::Admitted { role, project })
     }
 
     /// The sandbox as people see it: what its silent node last said of it is `unknown`.
@@ -220,7 +230,7 @@ impl State {
             sandbox.observed.get_or_insert_default().reason =
                 format!("it goes on elsewhere: node `{name}` is drained");
         }
-        if !nodes::is_silent(node) || !sandboxes::is_moving(&sandbox) {
+        if !nodes::is_silent(node) || !sandboxes::is_active(&sandbox) {
             return sandbox;
         }
         let name = node.node.as_ref().map_or("", |node| node.name.as_str());
@@ -247,7 +257,7 @@ pub(crate) fn phase_among(
     let Some(sandbox) = &record.sandbox else { return v1::Phase::Unspecified };
     let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
     let silent = node.and_then(|id| nodes.get(&id)).is_some_and(nodes::is_silent);
-    if silent && sandboxes::is_moving(sandbox) {
+    if silent && sandboxes::is_active(sandbox) {
         return v1::Phase::Unknown;
     }
     sandbox.observed.as_ref().map(v1::Observed::phase).unwrap_or_default()

@@ -9,6 +9,7 @@
 //! `_` needs no newer version than the message that contains it.
 
 mod commands;
+mod negotiation;
 mod records;
 
 pub(crate) use commands::of_command;
@@ -263,7 +264,8 @@ mod tests {
             (SandboxSpec { node_labels: vec!["a=b".into()], timeout_s: 1, ..base() }, 10, 9),
         ];
         for (spec, command, snapshot) in cases {
-            let version = |what| of_command(&crate::command::internal(what)).versions().command;
+            let version =
+                |what| of_command(&crate::raft::command::internal(what)).versions().command;
             let spec = Some(spec);
             let create = v1::CreateSandboxCommand { spec: spec.clone(), ..Default::default() };
             assert_eq!(version(What::CreateSandbox(create.clone())), command, "{spec:?}");

@@ -24,7 +24,7 @@ use crate::keys::{random, unix_ms};
 const CREATE_MAX: usize = 1000;
 
 /// While nothing happens, a watcher of all hears that nothing happens.
-const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Reply<T> = Result<Response<T>, Status>;
 type EventStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + Send>>;
@@ -431,7 +431,7 @@ fn with_bookmarks(
     let start = (VecDeque::from(first), batches, None);
     futures_util::stream::unfold(start, |(mut waiting, mut batches, mut last)| async move {
         while waiting.is_empty() {
-            match tokio::time::timeout(BOOKMARK_EVERY, batches.recv()).await {
+            match tokio::time::timeout(BOOKMARK_INTERVAL, batches.recv()).await {
                 Ok(Some(Ok(events))) => waiting.extend(events),
                 Ok(Some(Err(status))) => return Some((Err(status), (waiting, closed(), None))),
                 Ok(None) if last.is_none() => return None,

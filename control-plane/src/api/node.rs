@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{Stream, StreamExt};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use towline_control_core::gpus::GPUS_MAX;
+use towline_control_core::scheduler::gpus::GPUS_MAX;
 use towline_control_core::{Input, Role, SessionId};
 use towline_link::peer::Peer;
 use towline_link::rpc::NodeUplink;
@@ -22,9 +22,9 @@ type DirectiveStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDirective, Statu
 /// Longest id or model of a GPU.
 const GPU_TEXT_MAX: usize = 64;
 /// A node registers at once, or is not one.
-const REGISTER_MAX: Duration = Duration::from_secs(10);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session that says nothing for so long is over, whatever its connection thinks.
-const SILENCE_MAX: Duration = Duration::from_secs(NODE_LEASE.as_secs() * 3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() * 3);
 
 #[tonic::async_trait]
 impl NodeUplink for Service {
@@ -87,7 +87,7 @@ async fn register(
     reports: &mut Streaming<v1::NodeReport>,
 ) -> Result<v1::RegisterNode, Status> {
     let caller = caller(peer)?;
-    let first = tokio::time::timeout(REGISTER_MAX, reports.message())
+    let first = tokio::time::timeout(REGISTER_TIMEOUT, reports.message())
         .await
         .map_err(|_| Status::deadline_exceeded("the node did not register"))??;
     let Some(v1::NodeReport { report: Some(Report::Register(mut node)) }) = first else {
@@ -134,7 +134,7 @@ fn life(peer: &Peer) -> Duration {
 
 async fn read_reports(core: &Handle, id: SessionId, mut reports: Streaming<v1::NodeReport>) {
     loop {
-        let report = match tokio::time::timeout(SILENCE_MAX, reports.message()).await {
+        let report = match tokio::time::timeout(IDLE_TIMEOUT, reports.message()).await {
             Ok(Ok(Some(report))) => report,
             Ok(Ok(None)) => return debug!(session = id.0, "node closed its session"),
             Ok(Err(error)) => return info!(session = id.0, %error, "node session cut"),

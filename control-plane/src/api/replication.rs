@@ -10,10 +10,10 @@ use towline_proto::v1::{self, carry_request::Cargo, snapshot_piece::Piece};
 use tracing::{info, warn};
 
 use super::{Service, peer};
-use crate::arriving::{NotTaken, Source};
+use crate::snapshot_receiver::{NotTaken, Source};
 
 /// A member that is refused waits so long for the answer: it comes again at once, and each time is logged.
-const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 #[tonic::async_trait]
 impl Replication for Service {
@@ -95,7 +95,7 @@ impl Service {
             return Ok(());
         }
         warn!(member = name, id, "refused a member that was removed, or has another's name");
-        tokio::time::sleep(REFUSED_PAUSE).await;
+        tokio::time::sleep(REFUSAL_DELAY).await;
         let text = format!("`{name}` is not member {id}, or not any more: see `tow member ls`");
         Err(Status::permission_denied(text))
     }

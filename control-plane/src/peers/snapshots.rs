@@ -24,7 +24,7 @@ use crate::driver::Handle;
 /// Bytes of the state in one piece: what is half there when a connection breaks comes again.
 const PIECE_BYTES: usize = 256 << 10;
 /// A snapshot that takes longer has failed. The core waits for that a little longer.
-pub(super) const SNAPSHOT_MAX: Duration = Duration::from_secs(600);
+pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The snapshots for one member, one at a time.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Snapshots {
         self.carrying.spawn(async move {
             let snapshot = Snapshot::new(message, addresses, tls);
             let index = snapshot.label.index;
-            let sent = tokio::time::timeout(SNAPSHOT_MAX, snapshot.carry()).await;
+            let sent = tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshot.carry()).await;
             let result = sent.map_err(CarryError::from).and_then(|sent| sent);
             match &result {
                 Ok(()) => info!(to, index, "snapshot sent"),

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use towline_proto::v1;
 
-use crate::common::{LONG, Server};
+use crate::common::{Server, TEST_TIMEOUT};
 
 /// A peer that is down. Nothing can listen on port 0.
 const PEER_DOWN: &str = "join = [\"127.0.0.1:0\"]";
@@ -13,7 +13,7 @@ const PEER_DOWN: &str = "join = [\"127.0.0.1:0\"]";
 /// Starts a member that must refuse to serve, and returns its error.
 async fn refusal(server: &Server) -> String {
     let mut child = server.command().stderr(Stdio::piped()).spawn().unwrap();
-    let deadline = tokio::time::Instant::now() + LONG;
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     while child.try_wait().unwrap().is_none() {
         let serves = std::os::unix::net::UnixStream::connect(server.socket()).is_ok();
         if serves || tokio::time::Instant::now() > deadline {
@@ -21,7 +21,7 @@ async fn refusal(server: &Server) -> String {
             child.wait().unwrap();
             panic!("the member did not refuse to start");
         }
-        tokio::time::sleep(LONG / 3000).await;
+        tokio::time::sleep(TEST_TIMEOUT / 3000).await;
     }
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
@@ -43,11 +43,11 @@ async fn cluster_id(server: &Server) -> String {
             let answer = client.get_cluster_status(v1::GetClusterStatusRequest {}).await;
             match answer.map(|status| status.into_inner().cluster_id) {
                 Ok(id) if !id.is_empty() => return id,
-                _ => tokio::time::sleep(LONG / 3000).await,
+                _ => tokio::time::sleep(TEST_TIMEOUT / 3000).await,
             }
         }
     };
-    tokio::time::timeout(LONG, status).await.unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, status).await.unwrap()
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::{FakeNode, LONG, Server, client, key, list, set, spec};
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, client, key, list, set, spec};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use towline_link::rpc::ControlPlaneClient;
@@ -38,7 +38,7 @@ where
             }
         }
     };
-    tokio::time::timeout(LONG, insist).await.expect("a repeated request is answered")
+    tokio::time::timeout(TEST_TIMEOUT, insist).await.expect("a repeated request is answered")
 }
 
 async fn load(
@@ -84,7 +84,7 @@ async fn progress(done: &AtomicUsize, by: usize) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(LONG, wait).await.expect("the load goes on after a restart");
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the load goes on after a restart");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,7 +100,7 @@ async fn what_was_acknowledged_survives_kills_exactly_once() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(LONG, there).await.expect("the node registers");
+    tokio::time::timeout(TEST_TIMEOUT, there).await.expect("the node registers");
     let stop = Arc::new(AtomicBool::new(false));
     let done = Arc::new(AtomicUsize::new(0));
     let clients: Vec<_> = (0..CLIENTS)
@@ -137,7 +137,7 @@ async fn check(
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let found = tokio::time::timeout(LONG, settled).await.expect("removed records go");
+    let found = tokio::time::timeout(TEST_TIMEOUT, settled).await.expect("removed records go");
     let mut names = BTreeMap::new();
     for sandbox in &found {
         let name = sandbox.spec.as_ref().unwrap().name.clone();
@@ -157,5 +157,5 @@ async fn check(
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(LONG, on_node).await.expect("the node has exactly what is wanted");
+    tokio::time::timeout(TEST_TIMEOUT, on_node).await.expect("the node has exactly what is wanted");
 }

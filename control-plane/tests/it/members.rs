@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::common::{FakeNode, LONG, Server, by_id, key, list, spec};
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, spec};
 use rustix::process::Signal;
 use tonic::transport::Channel;
 use towline_link::rpc::{self, ControlPlaneClient};
@@ -13,7 +13,7 @@ use towline_link::status::RpcError;
 use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
 
 /// Between two looks at something that is awaited.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Client = ControlPlaneClient<Channel>;
 
@@ -82,11 +82,11 @@ impl Group {
                         answer => return answer.map(tonic::Response::into_inner),
                     }
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             unreachable!("the group has members")
         };
-        tokio::time::timeout(LONG, ask).await.expect("some member leads")
+        tokio::time::timeout(TEST_TIMEOUT, ask).await.expect("some member leads")
     }
 
     async fn seen(&self) -> Vec<v1::Member> {
@@ -101,10 +101,10 @@ impl Group {
                 if wanted(&members) {
                     return members;
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(LONG, look).await {
+        match tokio::time::timeout(TEST_TIMEOUT, look).await {
             Ok(members) => members,
             Err(_) => panic!("the group does not come to look as wanted: {:#?}", self.seen().await),
         }
@@ -141,10 +141,12 @@ impl Group {
     async fn first(&self) {
         let create = async {
             while self.create("first").await.is_err() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(LONG, create).await.expect("the node registers with the leader");
+        tokio::time::timeout(TEST_TIMEOUT, create)
+            .await
+            .expect("the node registers with the leader");
     }
 
     async fn names(&self) -> BTreeSet<String> {
@@ -289,12 +291,12 @@ async fn any_member_answers_and_the_last_one_says_what_it_knows() {
     let look = async {
         loop {
             match follower.get_sandbox(by_id(&made.id)).await.map_err(RpcError::from) {
-                Err(error) if error.may_retry() => tokio::time::sleep(LOOK).await,
+                Err(error) if error.may_retry() => tokio::time::sleep(POLL_INTERVAL).await,
                 found => return found,
             }
         }
     };
-    let found = tokio::time::timeout(LONG, look).await.expect("it answers by itself");
+    let found = tokio::time::timeout(TEST_TIMEOUT, look).await.expect("it answers by itself");
     assert_eq!(found.unwrap().into_inner().id, made.id);
 
     group.members[leader].kill();

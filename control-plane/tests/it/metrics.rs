@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use crate::common::{FakeNode, LONG, Server, key, spec};
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, key, spec};
 use towline_proto::v1::CreateSandboxRequest;
 
 fn get(address: SocketAddr, path: &str) -> String {
@@ -30,7 +30,7 @@ async fn prometheus_finds_what_a_member_does_and_whether_it_is_well() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(LONG, made).await.expect("the node registers");
+    tokio::time::timeout(TEST_TIMEOUT, made).await.expect("the node registers");
 
     let answer = tokio::task::spawn_blocking(move || get(free, "/healthz")).await.unwrap();
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok\n"), "{answer}");

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::common::{LONG, Server, key, register};
+use crate::common::{Server, TEST_TIMEOUT, key, register};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use towline_link::authority::CertificateAuthority;
@@ -39,7 +39,7 @@ impl Session {
                 }
             }
         };
-        tokio::time::timeout(LONG, told).await.expect("the node is told")
+        tokio::time::timeout(TEST_TIMEOUT, told).await.expect("the node is told")
     }
 
     async fn shut_out(&mut self) -> Vec<String> {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::common::{FakeNode, LONG, Server, by_id, key, list, set, spec, until};
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, set, spec, until};
 use tonic::Code;
 use towline_link::authority::CertificateAuthority;
 use towline_link::enroll::{self, JoinToken};
@@ -34,7 +34,7 @@ async fn node_is_there(client: &mut rpc::ControlPlaneClient<tonic::transport::Ch
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(LONG, wait).await.expect("the node registers");
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the node registers");
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn a_sandbox_lives_stops_starts_and_goes() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(LONG, gone).await.expect("the record goes");
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("the record goes");
     assert!(node.has.lock().unwrap().is_empty());
     let nodes = client.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
     assert_eq!(nodes[0].reserved, Some(v1::Capacity::default()), "nothing stays reserved");
@@ -271,7 +271,7 @@ async fn whoever_is_shut_out_is_refused_until_a_new_token_lets_them_in() {
             }
         }
     };
-    let end = tokio::time::timeout(LONG, end).await.expect("what she watches ends");
+    let end = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("what she watches ends");
     assert_eq!(end.code(), Code::Unauthenticated, "{end}");
     assert!(list(&mut bob).await.is_empty(), "nobody else is meant");
 

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::{FakeNode, LONG, Server, key, spec};
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, key, spec};
 use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use towline_proto::v1::{self, TokenRole};
 
 /// Between two looks at something that is awaited.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bytes towards the new member after which a connection breaks.
 const BREAKS_AFTER: u64 = 2 << 20;
 /// Sandboxes, and what each adds to the state: several times that.
@@ -57,11 +57,11 @@ async fn large_member() -> Server {
             let spec = v1::SandboxSpec { env, ..spec(&format!("s-{number}")) };
             let request = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec) };
             while client.create_sandbox(request.clone()).await.is_err() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     };
-    tokio::time::timeout(LONG, create).await.expect("the node registers");
+    tokio::time::timeout(TEST_TIMEOUT, create).await.expect("the node registers");
     drop(node);
     server.kill();
     let recovered = server.command().args(["recover", "--others-are-gone"]).output().unwrap();
@@ -108,9 +108,9 @@ async fn a_snapshot_arrives_over_connections_that_break() {
             if members.find(is_second).is_some_and(|it| it.answers && it.behind == 0) {
                 return;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(LONG, look).await.expect("the new member gets all of the state");
+    tokio::time::timeout(TEST_TIMEOUT, look).await.expect("the new member gets all of the state");
     assert!(broken.load(Ordering::Relaxed) > 1, "one connection was enough: this shows nothing");
 }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use towline_control_core::wal::{Disk, DiskError};
+use towline_control_core::raft::wal::{Disk, DiskError};
 
 use crate::rng::Rng;
 

@@ -1,6 +1,6 @@
 //! One member: its core, its log, and the disk that outlives it.
 
-use towline_control_core::wal::Wal;
+use towline_control_core::raft::wal::Wal;
 use towline_control_core::{Config, ControlPlane, Effect, Input, Now, snapshot};
 use towline_proto::v1::{ConfState, MemberRecord, WalRecord};
 
@@ -134,7 +134,7 @@ impl Member {
     /// Puts a write of the core on disk; gives what the disk will say when it is done.
     pub(crate) fn write(&mut self, effect: Effect) -> Result<Option<Writing>, String> {
         let Some(wal) = &mut self.wal else { return Ok(None) };
-        let fail = |error: towline_control_core::wal::WalError| error.to_string();
+        let fail = |error: towline_control_core::raft::wal::WalError| error.to_string();
         let writing = match effect {
             Effect::Persist { number, entries, hard_state, sync } => {
                 if sync {

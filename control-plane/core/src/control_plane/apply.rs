@@ -3,18 +3,18 @@
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
 use super::{ControlPlane, Read, SNAPSHOT_BYTES};
-use crate::command::{self, Halt};
 use crate::input::{Answer, Effect};
 use crate::invariants;
 use crate::planted::{Planted, is_planted};
-use crate::proposals::Waiter;
+use crate::raft::command::{self, Halt};
+use crate::raft::proposals::Waiter;
+use crate::raft::replica::Committed;
+use crate::raft::snapshot::{self, Frozen, Unencoded};
 use crate::random::mix;
-use crate::ranking::Ranking;
-use crate::reconcile::{Session, directive, must_reset};
 use crate::refusal::Refusal;
-use crate::replica::Committed;
-use crate::snapshot::{self, Frozen, Unencoded};
-use crate::state::Done;
+use crate::scheduler::ranking::Ranking;
+use crate::state::ApplyResult;
+use crate::watch::node_sessions::{Session, directive, must_reset};
 
 /// Records of a state that is written down in a moment.
 const FEW_RECORDS: usize = 10_000;
@@ -32,7 +32,7 @@ impl ControlPlane {
             }
             self.replica.applied(self.applied);
             for (context, index) in round.reads {
-                self.questions.answered(context, index);
+                self.follower_reads.answered(context, index);
                 let asked = self.reads.asked.iter_mut().find(|round| round.context == context);
                 if let Some(asked) = asked {
                     asked.index = Some(index);
@@ -52,7 +52,7 @@ impl ControlPlane {
         if leads && !self.led {
             self.liveness.lead(self.now.mono_ms);
             self.may_drain = true;
-            self.early.extend(self.questions.take_for_leader());
+            self.early.extend(self.follower_reads.take_for_leader());
         }
         if !leads && self.led {
             self.resign(effects);
@@ -66,7 +66,7 @@ impl ControlPlane {
             index: record.index,
             reason: violation.to_string(),
         })?;
-        self.overview.restart(state.revision);
+        self.watch_cache.restart(state.revision);
         self.state = state;
         self.revoked_untold = true;
         self.ranking = Ranking::default();
@@ -107,7 +107,7 @@ impl ControlPlane {
         }
         effects.extend(self.sessions.tell(&self.state, &changes));
         effects.extend(self.watches.tell(&self.state, &changes));
-        effects.extend(self.overview.tell(&self.state, &changes));
+        effects.extend(self.watch_cache.tell(&self.state, &changes));
         Ok(())
     }
 
@@ -117,7 +117,12 @@ impl ControlPlane {
         }
     }
 
-    fn settle(&mut self, waiter: Waiter, result: Result<Done, Refusal>, effects: &mut Vec<Effect>) {
+    fn settle(
+        &mut self,
+        waiter: Waiter,
+        result: Result<ApplyResult, Refusal>,
+        effects: &mut Vec<Effect>,
+    ) {
         match waiter {
             Waiter::Request(id) => effects.push(Effect::Answer(id, result.map(to_answer))),
             Waiter::Create(creation) => {
@@ -154,11 +159,11 @@ impl ControlPlane {
     fn opened(
         &mut self,
         session: crate::SessionId,
-        result: Result<Done, Refusal>,
+        result: Result<ApplyResult, Refusal>,
         effects: &mut Vec<Effect>,
     ) {
         match result {
-            Ok(Done::Node { id, epoch }) => {
+            Ok(ApplyResult::Node { id, epoch }) => {
                 self.liveness.heard(id, self.now.mono_ms);
                 let opened = Session { node: id, epoch };
                 effects.extend(self.sessions.open(session, opened, &self.state));
@@ -185,7 +190,7 @@ impl ControlPlane {
                 effects.push(Effect::Answer(id, answer));
             }
             Read::Watch(id, caller, which) => {
-                match crate::reads::find(&self.state, &caller, &which) {
+                match crate::requests::reads::find(&self.state, &caller, &which) {
                     Ok((sandbox, record)) => {
                         let view = self.state.view(record);
                         self.watches.add(id, sandbox);
@@ -195,7 +200,7 @@ impl ControlPlane {
                 }
             }
             Read::WatchAll(id, caller, after) => {
-                let events = self.overview.add(id, caller, after, &self.state);
+                let events = self.watch_cache.add(id, caller, after, &self.state);
                 effects.push(Effect::WatchEvents(id, events));
             }
             Read::Beats(beats) => {
@@ -266,17 +271,17 @@ fn moves_images(command: &v1::Command) -> bool {
     )
 }
 
-fn to_answer(done: Done) -> Answer {
+fn to_answer(done: ApplyResult) -> Answer {
     match done {
-        Done::Sandbox(sandbox) => Answer::Sandbox(sandbox),
-        Done::Several(sandboxes) => Answer::Several(sandboxes),
-        Done::Image(image) => Answer::Image(image),
-        Done::Token(id) => Answer::Token(id),
-        Done::Member(member) => Answer::Member(member),
-        Done::Judged(node) => Answer::Node(node),
-        Done::Project(project) => Answer::Project(project),
-        Done::Admitted { role, project } => Answer::Admitted { role, project },
-        Done::Node { .. } | Done::Nothing => Answer::Done,
+        ApplyResult::Sandbox(sandbox) => Answer::Sandbox(sandbox),
+        ApplyResult::Several(sandboxes) => Answer::Several(sandboxes),
+        ApplyResult::Image(image) => Answer::Image(image),
+        ApplyResult::Token(id) => Answer::Token(id),
+        ApplyResult::Member(member) => Answer::Member(member),
+        ApplyResult::Judged(node) => Answer::Node(node),
+        ApplyResult::Project(project) => Answer::Project(project),
+        ApplyResult::Admitted { role, project } => Answer::Admitted { role, project },
+        ApplyResult::Node { .. } | ApplyResult::Nothing => Answer::Done,
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use towline_proto::limits::{LEAF_LIFE, LEAF_RETURN_MAX};
 use towline_proto::v1::{self, Access, Revocation, TokenRole};
 
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
 
 /// Most revocations that are remembered: each node is told of all of them.
@@ -72,7 +72,7 @@ impl State {
         &mut self,
         revoke: &v1::RevokeIdentityCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let (role, name) = (known_as(revoke.role()), revoke.name.clone());
         let before = self.revoked.by_name.get(&(role, name.clone())).map(|known| known.revoked_ms);
         if before.is_none() && self.revoked.by_name.len() >= REVOKED_MAX {
@@ -86,7 +86,7 @@ impl State {
         self.revoked.insert(Revocation { role: role.into(), name, revoked_ms, admitted_ms: 0 });
         self.revision += 1;
         changes.revoked = true;
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
     /// Notes that a token let somebody in who may have been shut out before.

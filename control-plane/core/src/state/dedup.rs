@@ -8,7 +8,7 @@ use std::sync::Arc;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, DedupRecord, Idempotency, Outcome, outcome};
 
-use super::Done;
+use super::ApplyResult;
 use super::table::Table;
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
@@ -30,7 +30,7 @@ pub struct Dedup {
 
 impl Dedup {
     /// The answer that the key's first request got; an error if this is another request.
-    pub fn earlier(&self, key: &Idempotency) -> Option<Result<Done, Refusal>> {
+    pub fn earlier(&self, key: &Idempotency) -> Option<Result<ApplyResult, Refusal>> {
         if is_planted(Planted::DedupSkipped) {
             return None;
         }
@@ -54,7 +54,7 @@ impl Dedup {
         self.by_expiry.first().map(|(at, _)| *at)
     }
 
-    pub(super) fn remember(&mut self, key: &Idempotency, done: &Done, now_ms: u64) {
+    pub(super) fn remember(&mut self, key: &Idempotency, done: &ApplyResult, now_ms: u64) {
         let Some(outcome) = to_outcome(done) else { return };
         self.insert(DedupRecord {
             caller: key.caller.clone(),
@@ -87,34 +87,34 @@ impl Dedup {
     }
 }
 
-fn to_outcome(done: &Done) -> Option<Outcome> {
+fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
     let what = match done {
-        Done::Sandbox(sandbox) => outcome::What::Sandbox((**sandbox).clone()),
-        Done::Image(image) => outcome::What::Image(image.clone()),
-        Done::Token(id) => outcome::What::TokenId(id.to_vec()),
-        Done::Several(sandboxes) => {
+        ApplyResult::Sandbox(sandbox) => outcome::What::Sandbox((**sandbox).clone()),
+        ApplyResult::Image(image) => outcome::What::Image(image.clone()),
+        ApplyResult::Token(id) => outcome::What::TokenId(id.to_vec()),
+        ApplyResult::Several(sandboxes) => {
             outcome::What::Forked(v1::ForkSandboxResponse { sandboxes: sandboxes.clone() })
         }
-        Done::Member(member) => outcome::What::Member(member.clone()),
-        Done::Project(project) => outcome::What::Project(project.clone()),
-        Done::Judged(node) => outcome::What::Node((**node).clone()),
-        Done::Nothing => outcome::What::Done(true),
-        Done::Admitted { .. } | Done::Node { .. } => return None,
+        ApplyResult::Member(member) => outcome::What::Member(member.clone()),
+        ApplyResult::Project(project) => outcome::What::Project(project.clone()),
+        ApplyResult::Judged(node) => outcome::What::Node((**node).clone()),
+        ApplyResult::Nothing => outcome::What::Done(true),
+        ApplyResult::Admitted { .. } | ApplyResult::Node { .. } => return None,
     };
     Some(Outcome { what: Some(what) })
 }
 
-fn from_outcome(outcome: Option<&Outcome>) -> Done {
+fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
     match outcome.and_then(|outcome| outcome.what.clone()) {
-        Some(outcome::What::Sandbox(sandbox)) => Done::Sandbox(Box::new(sandbox)),
-        Some(outcome::What::Image(image)) => Done::Image(image),
+        Some(outcome::What::Sandbox(sandbox)) => ApplyResult::Sandbox(Box::new(sandbox)),
+        Some(outcome::What::Image(image)) => ApplyResult::Image(image),
         Some(outcome::What::TokenId(id)) => {
-            TokenId::try_from(id.as_slice()).map_or(Done::Nothing, Done::Token)
+            TokenId::try_from(id.as_slice()).map_or(ApplyResult::Nothing, ApplyResult::Token)
         }
-        Some(outcome::What::Forked(forked)) => Done::Several(forked.sandboxes),
-        Some(outcome::What::Member(member)) => Done::Member(member),
-        Some(outcome::What::Project(project)) => Done::Project(project),
-        Some(outcome::What::Node(node)) => Done::Judged(Box::new(node)),
-        Some(outcome::What::Done(_)) | None => Done::Nothing,
+        Some(outcome::What::Forked(forked)) => ApplyResult::Several(forked.sandboxes),
+        Some(outcome::What::Member(member)) => ApplyResult::Member(member),
+        Some(outcome::What::Project(project)) => ApplyResult::Project(project),
+        Some(outcome::What::Node(node)) => ApplyResult::Judged(Box::new(node)),
+        Some(outcome::What::Done(_)) | None => ApplyResult::Nothing,
     }
 }

@@ -17,10 +17,10 @@ use super::replacing::may_be_replaced;
 use super::sandboxes::{
     Sandboxes, has_ended, held_by, no_sandbox, node_id, sandbox_id, shape_with,
 };
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::resources::Resources;
+use crate::scheduler::resources::Resources;
 
 /// Where it goes, while it is still on the node that it leaves.
 pub(crate) fn leaves_for(record: &SandboxRecord) -> Option<NodeId> {
@@ -58,7 +58,10 @@ impl Sandboxes {
 }
 
 impl State {
-    pub(super) fn drain_nodes(&mut self, drain: &v1::DrainNodesCommand) -> Result<Done, Refusal> {
+    pub(super) fn drain_nodes(
+        &mut self,
+        drain: &v1::DrainNodesCommand,
+    ) -> Result<ApplyResult, Refusal> {
         let mut chosen = BTreeSet::new();
         for name in &drain.names {
             let id = self.nodes.id_of(name);
@@ -88,7 +91,7 @@ impl State {
                 (node.cordoned, node.drain) = (true, Some(drain));
             }
         }
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
     /// Refuses to start a stopped sandbox on a drained node. Its disk is there, so it cannot start elsewhere.
@@ -124,7 +127,7 @@ impl State {
         &mut self,
         leave: &v1::LeaveNodeCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let id = sandbox_id(&leave.id)?;
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
@@ -142,7 +145,7 @@ impl State {
             }
             let reason = format!("node `{name}` was drained");
             self.steer(id, Desired::Stopped, &reason, changes);
-            return Ok(Done::Nothing);
+            return Ok(ApplyResult::Nothing);
         }
         let to = node_id(&leave.node_id)?;
         let at_once = usize::try_from(drain.at_once).unwrap_or(usize::MAX);
@@ -166,7 +169,7 @@ impl State {
         if is_planted(Planted::MovedEarly) {
             self.arrive(id, changes);
         }
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
     /// Reserves on another node what a sandbox needs, and gives the GPUs that it gets there.

@@ -11,7 +11,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired};
 
 use super::sandboxes::{Sandboxes, has_ended, no_sandbox, stays};
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 
@@ -70,7 +70,7 @@ impl State {
         &mut self,
         set: &v1::SetExpiryCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let (id, _) = self.sandboxes.owned(&set.id, &set.owner)?;
         let record = self.sandboxes.by_id.get_mut(&id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.get_or_insert_default();
@@ -81,6 +81,6 @@ impl State {
         self.sandboxes.count_anew(id, self.now_ms);
         changes.sandboxes.insert(id);
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
-        Ok(Done::Sandbox(Box::new(self.view(record))))
+        Ok(ApplyResult::Sandbox(Box::new(self.view(record))))
     }
 }

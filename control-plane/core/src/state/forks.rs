@@ -12,10 +12,10 @@ use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 use super::draining::leaves_for;
 use super::quotas::Used;
 use super::sandboxes::{New, node_id, phase_name, sandbox_id, shape_of};
-use super::{Changes, Done, State};
-use crate::names;
+use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::resources::{Resources, Short, amount};
+use crate::requests::names;
+use crate::scheduler::resources::{Resources, Short, amount};
 
 /// Most copies that are made at once.
 pub const FORK_MAX: usize = 64;
@@ -27,7 +27,7 @@ impl State {
         &mut self,
         fork: &v1::ForkSandboxCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let (_, record) = self.sandboxes.owned(&fork.id, &fork.owner)?;
         let record = record.clone();
         let origin = record.sandbox.clone().unwrap_or_default();
@@ -77,7 +77,7 @@ impl State {
             changes.desired.insert(id);
             made.push(sandbox);
         }
-        Ok(Done::Several(made))
+        Ok(ApplyResult::Several(made))
     }
 
     fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {

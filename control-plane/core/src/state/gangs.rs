@@ -3,7 +3,7 @@
 use towline_proto::v1;
 
 use super::sandboxes::{held_by, node_id, sandbox_id};
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 
@@ -15,12 +15,12 @@ impl State {
         &mut self,
         gang: &v1::CreateGangCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let revision = self.revision;
         let (mut made, mut told) = (Vec::new(), Changes::default());
         for create in &gang.sandboxes {
             match self.create_sandbox(create, &mut told) {
-                Ok(Done::Sandbox(sandbox)) => made.push(*sandbox),
+                Ok(ApplyResult::Sandbox(sandbox)) => made.push(*sandbox),
                 Ok(_) => {}
                 Err(_) if is_planted(Planted::GangPartial) => {}
                 Err(refusal) => {
@@ -32,7 +32,7 @@ impl State {
         }
         changes.sandboxes.extend(told.sandboxes);
         changes.desired.extend(told.desired);
-        Ok(Done::Several(made))
+        Ok(ApplyResult::Several(made))
     }
 
     /// Takes back what was made a moment ago, and what nobody was told of.

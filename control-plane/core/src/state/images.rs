@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use towline_proto::v1::{self, Image, ImageUpload, image_ref::Source};
 
 use super::quotas::Used;
-use super::{Done, State};
+use super::{ApplyResult, State};
 use crate::refusal::Refusal;
 
 /// The project of shared names. No real project has an empty name.
@@ -116,14 +116,14 @@ fn disk_mib<'a>(images: impl Iterator<Item = &'a Image>) -> u64 {
 }
 
 impl State {
-    pub(super) fn put_shared_image(&mut self, image: &Image) -> Done {
+    pub(super) fn put_shared_image(&mut self, image: &Image) -> ApplyResult {
         self.put_image(Image { project: SHARED.to_owned(), ..image.clone() })
     }
 
     pub(super) fn put_project_image(
         &mut self,
         put: &v1::PutProjectImageCommand,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let mut image = put.image.clone().unwrap_or_default();
         let project = image.project.clone();
         if project == SHARED {
@@ -146,23 +146,27 @@ impl State {
         Ok(self.put_image(image))
     }
 
-    fn put_image(&mut self, image: Image) -> Done {
+    fn put_image(&mut self, image: Image) -> ApplyResult {
         let image = Image { created_ms: self.now_ms, ..image };
         self.images.insert(image.clone());
         self.revision += 1;
-        Done::Image(image)
+        ApplyResult::Image(image)
     }
 
-    pub(super) fn delete_image(&mut self, project: &str, name: &str) -> Result<Done, Refusal> {
+    pub(super) fn delete_image(
+        &mut self,
+        project: &str,
+        name: &str,
+    ) -> Result<ApplyResult, Refusal> {
         if self.images.names.remove(&key(project, name)).is_none() {
             let is_shared = self.images.get(SHARED, name).is_some();
             return Err(if is_shared { operators_only() } else { no_image(name) });
         }
         self.revision += 1;
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
-    pub(super) fn record_image_upload(&mut self, upload: &ImageUpload) -> Done {
+    pub(super) fn record_image_upload(&mut self, upload: &ImageUpload) -> ApplyResult {
         let others = || {
             let of_project = self.images.uploads().filter(|it| it.project == upload.project);
             of_project.filter(|it| it.digest != upload.digest)
@@ -176,7 +180,7 @@ impl State {
         let expires_ms = self.now_ms.saturating_add(UPLOAD_LIFETIME_MS);
         self.images.insert_upload(ImageUpload { expires_ms, ..upload.clone() });
         self.revision += 1;
-        Done::Nothing
+        ApplyResult::Nothing
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::labels::{LABELS_MAX, check_all, check_key, key};
 use towline_proto::v1;
 
-use super::{Done, State};
+use super::{ApplyResult, State};
 use crate::refusal::Refusal;
 
 /// The command for a request, if that is sound.
@@ -37,7 +37,10 @@ pub(crate) fn checked(request: v1::LabelNodeRequest) -> Result<v1::LabelNodeComm
 }
 
 impl State {
-    pub(super) fn label_node(&mut self, asked: &v1::LabelNodeCommand) -> Result<Done, Refusal> {
+    pub(super) fn label_node(
+        &mut self,
+        asked: &v1::LabelNodeCommand,
+    ) -> Result<ApplyResult, Refusal> {
         let name = &asked.name;
         let node = self.nodes.id_of(name).and_then(|id| self.nodes.get_mut(id));
         let node =
@@ -67,6 +70,6 @@ impl State {
         node.operator_labels = said;
         let node = node.clone();
         self.revision += 1;
-        Ok(Done::Judged(Box::new(node)))
+        Ok(ApplyResult::Judged(Box::new(node)))
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use towline_proto::v1::{self, MemberRecord, MemberRole};
 
-use super::{Done, State};
+use super::{ApplyResult, State};
 use crate::refusal::{Refusal, RefusalKind};
 
 /// Most members that belong to the group at once: a larger one is slower and no safer.
@@ -48,7 +48,10 @@ impl Members {
 }
 
 impl State {
-    pub(super) fn add_member(&mut self, add: &v1::AddMemberCommand) -> Result<Done, Refusal> {
+    pub(super) fn add_member(
+        &mut self,
+        add: &v1::AddMemberCommand,
+    ) -> Result<ApplyResult, Refusal> {
         let mut members = self.members.clone();
         if let Some(proposer) = &add.proposer {
             members.by_id.entry(proposer.id).or_insert_with(|| proposer.clone());
@@ -79,10 +82,13 @@ impl State {
         members.by_id.insert(id, record.clone());
         self.members = members;
         self.revision += 1;
-        Ok(Done::Member(record))
+        Ok(ApplyResult::Member(record))
     }
 
-    pub(super) fn set_member(&mut self, set: &v1::SetMemberCommand) -> Result<Done, Refusal> {
+    pub(super) fn set_member(
+        &mut self,
+        set: &v1::SetMemberCommand,
+    ) -> Result<ApplyResult, Refusal> {
         let voters = self.members.voters();
         let member = self.members.named(&set.name)?;
         if set.wanted() == MemberRole::Removed && member.wanted() == MemberRole::Voter && voters < 2
@@ -103,6 +109,6 @@ impl State {
         }
         let record = member.clone();
         self.revision += 1;
-        Ok(Done::Member(record))
+        Ok(ApplyResult::Member(record))
     }
 }

@@ -10,11 +10,11 @@ use towline_proto::v1::{self, NodeRecord, NodeState};
 
 use super::sandboxes::node_id;
 use super::table::Table;
-use super::{Changes, Done, State};
-use crate::gpus::{self, Gpus, WHOLE};
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::resources::{Resources, Short, fits};
+use crate::scheduler::gpus::{self, Gpus, WHOLE};
+use crate::scheduler::resources::{Resources, Short, fits};
 
 /// Nodes, by id and by name.
 #[derive(Debug, Clone, Default)]
@@ -162,7 +162,7 @@ impl State {
         &mut self,
         command: &v1::RegisterNodeCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let said = command.node.as_ref().ok_or_else(|| Refusal::invalid("no node"))?;
         let id = match self.nodes.id_of(&said.name) {
             Some(id) => id,
@@ -201,10 +201,13 @@ impl State {
         self.nodes.insert(record)?;
         self.revision += 1;
         changes.sandboxes.extend(self.sandboxes.on_node(id));
-        Ok(Done::Node { id, epoch })
+        Ok(ApplyResult::Node { id, epoch })
     }
 
-    pub(super) fn cordon_node(&mut self, cordon: &v1::CordonNodeCommand) -> Result<Done, Refusal> {
+    pub(super) fn cordon_node(
+        &mut self,
+        cordon: &v1::CordonNodeCommand,
+    ) -> Result<ApplyResult, Refusal> {
         let id = self.nodes.id_of(&cordon.name);
         let node = id.and_then(|id| self.nodes.get_mut(id));
         let node = node.ok_or_else(|| {
@@ -216,7 +219,7 @@ impl State {
         }
         let node = node.clone();
         self.revision += 1;
-        Ok(Done::Judged(Box::new(node)))
+        Ok(ApplyResult::Judged(Box::new(node)))
     }
 
     /// Forgets a node that is gone for good and has nothing any more.
@@ -224,7 +227,7 @@ impl State {
         &mut self,
         name: &str,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let found = self.nodes.id_of(name).and_then(|id| Some((id, self.nodes.get(id)?)));
         let (id, record) = found
             .ok_or_else(|| Refusal::not_found(format!("no node `{name}`: see `tow node ls`")))?;
@@ -244,14 +247,14 @@ impl State {
         self.nodes.remove(id, name);
         self.revision += 1;
         changes.fenced.insert(id);
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
     pub(super) fn set_node_state(
         &mut self,
         set: &v1::SetNodeStateCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let id = node_id(&set.node_id)?;
         let wanted = set.state();
         let now_ms = self.now_ms;
@@ -262,13 +265,13 @@ impl State {
             return Err(Refusal::precondition(format!("{id} registered again since")));
         }
         if wanted == NodeState::Unspecified || node.state() == wanted {
-            return Ok(Done::Nothing);
+            return Ok(ApplyResult::Nothing);
         }
         node.set_state(wanted);
         record.since_ms = now_ms;
         self.revision += 1;
         changes.sandboxes.extend(self.sandboxes.on_node(id));
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 }
 

@@ -10,7 +10,7 @@ use towline_proto::v1::{self, Desired, Priority};
 
 use super::draining::leaves_for;
 use super::sandboxes::{Sandboxes, has_ended, no_sandbox, sandbox_id};
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 
@@ -51,7 +51,7 @@ impl State {
         &mut self,
         preempt: &v1::PreemptSandboxCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let id = sandbox_id(&preempt.id)?;
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         let epoch = record.sandbox.as_ref().map_or(0, |sandbox| sandbox.epoch);
@@ -59,6 +59,6 @@ impl State {
             return Err(Refusal::precondition(format!("{id} has no room to give")));
         }
         self.steer(id, Desired::Stopped, MADE_ROOM, changes);
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 }

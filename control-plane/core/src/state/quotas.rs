@@ -6,9 +6,9 @@
 use towline_proto::v1::{self, Amounts, SandboxRecord};
 
 use super::sandboxes::held_by;
-use super::{Done, State};
+use super::{ApplyResult, State};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::resources::{Resources, amount};
+use crate::scheduler::resources::{Resources, amount};
 
 /// Stands for no bound where one may be taken away.
 pub const UNBOUNDED: u64 = u64::MAX;
@@ -113,7 +113,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn set_quota(&mut self, set: &v1::SetQuotaCommand) -> Result<Done, Refusal> {
+    pub(super) fn set_quota(&mut self, set: &v1::SetQuotaCommand) -> Result<ApplyResult, Refusal> {
         let name = &set.project;
         let record = self.projects.by_name.get_mut(name).ok_or_else(|| {
             Refusal::not_found(format!("no project `{name}`: `tow quota ls` lists them"))
@@ -132,7 +132,7 @@ impl State {
         };
         record.quota = Some(quota).filter(|quota| *quota != Amounts::default());
         self.revision += 1;
-        Ok(Done::Project(self.project(name)))
+        Ok(ApplyResult::Project(self.project(name)))
     }
 
     /// A project as people see it.

@@ -11,7 +11,7 @@ use towline_proto::v1::{self, Desired, Forgotten, MemberRecord, MemberRole, Phas
 use super::expiry::expiry;
 use super::projects::DEFAULT_PROJECT;
 use super::sandboxes::{New, has_ended, held_by, is_end, node_id, sandbox_id, shorten};
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 
 /// By how much the clocks of lost members may have been ahead.
@@ -55,7 +55,7 @@ impl State {
         &mut self,
         adopt: &v1::AdoptSandboxCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let node = node_id(&adopt.node_id)?;
         self.nodes.check_epoch(node, adopt.node_epoch)?;
         let offered = adopt.sandbox.clone().unwrap_or_default();
@@ -80,7 +80,7 @@ impl State {
                     ..Default::default()
                 });
             }
-            return Ok(Done::Nothing);
+            return Ok(ApplyResult::Nothing);
         }
         let project = match desired.project.as_str() {
             "" => DEFAULT_PROJECT.to_owned(),
@@ -135,7 +135,7 @@ impl State {
         self.sandboxes.insert(record)?;
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 }
 

@@ -11,8 +11,8 @@ use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 use super::draining::leaves_for;
 use super::nodes::{is_declared_lost, is_silent};
 use super::sandboxes::{has_ended, held_by, no_sandbox, node_id, sandbox_id};
-use super::{Changes, Done, State};
-use crate::command::is_replaced;
+use super::{ApplyResult, Changes, State};
+use crate::raft::command::is_replaced;
 use crate::refusal::Refusal;
 
 /// Whether it is started anew elsewhere when its node is lost: it runs, or should.
@@ -29,7 +29,7 @@ impl State {
         &mut self,
         replace: &v1::ReplaceSandboxCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let (id, to) = (sandbox_id(&replace.id)?, node_id(&replace.node_id)?);
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
@@ -54,7 +54,7 @@ impl State {
         self.place_anew(id, to, gpus, why);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
     /// Takes an operator's word that a node does not come back, nor what is on its disks.
@@ -62,7 +62,7 @@ impl State {
         &mut self,
         name: &str,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let id = self.nodes.id_of(name);
         let node = id.and_then(|id| Some((id, self.nodes.get(id)?)));
         let (id, record) =
@@ -83,7 +83,7 @@ impl State {
             self.lose_if_declared(sandbox, changes);
         }
         let node = self.nodes.get(id).and_then(|record| record.node.clone()).unwrap_or_default();
-        Ok(Done::Judged(Box::new(node)))
+        Ok(ApplyResult::Judged(Box::new(node)))
     }
 
     /// Gives a sandbox up whose node was declared lost, unless the leader places it anew. Gives it as it

@@ -7,10 +7,10 @@
 use towline_proto::v1::{self, Desired};
 
 use super::sandboxes::{node_id, stays};
-use super::{Changes, Done, State};
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::resources::{Resources, Short, amount, fits};
+use crate::scheduler::resources::{Resources, Short, amount, fits};
 use crate::state::nodes::limits_of;
 
 impl State {
@@ -18,7 +18,7 @@ impl State {
         &mut self,
         resize: &v1::ResizeSandboxCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&resize.id, &resize.owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
         stays(id, &sandbox)?;
@@ -32,7 +32,7 @@ impl State {
             ..before
         };
         if shape == before {
-            return Ok(Done::Sandbox(Box::new(self.view(record))));
+            return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
         if record.computing && !is_planted(Planted::ResizeUnguarded) {
             let name = &spec.name;
@@ -48,7 +48,7 @@ impl State {
         }
         // A newer generation that wants one running would start it, and nothing is reserved.
         let reason = sandbox.desired_reason.clone();
-        Ok(Done::Sandbox(Box::new(self.steer(id, Desired::Stopped, &reason, changes))))
+        Ok(ApplyResult::Sandbox(Box::new(self.steer(id, Desired::Stopped, &reason, changes))))
     }
 
     /// Whether its node, which has its disk, is large enough when nothing else runs there.

@@ -14,12 +14,12 @@ use super::expiry::expiry;
 use super::preemption::is_low;
 use super::quotas::Used;
 use super::table::Table;
-use super::{Changes, Done, State};
-use crate::gpus::{self, Gpus};
-use crate::names;
+use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::resources::{Resources, Short, amount};
+use crate::requests::names;
+use crate::scheduler::gpus::{self, Gpus};
+use crate::scheduler::resources::{Resources, Short, amount};
 
 /// Longest text that a node may say about a sandbox.
 const REASON_MAX: usize = 1024;
@@ -197,7 +197,7 @@ impl State {
         &mut self,
         create: &v1::CreateSandboxCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let id = sandbox_id(&create.id)?;
         if create.node_id.is_empty() {
             return Err(Refusal::new(RefusalKind::Raced, "the request that this repeats failed"));
@@ -237,7 +237,7 @@ impl State {
         self.sandboxes.insert(record)?;
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
-        Ok(Done::Sandbox(Box::new(sandbox)))
+        Ok(ApplyResult::Sandbox(Box::new(sandbox)))
     }
 
     /// A sandbox that was just placed; the caller has reserved what it needs.
@@ -297,7 +297,7 @@ impl State {
         &mut self,
         set: &v1::SetDesiredCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&set.id, &set.owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
         if set.expect_generation != 0 && set.expect_generation != sandbox.generation {
@@ -312,7 +312,7 @@ impl State {
         }
         let again = desired == Desired::Running && has_ended(&sandbox);
         if sandbox.desired() == desired && !again {
-            return Ok(Done::Sandbox(Box::new(self.view(record))));
+            return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
         if desired == Desired::Paused
             && (sandbox.desired() != Desired::Running || has_ended(&sandbox))
@@ -331,7 +331,7 @@ impl State {
         self.reserve_again(id, record.computing, &sandbox, desired)?;
         let steered = self.steer(id, desired, "", changes);
         let lost = self.lose_if_declared(id, changes);
-        Ok(Done::Sandbox(Box::new(lost.unwrap_or(steered))))
+        Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
     }
 
     /// Reserves CPU, memory and GPUs anew for a sandbox that is started after it gave them back.
@@ -429,13 +429,13 @@ impl State {
         &mut self,
         report: &v1::ReportObservedCommand,
         changes: &mut Changes,
-    ) -> Result<Done, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         let node = node_id(&report.node_id)?;
         self.nodes.check_epoch(node, report.node_epoch)?;
         for observed in &report.observed {
             self.observe(node, observed, changes);
         }
-        Ok(Done::Nothing)
+        Ok(ApplyResult::Nothing)
     }
 
     /// Takes in what a node says of one sandbox; what is stale or not its business is ignored.
@@ -525,7 +525,7 @@ pub(crate) fn held_by(record: &SandboxRecord) -> Resources {
 }
 
 /// Whether the node's silence makes the phase unknown: it runs, or should soon.
-pub(super) fn is_moving(sandbox: &v1::Sandbox) -> bool {
+pub(super) fn is_active(sandbox: &v1::Sandbox) -> bool {
     let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
     phase.is_none_or(|phase| !is_end(phase))
 }

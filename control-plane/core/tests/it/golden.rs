@@ -2,7 +2,7 @@
 //! build that cannot read one, or drops something of it, could not take over a cluster.
 
 use prost::Message as _;
-use towline_control_core::snapshot;
+use towline_control_core::raft::snapshot;
 use towline_proto::v1::StateSnapshot;
 
 const GOLDEN: [(u32, &[u8]); 6] = [

@@ -221,10 +221,10 @@ fn the_whole_state_survives_a_snapshot() {
     world.create("one", 1000).unwrap();
     let made = world.create("", 1000).unwrap();
     world.set(&made.id, Desired::Deleted).unwrap();
-    let bytes = towline_control_core::snapshot::encode(world.core.state());
-    let again = towline_control_core::snapshot::decode(1, &bytes).unwrap();
+    let bytes = towline_control_core::raft::snapshot::encode(world.core.state());
+    let again = towline_control_core::raft::snapshot::decode(1, &bytes).unwrap();
     assert_eq!(&again, world.core.state());
-    assert!(towline_control_core::snapshot::decode(1, &bytes[..bytes.len() - 3]).is_err());
+    assert!(towline_control_core::raft::snapshot::decode(1, &bytes[..bytes.len() - 3]).is_err());
 }
 
 #[test]
@@ -290,8 +290,8 @@ fn timeouts_survive_a_snapshot() {
     let mut world = World::new();
     let made = world.create("a", 1024).unwrap();
     let set = world.expire(&made.id, 60).unwrap();
-    let bytes = towline_control_core::snapshot::encode(world.core.state());
-    let state = towline_control_core::snapshot::decode(9, &bytes).unwrap();
+    let bytes = towline_control_core::raft::snapshot::encode(world.core.state());
+    let state = towline_control_core::raft::snapshot::decode(9, &bytes).unwrap();
     assert_eq!(&state, world.core.state());
     assert_eq!(state.sandboxes.next_expiry_ms(), Some(set.expires_ms));
 }

@@ -18,9 +18,9 @@ use towline_link::rpc::{self, ControlPlaneClient};
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
 
 /// Bound of every wait; only a hang takes so long.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two looks at something that is awaited.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Server {
     pub(crate) name: String,
@@ -121,10 +121,10 @@ pub(crate) async fn client(socket: PathBuf) -> ControlPlaneClient<Channel> {
             if let Ok(channel) = rpc::connect_unix(&socket).await {
                 return rpc::control_plane(channel);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(LONG, connect).await.expect("the control plane answers")
+    tokio::time::timeout(TEST_TIMEOUT, connect).await.expect("the control plane answers")
 }
 
 /// 16 bytes that nobody else uses.
@@ -190,7 +190,7 @@ pub(crate) async fn until(
         }
         panic!("the sandbox went without looking as wanted");
     };
-    tokio::time::timeout(LONG, look).await.expect("the sandbox comes to look as wanted")
+    tokio::time::timeout(TEST_TIMEOUT, look).await.expect("the sandbox comes to look as wanted")
 }
 
 /// A node with room for everything, which keeps what it has over sessions.
@@ -225,7 +225,7 @@ async fn live(sockets: Vec<PathBuf>, memory_mib: u64, has: Has) {
         if let Ok(channel) = rpc::connect_unix(socket).await {
             session(channel, memory_mib, &has).await;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

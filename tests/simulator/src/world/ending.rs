@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use towline_control_core::fragmentation::Demand;
-use towline_control_core::placement::{View, Want, place};
+use towline_control_core::scheduler::fragmentation::Demand;
+use towline_control_core::scheduler::placement::{View, Want, place};
 use towline_control_core::{ControlPlane, State};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase};

@@ -1,0 +1,175 @@
+//! The whole state as versioned bytes and back. Layout changes get a new version in `versions.rs` and a
+//! golden file in the tests; a reader refuses what is newer than itself.
+
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, message, skip_field};
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1::{
+    DedupRecord, MembershipRecord, NodeRecord, SandboxRecord, SnapshotRecord, StateSnapshot,
+};
+
+use crate::planted::{Planted, is_planted};
+use crate::raft::command::Halt;
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::state::dedup::Key;
+use crate::state::table::Table;
+use crate::state::tokens::token_id;
+use crate::versions::{self, Feature};
+
+/// The newest layout that this build writes and reads; a state is written in the oldest that holds
+/// all of it. `versions.rs` has the table.
+pub const VERSION: u32 = Feature::LATEST.versions().snapshot;
+
+/// The fields of `StateSnapshot` that hold the large tables. Their records are written and read one by one: as
+/// one message they would be in memory twice.
+const SANDBOXES: u32 = 5;
+const NODES: u32 = 6;
+const DEDUP: u32 = 10;
+
+/// The state of one moment. Taking it costs little however large the state is; encoding it can wait, and be
+/// done elsewhere while the state goes on.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Frozen {
+    /// All but the large tables.
+    small: StateSnapshot,
+    sandboxes: Table<SandboxId, SandboxRecord>,
+    nodes: Table<NodeId, NodeRecord>,
+    dedup: Table<Key, DedupRecord>,
+}
+
+/// A snapshot that is not encoded yet.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Unencoded {
+    pub(crate) label: SnapshotRecord,
+    pub(crate) state: Frozen,
+}
+
+impl Unencoded {
+    /// What is written or sent. Takes long for a large state.
+    pub fn encode(self) -> SnapshotRecord {
+        SnapshotRecord { state: self.state.encode(), ..self.label }
+    }
+}
+
+/// Encodes the state.
+pub fn encode(state: &State) -> Vec<u8> {
+    Frozen::of(state).encode()
+}
+
+impl Frozen {
+    /// The state as it is now.
+    pub fn of(state: &State) -> Self {
+        let users = state.projects.users.iter();
+        let small = StateSnapshot {
+            cluster_id: state.cluster_id.clone(),
+            revision: state.revision,
+            now_ms: state.now_ms,
+            projects: state.projects.by_name.values().cloned().collect(),
+            tokens: state.tokens.by_id.values().cloned().collect(),
+            images: state.images.iter().cloned().collect(),
+            users: users
+                .map(|(user, project)| MembershipRecord {
+                    user: user.clone(),
+                    project: project.clone(),
+                })
+                .collect(),
+            members: state.members.iter().cloned().collect(),
+            forgotten: state.forgotten.clone(),
+            revoked: state.revoked.iter().cloned().collect(),
+            image_uploads: state.images.uploads().cloned().collect(),
+            ..StateSnapshot::default()
+        };
+        let dedup = match is_planted(Planted::SnapshotPartial) {
+            true => Table::default(),
+            false => state.dedup.by_key.clone(),
+        };
+        let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
+        Self { small, sandboxes, nodes, dedup }
+    }
+
+    /// Encodes all of it. A message may come in pieces, one after the other.
+    pub fn encode(&self) -> Vec<u8> {
+        let whole = StateSnapshot { version: self.version(), ..self.small.clone() };
+        let mut bytes = whole.encode_to_vec();
+        self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
+        self.nodes.values().for_each(|it| message::encode(NODES, it, &mut bytes));
+        self.dedup.values().for_each(|it| message::encode(DEDUP, it, &mut bytes));
+        bytes
+    }
+
+    /// The oldest layout that holds all of it.
+    fn version(&self) -> u32 {
+        let Self { small, sandboxes, nodes, dedup } = self;
+        let features = std::iter::once(versions::of_snapshot(small))
+            .chain(sandboxes.values().map(versions::of_sandbox_record))
+            .chain(nodes.values().map(versions::of_node_record))
+            .chain(dedup.values().map(versions::of_dedup_record));
+        versions::newest(features).versions().snapshot
+    }
+}
+
+/// Decodes a state; `index` is only for the message.
+pub fn decode(index: u64, bytes: &[u8]) -> Result<State, Halt> {
+    let refuse = |reason: String| Halt::Snapshot { index, reason };
+    let (snapshot, records) = split(bytes).map_err(|error| refuse(error.to_string()))?;
+    if snapshot.version == 0 || snapshot.version > VERSION {
+        return Err(refuse(format!(
+            "its version is {}, and this build reads up to {VERSION}: upgrade this member",
+            snapshot.version
+        )));
+    }
+    from_message(snapshot, &records).map_err(|refusal| refuse(refusal.message))
+}
+
+/// A record of a large table that is not decoded yet: its field, and its length and bytes.
+type Encoded<'a> = (u32, &'a [u8]);
+
+/// All but the large tables, and where their records are.
+fn split(mut bytes: &[u8]) -> Result<(StateSnapshot, Vec<Encoded<'_>>), prost::DecodeError> {
+    let (mut small, mut records) = (StateSnapshot::default(), Vec::new());
+    while !bytes.is_empty() {
+        let with_key = bytes;
+        let (field, kind) = decode_key(&mut bytes)?;
+        let value = bytes;
+        skip_field(kind, field, &mut bytes, DecodeContext::default())?;
+        match field {
+            SANDBOXES | NODES | DEDUP => records.push((field, &value[..value.len() - bytes.len()])),
+            _ => small.merge(&with_key[..with_key.len() - bytes.len()])?,
+        }
+    }
+    Ok((small, records))
+}
+
+fn record<R: Message + Default>(bytes: &[u8]) -> Result<R, Refusal> {
+    R::decode_length_delimited(bytes).map_err(|error| Refusal::invalid(error.to_string()))
+}
+
+fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<State, Refusal> {
+    let mut state = State {
+        cluster_id: snapshot.cluster_id,
+        revision: snapshot.revision,
+        now_ms: snapshot.now_ms,
+        forgotten: snapshot.forgotten,
+        ..State::default()
+    };
+    for (field, bytes) in records {
+        match *field {
+            SANDBOXES => drop(state.sandboxes.insert(record(bytes)?)?),
+            NODES => drop(state.nodes.insert(record(bytes)?)?),
+            _ => state.dedup.insert(record(bytes)?),
+        }
+    }
+    for token in snapshot.tokens {
+        state.tokens.by_id.insert(token_id(&token.id)?, token);
+    }
+    let projects = snapshot.projects.into_iter().map(|project| (project.name.clone(), project));
+    state.projects.by_name = projects.collect();
+    let users = snapshot.users.into_iter().map(|member| (member.user, member.project));
+    state.projects.users = users.collect();
+    snapshot.images.into_iter().for_each(|image| state.images.insert(image));
+    snapshot.image_uploads.into_iter().for_each(|upload| state.images.insert_upload(upload));
+    state.members.by_id = snapshot.members.into_iter().map(|member| (member.id, member)).collect();
+    snapshot.revoked.into_iter().for_each(|revocation| state.revoked.insert(revocation));
+    Ok(state)
+}

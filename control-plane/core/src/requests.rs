@@ -1,0 +1,143 @@
+//! Client requests: authorizes each one and routes it to a read or a write.
+//!
+//! The matches here and in `reads` name every request, so a new request is neither a read nor a
+//! write by default.
+
+mod access;
+pub(crate) mod admission;
+mod authorize;
+mod enrollment;
+pub(crate) mod follower_reads;
+mod images;
+mod members;
+pub(crate) mod names;
+pub(crate) mod reads;
+pub(crate) mod writes;
+
+use towline_proto::v1::{self, command::What};
+
+use crate::control_plane::{ControlPlane, Read};
+use crate::input::{Caller, Effect, Request, RequestId};
+use crate::raft::proposals::IN_FLIGHT_MAX;
+use crate::refusal::Refusal;
+use crate::state::labels;
+use admission::check_timeout;
+use authorize::authorize;
+use writes::{idempotency_for, owner_asked};
+
+impl ControlPlane {
+    pub(crate) fn request(
+        &mut self,
+        id: RequestId,
+        caller: Caller,
+        request: Request,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Err(refusal) = self.admit(id, caller, request, effects) {
+            effects.push(Effect::Answer(id, Err(refusal)));
+        }
+    }
+
+    fn admit(
+        &mut self,
+        id: RequestId,
+        caller: Caller,
+        request: Request,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        authorize(&caller, &request)?;
+        if let Some(needs) = self.needs(&request) {
+            return self.take_question(id, caller, request, needs);
+        }
+        if let Some(refusal) = self.not_leading() {
+            return Err(refusal);
+        }
+        if self.proposals.is_full() || self.early.len() >= IN_FLIGHT_MAX {
+            return Err(Refusal::unavailable("the control plane is busy: try again shortly"));
+        }
+        if !self.ready {
+            self.early.push((id, caller, request));
+            return Ok(());
+        }
+        self.check_enrollment(&caller)?;
+        match request {
+            Request::CreateSandbox(request) => self.create_one(id, &caller, request, effects),
+            Request::CreateGang(request) => self.create_gang(id, &caller, request),
+            Request::SetQuota(set) => {
+                let key = idempotency_for(&caller, &set.idempotency_key, &set)?;
+                let command = v1::SetQuotaCommand { project: set.project, quota: set.quota };
+                self.queue_proposal(id, Some(key), What::SetQuota(command));
+                Ok(())
+            }
+            Request::SetDesired(set) => self.set_desired(id, &caller, &set),
+            Request::ForkSandbox(fork) => self.fork(id, &caller, fork),
+            Request::SetExpiry(set) => {
+                check_timeout(set.ttl_s)?;
+                let key = idempotency_for(&caller, &set.idempotency_key, &set)?;
+                let owner = owner_asked(&caller);
+                let command = v1::SetExpiryCommand { id: set.id, ttl_s: set.ttl_s, owner };
+                self.queue_proposal(id, Some(key), What::SetExpiry(command));
+                Ok(())
+            }
+            Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
+            Request::PutImage(put) => self.put_image(id, &caller, &put),
+            Request::DeleteImage(delete) => self.delete_image(id, &caller, delete),
+            Request::RecordImageUpload(upload) => self.record_image_upload(id, upload),
+            Request::CreateToken { request, id: token, secret_sha256 } => {
+                self.create_token(id, &caller, &request, token, secret_sha256)
+            }
+            Request::RevokeToken(revoke) => {
+                let key = idempotency_for(&caller, &revoke.idempotency_key, &revoke)?;
+                self.queue_proposal(id, Some(key), What::RevokeToken(revoke.token_id));
+                Ok(())
+            }
+            Request::RevokeAccess(revoke) => self.revoke_access(id, &caller, revoke),
+            Request::UseToken { used, key_sha256, is_back } => {
+                self.use_token(id, used, &key_sha256, is_back)
+            }
+            Request::CordonNode(cordon) => {
+                let key = idempotency_for(&caller, &cordon.idempotency_key, &cordon)?;
+                let (name, cordoned) = (cordon.name, cordon.cordoned);
+                let command = v1::CordonNodeCommand { name, cordoned };
+                self.queue_proposal(id, Some(key), What::CordonNode(command));
+                Ok(())
+            }
+            Request::LabelNode(label) => {
+                let key = idempotency_for(&caller, &label.idempotency_key, &label)?;
+                self.queue_proposal(id, Some(key), What::LabelNode(labels::checked(label)?));
+                Ok(())
+            }
+            Request::DeclareNodeLost(lost) => {
+                let key = idempotency_for(&caller, &lost.idempotency_key, &lost)?;
+                self.queue_proposal(id, Some(key), What::DeclareNodeLost(lost.name));
+                Ok(())
+            }
+            Request::RemoveNode(remove) => {
+                let key = idempotency_for(&caller, &remove.idempotency_key, &remove)?;
+                self.queue_proposal(id, Some(key), What::RemoveNode(remove.name));
+                Ok(())
+            }
+            Request::DrainNodes(drain) => self.drain_nodes(id, &caller, drain),
+            Request::AddMember { name, request } => self.add_member(id, &caller, name, &request),
+            Request::ChangeMember(request) => self.change_member(id, &caller, &request, effects),
+            read @ (Request::GetSandbox(_)
+            | Request::ListSandboxes(_)
+            | Request::IssueTicket(_)
+            | Request::ListImages
+            | Request::ListAllImages
+            | Request::AuthorizeImageRead(_)
+            | Request::ListNodes
+            | Request::GetNode(_)
+            | Request::ExplainPlacement(_)
+            | Request::ListOffers(_)
+            | Request::ListProjects
+            | Request::ListMembers
+            | Request::ListTokens
+            | Request::ListAccess
+            | Request::ClusterStatus) => {
+                self.reads.fresh.push(Read::Request(id, caller, Box::new(read)));
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Which roles may make each request.
+//!
+//! The match has no wildcard: a new request does not compile until it is given a rule. Ownership of a
+//! particular sandbox or image is checked where the request is answered or applied.
+
+use crate::input::{Caller, Request, Role};
+use crate::refusal::Refusal;
+
+/// The roles that may make a request.
+#[derive(Debug, Clone, Copy)]
+enum Allowed {
+    /// Every caller, also without a certificate.
+    Anyone,
+    /// Users and operators.
+    People,
+    Operators,
+    Nodes,
+    Members,
+}
+
+/// Refuses a request that the caller's role does not permit.
+pub(crate) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusal> {
+    let permitted = match allowed(request) {
+        Allowed::Anyone => true,
+        Allowed::People => matches!(caller.role, Role::User | Role::Operator),
+        Allowed::Operators => caller.role == Role::Operator,
+        Allowed::Nodes => caller.role == Role::Node,
+        Allowed::Members => caller.role == Role::Member,
+    };
+    if permitted {
+        return Ok(());
+    }
+    Err(Refusal::denied(match (caller.role, allowed(request)) {
+        (Role::Stranger, _) => "enroll first: this call needs a certificate",
+        (Role::Node, _) => "a node may not do this",
+        (Role::Member, _) => "a member may not do this",
+        (Role::User | Role::Operator, Allowed::Nodes) => "only a node may do this",
+        (Role::User | Role::Operator, Allowed::Members) => "only a member may do this",
+        (Role::User | Role::Operator, _) => "only an operator may do this",
+    }))
+}
+
+fn allowed(request: &Request) -> Allowed {
+    match request {
+        // The join token is the credential.
+        Request::UseToken { .. } => Allowed::Anyone,
+        // A node fetches an image from another node.
+        Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
+        Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
+        Request::AddMember { .. } => Allowed::Members,
+        Request::CreateSandbox(_)
+        | Request::CreateGang(_)
+        | Request::SetDesired(_)
+        | Request::ForkSandbox(_)
+        | Request::SetExpiry(_)
+        | Request::ResizeSandbox(_)
+        | Request::GetSandbox(_)
+        | Request::ListSandboxes(_)
+        | Request::IssueTicket(_)
+        | Request::PutImage(_)
+        | Request::ListImages
+        | Request::DeleteImage(_)
+        | Request::ListNodes
+        | Request::GetNode(_)
+        | Request::ExplainPlacement(_)
+        | Request::ListOffers(_)
+        | Request::ListProjects
+        | Request::ClusterStatus
+        | Request::ListMembers => Allowed::People,
+        Request::CreateToken { .. }
+        | Request::RevokeToken(_)
+        | Request::ListTokens
+        | Request::ListAccess
+        | Request::ListAllImages
+        | Request::RevokeAccess(_)
+        | Request::ChangeMember(_)
+        | Request::CordonNode(_)
+        | Request::LabelNode(_)
+        | Request::DrainNodes(_)
+        | Request::SetQuota(_)
+        | Request::RemoveNode(_)
+        | Request::DeclareNodeLost(_) => Allowed::Operators,
+    }
+}

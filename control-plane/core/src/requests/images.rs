@@ -1,0 +1,132 @@
+//! Image requests: whose name a caller changes, and which images a caller sees.
+//!
+//! Shared names are changed by the commands that every member knows. A project's names need newer ones, so
+//! until every member is upgraded operators' names are shared and users can change none.
+
+use std::collections::BTreeMap;
+
+use towline_proto::v1::{self, command::What};
+
+use crate::control_plane::ControlPlane;
+use crate::input::{Answer, Caller, RequestId, Role};
+use crate::refusal::Refusal;
+use crate::requests::writes::{check_name, idempotency_for};
+use crate::scheduler::image_placement;
+use crate::state::images::{SHARED, operators_only};
+use crate::versions::Feature;
+
+impl ControlPlane {
+    pub(crate) fn put_image(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        put: &v1::PutImageRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &put.idempotency_key, put)?;
+        let v1::Image { name, digest, bytes, .. } = put.image.clone().unwrap_or_default();
+        check_digest(&digest)?;
+        check_name("an image", &name)?;
+        let project = self.owner_of(caller, &name, put.shared.then_some(SHARED))?;
+        let image = v1::Image { name, digest, bytes, project, ..Default::default() };
+        let what = match image.project.as_str() {
+            SHARED => What::PutImage(image),
+            _ => What::PutProjectImage(v1::PutProjectImageCommand {
+                image: Some(image),
+                by_operator: caller.role == Role::Operator,
+            }),
+        };
+        self.queue_proposal(id, Some(key), what);
+        Ok(())
+    }
+
+    pub(crate) fn delete_image(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        delete: v1::DeleteImageRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &delete.idempotency_key, &delete)?;
+        let name = delete.name;
+        check_name("an image", &name)?;
+        let project = self.owner_of(caller, &name, delete.project.as_deref())?;
+        let what = match project.as_str() {
+            SHARED => What::DeleteImage(name),
+            _ => What::DeleteProjectImage(v1::DeleteProjectImageCommand { project, name }),
+        };
+        self.queue_proposal(id, Some(key), what);
+        Ok(())
+    }
+
+    /// The project whose name a request changes, or [`SHARED`]. `asked` is the one that it specifies.
+    fn owner_of(
+        &self,
+        caller: &Caller,
+        name: &str,
+        asked: Option<&str>,
+    ) -> Result<String, Refusal> {
+        let own = self.state.projects.of_user(&caller.name);
+        let has = |project| self.state.images.get(project, name).is_some();
+        let is_mixed = self.floor() < Feature::ProjectImages.versions().command;
+        let owner = match (caller.role == Role::Operator, asked) {
+            (false, Some(asked)) if asked != own => return Err(operators_only()),
+            (true, Some(asked)) => asked,
+            (true, None) if is_mixed || (has(SHARED) && !has(own)) => SHARED,
+            (true, None) | (false, _) => own,
+        };
+        Ok(owner.to_owned())
+    }
+
+    pub(crate) fn record_image_upload(
+        &mut self,
+        id: RequestId,
+        upload: v1::RecordImageUploadRequest,
+    ) -> Result<(), Refusal> {
+        let v1::RecordImageUploadRequest { user, digest, bytes } = upload;
+        check_digest(&digest)?;
+        let project = self.state.projects.of_user(&user).to_owned();
+        let upload = v1::ImageUpload { project, digest, bytes, expires_ms: 0 };
+        self.queue_proposal(id, None, What::RecordImageUpload(upload));
+        Ok(())
+    }
+
+    pub(crate) fn authorize_image_read(
+        &self,
+        read: &v1::AuthorizeImageReadRequest,
+    ) -> Result<Answer, Refusal> {
+        let project = self.state.projects.of_user(&read.user);
+        self.state.images.by_digest(project, &read.digest).map(|_| Answer::Done)
+    }
+
+    /// The images that the caller's project can use, or all, with their sandbox counts and holders.
+    pub(crate) fn list_images(&self, caller: &Caller, all_projects: bool) -> Answer {
+        let state = &self.state;
+        let own = state.projects.of_user(&caller.name);
+        let images =
+            if all_projects { state.images.iter().collect() } else { state.images.visible_to(own) };
+        // By digest and project; under `SHARED` is the total.
+        let mut counts: BTreeMap<(&str, &str), u32> = BTreeMap::new();
+        for (_, record) in state.sandboxes.after(None) {
+            let project = record.sandbox.as_ref().map(|sandbox| sandbox.project.as_str());
+            for project in project.into_iter().chain([SHARED]) {
+                *counts.entry((record.image_digest.as_str(), project)).or_default() += 1;
+            }
+        }
+        let holders = image_placement::by_digest(&image_placement::holders(state));
+        let view = |image: &v1::Image| {
+            let counted = if caller.role == Role::Operator { image.project.as_str() } else { own };
+            let sandboxes = counts.get(&(image.digest.as_str(), counted)).copied().unwrap_or(0);
+            let holders = holders.get(&image.digest).into_iter().flatten();
+            let holders = holders.map(|node| node.to_vec()).collect();
+            v1::Image { sandboxes, holders, ..image.clone() }
+        };
+        Answer::Images(images.into_iter().map(view).collect())
+    }
+}
+
+fn check_digest(digest: &str) -> Result<(), Refusal> {
+    let hex = digest.strip_prefix("sha256:").unwrap_or("");
+    if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return Err(Refusal::invalid("an image needs its manifest digest, `sha256:` and 64 hex"));
+    }
+    Ok(())
+}

@@ -1,0 +1,263 @@
+//! Answers to questions, from the applied state. Whether it is new enough (`read_index`) is the
+//! caller's business. Users see what is theirs; what is not theirs does not exist.
+
+use std::collections::BTreeSet;
+
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1::{self, get_sandbox_request::Which};
+
+use super::admission::check_spec;
+use crate::control_plane::ControlPlane;
+use crate::input::Request;
+use crate::input::{Answer, Caller, Role};
+use crate::refusal::Refusal;
+use crate::scheduler::placement::{explain, offers};
+use crate::state::State;
+use crate::state::nodes::is_silent;
+use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
+
+/// Most images that a ticket to collect may keep: their list travels in one frame.
+const KEEP_MAX: usize = 10_000;
+/// Most sandboxes on one page.
+const PAGE_MAX: usize = 1000;
+/// A page ends once its sandboxes have this size, so that large specs fit a gRPC message too.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+
+impl ControlPlane {
+    /// Answers a read from the applied state.
+    pub(crate) fn answer(&mut self, caller: &Caller, request: &Request) -> Result<Answer, Refusal> {
+        match request {
+            Request::GetSandbox(which) => {
+                let (_, record) = find(&self.state, caller, which)?;
+                Ok(Answer::Sandbox(Box::new(self.state.view(record))))
+            }
+            Request::ListSandboxes(request) => list(&self.state, caller, request),
+            Request::IssueTicket(request) => ticket(&self.state, caller, request),
+            Request::ListImages => Ok(self.list_images(caller, false)),
+            Request::ListAllImages => Ok(self.list_images(caller, true)),
+            Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
+            Request::ListNodes => {
+                let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
+                Ok(Answer::Nodes(nodes.collect()))
+            }
+            Request::GetNode(name) => {
+                let nodes = &self.state.nodes;
+                let found = nodes.id_of(name).and_then(|id| nodes.get(id)?.node.clone());
+                let node = found.ok_or_else(|| Refusal::not_found(format!("no node `{name}`")))?;
+                Ok(Answer::Node(Box::new(node)))
+            }
+            Request::ExplainPlacement(request) => {
+                let mut spec = request.spec.clone().unwrap_or_default();
+                let mut want = check_spec(&mut spec)?;
+                let project = self.state.projects.of_user(&caller.name);
+                let digest = self.state.images.resolve(project, spec.image.as_ref());
+                want.near = self.near(&digest.unwrap_or_default());
+                Ok(Answer::Placement(explain(self.view(), &want)))
+            }
+            Request::ListOffers(request) => {
+                let want = check_spec(&mut request.spec.clone().unwrap_or_default())?;
+                Ok(Answer::Offers(offers(self.view(), &want)))
+            }
+            Request::ListProjects => Ok(Answer::Projects(projects(&self.state, caller))),
+            Request::ListMembers => Ok(Answer::Members(self.members())),
+            Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
+            Request::ListAccess => Ok(Answer::Access(self.access())),
+            Request::ClusterStatus => Ok(Answer::Status(self.status())),
+            Request::CreateSandbox(_)
+            | Request::CreateGang(_)
+            | Request::SetQuota(_)
+            | Request::SetDesired(_)
+            | Request::ForkSandbox(_)
+            | Request::SetExpiry(_)
+            | Request::ResizeSandbox(_)
+            | Request::PutImage(_)
+            | Request::DeleteImage(_)
+            | Request::RecordImageUpload(_)
+            | Request::CreateToken { .. }
+            | Request::RevokeToken(_)
+            | Request::RevokeAccess(_)
+            | Request::UseToken { .. }
+            | Request::CordonNode(_)
+            | Request::LabelNode(_)
+            | Request::DeclareNodeLost(_)
+            | Request::RemoveNode(_)
+            | Request::DrainNodes(_)
+            | Request::AddMember { .. }
+            | Request::ChangeMember(_) => Err(Refusal::invalid("a write was routed as a read")),
+        }
+    }
+
+    pub(crate) fn status(&self) -> v1::ClusterStatus {
+        v1::ClusterStatus {
+            cluster_id: self.state.cluster_id.clone(),
+            version: String::new(),
+            leader: self.replica.leader(),
+            member: self.replica.member(),
+            term: self.replica.term(),
+            commit_index: self.replica.commit_index(),
+            applied_index: self.applied,
+            members: u32::try_from(self.replica.voters().len()).unwrap_or(u32::MAX),
+        }
+    }
+}
+
+/// Finds the caller's sandbox.
+pub(crate) fn find<'a>(
+    state: &'a State,
+    caller: &Caller,
+    which: &v1::GetSandboxRequest,
+) -> Result<(SandboxId, &'a v1::SandboxRecord), Refusal> {
+    match &which.which {
+        Some(Which::Id(bytes)) => {
+            let id = sandbox_id(bytes)?;
+            let record = state.sandboxes.get(id).filter(|record| sees(caller, record));
+            Ok((id, record.ok_or_else(|| no_sandbox(id))?))
+        }
+        Some(Which::Name(name)) => state
+            .sandboxes
+            .by_name(state.projects.of_user(&caller.name), name)
+            .filter(|(_, record)| sees(caller, record))
+            .ok_or_else(|| {
+                let name: String = name.chars().take(80).collect();
+                Refusal::not_found(format!("no sandbox named `{}`", name.escape_debug()))
+            }),
+        None => Err(Refusal::invalid("say which sandbox: an id or a name")),
+    }
+}
+
+pub(crate) fn sees(caller: &Caller, record: &v1::SandboxRecord) -> bool {
+    let owner = record.sandbox.as_ref().map(|sandbox| sandbox.owner.as_str());
+    caller.role == Role::Operator || owner == Some(caller.name.as_str())
+}
+
+fn list(
+    state: &State,
+    caller: &Caller,
+    request: &v1::ListSandboxesRequest,
+) -> Result<Answer, Refusal> {
+    let from = match request.page.as_slice() {
+        [] => None,
+        page => Some(sandbox_id(page)?),
+    };
+    let limit = match usize::try_from(request.limit).unwrap_or(PAGE_MAX) {
+        0 => PAGE_MAX,
+        limit => limit.min(PAGE_MAX),
+    };
+    let mut wanted = state
+        .sandboxes
+        .after(from)
+        .filter(|(_, record)| sees(caller, record) && in_folder(record, request.folder.as_ref()));
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for (id, record) in wanted.by_ref().take(limit) {
+        bytes += prost::Message::encoded_len(record);
+        page.push((id, record));
+        if bytes >= PAGE_BYTES_MAX {
+            break;
+        }
+    }
+    let more = wanted.next().is_some();
+    let next_page = match page.last() {
+        Some((id, _)) if more => id.to_vec(),
+        _ => Vec::new(),
+    };
+    Ok(Answer::Sandboxes(v1::ListSandboxesResponse {
+        sandboxes: page.into_iter().map(|(_, record)| state.view(record)).collect(),
+        next_page,
+        revision: state.revision,
+        as_of_ms: state.now_ms,
+    }))
+}
+
+fn in_folder(record: &v1::SandboxRecord, folder: Option<&v1::Folder>) -> bool {
+    let Some(folder) = folder else { return true };
+    let spec = record.sandbox.as_ref().and_then(|sandbox| sandbox.spec.as_ref());
+    spec.and_then(|spec| spec.folder.as_ref()) == Some(folder)
+}
+
+/// What a ticket says: of a sandbox of the caller's, or of a node's image store.
+fn ticket(
+    state: &State,
+    caller: &Caller,
+    request: &v1::IssueTicketRequest,
+) -> Result<Answer, Refusal> {
+    if !request.image_digest.is_empty() {
+        let node = Box::new(node_with_image(state, caller, request)?);
+        return Ok(Answer::Ticket { sandbox: None, node, keep: None });
+    }
+    if request.sandbox_id.is_empty() {
+        let id = node_id(&request.node_id)?;
+        let keep = request.collect.then(|| used_images(state)).transpose()?;
+        return Ok(Answer::Ticket { sandbox: None, node: Box::new(node(state, id)?), keep });
+    }
+    let which = v1::GetSandboxRequest { which: Some(Which::Id(request.sandbox_id.clone())) };
+    let (id, record) = find(state, caller, &which)?;
+    let sandbox = record.sandbox.clone().unwrap_or_default();
+    if sandbox.desired() == v1::Desired::Deleted {
+        return Err(Refusal::precondition(format!("{id} is being deleted")));
+    }
+    let node = node(state, node_id(&sandbox.node_id)?)?;
+    Ok(Answer::Ticket { sandbox: Some(Box::new(sandbox)), node: Box::new(node), keep: None })
+}
+
+/// Another node than the one that asks, which has an image: one that has made a sandbox of it if there is
+/// one, else any that answers and did not say no yet.
+fn node_with_image(
+    state: &State,
+    caller: &Caller,
+    request: &v1::IssueTicketRequest,
+) -> Result<v1::Node, Refusal> {
+    let may_have = |node: &&v1::Node| {
+        let said_no = request.not_nodes.contains(&node.id);
+        node.state() == v1::NodeState::Ready && node.name != caller.name && !said_no
+    };
+    let ready = || state.nodes.iter().filter_map(|(_, it)| it.node.as_ref()).filter(may_have);
+    let made_of_it = state.sandboxes.after(None).filter(|(_, record)| {
+        let observed = record.sandbox.as_ref().and_then(|sandbox| sandbox.observed.as_ref());
+        observed.is_some_and(|it| it.image_digest == request.image_digest)
+    });
+    let there: BTreeSet<&[u8]> = made_of_it
+        .filter_map(|(_, record)| record.sandbox.as_ref())
+        .map(|sandbox| sandbox.node_id.as_slice())
+        .collect();
+    let node = ready().find(|node| there.contains(node.id.as_slice())).or_else(|| ready().next());
+    node.cloned().ok_or_else(|| {
+        Refusal::not_found(format!(
+            "no other node that answers has the image {}",
+            request.image_digest.chars().take(80).collect::<String>().escape_debug()
+        ))
+    })
+}
+
+/// Digests of the images that a name or anybody's sandbox uses.
+fn used_images(state: &State) -> Result<Vec<String>, Refusal> {
+    let named = state.images.iter().map(|image| image.digest.clone());
+    let used = state.sandboxes.after(None).map(|(_, record)| record.image_digest.clone());
+    let keep: BTreeSet<String> = named.chain(used).filter(|digest| !digest.is_empty()).collect();
+    if keep.len() > KEEP_MAX {
+        return Err(Refusal::unavailable(format!(
+            "{} images are in use, more than {KEEP_MAX}: remove names first (`tow image rm`)",
+            keep.len()
+        )));
+    }
+    Ok(keep.into_iter().collect())
+}
+
+/// The caller's project, or all for an operator.
+fn projects(state: &State, caller: &Caller) -> Vec<v1::Project> {
+    let own = state.projects.of_user(&caller.name);
+    let names = state.projects.by_name.keys().map(String::as_str);
+    let seen = names.filter(|name| caller.role == Role::Operator || *name == own);
+    seen.map(|name| state.project(name)).collect()
+}
+
+fn node(state: &State, id: NodeId) -> Result<v1::Node, Refusal> {
+    let record = state.nodes.get(id).ok_or_else(|| Refusal::not_found(format!("no node {id}")))?;
+    let node = record.node.clone().unwrap_or_default();
+    if is_silent(record) {
+        return Err(Refusal::unavailable(format!(
+            "node `{}` is silent: see whether its node agent runs (`tow status`)",
+            node.name
+        )));
+    }
+    Ok(node)
+}

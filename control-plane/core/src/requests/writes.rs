@@ -1,0 +1,196 @@
+//! Write requests: validates each one and queues the command that it becomes.
+
+use prost::Message;
+use towline_proto::ids::TokenId;
+use towline_proto::v1::{self, Command, Desired, Idempotency, TokenRole, command::What};
+
+use super::admission::{check_key, check_shape, check_timeout};
+use crate::control_plane::ControlPlane;
+use crate::input::{Caller, RequestId, Role};
+use crate::raft::proposals::Waiter;
+use crate::random::fingerprint;
+use crate::refusal::Refusal;
+use crate::state::forks::FORK_MAX;
+
+/// Longest life of a join token.
+const TOKEN_LIFE_MAX_S: u64 = 30 * 24 * 3600;
+/// Most uses of a join token.
+const TOKEN_USES_MAX: u32 = 10_000;
+/// Longest name of a project, image, user or node.
+const NAME_MAX: usize = 512;
+/// Most nodes that one drain names, and most sandboxes that it moves at once.
+const NODES_MAX: usize = 1000;
+const AT_ONCE_MAX: u32 = 1000;
+
+impl ControlPlane {
+    pub(crate) fn queue_proposal(
+        &mut self,
+        id: RequestId,
+        idempotency: Option<Idempotency>,
+        what: What,
+    ) {
+        self.pending.push((Waiter::Request(id), Command { idempotency, what: Some(what) }));
+    }
+
+    pub(super) fn set_desired(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        set: &v1::SetDesiredRequest,
+    ) -> Result<(), Refusal> {
+        if set.desired() == Desired::Unspecified {
+            return Err(Refusal::invalid(
+                "say what is desired: running, paused, stopped or deleted",
+            ));
+        }
+        let key = idempotency_for(caller, &set.idempotency_key, set)?;
+        let command = v1::SetDesiredCommand {
+            id: set.id.clone(),
+            desired: set.desired,
+            expect_generation: set.expect_generation,
+            owner: owner_asked(caller),
+        };
+        // A repeated request gets its first answer, also if a drain began since.
+        if self.state.dedup.earlier(&key).is_none() {
+            self.state.check_not_drained(&command)?;
+        }
+        self.queue_proposal(id, Some(key), What::SetDesired(command));
+        Ok(())
+    }
+
+    pub(super) fn fork(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        fork: v1::ForkSandboxRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &fork.idempotency_key, &fork)?;
+        let count = usize::try_from(fork.count).unwrap_or(usize::MAX);
+        if !(1..=FORK_MAX).contains(&count) {
+            return Err(Refusal::invalid(format!(
+                "a fork makes 1 to {FORK_MAX} copies, not {count}"
+            )));
+        }
+        if !fork.name.is_empty() {
+            crate::requests::names::check(&fork.name)?;
+            crate::requests::names::check(&format!("{}-{count}", fork.name))?;
+        }
+        let command = v1::ForkSandboxCommand {
+            id: fork.id,
+            fork_id: self.new_id().to_vec(),
+            ids: (0..count).map(|_| self.new_id().to_vec()).collect(),
+            name: fork.name,
+            owner: owner_asked(caller),
+        };
+        self.queue_proposal(id, Some(key), What::ForkSandbox(command));
+        Ok(())
+    }
+
+    pub(super) fn resize(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        resize: &v1::ResizeSandboxRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &resize.idempotency_key, resize)?;
+        let (cpus, memory_mib) = (resize.cpus, resize.memory_mib);
+        if cpus == 0 && memory_mib == 0 {
+            return Err(Refusal::invalid("say how many CPUs or how much memory it should have"));
+        }
+        check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
+        let owner = owner_asked(caller);
+        let command = v1::ResizeSandboxCommand { id: resize.id.clone(), cpus, memory_mib, owner };
+        self.queue_proposal(id, Some(key), What::ResizeSandbox(command));
+        Ok(())
+    }
+
+    pub(super) fn drain_nodes(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        drain: v1::DrainNodesRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &drain.idempotency_key, &drain)?;
+        if drain.names.is_empty() == drain.pool.is_empty() {
+            return Err(Refusal::invalid("say which nodes: by their names, or by their pool"));
+        }
+        if drain.names.len() > NODES_MAX || drain.at_once > AT_ONCE_MAX {
+            return Err(Refusal::invalid(format!(
+                "at most {NODES_MAX} nodes are named, and at most {AT_ONCE_MAX} sandboxes move at once"
+            )));
+        }
+        check_timeout(drain.stop_after_s)?;
+        let command = v1::DrainNodesCommand {
+            names: drain.names,
+            pool: drain.pool,
+            at_once: drain.at_once.max(1),
+            stop_after_s: drain.stop_after_s,
+        };
+        self.queue_proposal(id, Some(key), What::DrainNodes(command));
+        Ok(())
+    }
+
+    pub(super) fn create_token(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: &v1::CreateTokenRequest,
+        token: TokenId,
+        secret_sha256: Vec<u8>,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, request)?;
+        if request.role() == TokenRole::Unspecified {
+            return Err(Refusal::invalid(
+                "say what the token is for: a user, a node, a member or an operator",
+            ));
+        }
+        if request.ttl_s == 0 || request.ttl_s > TOKEN_LIFE_MAX_S {
+            return Err(Refusal::invalid(format!("a token lives 1 to {TOKEN_LIFE_MAX_S} seconds")));
+        }
+        if request.uses_max == 0 || request.uses_max > TOKEN_USES_MAX {
+            return Err(Refusal::invalid(format!("a token has 1 to {TOKEN_USES_MAX} uses")));
+        }
+        let project = self.project_for_token(request);
+        check_name("a project", project)?;
+        let record = v1::TokenRecord {
+            id: token.to_vec(),
+            secret_sha256,
+            role: request.role,
+            project: project.to_owned(),
+            expires_ms: self.time_ms().saturating_add(request.ttl_s * 1000),
+            uses_left: request.uses_max,
+            name: request.name.clone(),
+        };
+        self.queue_proposal(id, Some(key), What::CreateToken(record));
+        Ok(())
+    }
+}
+
+/// Whose a sandbox must be that the caller changes; an operator's may be anybody's.
+pub(super) fn owner_asked(caller: &Caller) -> String {
+    match caller.role {
+        Role::Operator => String::new(),
+        _ => caller.name.clone(),
+    }
+}
+
+pub(crate) fn idempotency_for(
+    caller: &Caller,
+    key: &[u8],
+    request: &impl Message,
+) -> Result<Idempotency, Refusal> {
+    check_key(key)?;
+    Ok(Idempotency {
+        caller: caller.name.clone(),
+        key: key.to_vec(),
+        fingerprint: fingerprint(&request.encode_to_vec()),
+    })
+}
+
+pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+    let good = !name.is_empty() && name.len() <= NAME_MAX && !name.chars().any(char::is_control);
+    if good {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("{what} needs a name of 1 to {NAME_MAX} plain characters")))
+}

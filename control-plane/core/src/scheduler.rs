@@ -1,0 +1,16 @@
+//! Scheduling: places sandboxes and images on nodes, and moves sandboxes off lost or draining nodes.
+//!
+//! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain` and
+//! `reschedule` run on the leader and propose the resulting commands.
+
+mod create;
+mod drain;
+pub mod fragmentation;
+pub mod gpus;
+pub(crate) mod image_placement;
+pub(crate) mod liveness;
+pub mod placement;
+pub(crate) mod preempt;
+pub mod ranking;
+mod reschedule;
+pub mod resources;

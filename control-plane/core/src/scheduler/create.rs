@@ -1,0 +1,142 @@
+//! New sandboxes: finds room for them and proposes them, and does so again when the room was taken
+//! meanwhile. A gang, several that were asked for together, is made whole or not at all.
+
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, Command, command::What};
+
+use crate::control_plane::ControlPlane;
+use crate::input::{Caller, Effect, RequestId};
+use crate::raft::proposals::{Creation, Waiter};
+use crate::refusal::Refusal;
+use crate::requests::admission::check_spec;
+use crate::requests::names;
+use crate::requests::writes::idempotency_for;
+use crate::scheduler::placement::Want;
+use crate::state::gangs::GANG_MAX;
+
+/// Times a creation is placed again when the room it was given is gone.
+const PLACE_AGAIN_MAX: u32 = 8;
+
+impl ControlPlane {
+    pub(crate) fn create_one(
+        &mut self,
+        request_id: RequestId,
+        caller: &Caller,
+        request: v1::CreateSandboxRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let specs = vec![request.spec.unwrap_or_default()];
+        let creation =
+            Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
+        if let Some(before) = self.waits_already(&creation) {
+            effects.push(Effect::Answer(before, Err(Refusal::unknown())));
+            return Ok(());
+        }
+        let spare = self.state.sandboxes.some_yield().then(|| creation.clone());
+        match (self.create(creation), spare) {
+            (Err(refusal), Some(creation)) => self.make_room(creation, refusal),
+            (done, _) => done,
+        }
+    }
+
+    pub(crate) fn create_gang(
+        &mut self,
+        request_id: RequestId,
+        caller: &Caller,
+        request: v1::CreateGangRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let specs = request.specs;
+        if specs.is_empty() || specs.len() > GANG_MAX {
+            return Err(Refusal::invalid(format!("1 to {GANG_MAX} sandboxes are made together")));
+        }
+        self.create(Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] })
+    }
+
+    /// Places sandboxes and pends their creation; called again when room was taken meanwhile.
+    pub(crate) fn create(&mut self, mut creation: Creation) -> Result<(), Refusal> {
+        let known = self.state.dedup.earlier(&creation.key).is_some();
+        let repeated = known || self.proposals.has_key(&creation.key);
+        let mut sandboxes = Vec::new();
+        for spec in creation.specs.clone() {
+            match self.place_new(&mut creation, spec, repeated) {
+                Ok(placed) => sandboxes.push(placed),
+                Err(refusal) => {
+                    creation.placed.into_iter().for_each(|room| self.proposals.release(room));
+                    if !creation.is_gang {
+                        return Err(refusal);
+                    }
+                    let (fit, all) = (sandboxes.len(), creation.specs.len());
+                    let message = format!("only {fit} of {all} fit together: {}", refusal.message);
+                    return Err(Refusal { message, ..refusal });
+                }
+            }
+        }
+        let what = match (creation.is_gang, sandboxes.pop()) {
+            (false, Some(one)) => What::CreateSandbox(one),
+            (_, last) => {
+                sandboxes.extend(last);
+                What::CreateGang(v1::CreateGangCommand { sandboxes })
+            }
+        };
+        self.proposals.begin(&creation);
+        let command = Command { idempotency: Some(creation.key.clone()), what: Some(what) };
+        self.pending.push((Waiter::Create(Box::new(creation)), command));
+        Ok(())
+    }
+
+    /// Finds room for one and reserves it. Of a repeated request the applier finds the first one's answer,
+    /// and nothing is reserved for this one.
+    fn place_new(
+        &mut self,
+        creation: &mut Creation,
+        mut spec: v1::SandboxSpec,
+        repeated: bool,
+    ) -> Result<v1::CreateSandboxCommand, Refusal> {
+        let mut want = check_spec(&mut spec)?;
+        let mut node_id = Vec::new();
+        if !repeated {
+            let project = self.state.projects.of_user(&creation.key.caller);
+            want.near = self.near(&self.state.images.resolve(project, spec.image.as_ref())?);
+            // A system is lent only where no node has room that serves its own.
+            let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
+            let own = matches!(source, Some(v1::image_ref::Source::Local(_)))
+                .then(|| self.find_room(&Want { local_image: true, ..want.clone() }));
+            let placed = own.flatten().or_else(|| self.find_room(&want));
+            let placed = placed.ok_or_else(|| self.no_room(&want))?;
+            if let Some(gpus) = &want.gpus {
+                self.demand.note(&placed.shape, gpus);
+            }
+            spec.shape = Some(placed.shape);
+            node_id = placed.node.to_vec();
+            let room = (placed.node, placed.takes);
+            self.proposals.reserve(room);
+            creation.placed.push(room);
+        }
+        let id = SandboxId::from_bytes(self.new_id());
+        let owner = creation.key.caller.clone();
+        let project = self.state.projects.of_user(&owner).to_owned();
+        if spec.name.is_empty()
+            && self.state.sandboxes.by_name(&project, &names::from_id(id, 0)).is_some()
+        {
+            spec.name = names::long_from_id(id);
+        }
+        let (id, spec) = (id.to_vec(), Some(spec));
+        Ok(v1::CreateSandboxCommand { id, project, owner, spec, node_id })
+    }
+
+    /// Places again what lost a race, a bounded number of times.
+    pub(crate) fn create_again(
+        &mut self,
+        mut creation: Creation,
+        why: Refusal,
+    ) -> Result<(), Refusal> {
+        creation.attempts += 1;
+        creation.placed.clear();
+        if creation.attempts > PLACE_AGAIN_MAX {
+            return Err(Refusal::unavailable(why.message));
+        }
+        self.create(creation)
+    }
+}

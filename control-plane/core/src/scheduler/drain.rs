@@ -1,0 +1,90 @@
+//! Empties nodes that are drained: finds a place for one sandbox after the other, and stops what cannot
+//! move when its time is over. All of it can be begun again by another leader: what is on its way is in
+//! the state, which also bounds it.
+
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1::{self, Desired, Drain, command::What};
+
+use crate::control_plane::ControlPlane;
+use crate::planted::{Planted, is_planted};
+use crate::raft::command::{DRAINS, internal};
+use crate::raft::proposals::Waiter;
+use crate::scheduler::placement::Want;
+use crate::scheduler::resources::Resources;
+use crate::state::draining::drain_of;
+use crate::state::nodes::is_ready;
+use crate::state::replacing::may_be_replaced;
+use crate::state::sandboxes::has_ended;
+
+/// Ticks between two looks.
+const LOOK_TICKS: u64 = 3;
+/// Sandboxes that one look has leave at most: others wait for the next.
+const LEAVING_MAX: usize = 100;
+
+impl ControlPlane {
+    pub(crate) fn drain(&mut self) {
+        if !self.may_drain || !self.ticks.is_multiple_of(LOOK_TICKS) || self.floor() < DRAINS {
+            return;
+        }
+        let drained = |(id, record)| Some((id, *drain_of(record).filter(|_| is_ready(record))?));
+        let drained: Vec<(NodeId, Drain)> = self.state.nodes.iter().filter_map(drained).collect();
+        self.may_drain = !drained.is_empty();
+        for (node, drain) in drained {
+            let there: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
+            let mut left = LEAVING_MAX;
+            for sandbox in there {
+                if left == 0 {
+                    break;
+                }
+                left -= usize::from(self.have_leave(sandbox, &drain));
+            }
+        }
+    }
+
+    /// Proposes that a sandbox leaves its node, if it can now.
+    fn have_leave(&mut self, id: SandboxId, drain: &Drain) -> bool {
+        let Some(record) = self.state.sandboxes.get(id) else { return false };
+        let Some(sandbox) = &record.sandbox else { return false };
+        if self.leaving.contains_key(&id) || record.r#move.is_some() {
+            return false;
+        }
+        let expect_epoch = sandbox.epoch;
+        let (node_id, room) = if may_be_replaced(record) {
+            let under_way = self.leaving.values().filter(|number| **number == drain.number).count();
+            let moving = self.state.sandboxes.moving_by(drain.number) + under_way;
+            let full = moving >= usize::try_from(drain.at_once).unwrap_or(usize::MAX);
+            if full && !is_planted(Planted::DrainUnbounded) {
+                return false;
+            }
+            let near = self.near(&record.image_digest);
+            let want = Want { near, ..Want::of_placed(sandbox.spec.as_ref()) };
+            let Some(placed) = self.find_room(&want) else {
+                return false;
+            };
+            let room = (placed.node, placed.takes);
+            self.proposals.reserve(room);
+            (placed.node.to_vec(), Some(room))
+        } else {
+            let over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.time_ms();
+            if !over || sandbox.desired() == Desired::Deleted || has_ended(sandbox) {
+                return false;
+            }
+            if !sandbox.desired().is_up() {
+                return false;
+            }
+            (Vec::new(), None)
+        };
+        let leave = v1::LeaveNodeCommand { id: id.to_vec(), expect_epoch, node_id };
+        self.leaving.insert(id, drain.number);
+        self.pending.push((Waiter::Leave(id, room), internal(What::LeaveNode(leave))));
+        true
+    }
+
+    /// It was decided, or was not.
+    pub(crate) fn left(&mut self, id: SandboxId, room: Option<(NodeId, Resources)>) {
+        self.leaving.remove(&id);
+        if let Some(room) = room {
+            self.proposals.release(room);
+        }
+    }
+}
