@@ -1,4 +1,4 @@
-//! `towline-node-agent doctor`, as an operator runs it.
+//! Tests of `towline-node-agent doctor`.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Exit code and objects.
+/// Runs `doctor --json` and returns its exit code and checks.
 fn doctor(config: Option<&Path>) -> (Option<i32>, Vec<Value>) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_towline-node-agent"));
     command.args(["doctor", "--json"]);
@@ -25,7 +25,7 @@ fn grade<'a>(checks: &'a [Value], name: &str) -> &'a str {
 }
 
 #[test]
-fn without_a_configuration_it_says_what_it_did_not_look_at() {
+fn missing_configuration_is_a_note() {
     let (code, checks) = doctor(None);
     assert_eq!(grade(&checks, "configuration"), "note");
     let missing = checks.iter().any(|check| check["grade"] == "missing");
@@ -35,13 +35,13 @@ fn without_a_configuration_it_says_what_it_did_not_look_at() {
         assert_eq!(
             check["grade"] == "ok",
             todo.is_empty(),
-            "what is not right says what to do: {check}"
+            "exactly the failed checks have advice: {check}"
         );
     }
 }
 
 #[test]
-fn a_configuration_that_cannot_work_is_told_before_a_start() {
+fn unusable_configuration_fails_its_checks() {
     let dir = tempfile::tempdir().unwrap();
     let (path, data) = (dir.path().join("node-agent.toml"), dir.path().join("data"));
     let text = format!(
@@ -55,5 +55,5 @@ fn a_configuration_that_cannot_work_is_told_before_a_start() {
         assert_eq!(grade(&checks, name), "missing", "{checks:?}");
     }
     assert_ne!(grade(&checks, "data_dir"), "missing");
-    assert!(!data.exists(), "it changes nothing");
+    assert!(!data.exists(), "doctor creates nothing");
 }

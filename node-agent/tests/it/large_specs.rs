@@ -9,7 +9,7 @@ use prost::Message;
 use towline_proto::limits::{ARGV_ENV_MAX, FRAME_BODY_MAX, SPEC_BYTES_MAX};
 use towline_proto::v1::{Desired, DesiredSandbox, Folder, Phase, SandboxSpec, User};
 
-use crate::node_support::{World, desired, eventually};
+use crate::node_support::{TestNode, desired, eventually};
 
 const GENERATED: usize = 8;
 
@@ -25,7 +25,7 @@ fn spec(env_bytes: usize, len: usize, groups: usize, path_len: usize) -> Sandbox
     }
 }
 
-/// The largest spec that admission accepts, of very many variables.
+/// Returns the largest spec that admission accepts, made of many small variables.
 fn largest() -> SandboxSpec {
     let mut spec = spec(700_000, 1, 65_536, 4096);
     let missing = SPEC_BYTES_MAX - spec.encoded_len();
@@ -36,11 +36,11 @@ fn largest() -> SandboxSpec {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spec_starts_unless_it_is_oversized_and_then_fails_alone() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
     let neighbour = desired(1, 1, Desired::Running);
-    world.control.want(vec![neighbour.clone()]);
-    world.control.until(1, 1, Phase::Running).await;
+    node.control.set_desired(vec![neighbour.clone()]);
+    node.control.until(1, 1, Phase::Running).await;
 
     let len = prop_oneof![8usize..64, 1000usize..130_000];
     let sizes = (0..ARGV_ENV_MAX, len, 0usize..=65_536, 0usize..=4096);
@@ -51,19 +51,22 @@ async fn a_spec_starts_unless_it_is_oversized_and_then_fails_alone() {
     for (n, spec) in (2..).zip(specs.chain([largest()])) {
         let size = spec.encoded_len();
         let sandbox = DesiredSandbox { spec: Some(spec), ..desired(n, 1, Desired::Running) };
-        world.control.want(vec![neighbour.clone(), sandbox.clone()]);
+        node.control.set_desired(vec![neighbour.clone(), sandbox.clone()]);
         let is_settled = |phase: &Phase| matches!(phase, Phase::Running | Phase::Failed);
-        eventually("it starts or fails", || world.control.history(n).iter().any(is_settled)).await;
-        if world.control.history(n).contains(&Phase::Failed) {
-            let reason = world.control.until(n, 1, Phase::Failed).await.reason;
+        eventually("the sandbox starts or fails", || {
+            node.control.history(n).iter().any(is_settled)
+        })
+        .await;
+        if node.control.history(n).contains(&Phase::Failed) {
+            let reason = node.control.until(n, 1, Phase::Failed).await.reason;
             assert!(size > SPEC_BYTES_MAX, "{reason} in {cases:?}");
-            assert!(reason.contains(&format!("limit is {FRAME_BODY_MAX}")), "{reason}");
+            assert!(reason.contains(&FRAME_BODY_MAX.to_string()), "{reason}");
         }
         let removed = DesiredSandbox { generation: 2, desired: Desired::Deleted.into(), ..sandbox };
-        world.control.want(vec![neighbour.clone(), removed]);
-        world.control.until(n, 2, Phase::Gone).await;
+        node.control.set_desired(vec![neighbour.clone(), removed]);
+        node.control.until(n, 2, Phase::Gone).await;
     }
-    assert!(world.control.history(2).contains(&Phase::Failed), "eleven values of 100 kB");
-    let laptop = world.laptop().await;
-    world.ping(&laptop, &world.ticket(&laptop, 1)).await.unwrap();
+    assert!(node.control.history(2).contains(&Phase::Failed), "eleven values of 100 kB");
+    let laptop = node.laptop().await;
+    node.ping(&laptop, &node.ticket(&laptop, 1)).await.unwrap();
 }

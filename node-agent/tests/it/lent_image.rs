@@ -1,4 +1,4 @@
-//! A laptop lends its own system to a sandbox on another machine, over a real link.
+//! A client exports its local image to a sandbox on a remote node, over a real link.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node_support::{Laptop, WAIT_MAX, World, desired};
+use crate::node_support::{Laptop, TestNode, WAIT_TIMEOUT, desired};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use towline_images::local::{self, Server};
@@ -17,14 +17,14 @@ use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{Desired, FuseOpen, LocalContentWanted, LocalImageOpen, Phase, StreamOpen};
 use towline_streams::answer_each;
 
-/// The laptop's system: four programs, each of which holds its own name.
+/// Builds the client's image: four programs, each containing its own path.
 fn system(root: &Path) -> Arc<Server> {
     std::fs::create_dir_all(root.join("usr/bin")).unwrap();
     let programs = ["usr/bin/compiler", "usr/bin/linker", "usr/bin/assembler", "usr/bin/editor"];
     programs.iter().for_each(|program| std::fs::write(root.join(program), program).unwrap());
     for path in ["usr", "usr/bin"].iter().chain(&programs) {
-        let everybody = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(root.join(path), everybody).unwrap();
+        let mode = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(root.join(path), mode).unwrap();
     }
     let (cache, home) = (root.join("cache"), Path::new("/home/ada"));
     let built = local::build(&cache, root, home, &mut |_| {}).unwrap();
@@ -35,85 +35,91 @@ fn block(server: &Server, path: &str) -> LocalContentWanted {
     LocalContentWanted { entry: server.manifest().find(path.as_bytes()).unwrap(), block: 0 }
 }
 
-fn open(world: &World, laptop: &Laptop, server: &Server) -> StreamOpen {
+fn open(node: &TestNode, laptop: &Laptop, server: &Server) -> StreamOpen {
     let manifest = server.manifest().digest().to_string();
     let earlier = ["usr/bin/editor", "usr/bin/compiler", "usr/bin/assembler"];
     let profile = earlier.map(|path| block(server, path)).to_vec();
     let kind = Some(Kind::LocalImage(LocalImageOpen { manifest, profile }));
-    let ticket = world.control.signer.sign(&world.ticket(laptop, 1));
+    let ticket = node.control.signer.sign(&node.ticket(laptop, 1));
     StreamOpen { ticket, kind, ..Default::default() }
 }
 
-/// Answers the node as a laptop's daemon does, over one stream after the other.
+/// Serves the node's content requests like the client's daemon, reopening the stream whenever it
+/// ends.
 async fn lend(
     laptop: &Laptop,
     open: &StreamOpen,
     server: &Arc<Server>,
-    asked: &watch::Sender<Vec<LocalContentWanted>>,
+    requests: &watch::Sender<Vec<LocalContentWanted>>,
 ) {
     loop {
         let LinkStream { mut reader, mut writer } = laptop.open(open).await;
         let answer = |frame: Frame| {
             let server = Arc::clone(server);
-            asked.send_modify(|asked| asked.push(frame.decode().unwrap()));
+            requests.send_modify(|requests| requests.push(frame.decode().unwrap()));
             async move {
                 let content = server.lend(frame.decode().unwrap());
                 Some(Frame::message(FrameKind::LocalContent, &content))
             }
         };
         answer_each(&mut reader, &mut writer, FrameKind::LocalContentWanted, 8, answer).await;
-        // The node may not have heard of the sandbox yet.
+        // The node may not know the sandbox yet.
         sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// What the guest reads.
-async fn read(world: &World, server: &Server, path: &str) -> Vec<u8> {
-    read_and(world, server, path, async {}).await
+/// Reads a file as the guest.
+async fn read(node: &TestNode, server: &Server, path: &str) -> Vec<u8> {
+    read_and(node, server, path, async {}).await
 }
 
-/// The same, with a stream that stays open until something else has happened.
-async fn read_and(world: &World, server: &Server, path: &str, then: impl Future) -> Vec<u8> {
-    let node = server.manifest().find(path.as_bytes()).unwrap() + 1;
+/// Like [`read`], but keeps the FUSE stream open until `then` completes.
+async fn read_and(node: &TestNode, server: &Server, path: &str, then: impl Future) -> Vec<u8> {
+    let inode = server.manifest().find(path.as_bytes()).unwrap() + 1;
     let mut request = vec![0; 80];
     request[4..8].copy_from_slice(&15u32.to_le_bytes());
-    request[16..24].copy_from_slice(&u64::from(node).to_le_bytes());
+    request[16..24].copy_from_slice(&u64::from(inode).to_le_bytes());
     request[56..60].copy_from_slice(&4096u32.to_le_bytes());
-    let (mut reader, mut writer) = world.doubles.open(0, Kind::Fuse(FuseOpen {})).await;
+    let (mut reader, mut writer) = node.hypervisor.open(0, Kind::Fuse(FuseOpen {})).await;
     writer.send(&Frame::raw(FrameKind::FuseRequest, request)).await.unwrap();
-    let answer = timeout(WAIT_MAX, reader.next()).await.unwrap().unwrap().unwrap();
+    let answer = timeout(WAIT_TIMEOUT, reader.next()).await.unwrap().unwrap().unwrap();
     assert!(answer.is(FrameKind::FuseAnswer));
-    timeout(WAIT_MAX, then).await.unwrap();
+    timeout(WAIT_TIMEOUT, then).await.unwrap();
     answer.body[16..].to_vec()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sandbox_has_the_system_of_a_laptop_elsewhere() {
-    let Some(mut world) = World::new().await else { return };
-    world.embedded = false;
-    world.start();
-    world.control.registered().await;
+async fn remote_node_serves_the_clients_local_image() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.embedded = false;
+    node.start();
+    node.control.registered().await;
     let folder = tempfile::tempdir().unwrap();
     let server = system(folder.path());
-    let laptop = world.laptop().await;
-    let lent = open(&world, &laptop, &server);
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    let (asked, mut seen) = watch::channel(Vec::new());
+    let laptop = node.laptop().await;
+    let lent = open(&node, &laptop, &server);
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    let (requests, mut seen) = watch::channel(Vec::new());
     let used = async {
-        let running = world.control.until(1, 1, Phase::Running).await;
+        let running = node.control.until(1, 1, Phase::Running).await;
         assert_eq!(running.image_digest, server.manifest().digest().to_string());
-        // What earlier sandboxes read next is asked for, though this one does not read it.
-        let next = seen.wait_for(|asked| asked.contains(&block(&server, "usr/bin/assembler")));
-        assert_eq!(read_and(&world, &server, "usr/bin/compiler", next).await, b"usr/bin/compiler");
-        // What has changed on the laptop is an error, and none of it is read.
+        // The node prefetches the next file of the access profile, although this sandbox never
+        // reads it.
+        let next =
+            seen.wait_for(|requests| requests.contains(&block(&server, "usr/bin/assembler")));
+        assert_eq!(read_and(&node, &server, "usr/bin/compiler", next).await, b"usr/bin/compiler");
+        // A file that changed on the client fails to read, and returns no data.
         std::fs::write(folder.path().join("usr/bin/linker"), "rewritten in place").unwrap();
-        assert_eq!(read(&world, &server, "usr/bin/linker").await, b"");
+        assert_eq!(read(&node, &server, "usr/bin/linker").await, b"");
     };
     tokio::select! {
-        () = lend(&laptop, &lent, &server, &asked) => {}
+        () = lend(&laptop, &lent, &server, &requests) => {}
         () = used => {}
     }
-    assert!(!seen.borrow().contains(&block(&server, "usr/bin/editor")), "it came before");
-    // The laptop is away: what was read once is there.
-    assert_eq!(read(&world, &server, "usr/bin/compiler").await, b"usr/bin/compiler");
+    assert!(
+        !seen.borrow().contains(&block(&server, "usr/bin/editor")),
+        "earlier profile entries are not prefetched"
+    );
+    // With the client disconnected, cached content is still served.
+    assert_eq!(read(&node, &server, "usr/bin/compiler").await, b"usr/bin/compiler");
 }

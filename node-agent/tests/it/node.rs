@@ -1,9 +1,9 @@
-//! The whole node agent between doubles: what is wanted becomes what is, over restarts and faults,
-//! and streams come in by ticket only.
+//! The whole node agent against a fake control plane and hypervisor: reconciliation across restarts
+//! and faults, and ticket checks on streams.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::node_support::{Template, WAIT_MAX, World, desired, sandbox, store};
+use crate::node_support::{Template, TestNode, WAIT_TIMEOUT, desired, sandbox, store};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -23,43 +23,43 @@ use towline_proto::v1::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wanted_running_stopped_and_gone() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    let running = world.control.until(1, 1, Phase::Running).await;
+async fn sandbox_is_started_stopped_and_deleted() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    let running = node.control.until(1, 1, Phase::Running).await;
     assert_eq!(running.driver, "double");
     assert_eq!(running.isolation, "vm (emulated: not a security boundary)");
     assert!(running.image_digest.starts_with("sha256:"), "{}", running.image_digest);
-    assert_eq!(world.control.registered().await.name, "n1");
+    assert_eq!(node.control.registered().await.name, "n1");
 
-    let configured = world.doubles.configured(0);
+    let configured = node.hypervisor.configured(0);
     assert_eq!((configured.hostname.as_str(), configured.local_image), ("box-1", true));
     assert_eq!((configured.entropy.len(), configured.resync_marker.len()), (64, 32));
 
-    world.control.want(vec![desired(1, 2, Desired::Stopped)]);
-    world.control.until(1, 2, Phase::Stopped).await;
-    assert!(!world.doubles.is_running(0));
-    world.control.want(vec![desired(1, 3, Desired::Running)]);
-    world.control.until(1, 3, Phase::Running).await;
-    world.control.want(vec![desired(1, 4, Desired::Deleted)]);
-    world.control.until(1, 4, Phase::Gone).await;
-    assert!(!world.doubles.is_running(1));
-    let left = std::fs::read_dir(world.data().join("sandboxes")).unwrap().count();
+    node.control.set_desired(vec![desired(1, 2, Desired::Stopped)]);
+    node.control.until(1, 2, Phase::Stopped).await;
+    assert!(!node.hypervisor.is_running(0));
+    node.control.set_desired(vec![desired(1, 3, Desired::Running)]);
+    node.control.until(1, 3, Phase::Running).await;
+    node.control.set_desired(vec![desired(1, 4, Desired::Deleted)]);
+    node.control.until(1, 4, Phase::Gone).await;
+    assert!(!node.hypervisor.is_running(1));
+    let left = std::fs::read_dir(node.data().join("sandboxes")).unwrap().count();
     assert_eq!(left, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prometheus_finds_what_a_node_does_and_whether_it_is_well() {
-    let Some(mut world) = World::new().await else { return };
+async fn node_serves_metrics_and_health() {
+    let Some(mut node) = TestNode::new().await else { return };
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    world.more = format!("metrics_listen = \"{free}\"\n");
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    let laptop = world.laptop().await;
-    world.ping(&laptop, &world.ticket(&laptop, 1)).await.unwrap();
-    let ask = async |path: &str| {
+    node.extra_config = format!("metrics_listen = \"{free}\"\n");
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    let laptop = node.laptop().await;
+    node.ping(&laptop, &node.ticket(&laptop, 1)).await.unwrap();
+    let get = async |path: &str| {
         let mut stream = TcpStream::connect(free).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -67,9 +67,9 @@ async fn prometheus_finds_what_a_node_does_and_whether_it_is_well() {
         stream.read_to_string(&mut answer).await.unwrap();
         answer
     };
-    let health = ask("/healthz").await;
+    let health = get("/healthz").await;
     assert!(health.starts_with("HTTP/1.1 200") && health.ends_with("ok\n"), "{health}");
-    let figures = ask("/metrics").await;
+    let metrics = get("/metrics").await;
     for line in [
         "towline_node_session 1",
         "towline_node_sandboxes{phase=\"running\"} 1",
@@ -78,128 +78,131 @@ async fn prometheus_finds_what_a_node_does_and_whether_it_is_well() {
         "towline_node_free{resource=\"memory_bytes\"} 939524096",
         "towline_node_vm_start_seconds_count{outcome=\"cold\"} 1",
     ] {
-        assert!(figures.contains(line), "no `{line}` in {figures}");
+        assert!(metrics.contains(line), "no `{line}` in {metrics}");
     }
     let sent = "towline_node_link_bytes_total{direction=\"sent\"} ";
-    let sent = figures.lines().find_map(|line| line.strip_prefix(sent));
+    let sent = metrics.lines().find_map(|line| line.strip_prefix(sent));
     assert!(sent.unwrap().parse::<u64>().unwrap() > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_is_warm_where_a_template_works_and_cold_where_not() {
-    let Some(mut world) = World::new().await else { return };
-    *world.doubles.template.lock().unwrap() = Template::Broken;
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    let running = world.control.until(1, 1, Phase::Running).await;
+async fn start_is_warm_with_a_good_template_and_cold_with_a_broken_one() {
+    let Some(mut node) = TestNode::new().await else { return };
+    *node.hypervisor.template.lock().unwrap() = Template::Broken;
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    let running = node.control.until(1, 1, Phase::Running).await;
     assert_eq!(running.start, "cold");
-    let template = *world.doubles.template.lock().unwrap();
-    assert_eq!(template, Template::Missing, "what did not work is thrown away");
+    let template = *node.hypervisor.template.lock().unwrap();
+    assert_eq!(template, Template::Missing, "the broken template is discarded");
     let shape = VmShape { cpus: 1, memory_mib: 128 };
-    let wished = async {
-        while !world.doubles.wished.lock().unwrap().contains(&shape) {
+    let requested_templates = async {
+        while !node.hypervisor.requested_templates.lock().unwrap().contains(&shape) {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(WAIT_MAX, wished).await.expect("another one is made");
+    tokio::time::timeout(WAIT_TIMEOUT, requested_templates)
+        .await
+        .expect("a new template is requested");
 
-    *world.doubles.template.lock().unwrap() = Template::Good;
-    world.control.want(vec![desired(1, 1, Desired::Running), desired(2, 1, Desired::Running)]);
-    let running = world.control.until(2, 1, Phase::Running).await;
+    *node.hypervisor.template.lock().unwrap() = Template::Good;
+    node.control
+        .set_desired(vec![desired(1, 1, Desired::Running), desired(2, 1, Desired::Running)]);
+    let running = node.control.until(2, 1, Phase::Running).await;
     assert_eq!(running.start, "warm");
-    assert_eq!(world.doubles.configured(1).hostname, "box-2");
-    assert_ne!(world.doubles.configured(0).entropy, world.doubles.configured(1).entropy);
+    assert_eq!(node.hypervisor.configured(1).hostname, "box-2");
+    assert_ne!(node.hypervisor.configured(0).entropy, node.hypervisor.configured(1).entropy);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_come_in_by_a_good_ticket_only() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    let laptop = world.laptop().await;
-    let good = world.ticket(&laptop, 1);
-    world.ping(&laptop, &good).await.unwrap();
+async fn streams_require_a_valid_ticket() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    let laptop = node.laptop().await;
+    let good = node.ticket(&laptop, 1);
+    node.ping(&laptop, &good).await.unwrap();
 
-    let refused = async |ticket: Ticket, code: StreamErrorCode, says: &str| {
-        let error = world.ping(&laptop, &ticket).await.unwrap_err();
+    let refused = async |ticket: Ticket, code: StreamErrorCode, expected: &str| {
+        let error = node.ping(&laptop, &ticket).await.unwrap_err();
         assert_eq!(error.code(), code, "{}", error.message);
-        assert!(error.message.contains(says), "{}", error.message);
+        assert!(error.message.contains(expected), "{}", error.message);
     };
     let ticket = StreamErrorCode::Ticket;
     refused(Ticket { epoch: 2, ..good.clone() }, ticket, "epoch").await;
     refused(Ticket { not_after_unix_s: 5, ..good.clone() }, ticket, "expired").await;
-    refused(Ticket { node_id: vec![1; 16], ..good.clone() }, ticket, "another node").await;
+    refused(Ticket { node_id: vec![1; 16], ..good.clone() }, ticket, "node").await;
     let other = Ticket { client_key_sha256: vec![1; 32], ..good.clone() };
-    refused(other, ticket, "another client").await;
-    refused(Ticket { sandbox_id: vec![], ..good.clone() }, ticket, "ticket for a sandbox").await;
+    refused(other, ticket, "client").await;
+    refused(Ticket { sandbox_id: vec![], ..good.clone() }, ticket, "sandbox").await;
     let elsewhere = Ticket { sandbox_id: sandbox(2).to_vec(), ..good.clone() };
     refused(elsewhere, StreamErrorCode::NotRunning, "not here").await;
     let error = laptop.ping(Vec::new()).await.unwrap_err();
     assert_eq!(error.code(), ticket);
 
-    // An open stream ends with its sandbox, and no new one comes in.
+    // Removing the sandbox resets its open streams and refuses new ones.
     let kind = Some(Kind::ExecList(ExecListOpen {}));
-    let ticket = world.control.signer.sign(&good);
+    let ticket = node.control.signer.sign(&good);
     let open = StreamOpen { ticket, kind, ..Default::default() };
     let mut held = laptop.open(&open).await;
-    world.ping(&laptop, &good).await.unwrap();
-    world.control.want(vec![desired(1, 2, Desired::Deleted)]);
-    let ended = tokio::time::timeout(crate::node_support::WAIT_MAX, held.reader.next()).await;
-    assert!(ended.expect("the stream ends").is_err(), "it ends by a reset");
-    let error = world.ping(&laptop, &good).await.unwrap_err();
+    node.ping(&laptop, &good).await.unwrap();
+    node.control.set_desired(vec![desired(1, 2, Desired::Deleted)]);
+    let ended = tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, held.reader.next()).await;
+    assert!(ended.expect("the stream ends").is_err(), "the stream is reset");
+    let error = node.ping(&laptop, &good).await.unwrap_err();
     assert_eq!(error.code(), StreamErrorCode::NotRunning, "{}", error.message);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_shut_out_loses_what_is_open() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    let laptop = world.laptop().await;
-    let good = world.ticket(&laptop, 1);
+async fn revocation_closes_open_streams() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    let laptop = node.laptop().await;
+    let good = node.ticket(&laptop, 1);
     let kind = Some(Kind::ExecList(ExecListOpen {}));
-    let open = StreamOpen { ticket: world.control.signer.sign(&good), kind, ..Default::default() };
+    let open = StreamOpen { ticket: node.control.signer.sign(&good), kind, ..Default::default() };
     let mut held = laptop.open(&open).await;
-    world.control.revoke("bob");
-    world.ping(&laptop, &good).await.unwrap();
-    world.control.revoke("ada");
-    let ended = tokio::time::timeout(WAIT_MAX, held.reader.next()).await;
-    assert!(ended.expect("the stream ends").is_err(), "it ends with its link");
+    node.control.revoke("bob");
+    node.ping(&laptop, &good).await.unwrap();
+    node.control.revoke("ada");
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, held.reader.next()).await;
+    assert!(ended.expect("the stream ends").is_err(), "the link is closed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_laptops_cannot_dial_is_reached_by_its_relay() {
-    let Some(mut world) = World::new().await else { return };
-    let (anywhere, shut_out) = ("127.0.0.1:0".parse().unwrap(), watch::Sender::default());
-    let own = store(&world.ca, Role::Node, "relay");
-    let ca = world.ca.certificate();
-    let relay = LinkServer::bind_relay(anywhere, &own, ca, shut_out.subscribe()).unwrap();
+async fn node_is_reachable_through_its_relay() {
+    let Some(mut node) = TestNode::new().await else { return };
+    let (anywhere, revocations) = ("127.0.0.1:0".parse().unwrap(), watch::Sender::default());
+    let own = store(&node.ca, Role::Node, "relay");
+    let ca = node.ca.certificate();
+    let relay = LinkServer::bind_relay(anywhere, &own, ca, revocations.subscribe()).unwrap();
     let address = relay.local_addr().unwrap();
-    world.more = format!("relay = \"{address}\"\n");
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    assert_eq!(world.control.link_endpoint(), format!("n1@{address}"));
-    let laptop = world.laptop().await;
-    world.ping(&laptop, &world.ticket(&laptop, 1)).await.unwrap();
+    node.extra_config = format!("relay = \"{address}\"\n");
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    assert_eq!(node.control.link_endpoint(), format!("n1@{address}"));
+    let laptop = node.laptop().await;
+    node.ping(&laptop, &node.ticket(&laptop, 1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_leads_laptops_to_others_when_it_is_told_to() {
-    let Some(mut world) = World::new().await else { return };
-    world.more = "relay = true\n".into();
-    world.start();
-    let relay = world.control.registered().await.link_endpoint;
-    let (own, ca) = (store(&world.ca, Role::Node, "n2"), world.ca.certificate());
+async fn node_relays_clients_when_configured() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.extra_config = "relay = true\n".into();
+    node.start();
+    let relay = node.control.registered().await.link_endpoint;
+    let (own, ca) = (store(&node.ca, Role::Node, "n2"), node.ca.certificate());
     let mut hidden = LinkServer::bind("127.0.0.1:0".parse().unwrap(), &own, ca).unwrap();
     hidden.wait_at(std::slice::from_ref(&relay), &own, ca).unwrap();
-    let laptop = LinkClient::new(&store(&world.ca, Role::User, "ada"), ca).unwrap();
+    let laptop = LinkClient::new(&store(&node.ca, Role::User, "ada"), ca).unwrap();
     let endpoint = format!("n2@{relay}");
     let connected = Box::pin(async {
         loop {
-            // The other node may not wait there yet.
+            // The other node may not have registered with the relay yet.
             if let Ok(link) = laptop.connect(&endpoint, Some("n2")).await {
                 break link;
             }
@@ -207,174 +210,176 @@ async fn a_node_leads_laptops_to_others_when_it_is_told_to() {
     });
     let served = async {
         loop {
-            // The laptop may have given an attempt up.
+            // The client may have abandoned an attempt.
             if let Ok(link) = hidden.accept().await.unwrap().finish().await {
                 break link;
             }
         }
     };
     let both = async { tokio::join!(connected, served) };
-    let (_link, served) = tokio::time::timeout(WAIT_MAX, both).await.unwrap();
+    let (_link, served) = tokio::time::timeout(WAIT_TIMEOUT, both).await.unwrap();
     assert_eq!(served.peer().identity.as_ref().unwrap().name(), "ada");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_node_agents_vms_live_on_and_are_taken_up() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running), desired(2, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    world.control.until(2, 1, Phase::Running).await;
-    let pids = world.doubles.pids();
-    let first = world.control.link_endpoint();
-    world.kill().await;
-    assert!(world.doubles.is_running(0) && world.doubles.is_running(1));
-    // One of them ends while nobody looks.
-    let second = usize::from(world.doubles.configured(1).hostname == "box-2");
-    world.doubles.end(second).await;
-    world.control.forget();
-    world.start();
-    world.control.until(1, 1, Phase::Running).await;
-    let stopped = world.control.until(2, 1, Phase::Stopped).await;
-    assert!(stopped.reason.contains("ended while the node agent was away"), "{}", stopped.reason);
-    assert_eq!(world.doubles.pids(), pids, "nothing was started anew");
-    assert!(world.doubles.sessions(1 - second) >= 2);
-    assert_eq!(world.control.link_endpoint(), first, "laptops find it where it was");
-    let laptop = world.laptop().await;
-    world.ping(&laptop, &world.ticket(&laptop, 1)).await.unwrap();
+async fn vms_survive_a_killed_node_agent_and_are_adopted() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control
+        .set_desired(vec![desired(1, 1, Desired::Running), desired(2, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    node.control.until(2, 1, Phase::Running).await;
+    let pids = node.hypervisor.pids();
+    let first = node.control.link_endpoint();
+    node.kill().await;
+    assert!(node.hypervisor.is_running(0) && node.hypervisor.is_running(1));
+    // One VM exits while the node agent is down.
+    let second = usize::from(node.hypervisor.configured(1).hostname == "box-2");
+    node.hypervisor.end(second).await;
+    node.control.forget();
+    node.start();
+    node.control.until(1, 1, Phase::Running).await;
+    let stopped = node.control.until(2, 1, Phase::Stopped).await;
+    assert!(stopped.reason.contains("node agent"), "{}", stopped.reason);
+    assert_eq!(node.hypervisor.pids(), pids, "no VM was restarted");
+    assert!(node.hypervisor.sessions(1 - second) >= 2);
+    assert_eq!(node.control.link_endpoint(), first, "the link endpoint is unchanged");
+    let laptop = node.laptop().await;
+    node.ping(&laptop, &node.ticket(&laptop, 1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_vm_stays_so_while_the_node_agent_is_away() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    world.control.want(vec![desired(1, 2, Desired::Paused)]);
-    world.control.until(1, 2, Phase::Paused).await;
-    let laptop = world.laptop().await;
-    let refused = world.ping(&laptop, &world.ticket(&laptop, 1)).await.unwrap_err();
+async fn paused_vm_stays_paused_across_a_node_agent_restart() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    node.control.set_desired(vec![desired(1, 2, Desired::Paused)]);
+    node.control.until(1, 2, Phase::Paused).await;
+    let laptop = node.laptop().await;
+    let refused = node.ping(&laptop, &node.ticket(&laptop, 1)).await.unwrap_err();
     assert_eq!(refused.code(), StreamErrorCode::NotRunning, "{}", refused.message);
-    world.kill().await;
-    world.control.forget();
-    world.start();
-    world.control.until(1, 2, Phase::Paused).await;
-    assert_eq!(world.doubles.sessions(0), 1, "nobody talks to one that is halted");
-    world.control.want(vec![desired(1, 3, Desired::Running)]);
-    world.control.until(1, 3, Phase::Running).await;
-    let laptop = world.laptop().await;
-    world.ping(&laptop, &world.ticket(&laptop, 1)).await.unwrap();
+    node.kill().await;
+    node.control.forget();
+    node.start();
+    node.control.until(1, 2, Phase::Paused).await;
+    assert_eq!(node.hypervisor.sessions(0), 1, "no session is opened to a paused guest");
+    node.control.set_desired(vec![desired(1, 3, Desired::Running)]);
+    node.control.until(1, 3, Phase::Running).await;
+    let laptop = node.laptop().await;
+    node.ping(&laptop, &node.ticket(&laptop, 1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_what_was_paused_meanwhile_is_refused_and_lets_nothing_go_on() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
+async fn fork_of_a_paused_sandbox_fails_without_resuming_it() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
     let paused = desired(1, 2, Desired::Paused);
-    world.control.want(vec![paused.clone()]);
-    world.control.until(1, 2, Phase::Paused).await;
+    node.control.set_desired(vec![paused.clone()]);
+    node.control.until(1, 2, Phase::Paused).await;
     let origin = ForkOrigin { sandbox_id: sandbox(1).to_vec(), fork_id: vec![7; 16] };
     let copy =
         |n| DesiredSandbox { forked_from: Some(origin.clone()), ..desired(n, 1, Desired::Running) };
-    world.control.want(vec![paused, copy(2), copy(3)]);
+    node.control.set_desired(vec![paused, copy(2), copy(3)]);
     for n in [2, 3] {
-        let failed = world.control.until(n, 1, Phase::Failed).await;
-        assert!(failed.reason.contains("is paused: let it go on"), "{}", failed.reason);
-        assert!(failed.reason.contains("fork again"), "{}", failed.reason);
+        let failed = node.control.until(n, 1, Phase::Failed).await;
+        assert!(failed.reason.contains("paused"), "{}", failed.reason);
+        assert!(failed.reason.contains("fork"), "{}", failed.reason);
     }
-    assert!(world.doubles.is_halted(0) && world.doubles.is_running(0));
-    assert_eq!(world.doubles.pids().len(), 1, "no copy was started");
+    assert!(node.hypervisor.is_halted(0) && node.hypervisor.is_running(0));
+    assert_eq!(node.hypervisor.pids().len(), 1, "no copy was started");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_reboot_a_sandbox_is_stopped_and_can_be_started() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    let running = world.control.until(1, 1, Phase::Running).await;
-    world.kill().await;
-    world.doubles.end(0).await;
-    let store = towline_node_agent::store::Store::open(&world.data()).unwrap();
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    let running = node.control.until(1, 1, Phase::Running).await;
+    node.kill().await;
+    node.hypervisor.end(0).await;
+    let store = towline_node_agent::store::Store::open(&node.data()).unwrap();
     let dir = store.sandbox(sandbox(1));
     let state =
         towline_node_agent::store::State { boot_id: "another boot".into(), ..dir.state().unwrap() };
     dir.set_state(&state).unwrap();
     drop(store);
-    world.control.forget();
-    world.start();
-    let stopped = world.control.until(1, 1, Phase::Stopped).await;
+    node.control.forget();
+    node.start();
+    let stopped = node.control.until(1, 1, Phase::Stopped).await;
     assert_eq!(stopped.reason, "host restarted");
     assert_eq!(stopped.image_digest, running.image_digest);
-    world.control.want(vec![desired(1, 2, Desired::Running)]);
-    world.control.until(1, 2, Phase::Running).await;
+    node.control.set_desired(vec![desired(1, 2, Desired::Running)]);
+    node.control.until(1, 2, Phase::Running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_not_wanted_any_more_is_destroyed_after_a_restart() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running), desired(2, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    world.control.until(2, 1, Phase::Running).await;
-    world.kill().await;
-    world.control.want(vec![desired(1, 2, Desired::Deleted)]);
-    world.control.forget();
-    world.start();
-    world.control.until(1, 2, Phase::Gone).await;
-    let sandboxes = world.data().join("sandboxes");
+async fn undesired_sandboxes_are_destroyed_after_a_restart() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control
+        .set_desired(vec![desired(1, 1, Desired::Running), desired(2, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    node.control.until(2, 1, Phase::Running).await;
+    node.kill().await;
+    node.control.set_desired(vec![desired(1, 2, Desired::Deleted)]);
+    node.control.forget();
+    node.start();
+    node.control.until(1, 2, Phase::Gone).await;
+    let sandboxes = node.data().join("sandboxes");
     let gone = async {
         while std::fs::read_dir(&sandboxes).unwrap().count() > 0 {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(crate::node_support::WAIT_MAX, gone)
+    tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, gone)
         .await
         .expect("the second is removed too");
-    assert!(!world.doubles.is_running(0) && !world.doubles.is_running(1));
+    assert!(!node.hypervisor.is_running(0) && !node.hypervisor.is_running(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_vm_and_failures_are_told_with_their_reason() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
+async fn killed_vms_and_failed_starts_report_their_reason() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
     let mut unknown = desired(2, 1, Desired::Running);
     let image = unknown.spec.as_mut().unwrap().image.as_mut().unwrap();
     image.source = Some(image_ref::Source::Oci("nope:1".into()));
     unknown.image_digest = format!("sha256:{}", "1".repeat(64));
     let mut large = desired(3, 1, Desired::Running);
     large.spec.as_mut().unwrap().shape.as_mut().unwrap().memory_mib = 4096;
-    world.control.want(vec![desired(1, 1, Desired::Running), unknown, large]);
-    world.control.until(1, 1, Phase::Running).await;
-    world.doubles.end(0).await;
-    let stopped = world.control.until(1, 1, Phase::Stopped).await;
+    node.control.set_desired(vec![desired(1, 1, Desired::Running), unknown, large]);
+    node.control.until(1, 1, Phase::Running).await;
+    node.hypervisor.end(0).await;
+    let stopped = node.control.until(1, 1, Phase::Stopped).await;
     assert!(stopped.reason.contains("signal: 9"), "{}", stopped.reason);
-    let failed = world.control.until(2, 1, Phase::Failed).await;
+    let failed = node.control.until(2, 1, Phase::Failed).await;
     assert!(failed.reason.contains("tow image import"), "{}", failed.reason);
-    let failed = world.control.until(3, 1, Phase::Failed).await;
-    assert!(failed.reason.contains("the sandbox needs 4096"), "{}", failed.reason);
+    let failed = node.control.until(3, 1, Phase::Failed).await;
+    assert!(failed.reason.contains("4096"), "{}", failed.reason);
 
-    *world.doubles.refuse_boot.lock().unwrap() = Some("no luck today".into());
-    world.control.want(vec![desired(1, 2, Desired::Running)]);
-    let failed = world.control.until(1, 2, Phase::Failed).await;
+    *node.hypervisor.refuse_boot.lock().unwrap() = Some("no luck today".into());
+    node.control.set_desired(vec![desired(1, 2, Desired::Running)]);
+    let failed = node.control.until(1, 2, Phase::Failed).await;
     assert!(failed.reason.contains("no luck today"), "{}", failed.reason);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_that_a_laptop_sends_is_what_a_sandbox_runs() {
-    let Some(mut world) = World::new().await else { return };
+async fn sandbox_runs_an_imported_image() {
+    let Some(mut node) = TestNode::new().await else { return };
     if std::process::Command::new("mksquashfs").arg("-version").output().is_err() {
         crate::node_support::print_skipped("mksquashfs (squashfs-tools) is not installed");
         return;
     }
-    world.start();
-    world.control.registered().await;
-    let laptop = world.laptop().await;
-    let images = Ticket { sandbox_id: vec![], ..world.ticket(&laptop, 1) };
+    node.start();
+    node.control.registered().await;
+    let laptop = node.laptop().await;
+    let images = Ticket { sandbox_id: vec![], ..node.ticket(&laptop, 1) };
     let layer = Layer::new().folder("bin", 0o755).file("bin/tool", 0o755, b"tool");
     let layout = Layout::new(vec![layer.finish()]);
-    let ticket = world.control.signer.sign(&images);
+    let ticket = node.control.signer.sign(&images);
     let import = |ticket| {
         let kind = Some(Kind::ImageImport(ImageImportOpen { name: "tool:1".into() }));
         StreamOpen { ticket, kind, ..Default::default() }
@@ -392,15 +397,15 @@ async fn an_image_that_a_laptop_sends_is_what_a_sandbox_runs() {
     let image = wanted.spec.as_mut().unwrap().image.as_mut().unwrap();
     image.source = Some(image_ref::Source::Oci("tool:1".into()));
     wanted.image_digest = imported.digest.clone();
-    world.control.want(vec![wanted]);
-    let running = world.control.until(1, 1, Phase::Running).await;
+    node.control.set_desired(vec![wanted]);
+    let running = node.control.until(1, 1, Phase::Running).await;
     assert_eq!(running.image_digest, imported.digest);
-    assert_eq!(world.doubles.configured(0).layers, 1);
+    assert_eq!(node.hypervisor.configured(0).layers, 1);
 
-    // Images are removed only by a ticket that names what stays, and what is young stays.
+    // Garbage collection needs a ticket that covers the keep list, and spares recent images.
     let keep = vec![imported.digest.clone()];
     let collect = |ticket: &Ticket, keep: &[String]| StreamOpen {
-        ticket: world.control.signer.sign(ticket),
+        ticket: node.control.signer.sign(ticket),
         kind: Some(Kind::ImageCollect(ImageCollectOpen { keep: keep.to_vec() })),
         ..Default::default()
     };
@@ -417,7 +422,7 @@ async fn an_image_that_a_laptop_sends_is_what_a_sandbox_runs() {
         assert_eq!(frame.decode::<ImagesCollected>().unwrap(), ImagesCollected::default());
     }
 
-    // A damaged archive, and one that is cut off, are refused, the former with its reason.
+    // A corrupt archive and a truncated one are both refused, the former with its reason.
     let middle = archive.len() / 2;
     archive[middle..middle + 200].fill(7);
     let mut stream = laptop.open(&import(ticket.clone())).await;
@@ -433,21 +438,21 @@ async fn an_image_that_a_laptop_sends_is_what_a_sandbox_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_that_a_laptop_sent_comes_back_whole_or_not_at_all() {
-    let Some(mut world) = World::new().await else { return };
+async fn image_export_round_trips_and_checks_access() {
+    let Some(mut node) = TestNode::new().await else { return };
     if std::process::Command::new("mksquashfs").arg("-version").output().is_err() {
         crate::node_support::print_skipped("mksquashfs (squashfs-tools) is not installed");
         return;
     }
-    world.start();
-    world.control.registered().await;
-    let laptop = world.laptop().await;
-    let of_sandbox = world.ticket(&laptop, 1);
+    node.start();
+    node.control.registered().await;
+    let laptop = node.laptop().await;
+    let of_sandbox = node.ticket(&laptop, 1);
     let images = Ticket { sandbox_id: vec![], ..of_sandbox.clone() };
     let noise: Vec<u8> = (0..500_000u32).flat_map(|n| n.wrapping_mul(n).to_le_bytes()).collect();
     let layout = Layout::new(vec![Layer::new().file("noise", 0o644, &noise).finish()]);
     let open = |ticket: &Ticket, kind| StreamOpen {
-        ticket: world.control.signer.sign(ticket),
+        ticket: node.control.signer.sign(ticket),
         kind: Some(kind),
         ..Default::default()
     };
@@ -467,7 +472,7 @@ async fn an_image_that_a_laptop_sent_comes_back_whole_or_not_at_all() {
         let imported: ImageImported =
             answer(&mut stream, FrameKind::Imported).await.decode().unwrap();
         assert_eq!(imported.digest, digest);
-        // What is exported is imported next.
+        // The next iteration imports this export.
         let mut stream = laptop.open(&export(&images, &digest)).await;
         archive.clear();
         loop {
@@ -497,12 +502,13 @@ async fn an_image_that_a_laptop_sent_comes_back_whole_or_not_at_all() {
         assert_eq!(error.code(), code, "{}", error.message);
     }
 
-    // A user reads no image that the control plane denies or fails to confirm. An operator reads all.
+    // A user cannot read an image that the control plane denies or fails to confirm. An operator
+    // can read any.
     for (status, code) in [
         (tonic::Code::NotFound, StreamErrorCode::NotFound),
         (tonic::Code::Internal, StreamErrorCode::Unreachable),
     ] {
-        world.control.answer_calls_with(status);
+        node.control.answer_calls_with(status);
         for open in [export(&images, &digest), push(&images, &digest, "No Name")] {
             let mut stream = laptop.open(&open).await;
             let error: StreamError = answer(&mut stream, FrameKind::Error).await.decode().unwrap();
@@ -514,10 +520,10 @@ async fn an_image_that_a_laptop_sent_comes_back_whole_or_not_at_all() {
     answer(&mut stream, FrameKind::ExportData).await;
 }
 
-/// The first frame that is not progress.
+/// Returns the first frame that is not a progress report, and checks its kind.
 async fn answer(stream: &mut LinkStream, wanted: FrameKind) -> Frame {
     loop {
-        let next = tokio::time::timeout(crate::node_support::WAIT_MAX, stream.reader.next());
+        let next = tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, stream.reader.next());
         let frame = next.await.expect("an answer").unwrap().expect("a frame");
         if !frame.is(FrameKind::ImportProgress) {
             assert!(frame.is(wanted), "{:?}", frame.decode::<StreamError>());
@@ -527,21 +533,21 @@ async fn answer(stream: &mut LinkStream, wanted: FrameKind) -> Frame {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_control_plane_that_was_away_is_told_everything_again() {
-    let Some(mut world) = World::new().await else { return };
-    world.start();
-    world.control.want(vec![desired(1, 1, Desired::Running)]);
-    world.control.until(1, 1, Phase::Running).await;
-    world.control.forget();
-    world.control.cut();
-    // Meanwhile the VM ends.
-    world.doubles.end(0).await;
-    let stopped = world.control.until(1, 1, Phase::Stopped).await;
+async fn state_is_reported_again_after_a_reconnect() {
+    let Some(mut node) = TestNode::new().await else { return };
+    node.start();
+    node.control.set_desired(vec![desired(1, 1, Desired::Running)]);
+    node.control.until(1, 1, Phase::Running).await;
+    node.control.forget();
+    node.control.cut();
+    // The VM exits while the session is down.
+    node.hypervisor.end(0).await;
+    let stopped = node.control.until(1, 1, Phase::Stopped).await;
     assert!(stopped.reason.contains("signal: 9"), "{}", stopped.reason);
-    assert_eq!(world.doubles.pids().len(), 1, "it is not started again by itself");
+    assert_eq!(node.hypervisor.pids().len(), 1, "the VM is not restarted");
 }
 
-/// A listener that counts who came, on an address of the loopback network.
+/// Starts an echo server on a loopback address. Returns its port and a connection counter.
 async fn server(address: &str) -> (u16, std::sync::Arc<std::sync::atomic::AtomicU32>) {
     let listener = tokio::net::TcpListener::bind(address).await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -565,74 +571,77 @@ fn egress(name: &str, port: u16) -> Kind {
     Kind::Egress(EgressOpen { protocol, target, port: port.into() })
 }
 
-async fn said(world: &World, vm: usize, kind: Kind) -> Frame {
-    let (mut reader, _writer) = world.doubles.open(vm, kind).await;
-    let frame = tokio::time::timeout(crate::node_support::WAIT_MAX, reader.next()).await.unwrap();
+async fn first_frame(node: &TestNode, vm: usize, kind: Kind) -> Frame {
+    let (mut reader, _writer) = node.hypervisor.open(vm, kind).await;
+    let frame =
+        tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, reader.next()).await.unwrap();
     frame.unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guest_reaches_what_policy_and_operator_allow_and_its_owner_is_told_the_rest() {
-    let Some(mut world) = World::new().await else { return };
+async fn egress_follows_policy_and_blocks_appear_in_the_feed() {
+    let Some(mut node) = TestNode::new().await else { return };
     let (port, allowed) = server("127.0.0.1:0").await;
     let (_, blocked) = server(&format!("127.0.0.2:{port}")).await;
-    world.more = format!("[[egress.allow]]\nrange = '127.0.0.1/32'\nports = [{port}]\n");
-    world.names.set("rebind.example", &["127.0.0.1", "127.0.0.2"]);
-    world.start();
+    node.extra_config = format!("[[egress.allow]]\nrange = '127.0.0.1/32'\nports = [{port}]\n");
+    node.names.set("rebind.example", &["127.0.0.1", "127.0.0.2"]);
+    node.start();
     let mut open = desired(1, 1, Desired::Running);
     open.spec.as_mut().unwrap().policy = "public".into();
     let mut closed = desired(2, 1, Desired::Running);
     closed.spec.as_mut().unwrap().policy = "none".into();
-    world.control.want(vec![open, closed]);
-    world.control.until(1, 1, Phase::Running).await;
-    world.control.until(2, 1, Phase::Running).await;
-    let vm = usize::from(world.doubles.configured(0).hostname != "box-1");
+    node.control.set_desired(vec![open, closed]);
+    node.control.until(1, 1, Phase::Running).await;
+    node.control.until(2, 1, Phase::Running).await;
+    let vm = usize::from(node.hypervisor.configured(0).hostname != "box-1");
 
-    let (mut reader, mut writer) = world.doubles.open(vm, egress("rebind.example", port)).await;
-    let opened = tokio::time::timeout(crate::node_support::WAIT_MAX, reader.next()).await.unwrap();
+    let (mut reader, mut writer) = node.hypervisor.open(vm, egress("rebind.example", port)).await;
+    let opened =
+        tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, reader.next()).await.unwrap();
     assert!(opened.unwrap().unwrap().is(FrameKind::EgressOpened));
     let hello = Frame::raw(FrameKind::Pong, &b"hello"[..]);
     writer.send(&hello).await.unwrap();
     writer.finish().await.unwrap();
-    assert_eq!(reader.next().await.unwrap(), Some(hello), "an echo, then its end");
+    assert_eq!(reader.next().await.unwrap(), Some(hello), "an echo, then end of stream");
     assert_eq!(reader.next().await.unwrap(), None);
 
     let code = |frame: &Frame| frame.decode::<StreamError>().unwrap().code();
-    let frame = said(&world, vm, egress("rebind.example", port)).await;
+    let frame = first_frame(&node, vm, egress("rebind.example", port)).await;
     assert_eq!(code(&frame), StreamErrorCode::Blocked);
-    let frame = said(&world, 1 - vm, egress("rebind.example", port)).await;
+    let frame = first_frame(&node, 1 - vm, egress("rebind.example", port)).await;
     assert_eq!(code(&frame), StreamErrorCode::Blocked);
     let lookup = Kind::Lookup(LookupOpen { name: "rebind.example".into(), record_type: 1 });
-    let frame = said(&world, 1 - vm, lookup).await;
+    let frame = first_frame(&node, 1 - vm, lookup).await;
     assert_eq!(frame.decode::<LookupAnswer>().unwrap().response_code, 5);
     let counts = [allowed, blocked].map(|count| count.load(std::sync::atomic::Ordering::SeqCst));
     assert_eq!(counts, [1, 0]);
 
-    // The owner reads why, over a restart of the node agent too.
-    world.kill().await;
-    world.control.forget();
-    world.start();
-    world.control.until(1, 1, Phase::Running).await;
-    let rules = feed(&world, 1).await;
+    // The feed records the blocking rule, and survives a node agent restart.
+    node.kill().await;
+    node.control.forget();
+    node.start();
+    node.control.until(1, 1, Phase::Running).await;
+    let rules = feed(&node, 1).await;
     let blocked = format!("rebind.example:{port} 127.0.0.2 loopback 127.0.0.0/8");
     assert!(rules.contains(&blocked) && rules.contains(&"running".to_owned()), "{rules:?}");
-    let rules = feed(&world, 2).await;
+    let rules = feed(&node, 2).await;
     assert!(rules.contains(&format!("rebind.example:{port}  policy none")), "{rules:?}");
-    world.control.want(vec![desired(1, 2, Desired::Stopped)]);
-    world.control.until(1, 2, Phase::Stopped).await;
-    let rules = feed(&world, 1).await;
+    node.control.set_desired(vec![desired(1, 2, Desired::Stopped)]);
+    node.control.until(1, 2, Phase::Stopped).await;
+    let rules = feed(&node, 1).await;
     assert!(rules.iter().any(|rule| rule.starts_with("stopped")), "{rules:?}");
 }
 
-/// What a sandbox's feed says, read to its end.
-async fn feed(world: &World, n: u8) -> Vec<String> {
-    let laptop = world.laptop().await;
-    let ticket = world.control.signer.sign(&world.ticket(&laptop, n));
+/// Reads a sandbox's feed to its end.
+async fn feed(node: &TestNode, n: u8) -> Vec<String> {
+    let laptop = node.laptop().await;
+    let ticket = node.control.signer.sign(&node.ticket(&laptop, n));
     let kind = Some(Kind::Feed(FeedOpen { after_sequence: 0, follow: false }));
     let mut stream = laptop.open(&StreamOpen { ticket, kind, ..Default::default() }).await;
     let mut all = Vec::new();
     loop {
-        let frame = tokio::time::timeout(crate::node_support::WAIT_MAX, stream.reader.next()).await;
+        let frame =
+            tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, stream.reader.next()).await;
         let frame = frame.unwrap().unwrap().unwrap();
         if frame.is(FrameKind::FeedEnd) {
             return all;

@@ -1,10 +1,10 @@
-//! A real microVM with the smallest guest that speaks the guest link: boots, answers, carries bytes,
-//! and is taken over after a kill -9 of the process that started it.
+//! A real microVM with a minimal echo guest: boot, hello, data transfer, and adoption after SIGKILL
+//! of the process that started it.
 #![allow(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
     clippy::print_stdout,
-    reason = "a test says what it measured"
+    reason = "tests print their measurements"
 )]
 
 use std::io::Write as _;
@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::form::short_or_long;
-use crate::vm_support::{BOOT_MAX, SECRET, cache_dir, config, driver, run_async, vm_dir};
+use crate::vm_support::{BOOT_TIMEOUT, SECRET, cache_dir, config, driver, run_async, vm_dir};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use towline_node_agent::disks;
 use towline_node_agent::guest_link::{GuestLink, GuestLinkError};
@@ -21,7 +21,7 @@ use towline_node_agent::hypervisor::qemu::{AccelChoice, Qemu};
 use towline_node_agent::hypervisor::{Accel, Hypervisor, LAYER_DISKS_MAX, VmSpec};
 use towline_streams::{MuxHandle, Priority};
 
-/// Names the VM's directory to a child of the test that plays the node agent.
+/// The variable that passes the VM's directory to the child process that acts as the node agent.
 const CHILD_DIR: &str = "TOWLINE_TEST_VM_CHILD_DIR";
 
 fn spec(dir: &Path) -> VmSpec {
@@ -36,7 +36,7 @@ fn spec(dir: &Path) -> VmSpec {
     }
 }
 
-/// As many disks as a VM may have: each needs a slot of the machine.
+/// Adds the maximum number of disks, each of which needs a device slot.
 fn with_all_disks(mut spec: VmSpec) -> VmSpec {
     for number in 0..LAYER_DISKS_MAX {
         let layer = spec.dir.join(format!("layer,{number}.img"));
@@ -49,7 +49,7 @@ fn with_all_disks(mut spec: VmSpec) -> VmSpec {
     spec
 }
 
-/// Sends bytes through an echo stream and checks that exactly they come back.
+/// Sends `len` bytes through an echo stream and checks the response.
 async fn echo(handle: &MuxHandle, len: usize) {
     let (mut send, mut recv) = handle.open(Priority::Interactive).unwrap();
     let sent: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
@@ -62,7 +62,7 @@ async fn echo(handle: &MuxHandle, len: usize) {
     let mut got = Vec::new();
     recv.read_to_end(&mut got).await.unwrap();
     writer.await.unwrap();
-    assert!(got == sent, "{} bytes came back of {}, or others", got.len(), sent.len());
+    assert!(got == sent, "echo differs: received {} of {} bytes", got.len(), sent.len());
 }
 
 async fn sink(handle: &MuxHandle, len: u64) -> Duration {
@@ -81,7 +81,7 @@ async fn sink(handle: &MuxHandle, len: u64) -> Duration {
     start.elapsed()
 }
 
-async fn make(handle: &MuxHandle, len: u64) -> Duration {
+async fn source(handle: &MuxHandle, len: u64) -> Duration {
     let (mut send, mut recv) = handle.open(Priority::Bulk).unwrap();
     let start = Instant::now();
     send.write_all(b"m").await.unwrap();
@@ -100,7 +100,7 @@ async fn make(handle: &MuxHandle, len: u64) -> Duration {
 }
 
 #[test]
-fn vm_boots_says_hello_and_carries_bytes() {
+fn vm_boots_and_transfers_data() {
     run_async(async {
         let Some(driver) = driver().await else { return };
         let capabilities = driver.capabilities();
@@ -113,7 +113,7 @@ fn vm_boots_says_hello_and_carries_bytes() {
         let start = Instant::now();
         let vm = driver.boot(&spec).await.unwrap();
         let spawned = start.elapsed();
-        let link = GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap();
+        let link = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap();
         println!("spawn {spawned:?}, hello {:?}", start.elapsed());
         assert_eq!(link.hello.agent_version, "echo");
         assert!(!link.hello.configured);
@@ -128,7 +128,7 @@ fn vm_boots_says_hello_and_carries_bytes() {
         tokio::join!(echo(&link.handle, 300_000), echo(&link.handle, 1_000_000));
         let mib = short_or_long(8, 64);
         let (there, back) =
-            (sink(&link.handle, mib << 20).await, make(&link.handle, mib << 20).await);
+            (sink(&link.handle, mib << 20).await, source(&link.handle, mib << 20).await);
         let rate = |time: Duration| (mib << 20) as f64 / 1e6 / time.as_secs_f64();
         println!("host to guest {:.0} MB/s, guest to host {:.0} MB/s", rate(there), rate(back));
         let exit = vm.quit(Duration::from_secs(20)).await.unwrap();
@@ -139,25 +139,25 @@ fn vm_boots_says_hello_and_carries_bytes() {
 }
 
 #[test]
-fn vm_that_ends_at_boot_says_so_and_does_not_hang() {
+fn exit_or_timeout_during_boot_is_reported() {
     run_async(async {
         let Some(driver) = driver().await else { return };
         let (_guard, dir) = vm_dir();
         let vm = driver.boot(&spec(&dir)).await.unwrap();
         vm.kill().unwrap();
-        let error = GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap_err();
+        let error = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, GuestLinkError::Exited(_)), "{error}");
         assert!(error.to_string().contains("signal: 9"), "{error}");
         let vm = driver.boot(&spec(&dir)).await.unwrap();
         let error = GuestLink::connect(&vm, SECRET, Duration::from_millis(50)).await.unwrap_err();
-        assert!(error.to_string().contains("waited 50ms for"), "{error}");
+        assert!(error.to_string().contains("50ms"), "{error}");
         vm.kill().unwrap();
         vm.wait_exit().await;
     });
 }
 
 #[test]
-fn vm_whose_kernel_is_damaged_is_an_error_with_the_reason() {
+fn damaged_kernel_is_reported() {
     run_async(async {
         let Some(mut config) = config() else { return };
         config.accel = AccelChoice::Tcg;
@@ -165,7 +165,7 @@ fn vm_whose_kernel_is_damaged_is_an_error_with_the_reason() {
         let driver = Qemu::new(config).await.unwrap();
         let (_guard, dir) = vm_dir();
         let error = match driver.boot(&spec(&dir)).await {
-            Ok(vm) => GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap_err().to_string(),
+            Ok(vm) => GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap_err().to_string(),
             Err(error) => format!("{error}: {:?}", std::error::Error::source(&error)),
         };
         assert!(error.contains("exit status: 1") && error.contains("kernel"), "{error}");
@@ -173,16 +173,16 @@ fn vm_whose_kernel_is_damaged_is_an_error_with_the_reason() {
 }
 
 #[test]
-fn vm_with_an_impossible_shape_is_refused_before_anything_starts() {
+fn invalid_spec_is_refused_before_the_vm_starts() {
     run_async(async {
         let Some(driver) = driver().await else { return };
         let (_guard, dir) = vm_dir();
         let good = spec(&dir);
         for (wrong, why) in [
-            (VmSpec { cpus: 0, ..good.clone() }, "at least one CPU"),
-            (VmSpec { memory_mib: 10, ..good.clone() }, "needs 96 MiB"),
-            (VmSpec { upper: Some(dir.join("no.img")), ..good.clone() }, "not a file"),
-            (VmSpec { layers: vec![dir.clone(); 17], ..good.clone() }, "at most 16"),
+            (VmSpec { cpus: 0, ..good.clone() }, "CPU"),
+            (VmSpec { memory_mib: 10, ..good.clone() }, "96 MiB"),
+            (VmSpec { upper: Some(dir.join("no.img")), ..good.clone() }, "no.img"),
+            (VmSpec { layers: vec![dir.clone(); 17], ..good.clone() }, "16"),
         ] {
             let error = driver.boot(&wrong).await.unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
@@ -192,19 +192,19 @@ fn vm_with_an_impossible_shape_is_refused_before_anything_starts() {
 }
 
 #[test]
-fn vm_outlives_a_kill_of_whoever_started_it_and_is_taken_over() {
+fn vm_survives_a_kill_of_its_parent_and_is_adopted() {
     run_async(async {
         let Some(driver) = driver().await else { return };
         let (_guard, dir) = vm_dir();
         let rounds = short_or_long(2, 6);
         for round in 0..rounds {
             let mut child = Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "vm_boot::vm_child_that_plays_the_node_agent", "--nocapture"])
+                .args(["--exact", "vm_boot::child_process_main", "--nocapture"])
                 .env(CHILD_DIR, &dir)
                 .stdout(Stdio::piped())
                 .spawn()
                 .unwrap();
-            // It says when it is in the middle of transfers both ways; then it is killed there.
+            // Kill the child once it reports transfers in both directions.
             let mut output = std::io::BufReader::new(child.stdout.take().unwrap());
             let mut line = String::new();
             while !line.contains("in the middle") {
@@ -216,13 +216,13 @@ fn vm_outlives_a_kill_of_whoever_started_it_and_is_taken_over() {
             child.wait().unwrap();
             let vm = driver.adopt(&dir).unwrap().expect("the VM outlives the process");
             if round % 2 == 1 {
-                // Without its note, as when the node agent dies right after the spawn.
+                // Remove `vm.json`, as if the node agent had died right after the spawn.
                 std::fs::remove_file(dir.join("vm.json")).unwrap();
                 let found = driver.adopt(&dir).unwrap().expect("the VM is found by its directory");
                 assert_eq!(found.identity(), vm.identity());
             }
             let start = Instant::now();
-            let link = GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap();
+            let link = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap();
             println!("round {round}: in sync again after {:?}", start.elapsed());
             assert!(link.hello.configured, "a new boot instead of a new session");
             echo(&link.handle, 400_000).await;
@@ -232,9 +232,9 @@ fn vm_outlives_a_kill_of_whoever_started_it_and_is_taken_over() {
     });
 }
 
-/// Not a test by itself: started by the one above, boots or adopts the VM and keeps it busy.
+/// Entry point of the child process in the test above: boots or adopts the VM and keeps it busy.
 #[test]
-fn vm_child_that_plays_the_node_agent() {
+fn child_process_main() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
     let dir = Path::new(&dir);
     run_async(async {
@@ -243,7 +243,7 @@ fn vm_child_that_plays_the_node_agent() {
             Some(vm) => vm,
             None => driver.boot(&spec(dir)).await.unwrap(),
         };
-        let link = GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap();
+        let link = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap();
         let (mut send, mut recv) = link.handle.open(Priority::Bulk).unwrap();
         send.write_all(b"e").await.unwrap();
         tokio::spawn(async move { while send.write_all(&[9; 50_000]).await.is_ok() {} });

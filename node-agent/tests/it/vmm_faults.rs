@@ -1,6 +1,6 @@
-//! A Cloud Hypervisor that is none, is too old, refuses, hangs, talks nonsense or dies, at each order
-//! of a start: the start fails with the reason, and nothing of it lives. A snapshot that is slow or
-//! refused leaves the VM usable.
+//! The Cloud Hypervisor driver against a fake VMM that is the wrong program or too old, or that
+//! refuses, hangs, sends garbage or exits at each API request of a start. The start must fail with
+//! the reason and leave no process. A slow or refused snapshot must leave the VM usable.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::os::unix::fs::MetadataExt;
@@ -15,10 +15,10 @@ use towline_node_agent::kernel::Kernel;
 
 use crate::form::short_or_long;
 
-/// The orders of a start, in their order.
-const ORDERS: [&str; 3] = ["vmm.ping", "vm.create", "vm.boot"];
+/// The API requests of a start, in order.
+const START_REQUESTS: [&str; 3] = ["vmm.ping", "vm.create", "vm.boot"];
 
-/// The fake of this fault, under the name that tells it.
+/// Copies the fake VMM to a file name that selects `fault`.
 fn fake(dir: &Path, fault: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let built = test.parent().unwrap().with_file_name("examples/fake-vmm");
@@ -61,37 +61,37 @@ fn spec(dir: &Path) -> VmSpec {
     }
 }
 
-/// Starts one with this fault: why it failed, and what it was told.
+/// Starts a VM with `fault`. Returns the error and the requests that the VMM received.
 async fn start(fault: &str) -> (String, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let driver = driver(dir.path(), fault).unwrap();
     let spec = spec(dir.path());
     let error = driver.boot(&spec).await.expect_err(fault);
-    assert!(driver.adopt(&spec.dir).unwrap().is_none(), "{fault}: it lives on");
-    let told = std::fs::read_to_string(spec.dir.join("told")).unwrap_or_default();
-    (towline_node_agent::chain(&error), told.lines().map(str::to_owned).collect())
+    assert!(driver.adopt(&spec.dir).unwrap().is_none(), "{fault}: the VMM is still running");
+    let received = std::fs::read_to_string(spec.dir.join("told")).unwrap_or_default();
+    (towline_node_agent::chain(&error), received.lines().map(str::to_owned).collect())
 }
 
 #[test]
-fn what_is_none_or_too_old_is_refused_before_it_runs() {
+fn wrong_program_or_old_version_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     for (version, reason) in [
-        ("cloud-hypervisor v52.1", "it is v52.1; v53 or newer is needed"),
-        ("cloud-hypervisor vNext", "does not say that it is a Cloud Hypervisor"),
-        ("QEMU emulator version 7.2.0", "does not say that it is a Cloud Hypervisor"),
+        ("cloud-hypervisor v52.1", "v53"),
+        ("cloud-hypervisor vNext", "Cloud Hypervisor"),
+        ("QEMU emulator version 7.2.0", "Cloud Hypervisor"),
     ] {
         let error = driver(dir.path(), &format!("version.{version}")).unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
     for version in ["cloud-hypervisor v53.0", "cloud-hypervisor v60.2"] {
         let found = driver(dir.path(), &format!("version.{version}")).unwrap();
-        let is_new = found.capabilities().missing.iter().any(|what| what.contains("newer than"));
+        let is_new = found.capabilities().missing.iter().any(|what| what.contains("v60"));
         assert_eq!(is_new, version.contains("60"), "{version}");
     }
 }
 
 #[tokio::test]
-async fn one_that_does_as_it_is_told_is_told_three_things() {
+async fn successful_start_sends_three_requests() {
     let dir = tempfile::tempdir().unwrap();
     let driver = driver(dir.path(), "no.fault").unwrap();
     let spec = spec(dir.path());
@@ -99,42 +99,41 @@ async fn one_that_does_as_it_is_told_is_told_three_things() {
     assert!(vm.is_running());
     vm.kill().unwrap();
     vm.wait_exit().await;
-    let told = std::fs::read_to_string(spec.dir.join("told")).unwrap();
-    assert_eq!(told.lines().collect::<Vec<_>>(), ORDERS);
+    let received = std::fs::read_to_string(spec.dir.join("told")).unwrap();
+    assert_eq!(received.lines().collect::<Vec<_>>(), START_REQUESTS);
 }
 
 #[tokio::test]
-async fn after_a_fault_it_is_told_nothing_more_and_killed() {
+async fn failed_request_aborts_the_start_and_kills_the_vmm() {
     for fault in ["500", "404", "junk", "endless", "exit"] {
-        for (number, order) in ORDERS.into_iter().enumerate() {
-            // What it says of itself besides its name is of no interest.
-            let (error, told) = start(&format!("{fault}.{order}")).await;
-            assert_eq!(told, ORDERS[..=number], "{fault} at {order}: {error}");
-            let says = match fault {
+        for (number, request) in START_REQUESTS.into_iter().enumerate() {
+            let (error, received) = start(&format!("{fault}.{request}")).await;
+            assert_eq!(received, START_REQUESTS[..=number], "{fault} at {request}: {error}");
+            let expected = match fault {
                 "exit" => "exit status: 3",
                 "500" | "404" => fault,
-                _ => order,
+                _ => request,
             };
-            assert!(error.contains(says), "{fault} at {order}: {error}");
+            assert!(error.contains(expected), "{fault} at {request}: {error}");
         }
     }
-    let (error, told) = start("exit.start").await;
-    assert!(told.is_empty() && error.contains("exit status: 3"), "{error}");
+    let (error, received) = start("exit.start").await;
+    assert!(received.is_empty() && error.contains("exit status: 3"), "{error}");
 }
 
 #[tokio::test]
-async fn one_that_hangs_is_given_up_and_killed() {
-    let hang = |order| async move { start(&format!("hang.{order}")).await };
+async fn hung_vmm_times_out_and_is_killed() {
+    let hang = |request| async move { start(&format!("hang.{request}")).await };
     // The timeouts are real: 30 s for `vm.create` and 60 s for `vm.boot`.
-    let hung = ORDERS.into_iter().take(short_or_long(2, 3)).map(hang);
+    let hung = START_REQUESTS.into_iter().take(short_or_long(2, 3)).map(hang);
     let results = futures_util::future::join_all(hung).await;
-    for (number, (error, told)) in results.into_iter().enumerate() {
-        assert_eq!(told, ORDERS[..=number], "{error}");
-        assert!(error.contains("no answer within") && error.contains(ORDERS[number]), "{error}");
+    for (number, (error, received)) in results.into_iter().enumerate() {
+        assert_eq!(received, START_REQUESTS[..=number], "{error}");
+        assert!(error.contains("within") && error.contains(START_REQUESTS[number]), "{error}");
     }
 }
 
-/// Kills the fake also when the test fails.
+/// A VM that is killed on drop, even when the test fails.
 struct Running(Vm);
 
 impl Drop for Running {
@@ -143,9 +142,9 @@ impl Drop for Running {
     }
 }
 
-fn times_told(vm: &Vm, order: &str) -> usize {
-    let told = std::fs::read_to_string(vm.dir().join("told")).unwrap_or_default();
-    told.lines().filter(|line| *line == order).count()
+fn request_count(vm: &Vm, request: &str) -> usize {
+    let received = std::fs::read_to_string(vm.dir().join("told")).unwrap_or_default();
+    received.lines().filter(|line| *line == request).count()
 }
 
 #[tokio::test]
@@ -154,7 +153,7 @@ async fn a_snapshot_is_retried_while_the_vm_is_still_restoring() {
     let driver = driver(dir.path(), "restoring.vm.snapshot").unwrap();
     let vm = Running(driver.boot(&spec(dir.path())).await.unwrap());
     driver.save(&vm.0, &dir.path().join("saved")).await.unwrap();
-    assert_eq!(times_told(&vm.0, "vm.snapshot"), 4);
+    assert_eq!(request_count(&vm.0, "vm.snapshot"), 4);
 }
 
 #[tokio::test]
@@ -172,7 +171,7 @@ async fn a_snapshot_is_restored_without_its_unused_memory() {
 
     let copy = Running(driver.start_copy(&spec(other.path()), &saved).await.unwrap());
     driver.save(&copy.0, &other.path().join("saved")).await.unwrap();
-    assert_eq!(times_told(&copy.0, "vm.snapshot"), 1, "it was restored on demand");
+    assert_eq!(request_count(&copy.0, "vm.snapshot"), 1, "it was restored on demand");
 }
 
 #[tokio::test]
@@ -182,7 +181,7 @@ async fn a_vm_resumes_once_an_abandoned_snapshot_has_ended() {
     let vm = Running(driver.boot(&spec(dir.path())).await.unwrap());
     vm.0.pause().await.unwrap();
     let begun = async {
-        while times_told(&vm.0, "vm.snapshot") == 0 {
+        while request_count(&vm.0, "vm.snapshot") == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

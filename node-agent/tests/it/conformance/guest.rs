@@ -1,4 +1,5 @@
-//! A sandbox with the real guest agent for tests: drivers, layer, disk, configuration, commands.
+//! Test fixture for a sandbox with the real guest agent: drivers, layer, disk, configuration and
+//! commands.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -27,14 +28,14 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter, MuxRecv, MuxSend, Priority};
 
 pub(crate) const SECRET: [u8; 32] = [0x5e; 32];
-/// A boot, or anything else, on a machine where everything else runs too, or under an emulated KVM.
-pub(crate) const BOOT_MAX: Duration = Duration::from_secs(300);
-/// For what a command says next: one that moves 50 MB in a guest of an emulated machine takes long.
-const FRAME_MAX: Duration = Duration::from_secs(300);
+/// Timeout for a boot or any other step, on a loaded machine or under emulated KVM.
+pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for a command's next frame. Moving 50 MB in a nested guest is slow.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const PROCESSES_MAX: u32 = 60;
 const MEMORY_MIB: u64 = 320;
 
-/// What the tests run; each is taken from this machine with its libraries.
+/// Programs that the tests run, copied from the host with their libraries.
 const PROGRAMS: [&str; 26] = [
     "bash",
     "sh",
@@ -63,19 +64,19 @@ const PROGRAMS: [&str; 26] = [
     "seq",
     "sha256sum",
 ];
-/// These too, where this machine has them.
-const PROGRAMS_MAYBE: [&str; 2] = ["kmod", "ssh-keygen"];
+/// Programs that are copied only if the host has them.
+const OPTIONAL_PROGRAMS: [&str; 2] = ["kmod", "ssh-keygen"];
 pub(crate) struct Guest {
     pub(crate) capabilities: Capabilities,
-    pub(crate) vm: Machine,
+    pub(crate) vm: VmGuard,
     pub(crate) link: GuestLink,
     pub(crate) next_key: std::cell::Cell<u128>,
 }
 
-/// A VM that does not outlive a test that fails.
-pub(crate) struct Machine(pub(crate) Vm);
+/// A VM that is killed on drop, so that it does not outlive a failed test.
+pub(crate) struct VmGuard(pub(crate) Vm);
 
-impl std::ops::Deref for Machine {
+impl std::ops::Deref for VmGuard {
     type Target = Vm;
 
     fn deref(&self) -> &Vm {
@@ -83,8 +84,8 @@ impl std::ops::Deref for Machine {
     }
 }
 
-impl Machine {
-    /// What a restarted node agent does: the handle is gone, the VM is found in its directory.
+impl VmGuard {
+    /// Forgets the handle and adopts the VM from its directory, as a restarted node agent does.
     pub(crate) fn adopted(self, driver: &dyn Hypervisor) -> Self {
         let (dir, identity) = (self.dir().to_owned(), self.identity().clone());
         std::mem::forget(self);
@@ -94,13 +95,13 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for VmGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
     }
 }
 
-/// How a command went.
+/// The result of a command.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) code: i32,
@@ -111,7 +112,7 @@ pub(crate) struct Outcome {
 }
 
 impl Guest {
-    /// Boots with the test's layer, and configures.
+    /// Boots and configures a guest with the test layer.
     pub(crate) async fn boot(driver: &dyn Hypervisor, dir: &Path) -> Option<Self> {
         let mut guest = Self::boot_only(driver, dir, vec![layer(dir)?]).await;
         let configure = GuestConfigure {
@@ -119,20 +120,20 @@ impl Guest {
             memory_max_bytes: if guest.capabilities.own_kernel { 0 } else { MEMORY_MIB << 20 },
             ..configuration()
         };
-        guest.link.configure(&guest.vm, &configure, BOOT_MAX).await.unwrap();
+        guest.link.configure(&guest.vm, &configure, BOOT_TIMEOUT).await.unwrap();
         Some(guest)
     }
 
-    /// Boots to the hello; as a node agent does, once more where the VM ended before it.
+    /// Boots up to the hello. Like the node agent, retries once if the VM exits first.
     pub(crate) async fn boot_only(
         driver: &dyn Hypervisor,
         dir: &Path,
         layers: Vec<PathBuf>,
     ) -> Self {
         let spec = spec(dir, layers);
-        let vm = Machine(driver.boot(&spec).await.unwrap());
-        match GuestLink::connect(&vm, SECRET, BOOT_MAX).await {
-            Ok(link) => Self::greeted(driver, vm, link),
+        let vm = VmGuard(driver.boot(&spec).await.unwrap());
+        match GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await {
+            Ok(link) => Self::after_hello(driver, vm, link),
             Err(GuestLinkError::Exited(exit)) => {
                 eprintln!("booting once more: {exit}");
                 drop(vm);
@@ -142,30 +143,30 @@ impl Guest {
         }
     }
 
-    /// Restores from the template of this shape to the hello.
+    /// Restores this shape's template, up to the hello.
     pub(crate) async fn restore_only(
         driver: &dyn Hypervisor,
         dir: &Path,
         layers: Vec<PathBuf>,
     ) -> Self {
-        let vm = driver.restore(&spec(dir, layers)).await.unwrap().expect("there is a template");
+        let vm = driver.restore(&spec(dir, layers)).await.unwrap().expect("a template exists");
         Self::hello(driver, vm).await
     }
 
     async fn hello(driver: &dyn Hypervisor, vm: Vm) -> Self {
-        let vm = Machine(vm);
-        let link = GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap();
-        Self::greeted(driver, vm, link)
+        let vm = VmGuard(vm);
+        let link = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap();
+        Self::after_hello(driver, vm, link)
     }
 
-    fn greeted(driver: &dyn Hypervisor, vm: Machine, link: GuestLink) -> Self {
+    fn after_hello(driver: &dyn Hypervisor, vm: VmGuard, link: GuestLink) -> Self {
         assert!(!link.hello.configured);
         let capabilities = driver.capabilities().clone();
         Self { capabilities, vm, link, next_key: std::cell::Cell::new(0) }
     }
 
-    /// Whether a check is to be made of this driver; says which capability is missing, if not.
-    pub(crate) fn asked(&self, check: &str, capability: &str, has: bool) -> bool {
+    /// Returns `has`, and reports the check as skipped if the capability is missing.
+    pub(crate) fn supports(&self, check: &str, capability: &str, has: bool) -> bool {
         if !has {
             let driver = self.capabilities.driver;
             eprintln!("SKIPPED: {check} on {driver}: no capability {capability}");
@@ -182,19 +183,19 @@ impl Guest {
         self.run_as(ExecStart { user, ..start(&["sh", "-c", script]) }).await
     }
 
-    pub(crate) async fn run_as(&self, what: ExecStart) -> Outcome {
-        let (mut reader, mut writer) = self.open(what).await;
+    pub(crate) async fn run_as(&self, request: ExecStart) -> Outcome {
+        let (mut reader, mut writer) = self.open(request).await;
         writer.send_data(FrameKind::StdinEof, 0, &[]).await.unwrap();
-        to_the_end(&mut reader, &mut writer).await
+        wait_for_exit(&mut reader, &mut writer).await
     }
 
     pub(crate) async fn open(
         &self,
-        what: ExecStart,
+        request: ExecStart,
     ) -> (FrameReader<MuxRecv>, FrameWriter<MuxSend>) {
         self.next_key.set(self.next_key.get() + 1);
         let exec_id = self.next_key.get().to_le_bytes().to_vec();
-        self.open_stream(Kind::Exec(ExecOpen { exec_id, how: Some(How::Start(what)) })).await
+        self.open_stream(Kind::Exec(ExecOpen { exec_id, how: Some(How::Start(request)) })).await
     }
 
     pub(crate) async fn open_stream(
@@ -209,7 +210,7 @@ impl Guest {
     }
 }
 
-/// With a disk of its own in the VM's directory.
+/// Returns a VM spec with a new disk in the VM's directory.
 pub(crate) fn spec(dir: &Path, layers: Vec<PathBuf>) -> VmSpec {
     let upper = dir.join("upper.img");
     disks::create(&cache_dir(), &upper, 96).unwrap();
@@ -224,7 +225,7 @@ pub(crate) fn spec(dir: &Path, layers: Vec<PathBuf>) -> VmSpec {
     }
 }
 
-/// The configuration but for the image.
+/// Returns a guest configuration without an image.
 pub(crate) fn configuration() -> GuestConfigure {
     GuestConfigure {
         resync_marker: SECRET.to_vec(),
@@ -246,7 +247,7 @@ pub(crate) fn configuration() -> GuestConfigure {
     }
 }
 
-/// The cache that the product uses too, so that the kernel is downloaded once.
+/// Returns the product's cache directory, so that the kernel is downloaded only once.
 pub(crate) fn cache_dir() -> PathBuf {
     let base = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
@@ -254,7 +255,7 @@ pub(crate) fn cache_dir() -> PathBuf {
     base.unwrap_or_else(std::env::temp_dir).join("towline")
 }
 
-/// A directory of its own for a VM.
+/// Creates a temporary directory for a VM.
 pub(crate) fn vm_dir() -> (TempDir, PathBuf) {
     let guard = tempfile::tempdir().unwrap();
     let dir = std::fs::canonicalize(guard.path()).unwrap();
@@ -276,11 +277,11 @@ pub(crate) fn start(argv: &[&str]) -> ExecStart {
 }
 
 pub(crate) async fn frame(reader: &mut FrameReader<MuxRecv>) -> Frame {
-    let next = tokio::time::timeout(FRAME_MAX, reader.next()).await.expect("a frame in time");
+    let next = tokio::time::timeout(FRAME_TIMEOUT, reader.next()).await.expect("a frame in time");
     next.unwrap().expect("a frame before the end")
 }
 
-pub(crate) async fn until_shown(reader: &mut FrameReader<MuxRecv>, words: &str) -> String {
+pub(crate) async fn read_until(reader: &mut FrameReader<MuxRecv>, words: &str) -> String {
     let mut shown = String::new();
     while !shown.contains(words) {
         let frame = frame(reader).await;
@@ -301,7 +302,7 @@ pub(crate) async fn message<M: prost::Message + Default>(
     frame.decode().unwrap()
 }
 
-pub(crate) async fn to_the_end(
+pub(crate) async fn wait_for_exit(
     reader: &mut FrameReader<MuxRecv>,
     writer: &mut FrameWriter<MuxSend>,
 ) -> Outcome {
@@ -332,7 +333,7 @@ pub(crate) async fn to_the_end(
     }
 }
 
-/// The `qemu` driver, or `None` with a word why.
+/// Returns the `qemu` driver, or reports a skip.
 pub(crate) async fn qemu() -> Option<Qemu> {
     if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
         eprintln!("SKIPPED: qemu-system-x86_64 is not installed");
@@ -341,12 +342,12 @@ pub(crate) async fn qemu() -> Option<Qemu> {
     Some(Qemu::new(config()?).await.unwrap())
 }
 
-/// The `cloud-hypervisor` driver, or `None` with a word why.
+/// Returns the `cloud-hypervisor` driver, or reports a skip.
 pub(crate) async fn cloud_hypervisor() -> Option<CloudHypervisor> {
     cloud_hypervisor_in(None, DiskLimits::default()).await
 }
 
-/// The same with a cache of its own for templates.
+/// Like [`cloud_hypervisor`], with a separate template cache and disk limits.
 pub(crate) async fn cloud_hypervisor_in(
     cache: Option<&Path>,
     disk_limits: DiskLimits,
@@ -370,13 +371,13 @@ pub(crate) async fn cloud_hypervisor_in(
     }
 }
 
-/// Who starts the suite's VMs: the helper that the environment names, or the test itself.
+/// Returns the helper named by the environment, or else starts VMs directly.
 fn starter() -> Starter {
     let socket = std::env::var_os(HELPER_VARIABLE).filter(|socket| !socket.is_empty());
     socket.map_or(Starter::Own, |socket| Starter::Helper(Arc::new(Helper::new(socket))))
 }
 
-/// What the driver is made of; `None`, with a word why, where a VM cannot be run at all.
+/// Returns the QEMU driver's configuration, or reports a skip if no VM can run.
 pub(crate) fn config() -> Option<QemuConfig> {
     let cache = cache_dir();
     let kernel = match kernel::ensure(&cache, &|text| eprintln!("{text}")) {
@@ -392,7 +393,7 @@ pub(crate) fn config() -> Option<QemuConfig> {
     Some(QemuConfig { cache_dir: cache, kernel, initramfs, accel, starter, disk_limits })
 }
 
-/// The `process` driver, or `None` with a word why.
+/// Returns the `process` driver, or reports a skip.
 pub(crate) fn process() -> Option<Process> {
     if !rustix::process::geteuid().is_root() {
         eprintln!("SKIPPED: the `process` driver needs root");
@@ -408,7 +409,7 @@ pub(crate) fn process() -> Option<Process> {
     }
 }
 
-/// The static guest agent: the one named by the environment, or built now.
+/// Returns the static guest agent named by the environment, or builds it.
 pub(crate) fn guest_agent() -> PathBuf {
     const TARGET: &str = "x86_64-unknown-linux-gnu";
     if let Some(given) = std::env::var_os("TOWLINE_GUEST_AGENT") {
@@ -428,7 +429,7 @@ pub(crate) fn guest_agent() -> PathBuf {
     target_dir.join(TARGET).join("guest-dev/towline-guest-agent")
 }
 
-/// A layer of this machine's own shell and tools with their libraries, made once per VM.
+/// Builds a layer from the host's shell, tools and their libraries, once per directory.
 pub(crate) fn layer(folder: &Path) -> Option<PathBuf> {
     let image = folder.join("layer.sq");
     if image.exists() {
@@ -443,9 +444,9 @@ pub(crate) fn layer(folder: &Path) -> Option<PathBuf> {
         std::os::unix::fs::symlink(format!("usr/{name}"), root.join(name)).unwrap();
     }
     let mut files = BTreeSet::new();
-    for program in PROGRAMS.into_iter().chain(PROGRAMS_MAYBE) {
+    for program in PROGRAMS.into_iter().chain(OPTIONAL_PROGRAMS) {
         let path = Path::new("/usr/bin").join(program);
-        if PROGRAMS_MAYBE.contains(&program) && !path.exists() {
+        if OPTIONAL_PROGRAMS.contains(&program) && !path.exists() {
             continue;
         }
         assert!(path.exists(), "{} is on every Debian", path.display());

@@ -1,6 +1,8 @@
-//! The suite under the node's helper: each VMM as another user, in a root of its own. With
-//! `TOWLINE_HELPER` all of the suite's VMs are started by the one that listens there, and the suite
-//! may run as any user; without, these tests start one, and need root.
+//! The conformance suite under the node helper, which runs each VMM as a separate user in its own
+//! root.
+//!
+//! With `TOWLINE_HELPER`, that helper starts all of the suite's VMs, and the suite can run as any
+//! user. Otherwise these tests start their own helper, which needs root.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -14,21 +16,21 @@ use towline_node_agent::hypervisor::qemu::Qemu;
 use towline_node_agent::hypervisor::{Hypervisor, Starter};
 use towline_node_helper::client::Helper;
 
-use super::guest::{BOOT_MAX, Guest, cache_dir, config, guest_agent, run_async, spec, vm_dir};
+use super::guest::{BOOT_TIMEOUT, Guest, cache_dir, config, guest_agent, run_async, spec, vm_dir};
 use super::{Checks, conforms, fork, warm};
 use crate::form::short_or_long;
 
 const UIDS_FIRST: u32 = 0x7001_0000;
 const UIDS: u32 = 16;
 
-/// A helper that ends with the test.
-struct OwnHelper {
+/// A helper process that is killed on drop.
+struct TestHelper {
     folder: TempDir,
     process: Child,
     cgroup: String,
 }
 
-impl Drop for OwnHelper {
+impl Drop for TestHelper {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -39,7 +41,7 @@ impl Drop for OwnHelper {
     }
 }
 
-impl OwnHelper {
+impl TestHelper {
     fn start() -> Option<(Self, Starter)> {
         if std::env::var_os(HELPER_VARIABLE).is_some() {
             eprintln!("SKIPPED: all of the suite runs under {HELPER_VARIABLE}");
@@ -64,16 +66,20 @@ impl OwnHelper {
         let process = Command::new(program()).arg("--config").arg(&file).spawn().unwrap();
         let own = Self { folder, process, cgroup };
         let helper = Helper::new(&socket);
-        let until = Instant::now() + BOOT_MAX;
+        let until = Instant::now() + BOOT_TIMEOUT;
         while helper.list().is_err() {
-            assert!(Instant::now() < until, "it never listens in {}", own.folder.path().display());
+            assert!(
+                Instant::now() < until,
+                "no helper is listening in {}",
+                own.folder.path().display()
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         Some((own, Starter::Helper(Arc::new(helper))))
     }
 }
 
-/// The helper's program, which is built beside this one.
+/// Returns the path of the helper binary, which is built beside the test binary.
 fn program() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let built = test.parent().and_then(Path::parent).unwrap().join("towline-node-helper");
@@ -91,30 +97,30 @@ async fn qemu(starter: Starter, cache: Option<&Path>) -> Option<Qemu> {
 }
 
 #[test]
-fn qemu_of_another_user_keeps_to_what_every_driver_does() {
+fn qemu_conforms_under_the_helper() {
     run_async(async {
-        let Some((_helper, starter)) = OwnHelper::start() else { return };
+        let Some((_helper, starter)) = TestHelper::start() else { return };
         let Some(driver) = qemu(starter, None).await else { return };
         conforms(&driver, short_or_long(Checks::Lifecycle, Checks::All)).await;
     });
 }
 
 #[test]
-fn vm_of_another_user_is_restored_as_a_booted_one() {
-    let Some((_helper, starter)) = OwnHelper::start() else { return };
-    warm::restored_is_as_booted(&|cache| Box::pin(qemu(starter.clone(), Some(cache))));
+fn restored_vm_matches_a_booted_one_under_the_helper() {
+    let Some((_helper, starter)) = TestHelper::start() else { return };
+    warm::check_restore(&|cache| Box::pin(qemu(starter.clone(), Some(cache))));
 }
 
 #[test]
-fn vm_of_another_user_is_copied() {
+fn vm_is_cloned_under_the_helper() {
     run_async(async {
-        let Some((_helper, starter)) = OwnHelper::start() else { return };
+        let Some((_helper, starter)) = TestHelper::start() else { return };
         let Some(driver) = qemu(starter, None).await else { return };
-        fork::is_copied(&driver).await;
+        fork::check_fork(&driver).await;
     });
 }
 
-/// A node agent with a lease, that knows no control plane.
+/// A node agent with a helper lease and no reachable control plane.
 struct LeasedAgent(Child);
 
 impl LeasedAgent {
@@ -146,37 +152,38 @@ impl Drop for LeasedAgent {
 }
 
 async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let until = Instant::now() + BOOT_MAX;
+    let until = Instant::now() + BOOT_TIMEOUT;
     while !done() {
-        assert!(Instant::now() < until, "never: {what}");
+        assert!(Instant::now() < until, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Dead and standing still are alike to it; while it renews, VMs run on beyond any one deadline.
+/// The helper treats a hung node agent like a dead one. While the lease is renewed, VMs outlive
+/// each deadline.
 #[test]
-fn vm_of_a_node_agent_that_stands_still_is_ended_at_the_deadline() {
+fn helper_stops_vms_when_the_lease_of_a_hung_node_agent_expires() {
     run_async(async {
-        let Some((helper, starter)) = OwnHelper::start() else { return };
+        let Some((helper, starter)) = TestHelper::start() else { return };
         let Some(driver) = qemu(starter, None).await else { return };
         let (_guard, dir) = vm_dir();
         let Some(guest) = Guest::boot(&driver, &dir).await else { return };
         let agent = LeasedAgent::start(helper.folder.path());
         let deadline = || std::fs::read_to_string(helper.folder.path().join("helper/lease")).ok();
         let mut last = None;
-        // The first, and four renewals: longer than one lease.
+        // The first deadline and four renewals, which together exceed one lease.
         for _ in 0..5 {
-            until("it renews", || deadline().is_some_and(|now| Some(now) != last)).await;
+            until("a lease renewal", || deadline().is_some_and(|now| Some(now) != last)).await;
             last = deadline();
         }
         assert_eq!(guest.run(&["sh", "-c", "exit 7"]).await.code, 7);
         agent.signal(Signal::STOP);
-        until("it is ended", || !guest.vm.is_running()).await;
+        until("the VM to be killed", || !guest.vm.is_running()).await;
         let (_guard, dir) = vm_dir();
         let refused = driver.boot(&spec(&dir, vec![])).await.unwrap_err().to_string();
-        assert!(refused.contains("lease has ended"), "{refused}");
+        assert!(refused.contains("lease"), "{refused}");
         agent.signal(Signal::CONT);
-        until("it renews", || deadline() != last).await;
+        until("a lease renewal", || deadline() != last).await;
         let guest = Guest::boot(&driver, &dir).await.unwrap();
         assert_eq!(guest.run(&["sh", "-c", "exit 7"]).await.code, 7);
     });

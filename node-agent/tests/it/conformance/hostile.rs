@@ -1,5 +1,5 @@
-//! What the machine outside shows of a sandbox, what its root cannot do to it, and that nothing of
-//! it is left when it has been killed.
+//! Host-side checks of a sandbox: its process attributes, containment of its root user, and cleanup
+//! after a kill.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,9 +10,9 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use towline_node_agent::hypervisor::Hypervisor;
 
-use crate::conformance::guest::{BOOT_MAX, Guest};
+use crate::conformance::guest::{BOOT_TIMEOUT, Guest};
 
-/// Tries as root in the sandbox; each must fail. What it is called, and the line.
+/// Operations that must fail for root in the sandbox, as name and shell command.
 const ATTEMPTS: [(&str, &str); 12] = [
     ("sysrq", "echo h > /proc/sysrq-trigger"),
     ("core pattern", "echo x > /proc/sys/kernel/core_pattern"),
@@ -33,8 +33,8 @@ const ATTEMPTS: [(&str, &str); 12] = [
 ];
 
 impl Guest {
-    /// The first process from outside: no environment, no descriptor that it does not need, a session
-    /// of its own, no core dumps, a private folder.
+    /// Checks the sandbox's first process from the host: empty environment, no inherited
+    /// descriptors, its own session, no core dumps and a private directory.
     pub(crate) fn check_host_side(&self) {
         let pid = self.vm.identity().pid;
         let proc = Path::new("/proc").join(pid.to_string());
@@ -45,19 +45,22 @@ impl Guest {
         };
         let (own, vmms) = (user(Path::new("/proc/self")), user(&proc));
         eprintln!("the VMM is user {vmms}, the node agent is {own}");
-        assert!(!self.has_own_user() || own != vmms, "it has no user of its own");
+        assert!(!self.has_own_user() || own != vmms, "the VMM shares the node agent's user");
         let limits = fs::read_to_string(proc.join("limits")).unwrap();
         let core = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
         let words: Vec<&str> = core.split_whitespace().collect();
         assert_eq!(words[4..6], ["0", "0"], "{core}");
         let stat = fs::read_to_string(proc.join("stat")).unwrap();
         let session = stat.rsplit_once(')').unwrap().1.split_whitespace().nth(3).unwrap();
-        assert_eq!(session, pid.to_string(), "a session of its own");
+        assert_eq!(session, pid.to_string(), "the VMM leads its own session");
         let link = fs::metadata(self.vm.link_socket()).unwrap();
         let folder = fs::metadata(self.vm.dir()).unwrap();
         let guarded = folder.permissions().mode() & 0o077 == 0;
-        assert!(guarded || link.permissions().mode() & 0o077 == 0, "others reach the guest link");
-        // What is another user's cannot be looked at any closer, but by root.
+        assert!(
+            guarded || link.permissions().mode() & 0o077 == 0,
+            "other users can open the guest link"
+        );
+        // Only root can inspect another user's process any further.
         let environment = match fs::read(proc.join("environ")) {
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return,
             environment => environment.unwrap(),
@@ -77,32 +80,32 @@ impl Guest {
             .filter(|path| path != "/dev/null" && !path.starts_with("anon_inode:"))
             .collect();
         let shared: Vec<&String> = open.intersection(&ours).collect();
-        // The log in memory is held by both on purpose.
+        // The in-memory log is shared on purpose.
         let shared: Vec<_> =
             shared.into_iter().filter(|path| !path.starts_with("/memfd:towline-")).collect();
         assert!(shared.is_empty(), "descriptors of the node agent: {shared:?}");
         assert!(open.len() < 40, "{open:?}");
     }
 
-    /// Whether it was started by the helper.
+    /// Returns whether the helper started this VM.
     pub(crate) fn has_own_user(&self) -> bool {
         self.capabilities.own_kernel
             && self.capabilities.missing.iter().all(|what| !what.starts_with("users: "))
     }
 
-    /// Where the kernel is shared, root in the sandbox can do nothing to it.
+    /// Checks that root in the sandbox cannot affect a shared kernel.
     pub(crate) async fn check_hostile_root(&self) {
-        // A guest with a kernel of its own may do all of this to it.
-        if !self.asked("hostile root", "shared kernel", !self.capabilities.own_kernel) {
+        // A guest is free to do all of this to its own kernel.
+        if !self.supports("hostile root", "shared kernel", !self.capabilities.own_kernel) {
             return;
         }
         for (what, line) in ATTEMPTS {
-            // perl's own errors are no refusals.
+            // A missing program must not count as a refusal.
             let out = self.run_as_root(&format!("({line}) 2>&1 && echo DONE")).await;
             assert!(!out.stdout.contains("DONE"), "{what}: {out:?}");
             assert!(out.refused.is_none() && !out.stdout.contains("not found"), "{what}: {out:?}");
         }
-        // What it sees of cgroups are its own, and it cannot raise what the node has set.
+        // The sandbox sees only its own cgroups, and cannot raise the limits set by the node.
         let out = self
             .run_as_root(
                 "mkdir -p /tmp/c; for kind in 'cgroup2 c' 'cgroup -o memory c' 'cgroup -o pids c'; do \
@@ -115,7 +118,7 @@ impl Guest {
         assert!(!out.stdout.contains("RAISED") && out.stderr.contains("denied"), "{out:?}");
     }
 
-    /// kill -9 of the first process, by whoever: nothing is left.
+    /// Checks that SIGKILL of the first process leaves nothing behind.
     pub(crate) async fn check_kill(self, driver: &dyn Hypervisor, dir: &Path) {
         let pid = self.vm.identity().pid;
         self.vm.kill().unwrap();
@@ -123,13 +126,13 @@ impl Guest {
         assert!(exit.status.contains("signal: 9"), "{exit}");
         assert!(!Path::new("/proc").join(pid.to_string()).join("exe").exists());
         assert!(driver.adopt(dir).unwrap().is_none());
-        // The last mount goes a moment after the last process.
+        // The last mount is released shortly after the last process exits.
         let freed = async {
             while loop_device_of(dir) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(BOOT_MAX, freed).await.expect("no loop device is left");
+        tokio::time::timeout(BOOT_TIMEOUT, freed).await.expect("no loop device is left");
         let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
         let name: String = digest[..10].iter().map(|byte| format!("{byte:02x}")).collect();
         for hierarchy in ["", "unified", "memory", "pids", "cpu"] {

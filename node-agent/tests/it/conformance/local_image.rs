@@ -1,4 +1,5 @@
-//! The machine's own system as the guest's root, over FUSE and a real link that is cut on the way.
+//! The host's root file system as the guest's root, served over FUSE across a guest link that is
+//! cut.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,11 +17,11 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::conformance::guest::{
-    BOOT_MAX, Guest, SECRET, cloud_hypervisor, configuration, message, process, qemu, run_async,
-    start, to_the_end, vm_dir,
+    BOOT_TIMEOUT, Guest, SECRET, cloud_hypervisor, configuration, message, process, qemu,
+    run_async, start, vm_dir, wait_for_exit,
 };
 
-/// Counts requests, and swallows all from the given one on: they stay unanswered.
+/// Counts FUSE requests, and leaves those from `swallow_from` on unanswered.
 #[derive(Default)]
 struct Counter {
     requests: AtomicUsize,
@@ -28,30 +29,30 @@ struct Counter {
 }
 
 #[test]
-fn vm_runs_the_machines_own_programs_over_a_link_that_is_cut() {
+fn qemu_runs_host_programs_across_a_reconnect() {
     run_async(async {
         let Some(driver) = qemu().await else { return };
-        runs_the_machines_own_programs(&driver).await;
+        check_host_programs(&driver).await;
     });
 }
 
 #[test]
-fn cloud_hypervisor_runs_the_machines_own_programs_over_a_link_that_is_cut() {
+fn cloud_hypervisor_runs_host_programs_across_a_reconnect() {
     run_async(async {
         let Some(driver) = cloud_hypervisor().await else { return };
-        runs_the_machines_own_programs(&driver).await;
+        check_host_programs(&driver).await;
     });
 }
 
 #[test]
-fn process_runs_the_machines_own_programs_over_a_link_that_is_cut() {
+fn process_driver_runs_host_programs_across_a_reconnect() {
     run_async(async {
         let Some(driver) = process() else { return };
-        runs_the_machines_own_programs(&driver).await;
+        check_host_programs(&driver).await;
     });
 }
 
-async fn runs_the_machines_own_programs(driver: &dyn Hypervisor) {
+async fn check_host_programs(driver: &dyn Hypervisor) {
     let (_guard, dir) = vm_dir();
     let cache = tempfile::tempdir().unwrap();
     let home = cache.path().join("home");
@@ -74,9 +75,9 @@ async fn runs_the_machines_own_programs(driver: &dyn Hypervisor) {
     let again = guest.run(&["bash", "-c", "true"]).await;
     assert_eq!(again.code, 0);
     let more = counter.requests.load(Ordering::Relaxed) - before;
-    assert!(more < 20, "{more} requests for what the guest has read already");
+    assert!(more < 20, "{more} requests for cached files");
 
-    // In the middle of reading, the node stops answering, then is replaced.
+    // In the middle of a read, the node stops answering and is then replaced.
     let big = std::fs::canonicalize("/usr/bin/perl").unwrap();
     let script = format!("sha256sum {}", big.display());
     let (mut reader, _writer) = guest.open(start(&["sh", "-c", &script])).await;
@@ -88,24 +89,24 @@ async fn runs_the_machines_own_programs(driver: &dyn Hypervisor) {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(BOOT_MAX, swallowed).await.expect("requests that are not answered");
+    tokio::time::timeout(BOOT_TIMEOUT, swallowed).await.expect("requests that are not answered");
     served.abort();
     let Guest { capabilities, vm, link, next_key } = guest;
     drop(link);
     counter.swallow_from.store(usize::MAX, Ordering::Relaxed);
-    let mut link = GuestLink::connect(&vm, SECRET, BOOT_MAX).await.unwrap();
+    let mut link = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap();
     let _served = serve_fuse(&mut link, &server, &counter).await;
     let guest = Guest { capabilities, vm, link, next_key };
     let resume = ExecResume::default();
     let open = ExecOpen { exec_id: started.exec_id, how: Some(How::Resume(resume)) };
     let (mut reader, mut writer) = guest.open_stream(Kind::Exec(open)).await;
-    let out = to_the_end(&mut reader, &mut writer).await;
+    let out = wait_for_exit(&mut reader, &mut writer).await;
     assert_eq!((out.code, out.stdout), (0, sha256_of(&big)), "{}", out.stderr);
-    is_killed_while_it_waits(driver, guest, &counter).await;
+    check_kill_while_blocked(driver, guest, &counter).await;
 }
 
-/// A command waits for the node before it has even begun, and the sandbox is killed: it ends whole.
-async fn is_killed_while_it_waits(driver: &dyn Hypervisor, guest: Guest, counter: &Counter) {
+/// Checks that a sandbox can be killed while a starting command is blocked on a FUSE request.
+async fn check_kill_while_blocked(driver: &dyn Hypervisor, guest: Guest, counter: &Counter) {
     counter.swallow_from.store(0, Ordering::Relaxed);
     let before = counter.requests.load(Ordering::Relaxed);
     let (_reader, _writer) = guest.open(start(&["base32", "--version"])).await;
@@ -114,9 +115,9 @@ async fn is_killed_while_it_waits(driver: &dyn Hypervisor, guest: Guest, counter
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(BOOT_MAX, asked).await.expect("its program is looked for");
+    tokio::time::timeout(BOOT_TIMEOUT, asked).await.expect("the guest looks up the program");
     guest.vm.kill().unwrap();
-    tokio::time::timeout(BOOT_MAX, guest.vm.wait_exit()).await.expect("it ends");
+    tokio::time::timeout(BOOT_TIMEOUT, guest.vm.wait_exit()).await.expect("the VM exits");
     assert!(driver.adopt(guest.vm.dir()).unwrap().is_none());
 }
 
@@ -125,7 +126,7 @@ fn sha256_of(file: &Path) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// Configures, and serves the file system meanwhile: the guest needs it to answer.
+/// Configures the guest while serving FUSE, which the guest needs to finish its configuration.
 async fn configure(
     guest: &mut Guest,
     server: &Arc<local::Server>,
@@ -135,19 +136,20 @@ async fn configure(
     let commands = &mut guest.link.control.commands;
     commands.send_message(FrameKind::Configure, &configure).await.unwrap();
     let served = serve_fuse(&mut guest.link, server, counter).await;
-    let answer = tokio::time::timeout(BOOT_MAX, guest.link.control.events.next()).await.unwrap();
+    let answer =
+        tokio::time::timeout(BOOT_TIMEOUT, guest.link.control.events.next()).await.unwrap();
     let configured: GuestConfigured = answer.unwrap().unwrap().decode().unwrap();
     assert_eq!(configured.error, None);
     served
 }
 
-/// Takes the session's Fuse stream and serves it as the node agent does, one request at a time.
+/// Accepts the session's FUSE stream and serves it like the node agent, one request at a time.
 async fn serve_fuse(
     link: &mut GuestLink,
     server: &Arc<local::Server>,
     counter: &Arc<Counter>,
 ) -> JoinHandle<()> {
-    let opened = tokio::time::timeout(BOOT_MAX, link.incoming.next()).await;
+    let opened = tokio::time::timeout(BOOT_TIMEOUT, link.incoming.next()).await;
     let (send, recv) = opened.expect("a stream in time").expect("the Fuse stream");
     let (mut reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
     let open: StreamOpen = message(&mut reader, FrameKind::Open).await;

@@ -1,5 +1,5 @@
-//! The network of a real sandbox against a node that the test plays: what the workload's sockets
-//! tell, and bytes both ways, over the real guest link.
+//! Networking of a real sandbox against a fake node: socket errors, DNS, and data in both
+//! directions over the real guest link.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,41 +22,41 @@ fn lines() -> u32 {
     short_or_long(450_000, 6_500_000)
 }
 
-type Notes = Arc<Mutex<Vec<EgressOpen>>>;
+type EgressLog = Arc<Mutex<Vec<EgressOpen>>>;
 
 #[test]
-fn qemu_reaches_what_the_node_opens_and_nothing_else() {
+fn qemu_egress_goes_only_through_the_node() {
     run_async(async {
         let Some(driver) = qemu().await else { return };
-        reaches(&driver).await;
+        check_network(&driver).await;
     });
 }
 
 #[test]
-fn cloud_hypervisor_reaches_what_the_node_opens_and_nothing_else() {
+fn cloud_hypervisor_egress_goes_only_through_the_node() {
     run_async(async {
         let Some(driver) = cloud_hypervisor().await else { return };
-        reaches(&driver).await;
+        check_network(&driver).await;
     });
 }
 
 #[test]
-fn process_reaches_what_the_node_opens_and_nothing_else() {
+fn process_driver_egress_goes_only_through_the_node() {
     run_async(async {
         let Some(driver) = process() else { return };
-        reaches(&driver).await;
+        check_network(&driver).await;
     });
 }
 
-async fn reaches(driver: &dyn Hypervisor) {
+async fn check_network(driver: &dyn Hypervisor) {
     let (_guard, dir) = vm_dir();
     let Some(mut guest) = Guest::boot(driver, &dir).await else { return };
-    let notes = serve(&mut guest);
+    let log = serve(&mut guest);
     guest.check_device().await;
-    guest.check_truth(&notes).await;
-    guest.check_names(&notes).await;
-    guest.check_bytes().await;
-    guest.check_many().await;
+    guest.check_socket_errors(&log).await;
+    guest.check_dns(&log).await;
+    guest.check_bulk_transfer().await;
+    guest.check_many_connections().await;
 }
 
 impl Guest {
@@ -65,10 +65,10 @@ impl Guest {
             self.run(&["cat", "/etc/resolv.conf", "/proc/net/dev", "/proc/net/if_inet6"]).await;
         assert!(out.stdout.starts_with("nameserver 198.18.0.2\n"), "{out:?}");
         assert!(out.stdout.contains("tow0:") && out.stdout.contains("lo:"), "{out:?}");
-        assert!(!out.stdout.contains("fe80"), "nothing is made up: {out:?}");
+        assert!(!out.stdout.contains("fe80"), "no link-local address is assigned: {out:?}");
     }
 
-    async fn check_truth(&self, notes: &Notes) {
+    async fn check_socket_errors(&self, log: &EgressLog) {
         for (port, text) in
             [(1, "Connection refused"), (2, "Connection refused"), (3, "No route to host")]
         {
@@ -78,22 +78,22 @@ impl Guest {
                 assert!(out.code != 0 && out.stderr.contains(text), "{script}: {out:?}");
             }
         }
-        assert_eq!(notes.lock().unwrap().len(), 6);
+        assert_eq!(log.lock().unwrap().len(), 6);
         // `read` would take one byte of the datagram and lose the rest.
         let script = "exec 3<>/dev/udp/203.0.113.9/7; echo ping >&3; head -n 1 <&3";
         let out = self.run(&["bash", "-c", script]).await;
         assert_eq!(out.stdout, "ping\n", "{out:?}");
     }
 
-    async fn check_names(&self, notes: &Notes) {
+    async fn check_dns(&self, log: &EgressLog) {
         let script = "exec 3<>/dev/tcp/web.test/7; echo hello >&3; read -t 60 line <&3; echo $line";
         let out = self.run(&["bash", "-c", script]).await;
         assert_eq!(out.stdout, "hello\n", "{out:?}");
-        let target = notes.lock().unwrap().last().unwrap().target.clone();
+        let target = log.lock().unwrap().last().unwrap().target.clone();
         assert_eq!(target, Some(Target::Name("web.test".into())));
         let out = self.run(&["bash", "-c", "exec 3<>/dev/tcp/missing.test/7"]).await;
         assert!(out.stderr.contains("not known"), "{out:?}");
-        // A question over TCP, by hand: its id comes back, and the address that the name has.
+        // A hand-written DNS query over TCP. The response has its id and the name's address.
         let script = r#"
             socket(S, 2, 1, 6) or die; connect(S, pack("SnC4x8", 2, 53, 198, 18, 0, 2)) or die $!;
             my $q = pack("n6", 4711, 256, 1, 0, 0, 0) . "\3web\4test\0" . pack("n2", 1, 1);
@@ -105,9 +105,9 @@ impl Guest {
         assert_eq!(out.stdout, "4711 198.18.1.0\n", "{out:?}");
     }
 
-    async fn check_bytes(&self) {
+    async fn check_bulk_transfer(&self) {
         let lines = lines();
-        // Up, half-closed, and the node's digest of it back.
+        // Upload, half-close, and read back the node's digest of the data.
         let script = format!(
             r#"socket(S, 2, 1, 6) or die; connect(S, pack("SnC4x8", 2, 9, 203, 0, 113, 9)) or die $!;
             open(F, "seq 1 {lines} |"); while (sysread(F, my $b, 65536)) {{
@@ -124,7 +124,7 @@ impl Guest {
         assert_eq!(out.stdout, format!("{hex}  -\n"), "{out:?}");
     }
 
-    async fn check_many(&self) {
+    async fn check_many_connections(&self) {
         let count = 200.min(towline_proto::mux::GUEST_OPENED_MAX - 8);
         let script = format!(
             "for i in $(seq {count}); do exec {{fd}}<>/dev/tcp/203.0.113.9/7 || exit 1; all+=($fd); done
@@ -136,21 +136,21 @@ impl Guest {
     }
 }
 
-/// Plays the node from now on.
-fn serve(guest: &mut Guest) -> Notes {
+/// Serves the guest's streams as a fake node, and records its egress requests.
+fn serve(guest: &mut Guest) -> EgressLog {
     let (_, none, _) = MuxDriver::host(tokio::io::duplex(1).0, &[], [0; 16]);
     let mut incoming: Incoming = std::mem::replace(&mut guest.link.incoming, none);
-    let notes = Notes::default();
-    let noted = Arc::clone(&notes);
+    let log = EgressLog::default();
+    let shared_log = Arc::clone(&log);
     tokio::spawn(async move {
         while let Some((send, receive)) = incoming.next().await {
-            tokio::spawn(serve_stream(Arc::clone(&noted), send, receive));
+            tokio::spawn(serve_stream(Arc::clone(&shared_log), send, receive));
         }
     });
-    notes
+    log
 }
 
-async fn serve_stream(notes: Notes, send: MuxSend, receive: MuxRecv) {
+async fn serve_stream(log: EgressLog, send: MuxSend, receive: MuxRecv) {
     let (mut reader, mut writer) = (FrameReader::new(receive), FrameWriter::new(send));
     let open: StreamOpen = reader.next().await.unwrap().unwrap().decode().unwrap();
     match open.kind.unwrap() {
@@ -160,18 +160,18 @@ async fn serve_stream(notes: Notes, send: MuxSend, receive: MuxRecv) {
             writer.send_message(FrameKind::LookupAnswer, &answer).await.unwrap();
             writer.finish().await.unwrap();
         }
-        Kind::Egress(open) => serve_egress(notes, open, reader, writer).await,
+        Kind::Egress(open) => serve_egress(log, open, reader, writer).await,
         other => panic!("a guest opened {other:?}"),
     }
 }
 
 async fn serve_egress(
-    notes: Notes,
+    log: EgressLog,
     open: EgressOpen,
     mut reader: FrameReader<MuxRecv>,
     mut writer: FrameWriter<MuxSend>,
 ) {
-    notes.lock().unwrap().push(open.clone());
+    log.lock().unwrap().push(open.clone());
     let code = match open.port {
         1 => StreamErrorCode::Blocked,
         2 => StreamErrorCode::ConnectionRefused,
@@ -211,7 +211,7 @@ async fn serve_egress(
     let _ = send.shutdown().await;
 }
 
-/// What `seq 1 LINES` writes.
+/// Returns the output of `seq 1 N` for [`lines`] lines.
 fn numbers() -> Vec<u8> {
     (1..=lines()).flat_map(|number| format!("{number}\n").into_bytes()).collect()
 }

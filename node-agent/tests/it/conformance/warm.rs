@@ -1,5 +1,5 @@
-//! Warm starts: a restored guest is what a booted one is, and shares nothing with its siblings that
-//! must not be shared.
+//! Warm starts: a restored guest is equivalent to a booted one, and shares no secret with other
+//! guests from the same template.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -13,15 +13,16 @@ use towline_node_agent::hypervisor::{DiskLimits, Hypervisor, VmShape};
 use towline_proto::v1::{ExecStart, GuestConfigure, User};
 
 use crate::conformance::guest::{
-    BOOT_MAX, Guest, SECRET, cloud_hypervisor_in, config, configuration, layer, run_async, spec,
-    start, vm_dir,
+    BOOT_TIMEOUT, Guest, SECRET, cloud_hypervisor_in, config, configuration, layer, run_async,
+    spec, start, vm_dir,
 };
 
 pub(crate) const SHAPE: VmShape = VmShape { cpus: 1, memory_mib: 320 };
 
-/// What programs can see of a machine, a line each, but for time, load, and what is each one's own
-/// by intent. One program: processes are dear in an emulated guest.
-const LOOK_AROUND: &str = r#"
+/// Prints the machine state visible to programs, one fact per line, except time, load and values
+/// that are unique by design. It is a single program because starting processes is slow under
+/// emulation.
+const DUMP_STATE: &str = r#"
 sub slurp { my $text = ""; if (open my $file, "<", $_[0]) { local $/; $text = <$file> // $!; } else { $text = "$!\n" } $text }
 sub say_all { my ($what, $text) = @_; print "$what: $_\n" for split /\n/, $text }
 say_all("mount", slurp("/proc/self/mountinfo"));
@@ -49,13 +50,13 @@ walk(sub { print "device: $_[0] ", readlink($_[0]) // "", "\n" }, $_) for qw(/sy
 for my $disk (map { "/sys/block/$_" } names("/sys/block")) { print "disk: $disk ", map({ slurp("$disk/$_") =~ s/\n/ /r } qw(size ro serial)), "\n" }
 "#;
 
-/// 1/32 of what was free at an early moment of a boot, in KiB: no two boots agree on the last digit.
+/// A setting that is 1/32 of the free memory early in boot, in KiB, and so varies between boots.
 const RESERVE: &str = "setting: /proc/sys/vm/user_reserve_kbytes ";
-/// By how much it may differ, in KiB: for 2 MiB more or less that were free.
+/// Tolerance for [`RESERVE`] in KiB, equivalent to 2 MiB of free memory.
 const RESERVE_SLACK: u64 = 64;
 
-/// Everything that a machine draws for itself, a line each.
-const DRAW: &str = r#"
+/// Prints the random values that a guest generates, one per line.
+const RANDOM_VALUES: &str = r#"
 cat /proc/sys/kernel/random/uuid /proc/sys/kernel/random/boot_id /etc/machine-id
 perl -e 'open F, "<", "/dev/urandom"; read F, $b, 32; print unpack("H*", $b), "\n"'
 perl -e '$b = "\0" x 32; syscall(318, $b, 32, 0) == 32 or die; print unpack("H*", $b), "\n"'
@@ -64,10 +65,10 @@ perl -e 'open F, "<", "/proc/self/auxv"; local $/; $_ = <F>; print unpack("H*", 
 if type ssh-keygen > /dev/null 2>&1; then echo root:x:0:0::/root:/bin/sh > /etc/passwd; ssh-keygen -q -t ed25519 -N "" -f /root/key < /dev/null && cat /root/key.pub; fi
 "#;
 
-/// Whether a cache may be the test's own: templates are in it, and the guest kernel is not.
-type Making<'m, D> = &'m dyn Fn(&Path) -> BoxFuture<'_, Option<D>>;
+/// Creates a driver with a private template cache. The guest kernel stays in the shared cache.
+type DriverFactory<'m, D> = &'m dyn Fn(&Path) -> BoxFuture<'_, Option<D>>;
 
-/// QEMU, with templates of this test's own.
+/// Returns a QEMU driver with a private template cache.
 fn own_qemu(cache: &Path) -> BoxFuture<'_, Option<Qemu>> {
     Box::pin(async move {
         let mut config = config()?;
@@ -76,7 +77,7 @@ fn own_qemu(cache: &Path) -> BoxFuture<'_, Option<Qemu>> {
     })
 }
 
-/// Cloud Hypervisor, with templates of this test's own.
+/// Returns a Cloud Hypervisor driver with a private template cache.
 fn own_cloud_hypervisor(cache: &Path) -> BoxFuture<'_, Option<CloudHypervisor>> {
     Box::pin(cloud_hypervisor_in(Some(cache), DiskLimits::default()))
 }
@@ -88,7 +89,7 @@ pub(crate) async fn configure(guest: &mut Guest, number: u8) {
         entropy: towline_node_agent::guest_configure::random::<64>().unwrap().to_vec(),
         ..configuration()
     };
-    guest.link.configure(&guest.vm, &configure, BOOT_MAX).await.unwrap();
+    guest.link.configure(&guest.vm, &configure, BOOT_TIMEOUT).await.unwrap();
 }
 
 async fn script(guest: &Guest, script: &str) -> String {
@@ -98,27 +99,30 @@ async fn script(guest: &Guest, script: &str) -> String {
 }
 
 #[test]
-fn vm_that_is_restored_is_what_a_booted_one_is_and_shares_no_secret() {
-    restored_is_as_booted(&own_qemu);
+fn restored_qemu_matches_a_booted_one_and_shares_no_secret() {
+    check_restore(&own_qemu);
 }
 
 #[test]
-fn cloud_hypervisor_that_is_restored_is_what_a_booted_one_is_and_shares_no_secret() {
-    restored_is_as_booted(&own_cloud_hypervisor);
+fn restored_cloud_hypervisor_matches_a_booted_one_and_shares_no_secret() {
+    check_restore(&own_cloud_hypervisor);
 }
 
-pub(crate) fn restored_is_as_booted<D: Hypervisor>(making: Making<'_, D>) {
+pub(crate) fn check_restore<D: Hypervisor>(new_driver: DriverFactory<'_, D>) {
     run_async(async {
         let cache = tempfile::tempdir().unwrap();
-        let Some(driver) = making(cache.path()).await else { return };
+        let Some(driver) = new_driver(cache.path()).await else { return };
         assert!(driver.capabilities().snapshot);
         let dirs = [vm_dir(), vm_dir(), vm_dir()];
         let [(_, first), (_, second), (_, third)] = &dirs;
-        assert!(driver.restore(&spec(first, vec![])).await.unwrap().is_none(), "none was made");
+        assert!(
+            driver.restore(&spec(first, vec![])).await.unwrap().is_none(),
+            "no template exists yet"
+        );
         driver.make_template(SHAPE).await.unwrap();
-        check_kept(&cache.path().join("templates"));
+        check_template_files(&cache.path().join("templates"));
 
-        // Two at once, from one file.
+        // Restore two guests concurrently from one file.
         let layers = vec![layer(first).unwrap()];
         let (mut one, mut two) = tokio::join!(
             Guest::restore_only(&driver, first, layers.clone()),
@@ -128,11 +132,12 @@ pub(crate) fn restored_is_as_booted<D: Hypervisor>(making: Making<'_, D>) {
         let mut cold = Guest::boot_only(&driver, third, layers).await;
         configure(&mut cold, 3).await;
 
-        compare(&look_around(&two).await, &look_around(&cold).await);
-        let (of_one, of_two) = (script(&one, DRAW).await, script(&two, DRAW).await);
+        compare(&dump_state(&two).await, &dump_state(&cold).await);
+        let (of_one, of_two) =
+            (script(&one, RANDOM_VALUES).await, script(&two, RANDOM_VALUES).await);
         assert!(of_one.lines().count() >= 7, "{of_one}");
         for (one, two) in of_one.lines().zip(of_two.lines()) {
-            assert_ne!(one, two, "two guests drew the same");
+            assert_ne!(one, two, "two guests generated the same value");
         }
         check_clock(&one).await;
         check_modules(&one).await;
@@ -140,9 +145,9 @@ pub(crate) fn restored_is_as_booted<D: Hypervisor>(making: Making<'_, D>) {
     });
 }
 
-async fn look_around(guest: &Guest) -> String {
+async fn dump_state(guest: &Guest) -> String {
     let user = Some(User { name: "root".into(), ..User::default() });
-    let out = guest.run_as(ExecStart { user, ..start(&["perl", "-e", LOOK_AROUND]) }).await;
+    let out = guest.run_as(ExecStart { user, ..start(&["perl", "-e", DUMP_STATE]) }).await;
     assert_eq!((out.code, out.stderr.as_str()), (0, ""), "{:?}", out.refused);
     out.stdout
 }
@@ -170,12 +175,12 @@ fn compare(warm: &str, booted: &str) {
         );
     }
     let disks: Vec<_> = warm.iter().filter(|line| line.starts_with("disk: ")).collect();
-    assert_eq!(disks.len(), 3, "places without a disk stay out of sight: {disks:?}");
+    assert_eq!(disks.len(), 3, "unused disk slots are hidden: {disks:?}");
     assert!(warm.len() > 800, "{} lines", warm.len());
 }
 
-/// Private, and nothing else is left of the making.
-fn check_kept(templates: &Path) {
+/// Checks that the template files are private and that no temporary files remain.
+fn check_template_files(templates: &Path) {
     let names = |dir: &Path| {
         let entries = std::fs::read_dir(dir).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()
@@ -194,19 +199,19 @@ fn check_kept(templates: &Path) {
     assert!(bytes < 200 << 20, "{bytes} bytes");
 }
 
-/// A file, or all of a folder and itself.
+/// Returns a file, or a directory and its entries.
 fn files(path: &Path) -> Vec<PathBuf> {
     let inside = std::fs::read_dir(path).into_iter().flatten().flatten();
     inside.map(|entry| entry.path()).chain([path.to_owned()]).collect()
 }
 
 async fn check_clock(guest: &Guest) {
-    // What the configuration said, not when the template was made.
+    // The clock comes from the configuration, not from the template.
     let now: u64 = script(guest, "perl -e 'print time'").await.parse().unwrap();
     assert!((1_800_000_000..1_800_000_600).contains(&now), "{now}");
 }
 
-/// The kernel's own modules can be loaded by name.
+/// Checks that kernel modules can be loaded by name.
 async fn check_modules(guest: &Guest) {
     let look = "ls /lib/modules/$(uname -r)/modules.dep && type kmod";
     if guest.run_as_root(look).await.code != 0 {
@@ -219,16 +224,16 @@ async fn check_modules(guest: &Guest) {
     assert!(out.stderr.contains("Read-only"), "{out:?}");
 }
 
-/// Another node agent takes a restored guest up like any other.
+/// Checks that a new node agent can reconnect to a restored guest.
 async fn check_later_session(mut guest: Guest) {
     drop(guest.link);
-    guest.link = GuestLink::connect(&guest.vm, SECRET, BOOT_MAX).await.unwrap();
+    guest.link = GuestLink::connect(&guest.vm, SECRET, BOOT_TIMEOUT).await.unwrap();
     assert!(guest.link.hello.configured && !guest.link.hello.boot_id.is_empty());
     assert_eq!(guest.run(&["sh", "-c", "exit 7"]).await.code, 7);
 }
 
 #[test]
-fn vm_is_not_restored_from_a_damaged_template_and_another_is_made() {
+fn damaged_template_is_discarded_and_rebuilt() {
     run_async(async {
         let cache = tempfile::tempdir().unwrap();
         let Some(driver) = own_qemu(cache.path()).await else { return };
@@ -242,22 +247,25 @@ fn vm_is_not_restored_from_a_damaged_template_and_another_is_made() {
         let file = std::fs::OpenOptions::new().write(true).open(&template).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
         let (_guard, dir) = vm_dir();
-        assert!(driver.restore(&spec(&dir, vec![])).await.unwrap().is_none(), "its seal is broken");
-        assert!(!template.exists(), "and it is gone");
+        assert!(
+            driver.restore(&spec(&dir, vec![])).await.unwrap().is_none(),
+            "the seal does not match"
+        );
+        assert!(!template.exists(), "the template is removed");
 
-        // What a killed maker left goes with the next one.
+        // The next build removes the leftovers of an interrupted one.
         let left = templates.join("making-x/save");
         std::fs::create_dir_all(&left).unwrap();
         driver.make_template(SHAPE).await.unwrap();
         assert!(!left.exists());
-        // Another one's seal does not do.
+        // A seal does not match a replaced file.
         let seal = template.with_extension("seal");
         let other = seal.with_file_name("other-1x320.seal");
         std::fs::copy(&seal, &other).unwrap();
         std::fs::copy(&template, other.with_extension("template")).unwrap();
         std::fs::rename(other.with_extension("template"), &template).unwrap();
         assert!(driver.restore(&spec(&dir, vec![])).await.unwrap().is_none());
-        // Nor does none.
+        // A template without a seal is ignored.
         driver.make_template(SHAPE).await.unwrap();
         std::fs::remove_file(&seal).unwrap();
         assert!(driver.restore(&spec(&dir, vec![])).await.unwrap().is_none());

@@ -1,4 +1,5 @@
-//! A control plane that wants what a test says, commits every report at once, and forgets nothing.
+//! A fake control plane. It sends the desired state that a test sets, acknowledges each report at
+//! once, and records all of them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,22 +31,22 @@ use towline_proto::v1::{
     ObservedAck, Phase, RegisterNode, Revocation, Revoked, TicketKey, TokenRole,
 };
 
-use super::{WAIT_MAX, sandbox, store};
+use super::{WAIT_TIMEOUT, sandbox, store};
 
 pub(crate) const CLUSTER: &str = "cluster_test";
 pub(crate) const NODE: [u8; 16] = [7; 16];
 
-type Known = BTreeMap<SandboxId, Observed>;
+type ObservedState = BTreeMap<SandboxId, Observed>;
 
 #[derive(Debug)]
 struct Shared {
     desired: watch::Sender<Vec<DesiredSandbox>>,
-    observed: watch::Sender<Known>,
+    observed: watch::Sender<ObservedState>,
     /// Every phase that was reported, in order.
     history: Mutex<Vec<(SandboxId, Phase)>>,
     registered: watch::Sender<Option<RegisterNode>>,
     keys: Vec<TicketKey>,
-    /// Counts cuts: sessions of before end.
+    /// Incremented to end all current sessions.
     cuts: watch::Sender<u32>,
     revoked: watch::Sender<Vec<Revocation>>,
     /// The answer to every call outside the node's session.
@@ -92,7 +93,7 @@ impl ControlPlane {
         let signer = TicketSigner::generate().unwrap();
         let shared = Arc::new(Shared {
             desired: watch::Sender::new(Vec::new()),
-            observed: watch::Sender::new(Known::new()),
+            observed: watch::Sender::new(ObservedState::new()),
             history: Mutex::default(),
             registered: watch::Sender::new(None),
             keys: vec![signer.public_key()],
@@ -114,18 +115,18 @@ impl ControlPlane {
         Self { endpoint, signer, shared, task }
     }
 
-    /// Wants these sandboxes, and no others.
-    pub(crate) fn want(&self, desired: Vec<DesiredSandbox>) {
+    /// Replaces the desired sandboxes.
+    pub(crate) fn set_desired(&self, desired: Vec<DesiredSandbox>) {
         self.shared.desired.send_replace(desired);
     }
 
-    /// Forgets what was observed, so that only what comes now counts.
+    /// Clears the observed state, so that waits see only new reports.
     pub(crate) fn forget(&self) {
-        self.shared.observed.send_replace(Known::new());
+        self.shared.observed.send_replace(ObservedState::new());
         self.shared.registered.send_replace(None);
     }
 
-    /// Ends all sessions; new ones are welcome.
+    /// Ends all sessions. The node can reconnect.
     pub(crate) fn cut(&self) {
         self.shared.cuts.send_modify(|cuts| *cuts += 1);
     }
@@ -135,7 +136,7 @@ impl ControlPlane {
         *self.shared.api_status.lock().unwrap() = code;
     }
 
-    /// Shuts a person out.
+    /// Revokes a user.
     pub(crate) fn revoke(&self, name: &str) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let revocation = Revocation {
@@ -147,12 +148,13 @@ impl ControlPlane {
         self.shared.revoked.send_replace(vec![revocation]);
     }
 
-    /// Waits until a sandbox is reported in a phase, at a generation.
+    /// Waits until sandbox `n` is reported in `phase` at `generation`.
     pub(crate) async fn until(&self, n: u8, generation: u64, phase: Phase) -> Observed {
         let mut observed = self.shared.observed.subscribe();
-        let fits = |fact: &Observed| fact.generation == generation && fact.phase() == phase;
-        let wait = observed.wait_for(|known| known.get(&sandbox(n)).is_some_and(fits));
-        match timeout(WAIT_MAX, wait).await {
+        let is_match =
+            |report: &Observed| report.generation == generation && report.phase() == phase;
+        let wait = observed.wait_for(|known| known.get(&sandbox(n)).is_some_and(is_match));
+        match timeout(WAIT_TIMEOUT, wait).await {
             Ok(known) => known.unwrap()[&sandbox(n)].clone(),
             Err(_) => panic!("never saw {phase:?} at {generation}, but {:?}", self.history(n)),
         }
@@ -166,7 +168,7 @@ impl ControlPlane {
     pub(crate) async fn registered(&self) -> RegisterNode {
         let mut registered = self.shared.registered.subscribe();
         let wait = registered.wait_for(Option::is_some);
-        timeout(WAIT_MAX, wait).await.expect("the node registers").unwrap().clone().unwrap()
+        timeout(WAIT_TIMEOUT, wait).await.expect("the node registers").unwrap().clone().unwrap()
     }
 
     pub(crate) fn link_endpoint(&self) -> String {
@@ -196,7 +198,7 @@ impl NodeUplink for Service {
 
 type Down = mpsc::Sender<Result<NodeDirective, Status>>;
 
-/// Ends when either side does.
+/// Runs one node session until either side ends it.
 async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down) -> Option<()> {
     let Some(Report::Register(register)) = up.message().await.ok()??.report else { return None };
     let registered = NodeRegistered {
@@ -207,58 +209,61 @@ async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down)
         members: Vec::new(),
         forgotten: Vec::new(),
     };
-    say(&down, Directive::Registered(registered)).await?;
+    send(&down, Directive::Registered(registered)).await?;
     shared.registered.send_replace(Some(register));
     let (mut desired, mut cuts) = (shared.desired.subscribe(), shared.cuts.subscribe());
     let mut revoked = shared.revoked.subscribe();
-    tell(&down, &mut desired).await?;
-    say(&down, Directive::Bookmark(Bookmark { revision: 1 })).await?;
+    send_desired(&down, &mut desired).await?;
+    send(&down, Directive::Bookmark(Bookmark { revision: 1 })).await?;
     loop {
         tokio::select! {
             _ = cuts.changed() => return None,
             changed = desired.changed() => {
                 changed.ok()?;
-                tell(&down, &mut desired).await?;
+                send_desired(&down, &mut desired).await?;
             }
             changed = revoked.changed() => {
                 changed.ok()?;
                 let revocations = revoked.borrow_and_update().clone();
-                say(&down, Directive::Revoked(Revoked { revocations })).await?;
+                send(&down, Directive::Revoked(Revoked { revocations })).await?;
             }
             report = up.message() => match report.ok()??.report? {
                 Report::Register(_) | Report::Forgotten(_) => return None,
                 Report::Heartbeat(beat) => {
                     let sent_boottime_ms = beat.sent_boottime_ms;
                     let answer = HeartbeatAnswer { sent_boottime_ms, lease_ms: 10_000 };
-                    say(&down, Directive::Heartbeat(answer)).await?;
+                    send(&down, Directive::Heartbeat(answer)).await?;
                 }
                 Report::Observed(batch) => {
-                    batch.observed.into_iter().for_each(|fact| note(&shared, fact));
+                    batch.observed.into_iter().for_each(|report| record(&shared, report));
                     let ack = ObservedAck { sequence: batch.sequence };
-                    say(&down, Directive::ObservedAck(ack)).await?;
+                    send(&down, Directive::ObservedAck(ack)).await?;
                 }
             }
         }
     }
 }
 
-async fn tell(down: &Down, desired: &mut watch::Receiver<Vec<DesiredSandbox>>) -> Option<()> {
+async fn send_desired(
+    down: &Down,
+    desired: &mut watch::Receiver<Vec<DesiredSandbox>>,
+) -> Option<()> {
     let records = desired.borrow_and_update().clone();
     for record in records {
-        say(down, Directive::Desired(record)).await?;
+        send(down, Directive::Desired(record)).await?;
     }
     Some(())
 }
 
-async fn say(down: &Down, directive: Directive) -> Option<()> {
+async fn send(down: &Down, directive: Directive) -> Option<()> {
     let directive = NodeDirective { directive: Some(directive), ..Default::default() };
     down.send(Ok(directive)).await.ok()
 }
 
-fn note(shared: &Shared, fact: Observed) {
-    let id = SandboxId::try_from(&fact.sandbox_id[..]).unwrap();
-    shared.history.lock().unwrap().push((id, fact.phase()));
+fn record(shared: &Shared, report: Observed) {
+    let id = SandboxId::try_from(&report.sandbox_id[..]).unwrap();
+    shared.history.lock().unwrap().push((id, report.phase()));
     shared.observed.send_modify(|known| {
-        known.insert(id, fact);
+        known.insert(id, report);
     });
 }

@@ -1,5 +1,5 @@
-//! A hypervisor whose VM is a sleeping process with a socket beside it, behind which a tiny guest
-//! runs in this process. Like QEMU's, the process outlives the node agent that started it.
+//! A fake hypervisor. Each VM is a `sleep` process plus sockets that a minimal guest in the test
+//! process serves. Like QEMU, the process outlives the node agent that started it.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -26,56 +26,56 @@ use towline_streams::{
     Priority,
 };
 
-/// What one guest remembers, over all its sessions.
+/// The state of one guest across all its sessions.
 #[derive(Debug)]
 struct Guest {
     pid: i32,
     configured: Option<GuestConfigure>,
     sessions: u32,
-    /// The newest session's.
+    /// The handle of the latest session.
     handle: Option<MuxHandle>,
     halted: bool,
-    /// Its VMM refuses every order, and counts them.
+    /// While set, the VMM refuses every command; the value counts the refusals.
     busy: Option<u32>,
-    /// Its VMM is still writing a snapshot, and halts it when that is done.
+    /// Whether the VMM is still writing a snapshot, after which it would pause the guest.
     migrating: bool,
     frozen: bool,
 }
 
-/// How saving a VM fails.
+/// The ways in which saving a VM can fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SaveFault {
-    /// The VMM takes no orders afterwards, until [`Doubles::finish_snapshot`].
+    /// The VMM refuses all commands until [`FakeHypervisor::finish_snapshot`].
     Busy,
-    /// The VMM goes on writing until it is told to cancel.
+    /// The VMM keeps writing until the migration is cancelled.
     Migrating,
-    /// The snapshot would be too large to try.
+    /// The snapshot would exceed the size limit.
     TooLarge,
 }
 
 #[derive(Debug)]
-pub(crate) struct Doubles {
+pub(crate) struct FakeHypervisor {
     capabilities: Capabilities,
-    /// Guests live here, in the test's runtime, not in the node agent's.
+    /// The test's runtime. Guests run on it so that they outlive the node agent's runtime.
     runtime: Handle,
     guests: Mutex<Vec<Arc<Mutex<Guest>>>>,
     pub(crate) refuse_boot: Mutex<Option<String>>,
     pub(crate) template: Mutex<Template>,
     pub(crate) save_fault: Mutex<SaveFault>,
-    /// Shapes of which templates were wanted.
-    pub(crate) wished: Mutex<Vec<VmShape>>,
+    /// Shapes for which a template was requested.
+    pub(crate) requested_templates: Mutex<Vec<VmShape>>,
 }
 
-/// The one template of all shapes.
+/// The state of the template, shared by all shapes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Template {
     Missing,
     Good,
-    /// The VM ends before its guest says anything.
+    /// The restored VM exits before its guest's hello.
     Broken,
 }
 
-impl Doubles {
+impl FakeHypervisor {
     pub(crate) fn new() -> Self {
         let capabilities = Capabilities {
             driver: "double",
@@ -101,21 +101,21 @@ impl Doubles {
             refuse_boot: Mutex::default(),
             template: Mutex::new(Template::Missing),
             save_fault: Mutex::new(SaveFault::Busy),
-            wished: Mutex::default(),
+            requested_templates: Mutex::default(),
         }
     }
 
-    /// Pids of the VMs that were started, in order.
+    /// Returns the pids of all VMs, in start order.
     pub(crate) fn pids(&self) -> Vec<i32> {
         self.guests.lock().unwrap().iter().map(|guest| guest.lock().unwrap().pid).collect()
     }
 
-    /// How many sessions the VM's guest has had.
+    /// Returns the number of sessions that the VM's guest has had.
     pub(crate) fn sessions(&self, vm: usize) -> u32 {
         self.guests.lock().unwrap()[vm].lock().unwrap().sessions
     }
 
-    /// Opens a stream to the node as the VM's guest: frames both ways.
+    /// Opens a stream from the VM's guest to the node.
     pub(crate) async fn open(
         &self,
         vm: usize,
@@ -137,7 +137,7 @@ impl Doubles {
         self.guests.lock().unwrap()[vm].lock().unwrap().configured.clone()
     }
 
-    /// kill -9 of a VM; returns when it has ended.
+    /// Kills a VM and waits for it to exit.
     pub(crate) async fn end(&self, vm: usize) {
         kill(self.pids()[vm]);
         let ended = async {
@@ -145,7 +145,7 @@ impl Doubles {
                 tokio::time::sleep(std::time::Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(super::WAIT_MAX, ended).await.expect("a killed process ends");
+        tokio::time::timeout(super::WAIT_TIMEOUT, ended).await.expect("a killed process ends");
     }
 
     pub(crate) fn is_running(&self, vm: usize) -> bool {
@@ -157,7 +157,7 @@ impl Doubles {
         self.guests.lock().unwrap()[vm].lock().unwrap().halted
     }
 
-    /// Whether its workload runs, and will go on running.
+    /// Returns whether the workload is running, with no pause, freeze or migration pending.
     pub(crate) fn is_working(&self, vm: usize) -> bool {
         let guest = Arc::clone(&self.guests.lock().unwrap()[vm]);
         let is_running = self.is_running(vm);
@@ -165,8 +165,8 @@ impl Doubles {
         is_running && !guest.halted && !guest.frozen && !guest.migrating
     }
 
-    /// The orders that its busy VMM has refused.
-    pub(crate) fn refused_orders(&self, vm: usize) -> u32 {
+    /// Returns the number of commands that the busy VMM has refused.
+    pub(crate) fn refused_commands(&self, vm: usize) -> u32 {
         self.guests.lock().unwrap()[vm].lock().unwrap().busy.unwrap_or(0)
     }
 
@@ -180,7 +180,7 @@ impl Doubles {
 }
 
 fn kill(pid: i32) {
-    // It may have ended already, and the number be another's.
+    // The process may have exited and its pid been reused.
     if std::fs::read_link(format!("/proc/{pid}/exe")).ok() != Some(program()) {
         return;
     }
@@ -196,10 +196,10 @@ fn program() -> PathBuf {
     ["/usr/bin/sleep", "/bin/sleep"]
         .iter()
         .find_map(|path| std::fs::canonicalize(path).ok())
-        .expect("there is a `sleep`")
+        .expect("`sleep` is installed")
 }
 
-impl Hypervisor for Doubles {
+impl Hypervisor for FakeHypervisor {
     fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
@@ -231,7 +231,7 @@ impl Hypervisor for Doubles {
             self.runtime.spawn(serve(listener, Arc::clone(&guest)));
             let socket = spec.dir.join("qmp.sock");
             let _ = std::fs::remove_file(&socket);
-            self.runtime.spawn(take_orders(UnixListener::bind(&socket).unwrap(), guest));
+            self.runtime.spawn(serve_qmp(UnixListener::bind(&socket).unwrap(), guest));
             Vm::started(child, &spec.dir, Vmm::Qemu)
         })
     }
@@ -253,7 +253,7 @@ impl Hypervisor for Doubles {
     }
 
     fn make_template(&self, shape: VmShape) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        self.wished.lock().unwrap().push(shape);
+        self.requested_templates.lock().unwrap().push(shape);
         Box::pin(async { Ok(()) })
     }
 
@@ -272,7 +272,7 @@ impl Hypervisor for Doubles {
     }
 
     fn fits(&self) -> Option<&str> {
-        Some("these doubles")
+        Some("fake hypervisor")
     }
 
     fn drop_template(&self, _: VmShape) {
@@ -284,26 +284,26 @@ impl Hypervisor for Doubles {
     }
 }
 
-/// Is halted and goes on, as a QEMU.
-async fn take_orders(listener: UnixListener, guest: Arc<Mutex<Guest>>) {
+/// Serves the QMP commands for pause, resume and migration.
+async fn serve_qmp(listener: UnixListener, guest: Arc<Mutex<Guest>>) {
     while let Ok((mut socket, _)) = listener.accept().await {
         let (read, mut write) = socket.split();
         let _ = write.write_all(b"{\"QMP\": {}}\n").await;
-        let mut orders = BufReader::new(read).lines();
-        while let Ok(Some(order)) = orders.next_line().await {
-            let order: serde_json::Value = serde_json::from_str(&order).unwrap();
-            let answer = obey(order["execute"].as_str().unwrap(), &mut guest.lock().unwrap());
+        let mut commands = BufReader::new(read).lines();
+        while let Ok(Some(command)) = commands.next_line().await {
+            let command: serde_json::Value = serde_json::from_str(&command).unwrap();
+            let answer = execute(command["execute"].as_str().unwrap(), &mut guest.lock().unwrap());
             let _ = write.write_all(format!("{answer}\n").as_bytes()).await;
         }
     }
 }
 
-fn obey(order: &str, guest: &mut Guest) -> serde_json::Value {
+fn execute(command: &str, guest: &mut Guest) -> serde_json::Value {
     if let Some(refused) = &mut guest.busy {
         *refused += 1;
         return serde_json::json!({ "error": { "desc": "busy" } });
     }
-    match order {
+    match command {
         "stop" => guest.halted = true,
         "cont" => guest.halted = false,
         "migrate_cancel" => guest.migrating = false,
@@ -315,10 +315,10 @@ fn obey(order: &str, guest: &mut Guest) -> serde_json::Value {
     serde_json::json!({ "return": { "running": !guest.halted } })
 }
 
-/// One connection after another, as a chardev does it.
+/// Serves one connection at a time, like a QEMU chardev.
 async fn serve(listener: UnixListener, guest: Arc<Mutex<Guest>>) {
     while let Ok((socket, _)) = listener.accept().await {
-        // A host that goes away ends its session; its failure is of no interest to the next.
+        // A host that disconnects ends its session, which does not affect the next one.
         let _ = connection(socket, &guest).await;
     }
 }
@@ -329,13 +329,14 @@ async fn connection(socket: UnixStream, guest: &Arc<Mutex<Guest>>) -> Option<()>
         None => Marker::BOOT,
     };
     let (near, far) = tokio::io::split(socket);
-    // The guest's driver takes a read of nothing for nobody being there; here it is the end.
+    // The guest's multiplexer treats an empty read as "no host connected"; on this socket it means
+    // EOF.
     let (ended, end) = tokio::sync::oneshot::channel();
-    let io = tokio::io::join(EndOf { inner: near, ended: Some(ended) }, far);
+    let io = tokio::io::join(EofNotifier { inner: near, ended: Some(ended) }, far);
     let (mut sessions, driver) = MuxDriver::guest(io, marker);
     let work = async {
         while let Some(session) = sessions.next().await {
-            attend(session, guest).await;
+            serve_session(session, guest).await;
         }
     };
     tokio::select! {
@@ -346,13 +347,13 @@ async fn connection(socket: UnixStream, guest: &Arc<Mutex<Guest>>) -> Option<()>
     Some(())
 }
 
-/// Tells when the other end has hung up.
-struct EndOf<R> {
+/// A reader that signals when the peer has closed the connection.
+struct EofNotifier<R> {
     inner: R,
     ended: Option<tokio::sync::oneshot::Sender<()>>,
 }
 
-impl<R: tokio::io::AsyncRead + Unpin> tokio::io::AsyncRead for EndOf<R> {
+impl<R: tokio::io::AsyncRead + Unpin> tokio::io::AsyncRead for EofNotifier<R> {
     fn poll_read(
         mut self: std::pin::Pin<&mut Self>,
         cx: &mut std::task::Context<'_>,
@@ -372,7 +373,7 @@ impl<R: tokio::io::AsyncRead + Unpin> tokio::io::AsyncRead for EndOf<R> {
     }
 }
 
-async fn attend(session: GuestSession, guest: &Arc<Mutex<Guest>>) {
+async fn serve_session(session: GuestSession, guest: &Arc<Mutex<Guest>>) {
     let GuestSession { handle, mut incoming } = session;
     guest.lock().unwrap().sessions += 1;
     guest.lock().unwrap().handle = Some(handle.clone());
@@ -422,7 +423,7 @@ async fn control(frame: &Frame, writer: &mut FrameWriter<MuxSend>, guest: &Arc<M
     }
 }
 
-/// Answers a ping, and checks that the node took the ticket off.
+/// Answers a ping, and checks that the node stripped the ticket.
 async fn pong(send: MuxSend, recv: MuxRecv) {
     let (mut reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
     let Ok(Some(frame)) = reader.next().await else { return };
@@ -432,7 +433,7 @@ async fn pong(send: MuxSend, recv: MuxRecv) {
         let _ = writer.send(&Frame::raw(FrameKind::Pong, vec![])).await;
         let _ = writer.finish().await;
     } else {
-        // Holds any other stream open until the node ends it.
+        // Hold any other stream open until the node ends it.
         while let Ok(Some(_)) = reader.next().await {}
     }
 }

@@ -1,10 +1,10 @@
-//! A node agent between doubles: a control plane that keeps what it is told, a hypervisor whose VMs
-//! are sleeping processes, and a tiny guest in this process for each.
+//! Test fixture that runs a node agent against a fake control plane and a fake hypervisor, whose
+//! VMs are `sleep` processes with a minimal in-process guest.
 #![allow(
     dead_code,
     unused_imports,
     clippy::unwrap_used,
-    reason = "each test file uses a part of it"
+    reason = "each test module uses only some of the fixture"
 )]
 
 mod control_plane;
@@ -37,11 +37,11 @@ use towline_proto::v1::{
 };
 
 pub(crate) use control_plane::{CLUSTER, ControlPlane, NODE};
-pub(crate) use hypervisor::{Doubles, SaveFault, Template};
-pub(crate) use names::Names;
+pub(crate) use hypervisor::{FakeHypervisor, SaveFault, Template};
+pub(crate) use names::FakeResolver;
 
-/// Bound on every wait of these tests.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Timeout for every wait in these tests.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
@@ -50,14 +50,14 @@ pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT_MAX, wait).await.expect(what);
+    tokio::time::timeout(WAIT_TIMEOUT, wait).await.expect(what);
 }
 
 pub(crate) fn sandbox(n: u8) -> SandboxId {
     SandboxId::from_bytes([n; 16])
 }
 
-/// A sandbox of the local image of a small tree.
+/// Returns the desired record of a sandbox that uses a small local image.
 pub(crate) fn desired(n: u8, generation: u64, desired: Desired) -> DesiredSandbox {
     let local = LocalImage { home: b"/home/ada".to_vec(), lent: false };
     let shape = Shape { cpus: 1, memory_mib: 128, disk_mib: 16, processes_max: 100 };
@@ -83,23 +83,24 @@ pub(crate) fn desired(n: u8, generation: u64, desired: Desired) -> DesiredSandbo
     }
 }
 
-/// The world of one test. The node agent has a runtime of its own, so that dropping that is what
-/// kill -9 is to a process.
-pub(crate) struct World {
+/// One test's node agent and its fakes. The node agent has its own runtime, so that dropping the
+/// runtime simulates SIGKILL.
+pub(crate) struct TestNode {
     dir: TempDir,
     pub(crate) ca: CertificateAuthority,
     pub(crate) control: ControlPlane,
-    pub(crate) doubles: Arc<Doubles>,
-    pub(crate) names: Arc<Names>,
-    /// Whether the laptop's machine is the node's.
+    pub(crate) hypervisor: Arc<FakeHypervisor>,
+    pub(crate) names: Arc<FakeResolver>,
+    /// Whether the node runs on the client's machine.
     pub(crate) embedded: bool,
-    /// More for the node agent's configuration.
-    pub(crate) more: String,
-    node: Option<Runtime>,
+    /// Extra lines for the node agent's configuration file.
+    pub(crate) extra_config: String,
+    agent_runtime: Option<Runtime>,
 }
 
-impl World {
-    /// Nothing runs yet. `None` where a test cannot run.
+impl TestNode {
+    /// Prepares the fixture without starting the node agent. Returns `None` if the test must be
+    /// skipped.
     pub(crate) async fn new() -> Option<Self> {
         if !["/sbin/mke2fs", "/usr/sbin/mke2fs"].iter().any(|path| Path::new(path).exists()) {
             print_skipped("mke2fs is not installed");
@@ -117,9 +118,18 @@ impl World {
         std::fs::write(identity.join("node.pem"), certificate).unwrap();
         std::fs::write(identity.join("node.key"), key).unwrap();
         let control = ControlPlane::start(&ca).await;
-        let (doubles, names) = (Arc::new(Doubles::new()), Arc::default());
-        let (embedded, more) = (true, String::new());
-        Some(Self { dir, ca, control, doubles, names, embedded, more, node: None })
+        let (hypervisor, names) = (Arc::new(FakeHypervisor::new()), Arc::default());
+        let (embedded, extra_config) = (true, String::new());
+        Some(Self {
+            dir,
+            ca,
+            control,
+            hypervisor,
+            names,
+            embedded,
+            extra_config,
+            agent_runtime: None,
+        })
     }
 
     pub(crate) fn data(&self) -> PathBuf {
@@ -135,7 +145,7 @@ impl World {
             self.dir.path().join("cache"),
             self.control.endpoint,
             self.embedded,
-            self.more,
+            self.extra_config,
         );
         let file = self.dir.path().join("node-agent.toml");
         std::fs::write(&file, text).unwrap();
@@ -145,7 +155,7 @@ impl World {
             .enable_all()
             .build()
             .unwrap();
-        let drivers = Hypervisors::new(vec![Arc::clone(&self.doubles) as Arc<dyn Hypervisor>]);
+        let drivers = Hypervisors::new(vec![Arc::clone(&self.hypervisor) as Arc<dyn Hypervisor>]);
         let root = self.dir.path().join("root");
         let outside = Outside {
             own: Own::of_machine(vec![self.control.endpoint.clone()], None),
@@ -158,17 +168,19 @@ impl World {
             let ended = Box::pin(run).await;
             panic!("the node agent ended: {ended:?}");
         });
-        self.node = Some(runtime);
+        self.agent_runtime = Some(runtime);
     }
 
-    /// kill -9 of the node agent.
+    /// Simulates SIGKILL of the node agent.
     pub(crate) async fn kill(&mut self) {
-        let node = self.node.take().unwrap();
-        // Its tasks end here, and with them the lock on its data.
-        tokio::task::spawn_blocking(move || node.shutdown_timeout(WAIT_MAX)).await.unwrap();
+        let agent_runtime = self.agent_runtime.take().unwrap();
+        // Ending its tasks releases the lock on the data directory.
+        tokio::task::spawn_blocking(move || agent_runtime.shutdown_timeout(WAIT_TIMEOUT))
+            .await
+            .unwrap();
     }
 
-    /// A laptop's link to the node.
+    /// Connects a client to the node.
     pub(crate) async fn laptop(&self) -> Laptop {
         let (certificate, key) = leaf(&self.ca, Role::User, "ada");
         let store = CertStore::new(&certificate, &key, self.ca.certificate()).unwrap();
@@ -176,18 +188,18 @@ impl World {
         let endpoint = self.control.link_endpoint();
         let connected = Box::pin(async {
             loop {
-                // The node may not wait at its relay yet.
+                // The node may not have registered with its relay yet.
                 match client.connect(&endpoint, Some("n1")).await {
                     Ok(link) => break link,
                     Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
         });
-        let link = tokio::time::timeout(WAIT_MAX, connected).await.unwrap();
+        let link = tokio::time::timeout(WAIT_TIMEOUT, connected).await.unwrap();
         Laptop { spki: store.info().spki_sha256, link, _client: client }
     }
 
-    /// A good ticket.
+    /// Returns a valid ticket for sandbox `n`.
     pub(crate) fn ticket(&self, laptop: &Laptop, n: u8) -> Ticket {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         Ticket {
@@ -203,19 +215,19 @@ impl World {
         }
     }
 
-    /// Pings the guest through the node with this ticket: the error of a refusal.
+    /// Pings the guest through the node with `ticket`.
     pub(crate) async fn ping(&self, laptop: &Laptop, ticket: &Ticket) -> Result<(), StreamError> {
         let signed = self.control.signer.sign(ticket);
         laptop.ping(signed).await
     }
 }
 
-impl Drop for World {
+impl Drop for TestNode {
     fn drop(&mut self) {
-        if let Some(node) = self.node.take() {
-            node.shutdown_background();
+        if let Some(agent_runtime) = self.agent_runtime.take() {
+            agent_runtime.shutdown_background();
         }
-        self.doubles.end_all();
+        self.hypervisor.end_all();
     }
 }
 
@@ -230,7 +242,7 @@ impl Laptop {
         let kind = Some(Kind::Ping(PingOpen { guest: true }));
         let open = StreamOpen { ticket, kind, ..Default::default() };
         let mut stream = self.open(&open).await;
-        let answer = tokio::time::timeout(WAIT_MAX, stream.reader.next());
+        let answer = tokio::time::timeout(WAIT_TIMEOUT, stream.reader.next());
         let frame = answer.await.unwrap().unwrap().unwrap();
         if frame.is(FrameKind::Pong) { Ok(()) } else { Err(frame.decode().unwrap()) }
     }
@@ -255,7 +267,7 @@ pub(crate) fn store(ca: &CertificateAuthority, role: Role, name: &str) -> CertSt
     CertStore::new(&certificate, &key, ca.certificate()).unwrap()
 }
 
-#[expect(clippy::print_stderr, reason = "a test says why it is skipped")]
+#[expect(clippy::print_stderr, reason = "reports a skipped test")]
 pub(crate) fn print_skipped(why: &str) {
     eprintln!("SKIPPED: {why}");
 }

@@ -1,4 +1,4 @@
-//! A resolver that knows what a test says, one answer after another.
+//! A fake DNS resolver that returns scripted answers in order.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,19 +10,19 @@ use towline_node_agent::egress::resolver::{Resolve, ResolveError};
 use towline_proto::v1::DnsRecord;
 
 #[derive(Debug, Default)]
-pub(crate) struct Names {
-    /// What each name leads to; the last answer stays.
+pub(crate) struct FakeResolver {
+    /// The remaining answers for each name. The last one repeats.
     pub(crate) answers: Mutex<BTreeMap<String, Vec<Vec<IpAddr>>>>,
 }
 
-impl Names {
+impl FakeResolver {
     pub(crate) fn set(&self, name: &str, answers: &[&str]) {
         let answers = answers.iter().map(|answer| vec![answer.parse().unwrap()]).collect();
         self.answers.lock().unwrap().insert(name.into(), answers);
     }
 }
 
-impl Resolve for Names {
+impl Resolve for FakeResolver {
     fn addresses(&self, name: TargetName) -> BoxFuture<'_, Result<Vec<IpAddr>, ResolveError>> {
         let mut answers = self.answers.lock().unwrap();
         let answer = answers.get_mut(name.as_str()).and_then(|left| match left.len() {

@@ -1,9 +1,9 @@
-//! What tests with real VMs share: kernel, initramfs with the echo guest, driver, directories.
+//! Fixtures for tests with real VMs: kernel, initramfs with the echo guest, driver and directories.
 #![allow(
     dead_code,
     clippy::unwrap_used,
     clippy::print_stderr,
-    reason = "a part of each test program"
+    reason = "each test module uses only some of the fixture"
 )]
 
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use towline_node_agent::hypervisor::{DiskLimits, Starter, VmIdentity};
 use towline_node_agent::{initramfs, kernel};
 
 pub(crate) const SECRET: [u8; 32] = [0x5e; 32];
-/// A boot on a machine where everything else runs too.
-pub(crate) const BOOT_MAX: Duration = Duration::from_secs(90);
+/// Timeout for a boot on a loaded machine.
+pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) fn run_async(test: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_multi_thread()
@@ -28,7 +28,7 @@ pub(crate) fn run_async(test: impl Future<Output = ()>) {
         .block_on(test);
 }
 
-/// A VM's directory; a VM that a failed test leaves in it is killed.
+/// A VM's directory. Dropping it kills any VM that a failed test left there.
 pub(crate) struct VmDir {
     dir: PathBuf,
     _guard: TempDir,
@@ -36,16 +36,16 @@ pub(crate) struct VmDir {
 
 impl Drop for VmDir {
     fn drop(&mut self) {
-        let noted = std::fs::read(self.dir.join("vm.json")).unwrap_or_default();
-        let Ok(noted) = serde_json::from_slice::<VmIdentity>(&noted) else { return };
-        let cwd = std::fs::read_link(format!("/proc/{}/cwd", noted.pid));
+        let identity = std::fs::read(self.dir.join("vm.json")).unwrap_or_default();
+        let Ok(identity) = serde_json::from_slice::<VmIdentity>(&identity) else { return };
+        let cwd = std::fs::read_link(format!("/proc/{}/cwd", identity.pid));
         if cwd.is_ok_and(|cwd| cwd == self.dir) {
-            let _ = Command::new("kill").args(["-KILL", &noted.pid.to_string()]).status();
+            let _ = Command::new("kill").args(["-KILL", &identity.pid.to_string()]).status();
         }
     }
 }
 
-/// A directory of its own for a VM, with a path longer than a socket's address may be.
+/// Creates a VM directory whose path exceeds the length limit of a socket address.
 pub(crate) fn vm_dir() -> (VmDir, PathBuf) {
     let guard = tempfile::tempdir().unwrap();
     let dir = guard.path().join("d".repeat(60)).join("e".repeat(60));
@@ -54,7 +54,7 @@ pub(crate) fn vm_dir() -> (VmDir, PathBuf) {
     (VmDir { dir: dir.clone(), _guard: guard }, dir)
 }
 
-/// The cache that the product uses too, so that the kernel is downloaded once.
+/// Returns the product's cache directory, so that the kernel is downloaded only once.
 pub(crate) fn cache_dir() -> PathBuf {
     let base = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
@@ -62,12 +62,12 @@ pub(crate) fn cache_dir() -> PathBuf {
     base.unwrap_or_else(std::env::temp_dir).join("towline")
 }
 
-/// The driver with the echo guest; `None`, with a word why, where a VM cannot be run at all.
+/// Returns a driver with the echo guest, or reports a skip if no VM can run.
 pub(crate) async fn driver() -> Option<Qemu> {
     Some(Qemu::new(config()?).await.unwrap())
 }
 
-/// What that driver is made of.
+/// Returns the configuration of [`driver`].
 pub(crate) fn config() -> Option<QemuConfig> {
     if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
         eprintln!("SKIPPED: qemu-system-x86_64 is not installed");
@@ -87,7 +87,7 @@ pub(crate) fn config() -> Option<QemuConfig> {
     Some(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
 }
 
-/// Builds the static echo guest, which is quick when it is there.
+/// Builds the static echo guest, which is quick when it is up to date.
 fn echo_guest() -> PathBuf {
     const TARGET: &str = "x86_64-unknown-linux-gnu";
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
