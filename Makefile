@@ -1,5 +1,5 @@
-# The front door. `make demo` and `make test` install what is missing and need nothing else but the
-# Rust toolchain on Debian 12.
+# Entry points for building and testing. On Debian 12, `make demo` and `make test` need only the Rust
+# toolchain, and install their other dependencies.
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
 
@@ -18,7 +18,7 @@ endef
 
 .PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade lint docs unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
 
-help: ## Show the targets
+help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
 
 setup:
@@ -41,7 +41,7 @@ guest-dev:
 build: guest-dev ## Build tow, the control plane and the node agent (debug)
 	cargo build --quiet $(BINARIES)
 
-release: setup guest ## Build them optimised, into target/release
+release: setup guest ## Build optimised binaries into target/release
 	cargo build --release $(BINARIES)
 
 kernel: build ## Download the guest kernel ahead of the first start
@@ -54,7 +54,7 @@ lint:
 	cargo fmt --all --check
 	cargo clippy --quiet --workspace --all-targets -- -D warnings
 
-# With --examples, dependencies get the features that they have under clippy, and are not checked again.
+# With --examples, dependencies get the same features as under clippy, so they are not checked again.
 docs: ## Build the API documentation
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --quiet --workspace --lib --examples --no-deps --document-private-items
 
@@ -62,8 +62,8 @@ tools:
 	@tests/setup/packages.sh test
 	@tests/setup/tools.sh
 
-# Building the tests builds the programs, too. A `make build` before would build a fifth of all crates
-# twice, because tests turn on more of their features.
+# Building the tests also builds the binaries. Running `make build` first would compile a fifth of
+# all crates twice, because tests enable more of their features.
 test-build:
 	cargo nextest run --workspace --locked --no-run
 
@@ -81,40 +81,40 @@ unit: tools test-guests
 check: tools lint ## The inner loop: fmt, clippy and the tests that need no VM
 	$(call run_tests,check)
 
-test: ## Install what tests need, lint, build and run every test (long ones in their short form)
+test: ## Install test dependencies, lint, build and run every test (long ones in their short form)
 	@tests/setup/steps.sh tools lint docs test-build test-guests test-run
 
 test-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Test with a real Cloud Hypervisor (TOWLINE_CLOUD_HYPERVISOR), nested
 	@tests/nested/run.sh $(TARGET)/nested
 
-bench-save: release ## Measure tow save beside tar, zstd, umoci and buildah
+bench-save: release ## Benchmark tow save against tar, zstd, umoci and buildah
 	@tests/setup/packages.sh bench
 	$(TARGET)/release/towline-node-agent prepare
 	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --save
 
-bench-control: release ## Measure the control plane beside etcd, with up to 10,000 hollow nodes (a part: ARGS='--parts scale')
+bench-control: release ## Benchmark the control plane against etcd, with up to 10,000 hollow nodes (subset: ARGS='--parts scale')
 	@tests/setup/packages.sh bench
 	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --control $(ARGS)
 
-bench-link: release ## Measure files and ports over an emulated link, beside rsync and ssh (a part: ARGS='--only files')
+bench-link: release ## Benchmark file sync and ports over an emulated link against rsync and ssh (subset: ARGS='--only files')
 	@tests/setup/packages.sh bench
 	$(TARGET)/release/towline-node-agent prepare
 	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --link $(ARGS)
 
-bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Measure with a real Cloud Hypervisor, nested
+bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Benchmark with a real Cloud Hypervisor, nested
 	@tests/nested/run.sh $(TARGET)/release bench
 
 test-upgrade: tools test-guests ## Upgrade a cluster from the last release's binaries, and back, under load
 	@tests/upgrade/run.sh $(TARGET)/debug
 
-cluster: build kernel ## Start three members and two nodes on machines of their own, to play with
+cluster: build kernel ## Start a playground cluster of three members and two nodes in network namespaces
 	@tests/setup/packages.sh test
 	@cargo run --quiet -p towline-end-to-end --bin cluster
 
 sim: ## Simulate clusters with faults for SIM_SECONDS (default 3600)
 	cargo sim --for $${SIM_SECONDS:-3600}
 
-soak: tools test-guests ## The long runs: 200 kills, 30 minutes of a nemesis, an hour of a hostile guest, many seeds
+soak: tools test-guests ## Run the long forms: 200 kills, 30 minutes of fault injection, an hour of a hostile guest, many seeds
 	TOWLINE_LONG=1 TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
 	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 TOWLINE_SAVE_FOLDERS=100 \
 	  cargo nextest run --profile soak --workspace \
@@ -123,9 +123,9 @@ soak: tools test-guests ## The long runs: 200 kills, 30 minutes of a nemesis, an
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}
 
-bench: release ## Measure, beside the peers, into docs/performance.md
+bench: release ## Benchmark against comparable tools and update docs/performance.md
 	@tests/setup/packages.sh bench
 	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release
 
-clean: ## Remove what was built
+clean: ## Remove build output
 	cargo clean

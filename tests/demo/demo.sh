@@ -4,7 +4,7 @@
 #
 #   tests/demo/demo.sh FOLDER_OF_THE_BINARIES
 #
-# Everything it makes lies under target/demo; the guest kernel is kept in the user's cache.
+# Its files are under target/demo; the guest kernel is stored in the user's cache.
 set -eu
 bin=$(cd "$1" && pwd)
 root=$(cd "$(dirname "$0")/../.." && pwd)
@@ -15,7 +15,7 @@ rm -rf "$demo/zlib"
 mkdir -p "$demo/zlib" "$demo/data" "$demo/config" "$demo/state" "$demo/run"
 chmod 700 "$demo/run"
 export XDG_DATA_HOME="$demo/data" XDG_CONFIG_HOME="$demo/config" XDG_STATE_HOME="$demo/state"
-# Sockets want short paths: the runtime folder is the only thing outside.
+# Socket paths must be short, so the runtime directory alone is elsewhere.
 runtime=$(mktemp -d "${TMPDIR:-/tmp}/tow-demo.XXXXXX")
 export XDG_RUNTIME_DIR="$runtime"
 PATH="$bin:$PATH"
@@ -24,7 +24,7 @@ finish() {
   status=$?
   tow rm zlib-demo >/dev/null 2>&1 || true
   tow down >/dev/null 2>&1 || true
-  # The demo's own daemon would wait half an hour for more work.
+  # Stop the demo's daemon, which would otherwise idle for half an hour.
   daemon=$(tow doctor 2>&1 | sed -n 's/.*daemon.*, pid \([0-9]*\),.*/\1/p')
   [ -z "$daemon" ] || kill "$daemon" || true
   rm -rf "$runtime"
@@ -35,7 +35,7 @@ trap finish EXIT
 say "zlib's source, from Debian"
 tarball=$("$root/tests/setup/debian-source.sh" zlib "$demo/source")
 tar -xf "$tarball" -C "$demo/zlib" --strip-components=1
-# This makes it a project folder of its own, and says which image it wants.
+# This file marks the project folder and selects its image.
 echo 'image = "local"' > "$demo/zlib/towline.toml"
 ls "$demo/zlib" | head -n 5
 
@@ -54,7 +54,7 @@ tow run -- sh -c './configure && make -j2 && make test'
 
 say "the artefacts are back in the folder"
 ls -l libz.a libz.so.1.* example minigzip
-# What was built there runs here.
+# The binaries built in the sandbox run locally.
 printf 'towed\n' | ./minigzip | ./minigzip -d
 
 tow ls

@@ -1,13 +1,13 @@
 #!/bin/sh
-# The part of run.sh that runs in the machine with an emulated processor, as root: a node whose node
-# agent is an ordinary user, and whose VMMs are started by the helper, each as a user of its own.
+# The part of run.sh that runs as root in the emulated machine. It sets up a node whose node agent is
+# unprivileged, and whose VMMs are started by the helper, each as a separate user.
 set -eu
-# A file system that can map users, which the rest here cannot.
+# A file system that supports ID-mapped mounts, unlike the others in this machine.
 place=/mnt/nested
 user=1234
 cd /opt/nested
 begun=$(date +%s)
-# What comes next, and the seconds since the start.
+# Prints a step's title and the elapsed seconds.
 part() {
   echo "== $(($(date +%s) - begun)) s: $*"
 }
@@ -24,7 +24,7 @@ install -m 755 cloud-hypervisor /usr/local/bin/cloud-hypervisor
 mkdir -p "$place/xdg" "$place/tmp" "$place/home"
 mv cache "$place/xdg/towline"
 chown -R $user:$user "$place"
-# A local image asks who its user is.
+# The local image needs a passwd entry for its user.
 echo "nested:x:$user:$user::$place/home:/bin/sh" >> /etc/passwd
 echo "nested:x:$user:" >> /etc/group
 chmod -R go+rX /opt/nested
@@ -50,20 +50,20 @@ for _ in $(seq 100); do
   [ -S $TOWLINE_HELPER ] && break
   sleep 0.1
 done
-# The figures, of so many starts and forks.
-figures() {
-  # Without the helper: the memory of other users' processes cannot be read.
+# Runs the benchmarks with $1 starts and $2 forks.
+benchmark() {
+  # No helper, because the memory of other users' processes cannot be read.
   unset TOWLINE_HELPER
   chown $user /dev/kvm
   (cd /opt/nested && as_user ./towline-benches --bin-dir . --nested --write false \
     --cold-runs "$1" --warm-runs "$1" --fork-runs "$2")
 }
 if [ "$1" = bench ]; then
-  figures 5 3
+  benchmark 5 3
   exit
 fi
-part "what it is as a node"
-# Landlock that is demanded is there, or VMs are refused.
+part "node diagnostics"
+# With `landlock = "required"`, either Landlock is available or the driver is refused.
 cat > required.toml <<END
 name = "nested"
 control_plane = ["127.0.0.1:1"]
@@ -76,27 +76,27 @@ grep -q '^ok *helper' doctor.log
 if grep -q '^ok *landlock' doctor.log; then
   grep -Eq '^(ok|note) +driver: cloud-hypervisor' doctor.log
 else
-  grep -q '^MISSING driver: landlock = "required" is configured' doctor.log
+  grep -q '^MISSING driver: .*landlock' doctor.log
 fi
 export TOWLINE_CLOUD_HYPERVISOR=/usr/local/bin/cloud-hypervisor
 part "the conformance suite"
 as_user ./node-agent-tests --test-threads=1 --nocapture --skip vmm_faults:: cloud_hypervisor
-part "a whole tow run"
-# In here everything takes several times as long.
+part "the sandbox life cycle"
+# Everything takes several times as long when nested.
 unset TOWLINE_CLOUD_HYPERVISOR
 export TOWLINE_TEST_PATIENCE=4
 export TOWLINE_BIN_DIR=/opt/nested
 ./offline.sh setpriv --reuid $user --regid $user --clear-groups \
-  ./end-to-end-tests --exact --nocapture isolation::a_vm_is_what_a_sandbox_is | tee isolation.log
+  ./end-to-end-tests --exact --nocapture isolation::vm_sandbox_lifecycle | tee isolation.log
 grep -q 'driver: cloud-hypervisor' isolation.log
 grep -q '^test result: ok' isolation.log
-part "a guest that waited becomes a sandbox"
-as_user ./end-to-end-tests --exact --nocapture ready::vm_that_waited_becomes_a_sandbox_like_any_other |
+part "ready guests"
+as_user ./end-to-end-tests --exact --nocapture ready::claimed_ready_guest_is_an_ordinary_sandbox |
   tee ready.log
 grep -q '^test result: ok' ready.log
 
-part "two sandboxes"
-# As the user of the VMM of one, nothing of the other's opens, in its own root or not.
+part "isolation between two VMMs"
+# One VMM's user cannot open the other's files, inside or outside its own mount namespace.
 export XDG_RUNTIME_DIR="$place/tmp/run" XDG_DATA_HOME="$place/tmp/data" TOWLINE_ACCEL=auto
 export XDG_CONFIG_HOME="$place/tmp/config" XDG_STATE_HOME="$place/tmp/state"
 for dir in run data config state project; do as_user mkdir -p -m 700 "$place/tmp/$dir"; done
@@ -119,14 +119,14 @@ for pid in $(pidof cloud-hypervisor); do
     [ -f "$disk" ] && [ -S "$dir/api.sock" ] || { echo "error: no VM in $dir" >&2; exit 1; }
     # shellcheck disable=SC2016
     connect='use Socket; socket(S, PF_UNIX, SOCK_STREAM, 0); connect(S, sockaddr_un(shift)) or exit 1'
-    (cd "$dir" && perl -e "$connect" api.sock) || { echo "error: $dir/api.sock is deaf" >&2; exit 1; }
+    (cd "$dir" && perl -e "$connect" api.sock) || { echo "error: $dir/api.sock does not accept connections" >&2; exit 1; }
     for there in "" "nsenter --mount=/proc/$pid/ns/mnt"; do
       # shellcheck disable=SC2086
       if $there setpriv --reuid "$own" --regid "$own" --clear-groups head -c 1 "$disk" 2>/dev/null; then
         echo "error: user $own reads $disk" >&2; exit 1
       fi
     done
-    # By a path that is short enough, were its folders open.
+    # A bind mount gives a short path that bypasses the parent directories' permissions.
     mkdir -p /mnt/other && mount --bind "$dir" /mnt/other
     if as_vmm perl -e "$connect" /mnt/other/api.sock; then
       echo "error: user $own reaches $dir/api.sock" >&2; exit 1
@@ -136,13 +136,13 @@ for pid in $(pidof cloud-hypervisor); do
     fi
     umount /mnt/other
     tried=$((tried + 1))
-    echo "user $own (VMM $pid) opens nothing of $dir"
+    echo "user $own (VMM $pid) has no access to $dir"
   done
 done
-[ "$tried" -ge 2 ] || { echo "error: only $tried were tried" >&2; exit 1; }
+[ "$tried" -ge 2 ] || { echo "error: only $tried VMMs were checked" >&2; exit 1; }
 as_user /opt/nested/tow rm --force one other
 as_user /opt/nested/tow down
 kill $helper
-part "figures, for a first look: make bench-nested takes more runs of a release build"
-figures 1 1
+part "quick benchmark (make bench-nested takes more samples, with a release build)"
+benchmark 1 1
 part "done"

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Finds a QEMU whose emulated processor virtualises dependably, and prints the folder that it is in:
-# under the one of Debian 12, 7.2, a guest of the guest stands still now and then. What Debian's
-# backports have is downloaded as an ordinary user and unpacked there, never installed.
+# Prints the directory of a QEMU with reliable nested virtualisation. Under Debian 12's QEMU 7.2, a
+# nested guest sometimes hangs. If needed, the version in Debian's backports is downloaded without root
+# and unpacked into FOLDER; it is never installed.
 #
 #   tests/nested/qemu.sh FOLDER
 set -eu
@@ -29,7 +29,7 @@ apt=$(mktemp -d)
 trap 'rm -rf "$apt"' EXIT
 own_apt "$apt"
 release=$(. /etc/os-release && echo "${VERSION_CODENAME:-none}")
-# Those sources that have the release itself have its backports.
+# A source that has the release also has its backports.
 for file in /etc/apt/sources.list.d/*.sources; do
   [ ! -e "$file" ] || awk -v release="$release" '
     BEGIN { RS = ""; ORS = "\n\n" }
@@ -51,7 +51,7 @@ then
   mv "$apt/unpacked/usr/bin/qemu-system-x86_64" "$folder/usr/bin/"
 fi
 if ! new_enough "$folder/usr/bin/qemu-system-x86_64"; then
-  echo "error: no QEMU of version $least or newer is here, and Debian's backports have none" >&2
+  echo "error: QEMU $least or newer was not found, locally or in Debian's backports" >&2
   echo "hint: put one on the PATH, as qemu-system-x86_64" >&2
   exit 1
 fi

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Tests with a real Cloud Hypervisor on a machine without hardware virtualisation: in a sandbox of
-# Towline's own, whose emulated processor can virtualise (AMD SVM), KVM works, and Cloud Hypervisor
-# boots real guests in it. Brings no Cloud Hypervisor along:
+# Tests with a real Cloud Hypervisor on a machine without hardware virtualisation. It runs inside a
+# Towline sandbox whose emulated processor has AMD SVM, so KVM works there and Cloud Hypervisor can boot
+# real guests. The caller provides the Cloud Hypervisor binary:
 #
 #   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/nested/run.sh BIN_DIR [bench]
 #
-# With `bench` it measures instead. It builds what it needs: BIN_DIR is where cargo puts programs of
-# the profile "nested", or "release" to measure.
+# With `bench` it runs the benchmarks instead. It builds its own binaries: BIN_DIR is cargo's output
+# directory for the profile "nested", or "release" for benchmarks.
 set -eu
 what="${2:-test}"
 vmm="${TOWLINE_CLOUD_HYPERVISOR:-}"
@@ -14,7 +14,7 @@ if [ -z "$vmm" ]; then
   echo "SKIPPED: no Cloud Hypervisor binary (TOWLINE_CLOUD_HYPERVISOR names none)"
   exit 0
 fi
-[ -x "$vmm" ] || { echo "error: TOWLINE_CLOUD_HYPERVISOR is $vmm, which is no program" >&2; exit 1; }
+[ -x "$vmm" ] || { echo "error: TOWLINE_CLOUD_HYPERVISOR is $vmm, which is not executable" >&2; exit 1; }
 here=$(cd "$(dirname "$0")" && pwd)
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/towline"
 qemu=$("$here/qemu.sh" "$cache/qemu-nested")
@@ -22,7 +22,7 @@ export PATH="$qemu:$PATH"
 echo "== nesting in $(qemu-system-x86_64 --version | head -n 1)" >&2
 
 cd "$here/../.."
-echo "== building what runs in there" >&2
+echo "== building the binaries and tests" >&2
 case "$what" in
   test)
     tests/setup/packages.sh test
@@ -63,8 +63,8 @@ finish() {
 }
 trap finish EXIT
 
-echo "== starting a machine to nest in" >&2
-# One CPU: it is nearly as fast as two, under which a guest of the guest crashed once.
+echo "== starting the outer VM" >&2
+# One CPU is nearly as fast as two, and nested guests can crash with two.
 "$tow" create --quiet --no-sync --name nested --image local --cpus 1 --memory 6GiB --disk 10GiB
 mkdir "$work/bring" "$work/bring/cache"
 for program; do
@@ -75,7 +75,7 @@ for name in tow towline-control-plane towline-node-agent towline-node-helper; do
 done
 cp "$vmm" "$work/bring/cloud-hypervisor"
 cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../setup/offline.sh" "$work/bring/"
-# The guest kernel of here is that of the guests in there, too.
+# The nested guests use the same guest kernel.
 cp -a "$cache/kernels" "$work/bring/cache/"
 "$tow" cp "$work/bring" nested:/opt/nested
 "$tow" exec --no-sync -u root nested -- sh /opt/nested/inside.sh "$what"

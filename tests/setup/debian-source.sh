@@ -22,7 +22,7 @@ for file in /etc/apt/sources.list /etc/apt/sources.list.d/*.list; do
 done
 cd "$folder"
 APT_CONFIG="$apt/apt.conf" apt-get update -qq >&2
-# The newest first; a mirror may list a version whose source it does not have.
+# Try the newest version first; a mirror may list a version whose source it does not have.
 export APT_CONFIG="$apt/apt.conf"
 for version in $(apt-cache showsrc "$package" | sed -n 's/^Version: //p' | sort -ruV); do
   if apt-get source --download-only -qq "$package=$version" >&2; then

@@ -1,15 +1,15 @@
 #!/bin/sh
-# Makes an ordinary user with the Rust toolchain of the caller, for trying Towline as a newcomer.
-# Run it as root; it prints how to become that user. Repeating it is harmless.
+# Creates an unprivileged user with the caller's Rust toolchain, for trying Towline as a newcomer.
+# Run it as root. It is idempotent, and prints the command that switches to the user.
 #
 #   tests/setup/ordinary-user.sh [NAME]
 set -eu
 name="${1:-newcomer}"
-[ "$(id -u)" = 0 ] || { echo "error: making a user needs root" >&2; exit 1; }
+[ "$(id -u)" = 0 ] || { echo "error: creating a user needs root" >&2; exit 1; }
 id "$name" >/dev/null 2>&1 || useradd --create-home --shell /bin/bash "$name"
 home=$(getent passwd "$name" | cut -d: -f6)
 toolchain=$(rustc --print sysroot)
-# A copy of one toolchain, so that nothing in the caller's home need be readable.
+# Copy the toolchain, so that the caller's home need not be readable.
 if [ ! -x "$home/.toolchain/bin/cargo" ]; then
   cp -a "$toolchain" "$home/.toolchain"
 fi

@@ -1,7 +1,7 @@
-# For other scripts to source: an apt with lists of its own, from the mirrors that this machine already
-# uses, so that an ordinary user can download packages and nothing of the system changes.
+# Sourced by other scripts. Configures apt with private package lists, so that an unprivileged user can
+# download from the host's mirrors without changing the system.
 #
-#   own_apt FOLDER        then sources go to FOLDER/parts, and `APT_CONFIG=FOLDER/apt.conf apt-get …`
+#   own_apt FOLDER        then put sources in FOLDER/parts and run `APT_CONFIG=FOLDER/apt.conf apt-get …`
 own_apt() {
   mkdir -p "$1/parts" "$1/lists/partial" "$1/archives/partial"
   cat > "$1/apt.conf" <<CONF

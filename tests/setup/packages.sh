@@ -1,11 +1,11 @@
 #!/bin/sh
 # Installs the Debian packages that building, testing and running Towline need, if they are missing.
-# As an ordinary user it uses sudo where that works, and otherwise says what to have installed.
+# Without root it uses sudo if possible, and otherwise prints the packages to install.
 #
-#   tests/setup/packages.sh [test|bench]     more packages for the tests or the figures
+#   tests/setup/packages.sh [test|bench]     also installs the packages for tests or benchmarks
 set -eu
 
-# command that proves it : package
+# Each entry is COMMAND:PACKAGE.
 needed="qemu-system-x86_64:qemu-system-x86 mksquashfs:squashfs-tools mke2fs:e2fsprogs depmod:kmod dpkg-deb:dpkg cc:gcc curl:curl"
 case "${1:-}" in
   test) needed="$needed tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd sqlite3:sqlite3 git-lfs:git-lfs" ;;
@@ -16,12 +16,12 @@ missing=""
 for pair in $needed; do
   PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null 2>&1 || missing="$missing ${pair#*:}"
 done
-# The network's test downloads a package in a sandbox, with the system's own python.
+# The network test runs the system's pip in a sandbox.
 [ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pip ] || missing="$missing python3-pip"
 # The static guest agent needs the static C library, which comes with its headers.
 [ -e /usr/lib/x86_64-linux-gnu/libc.a ] || missing="$missing libc6-dev"
 [ -e /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"
-# The guest kernel is downloaded by apt-get as the package that this one names.
+# The guest kernel is the package that this metapackage depends on, so apt needs its lists.
 lists=no
 apt-cache show linux-image-cloud-amd64 >/dev/null 2>&1 && lists=yes
 if [ -z "$missing" ] && [ "$lists" = yes ]; then exit 0; fi
@@ -31,8 +31,8 @@ if [ "$(id -u)" = 0 ]; then
 elif sudo -n true 2>/dev/null; then
   as_root="sudo"
 else
-  echo "error: these Debian packages are missing:$missing (or apt's lists: $lists)" >&2
-  echo "hint: have an administrator run: apt-get update && apt-get install --no-install-recommends$missing" >&2
+  echo "error: these Debian packages are missing:$missing (apt lists present: $lists)" >&2
+  echo "hint: ask an administrator to run: apt-get update && apt-get install --no-install-recommends$missing" >&2
   exit 1
 fi
 echo "installing:$missing" >&2

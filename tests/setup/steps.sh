@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes each target in turn and prints the time that each took. A failed step does not stop the
+# Runs each make target in turn and prints the time that each took. A failed step does not stop the
 # others, so that one run reports lint errors and test failures together.
 #
 #   tests/setup/steps.sh TARGET...

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Records what a release stores, for tests/end-to-end/tests/it/released.rs to open:
+# Records the data that a release stores, for tests/end-to-end/tests/it/released.rs to open:
 #
 #   tests/upgrade/record.sh BIN_DIR tests/upgrade/COMMIT.tar.zst
 #
@@ -8,7 +8,7 @@
 set -eu
 bin=$(realpath "$1")
 out=$(realpath "$2")
-# The data names this path, and sandboxes know their folder by device and inode, so the test uses the
+# The data names this path, and sandboxes identify their folder by device and inode, so the test uses the
 # same path and the same loop device.
 root=/tmp/towline-released
 device=/dev/loop200

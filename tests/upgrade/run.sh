@@ -1,12 +1,12 @@
 #!/bin/sh
-# Builds an older commit and upgrades a cluster of it to the binaries in $1, and back, under load.
+# Builds an older commit and upgrades a cluster from it to the binaries in $1, and back, under load.
 # TOWLINE_UPGRADE_FROM: a tag or commit instead of the one in `from`.
 set -eu
 new=$(realpath "$1")
 root=$(cd "$(dirname "$0")/../.." && pwd)
 from=${TOWLINE_UPGRADE_FROM:-$(cat "$root/tests/upgrade/from")}
 commit=$(git -C "$root" rev-parse --verify --quiet "$from^{commit}") || {
-  echo "there is no commit $from here: fetch the whole history (git fetch --unshallow)" >&2
+  echo "commit $from not found: fetch the whole history (git fetch --unshallow)" >&2
   exit 1
 }
 work=${CARGO_TARGET_DIR:-$root/target}/upgrade

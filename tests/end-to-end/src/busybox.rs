@@ -1,4 +1,4 @@
-//! The smallest image that has a shell, and sandboxes of it that start at once.
+//! A minimal image with a shell, and process sandboxes of it that start quickly.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -9,29 +9,29 @@ use crate::Cluster;
 use crate::cluster::{BOOT, SHORT};
 use crate::oci::{File, layer, layout};
 
-/// Where Debian's package has it.
+/// The path of the binary in Debian's `busybox-static` package.
 const PATH: &str = "/bin/busybox";
-/// What it is called in the image.
+/// The paths at which the image has a copy of the binary.
 const PROGRAMS: [&str; 5] = ["bin/busybox", "bin/sh", "bin/cat", "bin/nc", "bin/sleep"];
 
-/// The program.
+/// The contents of the busybox binary.
 #[derive(Debug)]
 pub struct Busybox(Vec<u8>);
 
 impl Busybox {
-    /// Reads this machine's. `Err` says what is missing.
+    /// Reads the host's busybox. The error names the missing file.
     pub fn find() -> Result<Self, String> {
         read(PATH).map(Self)
     }
 
-    /// Brings the image to a cluster, as `base:1`.
+    /// Imports the image into a cluster as `base:1`.
     #[track_caller]
     pub fn import(&self, laptop: &Cluster) {
-        self.import_with(laptop, "base:1", &[]).expect("nothing else is needed");
+        self.import_with(laptop, "base:1", &[]).expect("no extra files are read");
     }
 
-    /// Brings an image that has these files of this machine too, programs with their libraries. `Err` says
-    /// what is missing.
+    /// Imports an image that also has the host files in `more` and their shared libraries. The
+    /// error names a missing file.
     #[track_caller]
     pub fn import_with(&self, laptop: &Cluster, name: &str, more: &[&str]) -> Result<(), String> {
         let mut own = BTreeMap::new();
@@ -58,17 +58,17 @@ impl Busybox {
 }
 
 fn read(path: &str) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|_| format!("{path} is not here: make test installs it"))
+    std::fs::read(path).map_err(|_| format!("{path} is missing: make test installs it"))
 }
 
-/// What a program is linked with; nothing for any other file.
+/// Returns a program's shared libraries, or nothing for any other file.
 fn libraries(path: &str) -> Vec<String> {
-    let said = Command::new("ldd").arg(path).output().map(|output| output.stdout);
-    let said = String::from_utf8_lossy(&said.unwrap_or_default()).into_owned();
-    said.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned).collect()
+    let output = Command::new("ldd").arg(path).output().map(|output| output.stdout);
+    let output = String::from_utf8_lossy(&output.unwrap_or_default()).into_owned();
+    output.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned).collect()
 }
 
-/// What `tow create` and `tow run` are told of a sandbox of that image which is a few processes of its node.
+/// Flags of `tow create` and `tow run` for a small process sandbox of `base:1`.
 pub const SMALL: [&str; 12] = [
     "--quiet",
     "--no-sync",
@@ -84,7 +84,7 @@ pub const SMALL: [&str; 12] = [
     "256m",
 ];
 
-/// Makes such a sandbox; `Err` is what `tow` said.
+/// Creates a sandbox with the [`SMALL`] flags. The error is the stderr of `tow`.
 pub fn create(laptop: &Cluster, name: &str, more: &[&str]) -> Result<(), String> {
     let named = ["create", "--name", name];
     let done = laptop.tow(named.iter().chain(&SMALL).chain(more)).finish(BOOT);

@@ -1,4 +1,4 @@
-//! One embedded cluster in folders of its own.
+//! An embedded cluster in a temporary directory.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,19 @@ use crate::process::{self, Process};
 use crate::run::{Finished, Running, wait_for};
 use crate::wire::command_in;
 
-/// Bound of anything that may boot a microVM on a busy machine without hardware virtualisation.
+/// Timeout for anything that may boot a microVM on a loaded machine without hardware
+/// virtualisation.
 pub const BOOT: Duration = Duration::from_secs(180);
-/// Bound of anything else.
+/// Timeout for all other steps.
 pub const SHORT: Duration = Duration::from_secs(60);
 
-/// What nodes offer that tests configure, however full this machine's disk is: their sandboxes' disks are sparse.
+/// Disk capacity for test nodes, independent of the host's free space. Sandbox disks are sparse.
 pub(crate) const ROOM: &str = "disk_mib = 1048576\n";
 
-/// Names the socket of a node's helper.
+/// The variable that names the node helper's socket.
 const HELPER: &str = "TOWLINE_HELPER";
 
-/// A cluster, ended with all it started when dropped.
+/// An embedded cluster. Dropping it kills all of its processes.
 #[derive(Debug)]
 pub struct Cluster {
     root: TempDir,
@@ -32,19 +33,19 @@ pub struct Cluster {
     own_cache: bool,
     /// Whether `run` and `create` get `--isolation process`.
     pub(crate) without_vms: bool,
-    /// Name of the network namespace that everything runs in, if not the test's own.
+    /// The network namespace for all commands, if not the test's own.
     netns: Option<String>,
 }
 
 impl Cluster {
-    /// Makes the folders; starts nothing. `Err` says what is missing on this machine.
+    /// Creates the directories without starting anything. The error names a missing prerequisite.
     pub fn prepare() -> Result<Self, String> {
         Self::prepare_in(&bin_dir())
     }
 
-    /// The same with the binaries of another folder.
+    /// Like [`Self::prepare`], with the binaries in `bin`.
     pub fn prepare_in(bin: &Path) -> Result<Self, String> {
-        // Short: Unix sockets live below it.
+        // Keep the path short, because it is a prefix of Unix socket addresses.
         Self::prepare_with(bin, || tempfile::Builder::new().prefix("tow-").tempdir())
     }
 
@@ -87,7 +88,7 @@ impl Cluster {
         })
     }
 
-    /// The same with one more variable in its environment.
+    /// Adds an environment variable; the builder form of [`Self::set`].
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &'static str) -> Self {
         self.set(name, value);
@@ -113,7 +114,7 @@ impl Cluster {
         if self.without_vms { self.allowing("process").with("TOWLINE_WARM", "off") } else { self }
     }
 
-    /// Gives it an image store of its own, which begins empty; guest kernels stay the caller's.
+    /// Uses a private, empty image store. Guest kernels still come from the user's cache.
     #[track_caller]
     pub fn with_own_images(mut self) -> Self {
         share_all_but_images(&self.cache(), &self.root().join("cache"));
@@ -121,7 +122,7 @@ impl Cluster {
         self
     }
 
-    /// Makes one and brings it up.
+    /// Prepares and starts a cluster.
     #[track_caller]
     pub fn up() -> Result<Self, String> {
         Ok(Self::prepare()?.started())
@@ -154,36 +155,37 @@ impl Cluster {
         if crate::form::is_long() { Ok(self) } else { self.on_busybox() }
     }
 
-    /// Makes everything that is started from now on run in a network namespace (`ip netns`).
+    /// Runs all later commands in a network namespace (`ip netns`).
     pub fn within(mut self, netns: &str) -> Self {
         self.netns = Some(netns.to_owned());
         self
     }
 
-    /// Writes what its user says of the node: what it offers, what sandboxes may reach beyond their
-    /// policy. Read when the cluster comes up.
+    /// Writes the user's node configuration, such as capacity and egress exceptions. It is read
+    /// when the cluster starts.
     pub fn configure_node(&self, text: &str) {
         let folder = self.root().join("config/towline");
         std::fs::create_dir_all(&folder).expect("a folder");
         std::fs::write(folder.join("node-agent.toml"), format!("{ROOM}{text}")).expect("a file");
     }
 
-    /// The temporary folder that holds everything.
+    /// Returns the temporary directory that holds all of the cluster's files.
     pub fn root(&self) -> &Path {
         self.root.path()
     }
 
-    /// The home that the cluster's user has.
+    /// Returns the home directory of the cluster's user.
     pub fn home(&self) -> PathBuf {
         self.root().join("home")
     }
 
-    /// The folder of the binaries.
+    /// Returns the directory of the binaries.
     pub fn bin(&self) -> &Path {
         &self.bin
     }
 
-    /// Guest kernels and layers: the caller's own cache, so that the kernel is downloaded once.
+    /// Returns the cache of guest kernels and layers. By default it is the user's own, so that the
+    /// kernel is downloaded only once.
     pub fn cache(&self) -> PathBuf {
         if self.own_cache {
             return self.root().join("cache");
@@ -194,7 +196,7 @@ impl Cluster {
             .unwrap_or_else(|| base.unwrap_or_else(std::env::temp_dir).join("towline"))
     }
 
-    /// Makes a project folder, which is also where `tow` runs unless told otherwise.
+    /// Creates a project folder with a `towline.toml` that selects the local image.
     pub fn folder(&self, name: &str) -> PathBuf {
         let path = self.root().join("work").join(name);
         std::fs::create_dir_all(&path).expect("a folder");
@@ -202,12 +204,12 @@ impl Cluster {
         path
     }
 
-    /// A command with the cluster's environment.
+    /// Returns a command with the cluster's environment.
     pub fn command(&self, program: impl AsRef<OsStr>, folder: &Path) -> Command {
         self.command_within(self.netns.as_deref(), program, folder)
     }
 
-    /// The same in another network namespace.
+    /// Like [`Self::command`], in the given network namespace.
     pub fn command_within(
         &self,
         netns: Option<&str>,
@@ -230,13 +232,13 @@ impl Cluster {
         ] {
             command.env(variable, self.root().join(name));
         }
-        // Whoever may not start VMMs has them started.
+        // A user who cannot start VMMs directly needs the helper.
         command.envs(std::env::var_os(HELPER).map(|helper| (HELPER, helper)));
         command.envs(self.variables.iter().cloned());
         command
     }
 
-    /// `tow` in a folder, not yet started.
+    /// Returns a `tow` command that will run in `folder`.
     pub fn tow_command<A: AsRef<OsStr>>(
         &self,
         folder: &Path,
@@ -270,13 +272,13 @@ impl Cluster {
         Running::start(&mut self.tow_command(folder, arguments), None)
     }
 
-    /// Runs `tow run -- sh -c SCRIPT` in a folder to its end.
+    /// Runs `tow run -- sh -c SCRIPT` in `folder` and waits for it to exit.
     #[track_caller]
     pub fn sh(&self, folder: &Path, script: &str) -> Finished {
         self.tow_in(folder, ["run", "--", "sh", "-c", script]).finish(BOOT)
     }
 
-    /// Every object that a `--json` verb prints.
+    /// Runs a `--json` command and returns the objects that it prints.
     #[track_caller]
     pub fn json<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Vec<Value> {
         let done = self.tow(arguments).finish(SHORT).ok();
@@ -285,30 +287,30 @@ impl Cluster {
         done.out().lines().map(parse).collect()
     }
 
-    /// The sandbox of this name.
+    /// Returns the output of `tow inspect --json` for a sandbox.
     #[track_caller]
     pub fn inspect(&self, name: &str) -> Value {
         self.json(["inspect", "--json", name]).remove(0)
     }
 
-    /// All processes of this cluster.
+    /// Returns all processes of this cluster.
     pub fn processes(&self) -> Vec<Process> {
         process::of(self.root())
     }
 
-    /// Waits for the process whose command line has all of these words.
+    /// Waits for a process whose command line contains all of `words`.
     #[track_caller]
     pub fn process(&self, words: &[&str]) -> Process {
         wait_for(&format!("a process {words:?}"), SHORT, || self.find(words))
     }
 
-    /// The process whose command line has all of these words, if there is one now.
+    /// Returns a process whose command line contains all of `words`, if one is running.
     pub fn find(&self, words: &[&str]) -> Option<Process> {
         let matches = |p: &Process| words.iter().all(|word| p.command_line.contains(word));
         self.processes().into_iter().find(matches)
     }
 
-    /// What the servers and the daemon logged, for messages of failed tests.
+    /// Returns the tail of each server and daemon log, for failure messages.
     pub fn logs(&self) -> String {
         let mut text = String::new();
         for base in ["data", "state", "run"] {
@@ -321,12 +323,13 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            #[expect(clippy::print_stderr, reason = "a failed test shows what the servers said")]
+            #[expect(clippy::print_stderr, reason = "a failed test prints the server logs")]
             {
                 eprintln!("{}", self.logs());
             }
         }
-        // The supervisor first, so that it restarts nothing; then all the rest, a few rounds.
+        // Kill the supervisor first so that it restarts nothing, and repeat until no process is
+        // left.
         for _ in 0..50 {
             let mut processes = self.processes();
             if processes.is_empty() {
@@ -339,7 +342,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Makes a cache with an image store of its own, and all else of another one.
+/// Creates a cache that links to everything in `shared` except the image store.
 #[track_caller]
 pub(crate) fn share_all_but_images(shared: &Path, own: &Path) {
     std::fs::create_dir_all(own).expect("a cache");
@@ -364,7 +367,7 @@ fn collect_logs(folder: &Path, text: &mut String) {
     }
 }
 
-/// `TOWLINE_BIN_DIR`, or the build folder that this test was built in.
+/// Returns `TOWLINE_BIN_DIR`, or the build directory of the running test.
 pub fn bin_dir() -> PathBuf {
     if let Some(folder) = std::env::var_os("TOWLINE_BIN_DIR") {
         return folder.into();
@@ -374,7 +377,7 @@ pub fn bin_dir() -> PathBuf {
     if folder.ends_with("deps") { folder.parent().expect("a folder").into() } else { folder.into() }
 }
 
-/// Whether a program is found, also where only root's PATH looks.
+/// Returns whether a program is in `PATH` or in the `sbin` directories.
 pub fn in_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let extra = ["/usr/sbin", "/sbin"].map(PathBuf::from);

@@ -1,4 +1,5 @@
-//! A small Debian of this machine's own release, from a mirror that this machine already uses.
+//! A minimal Debian root file system of the host's release, built from the host's configured
+//! mirror.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,17 +8,17 @@ use std::time::Duration;
 use crate::cluster::in_path;
 use crate::run::Running;
 
-/// Of downloading about 40 MB and unpacking them, with all that it starts.
-const BOUND_S: &str = "300";
-/// Of that and some.
-const BOUND: Duration = Duration::from_secs(360);
-/// What slim images leave out.
-const WITHOUT: [&str; 3] = ["doc", "locale", "man"];
+/// Timeout in seconds for `mmdebstrap` and its children, which download and unpack about 40 MB.
+const MMDEBSTRAP_TIMEOUT_S: &str = "300";
+/// Outer timeout, slightly longer than [`MMDEBSTRAP_TIMEOUT_S`].
+const BUILD_TIMEOUT: Duration = Duration::from_secs(360);
+/// Directories under `/usr/share` that slim images omit.
+const EXCLUDED: [&str; 3] = ["doc", "locale", "man"];
 
-/// Makes an archive of its root file system in `folder`, unless one is there. `Err` says what is
-/// missing on this machine.
+/// Builds the root file system archive in `folder`, unless it exists. The error names a missing
+/// prerequisite.
 pub fn archive(folder: &Path) -> Result<PathBuf, String> {
-    let release = release().ok_or("this machine is no Debian")?;
+    let release = release().ok_or("the host is not Debian")?;
     let archive = folder.join(format!("debian-{release}.tar"));
     if archive.is_file() {
         return Ok(archive);
@@ -29,10 +30,10 @@ pub fn archive(folder: &Path) -> Result<PathBuf, String> {
     let scratch = tempfile::tempdir_in(folder).map_err(|error| error.to_string())?;
     let made = scratch.path().join("debian.tar");
     let mut command = Command::new("timeout");
-    command.args([BOUND_S, "mmdebstrap", "--quiet", "--variant=essential"]);
-    command.args(WITHOUT.map(|share| format!("--dpkgopt=path-exclude=/usr/share/{share}/*")));
+    command.args([MMDEBSTRAP_TIMEOUT_S, "mmdebstrap", "--quiet", "--variant=essential"]);
+    command.args(EXCLUDED.map(|share| format!("--dpkgopt=path-exclude=/usr/share/{share}/*")));
     command.arg(release).arg(&made).arg(mirror).env("TMPDIR", scratch.path());
-    let done = Running::start(&mut command, None).finish(BOUND);
+    let done = Running::start(&mut command, None).finish(BUILD_TIMEOUT);
     if done.code != 0 {
         return Err(format!("mmdebstrap ended with {}: {}", done.code, done.err().trim_end()));
     }
@@ -40,7 +41,7 @@ pub fn archive(folder: &Path) -> Result<PathBuf, String> {
     Ok(archive)
 }
 
-/// Its codename.
+/// Returns the codename of the host's Debian release.
 fn release() -> Option<String> {
     let text = std::fs::read_to_string("/etc/os-release").ok()?;
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));

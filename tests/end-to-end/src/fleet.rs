@@ -1,5 +1,5 @@
-//! A cluster as operators run it: several members of the control plane and a node agent, each a
-//! process of its own on loopback, and a laptop that logs in with a token.
+//! A cluster as operators run it: control plane members and node agents as separate processes, on
+//! loopback or a simulated LAN, and a client that logs in with a token.
 
 use std::collections::BTreeMap;
 use std::fs::{File, read_to_string, write};
@@ -14,50 +14,52 @@ use crate::cluster::{BOOT, ROOM, SHORT, share_all_but_images};
 use crate::lan::Lan;
 use crate::run::{Finished, Running, wait_for};
 
-/// Where a node is.
+/// The location of a node relative to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum On {
-    /// On the laptop's own machine, so that it serves local images, and is never given up.
+    /// An embedded node on the client's machine. It serves local images directly and is never
+    /// declared lost.
     Laptop,
-    /// On one of its own, as far as it knows.
+    /// A node that considers itself remote.
     OtherMachine,
 }
 
-/// The cluster's processes. Its [`Cluster`] gives the folders, the laptop's `tow`, and the end.
+/// A multi-process cluster. Its [`Cluster`] provides the directories, the client's `tow` and
+/// cleanup.
 #[derive(Debug)]
 pub struct Fleet {
-    /// The laptop.
+    /// The client.
     pub laptop: Cluster,
     processes: Mutex<BTreeMap<String, Child>>,
     lan: Option<Lan>,
-    /// Folders of the binaries of servers that are not of the laptop's build.
+    /// Binary directories of the servers that run a different build from the client.
     builds: Mutex<BTreeMap<String, PathBuf>>,
 }
 
 impl Fleet {
-    /// Starts a member and lets the others join it; then a node agent; then the laptop logs in.
+    /// Starts the members and one embedded node, and logs the client in.
     #[track_caller]
     pub fn start(members: &[&str]) -> Result<Self, String> {
         Ok(Self::of(Cluster::prepare()?, members, &["n1"], On::Laptop))
     }
 
-    /// The same of these nodes, with what the laptop was prepared with.
+    /// Like [`Self::start`], with a prepared client and the given nodes.
     #[track_caller]
     pub fn of(laptop: Cluster, members: &[&str], nodes: &[&str], on: On) -> Self {
         let (processes, builds) = Default::default();
         Self { laptop, processes, lan: None, builds }.with(members, nodes, on)
     }
 
-    /// Each process on a machine of its own, of this network, which has a `laptop` too. Nodes allow
-    /// `--isolation process`.
+    /// Starts each server, and the client as `laptop`, on its own host of a simulated LAN. Nodes
+    /// allow `--isolation process`.
     #[track_caller]
     pub fn on_lan(members: &[&str], nodes: &[&str]) -> Result<Self, String> {
-        Self::of_build(None, members, nodes)
+        Self::on_lan_with_build(None, members, nodes)
     }
 
-    /// The same with servers of another build, whose binaries are in this folder.
+    /// Like [`Self::on_lan`], with the server binaries in `build`.
     #[track_caller]
-    pub fn of_build(
+    pub fn on_lan_with_build(
         build: Option<&Path>,
         members: &[&str],
         nodes: &[&str],
@@ -71,9 +73,9 @@ impl Fleet {
         Ok(fleet.with(members, nodes, On::OtherMachine))
     }
 
-    /// The network, where there is one.
+    /// Returns the simulated LAN. Panics if the fleet runs on loopback.
     pub fn lan(&self) -> &Lan {
-        self.lan.as_ref().expect("a fleet on a network of its own")
+        self.lan.as_ref().expect("the fleet runs on a LAN")
     }
 
     #[track_caller]
@@ -92,7 +94,7 @@ impl Fleet {
         fleet
     }
 
-    /// A node as `tow node ls` sees it.
+    /// Returns a node's entry in `tow node ls --json`.
     #[track_caller]
     pub fn node(&self, name: &str) -> Value {
         let nodes = self.laptop.json(["node", "ls", "--json"]);
@@ -102,26 +104,26 @@ impl Fleet {
     /// Waits until a node is in this state.
     #[track_caller]
     pub fn until_node_is(&self, name: &str, state: &str) {
-        let what = format!("node {name} to be {state}");
-        wait_for(&what, BOOT, || (self.node(name)["state"] == state).then_some(()));
+        let detail = format!("node {name} to be {state}");
+        wait_for(&detail, BOOT, || (self.node(name)["state"] == state).then_some(()));
     }
 
-    /// Has a process stand still, or go on.
+    /// Sends a signal to a server.
     pub fn signal(&self, name: &str, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.processes()[name]);
-        rustix::process::kill_process(pid, signal).expect("it lives");
+        rustix::process::kill_process(pid, signal).expect("the server is running");
     }
 
     fn dir(&self, name: &str) -> PathBuf {
         self.laptop.root().join("data").join(name)
     }
 
-    /// The socket on which this machine's owner is an operator of a member.
+    /// Returns a member's admin socket, which grants operator access to the local owner.
     pub fn admin_socket(&self, member: &str) -> PathBuf {
         self.dir(member).join("admin.sock")
     }
 
-    /// Has a node forget what it has seen of folders.
+    /// Deletes a node's chunk store.
     #[track_caller]
     pub fn empty_chunk_store(&self, node: &str) {
         let store = self.dir(node).join("chunks");
@@ -130,12 +132,12 @@ impl Fleet {
         }
     }
 
-    /// The process of a server.
+    /// Returns a server's process id.
     pub fn pid(&self, name: &str) -> u32 {
         self.processes()[name].id()
     }
 
-    /// `host:port` of a member.
+    /// Returns a member's `host:port`.
     pub fn endpoint(&self, member: &str) -> String {
         let path = self.dir(member).join("endpoint");
         wait_for("a member to serve", SHORT, || Some(read_to_string(&path).ok()?.trim().to_owned()))
@@ -145,8 +147,8 @@ impl Fleet {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `host:port` where somebody listens: always the same on a network, else any.
-    fn listens(&self, name: &str, port: u16) -> String {
+    /// Returns a server's listen address: fixed on a LAN, or any free loopback port.
+    fn listen_address(&self, name: &str, port: u16) -> String {
         match &self.lan {
             Some(lan) => format!("{}:{port}", lan.address(name)),
             None => "127.0.0.1:0".to_owned(),
@@ -159,20 +161,20 @@ impl Fleet {
         all.cloned().collect()
     }
 
-    /// Asks for a token as the owner of a member's machine.
+    /// Creates a token through a member's admin socket and writes it to `file`.
     #[track_caller]
     fn token(&self, arguments: &[&str], file: &Path) {
         let made = wait_for("a member to make a token", SHORT, || {
             self.members().iter().find_map(|member| {
                 let socket = self.dir(member).join("admin.sock").display().to_string();
-                let asked = arguments.iter().copied().chain(["--admin-socket", &socket]);
-                Some(self.laptop.tow(asked).finish(SHORT)).filter(|done| done.code == 0)
+                let command = arguments.iter().copied().chain(["--admin-socket", &socket]);
+                Some(self.laptop.tow(command).finish(SHORT)).filter(|done| done.code == 0)
             })
         });
         write(file, made.out()).expect("a token's file");
     }
 
-    /// Makes a member, the first or one more, and waits until it has a vote.
+    /// Starts the founding member or adds another, and waits until it is a voter.
     #[track_caller]
     pub fn join(&self, name: &str) {
         let others = self.members();
@@ -183,16 +185,16 @@ impl Fleet {
             let join: Vec<String> = others.iter().map(|other| self.endpoint(other)).collect();
             more = format!("join = {join:?}\ntoken_file = {token:?}\n");
         }
-        self.configure(name, &self.listens(name, 7420), &more);
+        self.configure(name, &self.listen_address(name, 7420), &more);
         self.start_member(name);
-        // From now on it is always there.
+        // Pin the address for later restarts.
         let endpoint = self.endpoint(name);
         self.configure(name, &endpoint, "");
         if !others.is_empty() {
             let socket = self.dir(&others[0]).join("admin.sock").display().to_string();
-            wait_for("the new member to have a vote", BOOT, || {
-                let asked = ["member", "ls", "--json", "--admin-socket", &socket];
-                let seen = self.laptop.tow(asked).finish(SHORT).out();
+            wait_for("the new member to become a voter", BOOT, || {
+                let command = ["member", "ls", "--json", "--admin-socket", &socket];
+                let seen = self.laptop.tow(command).finish(SHORT).out();
                 let mut seen = seen.lines().filter_map(|line| serde_json::from_str(line).ok());
                 seen.any(|member: Value| member["name"] == name && member["role"] == "voter")
                     .then_some(())
@@ -207,18 +209,19 @@ impl Fleet {
         write(dir.with_extension("toml"), text).expect("a configuration");
     }
 
-    /// Starts a member that was configured.
+    /// Starts a member that is already configured.
     #[track_caller]
     pub fn start_member(&self, name: &str) {
         self.spawn("towline-control-plane", name);
     }
 
-    /// Does something with a member's data, whether it runs or not.
+    /// Runs a `towline-control-plane` subcommand on a member's data, whether or not the member is
+    /// running.
     #[track_caller]
-    pub fn with_data_of(&self, member: &str, what: &[&str]) -> Finished {
+    pub fn run_member_command(&self, member: &str, detail: &[&str]) -> Finished {
         let program = self.laptop.bin().join("towline-control-plane");
         let mut command = self.laptop.command(program, self.laptop.root());
-        command.arg("--config").arg(self.dir(member).with_extension("toml")).args(what);
+        command.arg("--config").arg(self.dir(member).with_extension("toml")).args(detail);
         Running::start(&mut command, None).finish(SHORT)
     }
 
@@ -241,7 +244,7 @@ impl Fleet {
         self.processes().insert(name.to_owned(), child);
     }
 
-    /// Kills a process, as a power cut would.
+    /// Kills a server with SIGKILL.
     pub fn kill(&self, name: &str) {
         let killed = self.processes().remove(name);
         if let Some(mut child) = killed {
@@ -250,7 +253,7 @@ impl Fleet {
         }
     }
 
-    /// From its next start on a server is of the build in this folder; `None`: of the laptop's.
+    /// Selects the build for a server's next start. `None` selects the client's build.
     pub fn upgrade(&self, name: &str, build: Option<&Path>) {
         let mut builds = self.builds.lock().unwrap_or_else(PoisonError::into_inner);
         match build {
@@ -263,13 +266,13 @@ impl Fleet {
     #[track_caller]
     pub fn until_caught_up(&self, members: usize) {
         wait_for("all members to have caught up", SHORT, || {
-            let seen = self.seen();
-            let well = |member: &Value| member["answers"] == true && member["behind"] == 0;
-            (seen.len() == members && seen.iter().all(well)).then_some(())
+            let seen = self.list_members();
+            let is_caught_up = |member: &Value| member["answers"] == true && member["behind"] == 0;
+            (seen.len() == members && seen.iter().all(is_caught_up)).then_some(())
         });
     }
 
-    /// Waits until a node has the one image that was brought to the cluster.
+    /// Waits until a node stores the only image that was imported.
     #[track_caller]
     pub fn until_has_image(&self, node: &str) {
         let images = self.dir(node).join("cache/images/images");
@@ -296,7 +299,7 @@ impl Fleet {
             "name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
              token_file = {token:?}\nlink_listen = {:?}\nembedded = {embedded}\n\
              isolation_process = {}\nwarm = {}\n{ROOM}",
-            self.listens(name, 7430),
+            self.listen_address(name, 7430),
             self.lan.is_some() || self.laptop.without_vms,
             !self.laptop.without_vms,
         );
@@ -304,18 +307,18 @@ impl Fleet {
         self.start_node_agent(name);
     }
 
-    /// Starts the node agent of a node that was configured.
+    /// Starts the node agent of a node that is already configured.
     pub fn start_node_agent(&self, name: &str) {
         self.spawn("towline-node-agent", name);
     }
 
-    /// Lets the laptop's user in, as `user` or `operator`, and makes that the current context.
+    /// Logs the client in as `user` or `operator`, and makes that context current.
     #[track_caller]
     pub fn log_in(&self, context: &str, role: &str) {
         self.log_in_with(context, role, &[]);
     }
 
-    /// The same with more flags for `tow login`.
+    /// Like [`Self::log_in`], with extra flags for `tow login`.
     #[track_caller]
     pub fn log_in_with(&self, context: &str, role: &str, flags: &[&str]) {
         let token = self.laptop.root().join(format!("{context}.token"));
@@ -328,18 +331,18 @@ impl Fleet {
         self.laptop.tow(login.into_iter().chain(endpoints)).finish(SHORT).ok();
     }
 
-    /// The members, as the laptop sees them.
+    /// Returns the output of `tow member ls --json`.
     #[track_caller]
-    pub fn seen(&self) -> Vec<Value> {
+    pub fn list_members(&self) -> Vec<Value> {
         self.laptop.json(["member", "ls", "--json"])
     }
 
-    /// Who leads.
+    /// Waits for a leader and returns its name.
     #[track_caller]
     pub fn leader(&self) -> String {
         let leads = |member: &Value| {
             member["leads"].as_bool()?.then(|| member["name"].as_str().map(str::to_owned))?
         };
-        wait_for("a leader", SHORT, || self.seen().iter().find_map(leads))
+        wait_for("a leader", SHORT, || self.list_members().iter().find_map(leads))
     }
 }

@@ -1,23 +1,24 @@
-//! Whether what clients saw of one value, written and read by many at once, has an order in which each of
-//! them was right: linearizability (Herlihy and Wing, 1990), where no value is written twice.
+//! Linearizability check (Herlihy and Wing, 1990) for the history of one register in which no value
+//! is written twice.
 //!
-//! By zones (Gibbons and Korach, 1997): all that saw one value has a zone between its first end and its
-//! last begin. Zones of values that certainly followed each other may not overlap, and what happened at
-//! one moment may not lie within such a zone of another value.
+//! It uses zones (Gibbons and Korach, 1997): the operations on one value span a zone between their
+//! earliest end and their latest begin. Forward zones, in which the register certainly held the
+//! value, must not overlap, and a backward zone must not lie within a forward zone of another
+//! value.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What one client did, from its request to its answer.
+/// One client operation, from request to response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Operation {
-    /// When it was asked for.
+    /// The time of the request.
     pub begin: Duration,
-    /// When the answer came; `None` if nobody knows whether it was done.
+    /// The time of the response, or `None` if the outcome is unknown.
     pub end: Option<Duration>,
-    /// What was written or read.
+    /// The value written or read.
     pub value: u64,
-    /// Whether it was written.
+    /// Whether the operation is a write.
     pub write: bool,
 }
 
@@ -30,8 +31,8 @@ struct Zone {
 }
 
 impl Zone {
-    /// The value was certainly there all this time.
-    fn certain(&self) -> bool {
+    /// Returns whether this is a forward zone: the register held the value throughout it.
+    fn forward(&self) -> bool {
         self.first_end < self.last_begin
     }
 
@@ -40,7 +41,8 @@ impl Zone {
     }
 }
 
-/// Checks a history that began with `first`; the error says which values cannot be put in order.
+/// Checks a history whose initial value is `first`. The error names the values that cannot be
+/// ordered.
 pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
     let mut zones: BTreeMap<u64, Zone> = BTreeMap::new();
     let begun =
@@ -60,7 +62,7 @@ pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
             zone.written = Some(operation.begin);
         }
     }
-    // A write of unknown fate that nobody saw may never have been done.
+    // A write with an unknown outcome that no read observed may never have happened.
     zones.retain(|_, zone| zone.first_end != Duration::MAX);
     for zone in zones.values() {
         match zone.written {
@@ -71,21 +73,21 @@ pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
             Some(_) => {}
         }
     }
-    let (certain, moments): (Vec<Zone>, Vec<Zone>) =
-        zones.values().partition(|zone| zone.certain());
-    let mut certain: Vec<(Duration, Duration, u64)> =
-        certain.iter().map(|zone| (zone.bounds().0, zone.bounds().1, zone.value)).collect();
-    certain.sort_unstable();
-    for pair in certain.windows(2) {
+    let (forward, backward): (Vec<Zone>, Vec<Zone>) =
+        zones.values().partition(|zone| zone.forward());
+    let mut forward: Vec<(Duration, Duration, u64)> =
+        forward.iter().map(|zone| (zone.bounds().0, zone.bounds().1, zone.value)).collect();
+    forward.sort_unstable();
+    for pair in forward.windows(2) {
         if pair[1].0 < pair[0].1 {
-            return Err(format!("{} and {} were there at once", pair[0].2, pair[1].2));
+            return Err(format!("{} and {} were both current at once", pair[0].2, pair[1].2));
         }
     }
-    for zone in moments {
+    for zone in backward {
         let (from, to) = zone.bounds();
-        let within = certain.iter().find(|(begin, end, _)| *begin < from && to < *end);
+        let within = forward.iter().find(|(begin, end, _)| *begin < from && to < *end);
         if let Some((.., other)) = within {
-            return Err(format!("{} was there while {other} was", zone.value));
+            return Err(format!("{} was observed while {other} was current", zone.value));
         }
     }
     Ok(())
@@ -101,16 +103,16 @@ mod tests {
     }
 
     #[test]
-    fn what_has_an_order_passes_and_what_has_none_does_not() {
+    fn only_linearizable_histories_pass() {
         let (w, r) = (
             |value, begin, end| operation(true, value, begin, end),
             |value, begin, end| operation(false, value, begin, end),
         );
         let good: &[&[Operation]] = &[
             &[r(0, 1, 2), w(1, 3, 4), r(1, 5, 6)],
-            // Both orders are possible while the write goes on.
+            // Both orders are possible while the write is in progress.
             &[w(1, 1, 9), r(0, 2, 3), r(1, 4, 5)],
-            // Nobody knows whether it was done, and it was.
+            // A write with an unknown outcome may or may not take effect.
             &[w(1, 1, 0), r(0, 2, 3), r(1, 20, 21)],
             &[w(1, 1, 0), r(0, 2, 3), r(0, 20, 21)],
             &[w(1, 1, 5), w(2, 2, 6), r(2, 7, 8)],
@@ -119,14 +121,14 @@ mod tests {
             assert_eq!(check(0, history), Ok(()), "{history:?}");
         }
         let bad: &[(&[Operation], &str)] = &[
-            (&[w(1, 1, 2), r(0, 3, 4)], "1 was there while 0"),
+            (&[w(1, 1, 2), r(0, 3, 4)], "1 was observed while 0"),
             (&[w(1, 1, 9), r(1, 2, 3), r(0, 4, 5)], "0"),
             (&[w(1, 1, 2), w(2, 3, 4), r(2, 5, 6), r(1, 7, 8)], "at once"),
             (&[r(7, 1, 2)], "never written"),
             (&[r(1, 1, 2), w(1, 3, 4)], "before it was written"),
         ];
         for (history, why) in bad {
-            let error = check(0, history).expect_err("it has no order");
+            let error = check(0, history).expect_err("the history is not linearizable");
             assert!(error.contains(why), "{error}: {history:?}");
         }
     }

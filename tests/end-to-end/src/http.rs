@@ -1,15 +1,14 @@
-//! A server that a sandbox can run, and requests to it.
+//! An HTTP server for sandboxes to run, and a minimal client.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use crate::cluster::BOOT;
 
-/// A server of the files where it runs, at port 8080: one that everybody knows, with an accept queue
-/// of 5.
+/// A well-known file server for the working directory, on port 8080. Its accept backlog is only 5.
 pub const SERVER: [&str; 4] = ["python3", "-m", "http.server", "8080"];
 
-/// One request; `None` while nobody answers it whole.
+/// Sends one GET request. Returns the body, or `None` without a complete 200 response.
 pub fn get(address: &str, path: &str) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(BOOT)).ok()?;

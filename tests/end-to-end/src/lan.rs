@@ -1,5 +1,5 @@
-//! Machines on one switch, each a network namespace of its own, between which ways can be cut, also in
-//! one direction only, and made slow and lossy.
+//! A simulated LAN: one network namespace per host, on a switch. Routes can be cut in either
+//! direction, and links can be made slow and lossy.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,28 +10,28 @@ pub use crate::switch::Link;
 use crate::switch::{self, DEVICE, Switch};
 use crate::wire::{command_in, ip};
 
-/// That of all machines.
+/// The subnet of all hosts.
 const NETWORK: &str = "11.78.0.0/24";
 
-/// The switch and the machines, gone when dropped.
+/// The switch and its hosts, removed on drop.
 #[derive(Debug)]
 pub struct Lan {
     switch: Option<Switch>,
-    /// Name of its namespace and its address, by machine.
+    /// The namespace name and address of each host.
     machines: BTreeMap<String, (String, String)>,
 }
 
-/// What a machine has sent to others.
+/// A host's transmit counters.
 #[derive(Debug, Clone, Copy)]
 pub struct Sent {
-    /// With all headers.
+    /// Bytes, including all headers.
     pub bytes: u64,
-    /// In so many packets.
+    /// Packets.
     pub packets: u64,
 }
 
 impl Lan {
-    /// Makes them. `Err` says what is missing on this machine.
+    /// Creates the hosts and the switch. The error names a missing prerequisite.
     pub fn new(machines: &[&str]) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".into());
@@ -58,53 +58,54 @@ impl Lan {
         for (netns, address) in lan.machines.values() {
             ip(&["-n", netns, "address", "add", &format!("{address}/24"), "dev", DEVICE])?;
             ip(&["-n", netns, "link", "set", DEVICE, "up"])?;
-            // Where a way back is cut, what comes from there must still arrive.
+            // Disable reverse path filtering, so that packets still arrive when only the return
+            // route is cut.
             let loose = "echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter";
             ip(&["netns", "exec", netns, "sh", "-c", loose])?;
         }
         Ok(lan)
     }
 
-    /// Name of a machine's namespace.
+    /// Returns the name of a host's namespace.
     pub fn netns(&self, machine: &str) -> &str {
         &self.machines[machine].0
     }
 
-    /// Its address.
+    /// Returns a host's address.
     pub fn address(&self, machine: &str) -> &str {
         &self.machines[machine].1
     }
 
-    /// From now on nothing arrives that `from` sends to `to`; the other direction stays as it is.
+    /// Drops all packets from `from` to `to`. The other direction is unaffected.
     pub fn cut(&self, from: &str, to: &str) {
         self.route("add", from, to);
     }
 
-    /// It arrives again.
+    /// Reverts [`Self::cut`].
     pub fn heal(&self, from: &str, to: &str) {
         self.route("delete", from, to);
     }
 
-    /// From now on all links are like this.
+    /// Applies these properties to all links.
     pub fn become_like(&self, link: Link) {
         if let Some(switch) = &self.switch {
             switch.set(link);
         }
     }
 
-    /// A command that will run on a machine.
+    /// Returns a command that will run on a host.
     pub fn command(&self, machine: &str, program: &str) -> Command {
         command_in(self.netns(machine), program)
     }
 
-    /// Does something on a machine's network, on a thread of its own.
-    pub fn on<T: Send>(&self, machine: &str, what: impl FnOnce() -> T + Send) -> T {
-        switch::within(self.netns(machine), what).expect("its network namespace")
+    /// Runs a closure on a new thread in a host's network namespace.
+    pub fn on<T: Send>(&self, machine: &str, action: impl FnOnce() -> T + Send) -> T {
+        switch::within(self.netns(machine), action).expect("its network namespace")
     }
 
-    /// What a machine has sent until now.
+    /// Returns a host's transmit counters.
     pub fn sent(&self, machine: &str) -> std::io::Result<Sent> {
-        // Of the network that this very thread is on.
+        // `thread-self` shows the namespace of the calling thread.
         let text = self.on(machine, || std::fs::read_to_string("/proc/thread-self/net/dev"))?;
         let sum = |column| {
             let devices = text.lines().filter_map(|line| line.split_once(':'));
@@ -113,11 +114,11 @@ impl Lan {
                 .filter_map(|(_, it)| it.split_whitespace().nth(column)?.parse::<u64>().ok())
                 .sum()
         };
-        // After the eight counts of what was received.
+        // The transmit columns follow eight receive columns.
         Ok(Sent { bytes: sum(8), packets: sum(9) })
     }
 
-    /// Has TCP between the machines use this congestion control, whatever this machine's own is.
+    /// Sets the TCP congestion control between the hosts, overriding the system default.
     pub fn use_congestion_control(&self, name: &str) -> Result<(), String> {
         for (netns, address) in self.machines.values() {
             let route = [NETWORK, "dev", DEVICE, "proto", "kernel", "scope", "link"];

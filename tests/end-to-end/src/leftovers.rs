@@ -1,7 +1,7 @@
-//! Everything of a cluster that a sandbox could leave behind, as a set of lines that two moments are
-//! compared by: processes, mounts, loop devices, cgroups, files, sockets, reservations.
+//! A snapshot of everything that a sandbox could leak: processes, mounts, loop devices, cgroups,
+//! files, sockets and reservations. Two snapshots are compared as sets of lines.
 //!
-//! Logs, the write-ahead log and what people typed are not a sandbox's; they are left out.
+//! Logs, the write-ahead log and user input do not belong to a sandbox and are excluded.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,16 +12,16 @@ use sha2::{Digest, Sha256};
 
 use crate::Cluster;
 
-/// What is there at one moment.
+/// The resources of a cluster at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leftovers(BTreeSet<String>);
 
-/// Folders that grow by themselves: the member's log, and what `tow` and the servers log.
+/// Directories that grow regardless of sandboxes: the member's data and the logs.
 const GROWING: &[&str] = &["towline/member", "towline/log"];
 
 impl Leftovers {
-    /// Looks everywhere. `ids` are the ids that sandboxes had: names of cgroups hold them.
-    pub fn look(cluster: &Cluster, ids: &BTreeSet<String>) -> Self {
+    /// Takes a snapshot. `ids` are the ids of all sandboxes so far, from which cgroup names derive.
+    pub fn scan(cluster: &Cluster, ids: &BTreeSet<String>) -> Self {
         let mut found = BTreeSet::new();
         let root = cluster.root().display().to_string();
         for process in cluster.processes() {
@@ -47,19 +47,24 @@ impl Leftovers {
         Self(found)
     }
 
-    /// Waits until all is as it was; panics with what is there more or less.
+    /// Waits until the resources match this snapshot, and panics with the difference on timeout.
     #[track_caller]
-    pub fn wait_for_no_more(&self, cluster: &Cluster, ids: &BTreeSet<String>, bound: Duration) {
-        let deadline = Instant::now() + bound;
+    pub fn wait_until_restored(
+        &self,
+        cluster: &Cluster,
+        ids: &BTreeSet<String>,
+        timeout: Duration,
+    ) {
+        let deadline = Instant::now() + timeout;
         loop {
-            let now = Self::look(cluster, ids);
+            let now = Self::scan(cluster, ids);
             if now == *self {
                 return;
             }
             if Instant::now() > deadline {
                 let more: Vec<_> = now.0.difference(&self.0).collect();
                 let gone: Vec<_> = self.0.difference(&now.0).collect();
-                panic!("left behind: {more:#?}\nand gone: {gone:#?}");
+                panic!("leaked: {more:#?}\nmissing: {gone:#?}");
             }
             std::thread::sleep(Duration::from_millis(200));
         }
@@ -74,7 +79,7 @@ fn entries(folder: &Path) -> Vec<std::path::PathBuf> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// Name of a `process` sandbox's cgroups: of its folder on the node.
+/// Returns the cgroup name of a `process` sandbox, which is a hash of its directory on the node.
 fn cgroup_of(cluster: &Cluster, id: &str) -> String {
     let folder = cluster.root().join("data/towline/node/sandboxes").join(id).join("vm");
     let digest = Sha256::digest(folder.as_os_str().as_encoded_bytes());

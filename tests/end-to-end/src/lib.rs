@@ -1,8 +1,8 @@
-//! Starts real embedded clusters in folders of their own, runs `tow` in them, and finds their
-//! processes to kill. Leaves what is checked to the tests.
+//! Harness for end-to-end tests: starts real clusters in temporary directories, runs `tow` against
+//! them, and finds their processes. The assertions are in the tests.
 //!
-//! Everything a cluster starts is ended when it is dropped, by process id, and only if it belongs
-//! to that cluster's folders. Every wait has a bound and says what it waited for.
+//! Dropping a cluster kills its processes by id, and only those that belong to its directories.
+//! Every wait has a timeout and names its condition.
 
 pub mod busybox;
 pub mod cluster;
@@ -13,9 +13,9 @@ pub mod history;
 pub mod http;
 pub mod lan;
 pub mod leftovers;
-pub mod moments;
 pub mod oci;
 pub mod process;
+pub mod random;
 pub mod recorder;
 pub mod registry;
 pub mod run;
@@ -27,7 +27,7 @@ pub use cluster::Cluster;
 pub use fleet::{Fleet, On};
 pub use run::{Finished, Running};
 
-/// Prints why a test does nothing; `make test` counts these lines.
+/// Prints a skip reason and returns from the test. `make test` checks these lines against a list.
 #[macro_export]
 macro_rules! skipped {
     ($($why:tt)*) => {{

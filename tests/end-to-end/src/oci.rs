@@ -18,7 +18,8 @@ pub struct File<'a> {
     pub content: &'a [u8],
 }
 
-/// A layer's archive as it is written, not compressed; folders are made as needed by whoever reads it.
+/// A writer of an uncompressed layer archive. It omits directories, which the unpacker creates as
+/// needed.
 pub struct Layer<W: Write>(tar::Builder<W>);
 
 impl<W: Write> fmt::Debug for Layer<W> {
@@ -28,7 +29,7 @@ impl<W: Write> fmt::Debug for Layer<W> {
 }
 
 impl<W: Write> Layer<W> {
-    /// Begins one.
+    /// Starts a layer.
     pub fn new(output: W) -> Self {
         Self(tar::Builder::new(output))
     }
@@ -42,7 +43,7 @@ impl<W: Write> Layer<W> {
         self.0.append_data(&mut header, file.path, file.content)
     }
 
-    /// Ends it.
+    /// Finishes the archive and returns the writer.
     pub fn finish(self) -> io::Result<W> {
         self.0.into_inner()
     }
@@ -55,12 +56,14 @@ pub fn layer(files: &[File<'_>]) -> Vec<u8> {
     layer.finish().expect("memory")
 }
 
-/// Writes an OCI image layout of these layers and config into `folder`; gives the manifest digest.
+/// Writes an OCI image layout with these layers and config into `folder`. Returns the manifest
+/// digest.
 pub fn layout(folder: &Path, layers: &[Vec<u8>], config: &serde_json::Value) -> String {
-    documents(folder, layers.iter().map(|layer| blob(folder, layer)).collect(), config)
+    write_metadata(folder, layers.iter().map(|layer| blob(folder, layer)).collect(), config)
 }
 
-/// The same of a layer in a file, which may be larger than memory; the file becomes part of it.
+/// Like [`layout`], for one layer in a file that may exceed memory. The file is moved into the
+/// layout.
 pub fn layout_of_file(folder: &Path, layer: &Path, config: &serde_json::Value) -> String {
     let mut file = std::fs::File::open(layer).expect("a layer");
     let (mut hash, mut size, mut piece) = (Sha256::new(), 0, vec![0; 1 << 20]);
@@ -72,13 +75,17 @@ pub fn layout_of_file(folder: &Path, layer: &Path, config: &serde_json::Value) -
         hash.update(&piece[..len]);
         size += len as u64;
     }
-    let digest = name(&hash.finalize());
-    std::fs::rename(layer, place(folder, &digest)).expect("on the same file system");
-    documents(folder, vec![(digest, size)], config)
+    let digest = format_digest(&hash.finalize());
+    std::fs::rename(layer, blob_path(folder, &digest)).expect("on the same file system");
+    write_metadata(folder, vec![(digest, size)], config)
 }
 
-/// Writes all but the layers.
-fn documents(folder: &Path, descriptors: Vec<(String, u64)>, config: &serde_json::Value) -> String {
+/// Writes the config, the manifest and the index.
+fn write_metadata(
+    folder: &Path,
+    descriptors: Vec<(String, u64)>,
+    config: &serde_json::Value,
+) -> String {
     let blob = |bytes: &[u8]| blob(folder, bytes);
     let diff_ids: Vec<_> = descriptors.iter().map(|(digest, _)| digest.clone()).collect();
     let config = json!({
@@ -107,23 +114,23 @@ fn documents(folder: &Path, descriptors: Vec<(String, u64)>, config: &serde_json
 
 fn blob(folder: &Path, bytes: &[u8]) -> (String, u64) {
     let digest = digest(bytes);
-    std::fs::write(place(folder, &digest), bytes).expect("a blob");
+    std::fs::write(blob_path(folder, &digest), bytes).expect("a blob");
     (digest, bytes.len() as u64)
 }
 
-/// Where a layout has a blob.
-fn place(folder: &Path, digest: &str) -> PathBuf {
+/// Returns the path of a blob in a layout.
+fn blob_path(folder: &Path, digest: &str) -> PathBuf {
     let blobs = folder.join("blobs/sha256");
     std::fs::create_dir_all(&blobs).expect("a folder");
     blobs.join(digest.trim_start_matches("sha256:"))
 }
 
-/// As images name a blob.
+/// Returns the OCI digest of `bytes`.
 pub fn digest(bytes: &[u8]) -> String {
-    name(&Sha256::digest(bytes))
+    format_digest(&Sha256::digest(bytes))
 }
 
-fn name(hash: &[u8]) -> String {
+fn format_digest(hash: &[u8]) -> String {
     let hex = hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     format!("sha256:{hex}")
 }

@@ -1,6 +1,6 @@
-//! Finds and ends the processes of one cluster: those whose command line or environment names its
-//! folder, or that run in it. Ends nothing else. What a helper has started (`TOWLINE_HELPER`) is
-//! another user's, so it is asked for those.
+//! Finds and signals the processes of one cluster: those whose command line, environment or working
+//! directory names its directory. Processes started by a helper (`TOWLINE_HELPER`) belong to other
+//! users, so they are listed and killed through the helper.
 
 use std::path::Path;
 
@@ -8,15 +8,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use towline_node_helper::client::Helper;
 use towline_node_helper::protocol::Name;
 
-/// One process.
+/// A process of a cluster.
 #[derive(Debug, Clone)]
 pub struct Process {
-    /// Its id.
+    /// The process id.
     pub pid: i32,
-    /// Its arguments, joined by spaces.
+    /// The arguments, joined by spaces.
     pub command_line: String,
     started: Vec<u8>,
-    /// As its helper calls it.
+    /// The helper's name for the process, if the helper started it.
     name: Option<Name>,
 }
 
@@ -49,7 +49,7 @@ pub fn of(folder: &Path) -> Vec<Process> {
     found
 }
 
-/// Those that the helper runs in a folder beneath this one.
+/// Returns the helper's processes whose directory is under `folder`.
 fn of_helper(folder: &Path) -> Vec<Process> {
     let running = helper().map(|helper| helper.list().unwrap_or_default());
     let within = running.into_iter().flatten().filter(|it| Path::new(&it.dir).starts_with(folder));
@@ -71,15 +71,15 @@ fn text(command: &[u8]) -> String {
 }
 
 impl Process {
-    /// Sends a signal unless the process has gone and its id names another one.
+    /// Sends a signal, unless the process has exited or its id was reused.
     pub fn signal(&self, signal: Signal) {
         if !self.started.is_empty() && start_time(self.pid) == self.started {
-            // It may end between the check and the signal: nothing is lost then.
+            // The process may exit between the check and the signal, which is harmless.
             let _gone = Pid::from_raw(self.pid).map(|pid| kill_process(pid, signal));
         }
     }
 
-    /// kill -9.
+    /// Sends SIGKILL.
     pub fn kill(&self) {
         match (&self.name, helper()) {
             (Some(name), Some(helper)) => {
@@ -89,7 +89,7 @@ impl Process {
         }
     }
 
-    /// Whether it is still there (a zombie is not).
+    /// Returns whether the process is running. A zombie is not.
     pub fn alive(&self) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let zombie = stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z'));
@@ -97,7 +97,7 @@ impl Process {
     }
 }
 
-/// Field 22 of /proc/PID/stat; empty when there is no such process.
+/// Returns field 22 of `/proc/PID/stat`, or nothing if the process does not exist.
 fn start_time(pid: i32) -> Vec<u8> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let rest = stat.rsplit(") ").next().unwrap_or_default();

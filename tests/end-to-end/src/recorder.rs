@@ -1,5 +1,6 @@
-//! Hears which placement of a sandbox speaks, so that two of them at once are noticed: whoever speaks after a
-//! newer one ran while that did. Leaves to the nodes who may speak.
+//! Detects split brain by recording heartbeats from each placement of a sandbox. A heartbeat with
+//! an older epoch after a newer one means that both placements ran at once. Fencing is left to the
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
@@ -8,56 +9,56 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::lan::Lan;
 
-/// For `sh -c` in a sandbox: says its name ($0) and the epoch of its placement ($1), again and again, to the
-/// recorder at the address $2.
-pub const SPEAK: &str = "while :; do echo $0 $1 | nc -w 1 $2 7777; sleep 0.2; done";
-/// Where that is heard.
+/// Script for `sh -c` in a sandbox: repeatedly sends its name (`$0`) and placement epoch (`$1`) to
+/// the recorder at address `$2`.
+pub const HEARTBEAT: &str = "while :; do echo $0 $1 | nc -w 1 $2 7777; sleep 0.2; done";
+/// The recorder's port.
 const PORT: u16 = 7777;
-/// Bytes of a line: a name, and a number.
+/// Maximum length of a heartbeat line, which holds a name and a number.
 const LINE_MAX: u64 = 256;
 
-/// What was said so far.
+/// The heartbeats received so far.
 #[derive(Debug, Default)]
-struct Heard {
+struct Heartbeats {
     /// The newest epoch of each sandbox.
     newest: BTreeMap<String, u64>,
-    /// The first that spoke after a newer one.
+    /// The first heartbeat that arrived after one with a newer epoch.
     late: Option<String>,
 }
 
-impl Heard {
-    /// Takes a line. One that was cut off says nothing.
-    fn hear(&mut self, line: &str) {
-        let said = line.strip_suffix('\n').and_then(|line| line.split_once(' '));
-        let said = said.and_then(|(name, epoch)| Some((name, epoch.parse::<u64>().ok()?)));
-        let Some((name, epoch)) = said else { return };
+impl Heartbeats {
+    /// Records a line. A truncated line is ignored.
+    fn record(&mut self, line: &str) {
+        let fields = line.strip_suffix('\n').and_then(|line| line.split_once(' '));
+        let fields = fields.and_then(|(name, epoch)| Some((name, epoch.parse::<u64>().ok()?)));
+        let Some((name, epoch)) = fields else { return };
         let newest = self.newest.entry(name.to_owned()).or_default();
         if epoch < *newest {
-            self.late.get_or_insert(format!("{name} {epoch} spoke after {name} {newest}"));
+            self.late.get_or_insert(format!("{name} {epoch} arrived after {name} {newest}"));
         }
         *newest = epoch.max(*newest);
     }
 }
 
-/// Listens until the test's process ends.
+/// A heartbeat listener that runs until the test process exits.
 #[derive(Debug, Clone, Default)]
-pub struct Recorder(Arc<Mutex<Heard>>);
+pub struct Recorder(Arc<Mutex<Heartbeats>>);
 
 impl Recorder {
-    /// Begins to listen on a machine.
+    /// Starts listening on a host.
     pub fn on(lan: &Lan, machine: &str) -> Self {
         let listener = lan.on(machine, || TcpListener::bind(("0.0.0.0", PORT)));
-        let listener = listener.expect("nobody else listens there");
+        let listener = listener.expect("the port is free");
         let recorder = Self::default();
-        let hears = recorder.clone();
+        let shared = recorder.clone();
         std::thread::spawn(move || {
             for peer in listener.incoming().flatten() {
-                let hears = hears.clone();
-                // Of its own: a node that stands still holds its connections open.
+                let shared = shared.clone();
+                // One thread per connection, because a stopped node holds its connections open.
                 std::thread::spawn(move || {
                     let mut line = String::new();
                     if BufReader::new(peer.take(LINE_MAX)).read_line(&mut line).is_ok() {
-                        hears.heard().hear(&line);
+                        shared.heartbeats().record(&line);
                     }
                 });
             }
@@ -65,17 +66,17 @@ impl Recorder {
         recorder
     }
 
-    /// The newest epoch of a sandbox that was heard.
+    /// Returns the newest epoch received from a sandbox.
     pub fn newest(&self, sandbox: &str) -> Option<u64> {
-        self.heard().newest.get(sandbox).copied()
+        self.heartbeats().newest.get(sandbox).copied()
     }
 
-    /// Who spoke after a newer one of the same sandbox, if anybody did.
+    /// Describes the first heartbeat with a stale epoch, if any.
     pub fn late(&self) -> Option<String> {
-        self.heard().late.clone()
+        self.heartbeats().late.clone()
     }
 
-    fn heard(&self) -> MutexGuard<'_, Heard> {
+    fn heartbeats(&self) -> MutexGuard<'_, Heartbeats> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -85,13 +86,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_speaks_after_a_newer_one_is_noticed() {
-        let mut heard = Heard::default();
+    fn stale_epoch_is_detected() {
+        let mut heartbeats = Heartbeats::default();
         for line in ["a 1\n", "b 7\n", "a 1\n", "a 12\n", "a 1", "?\n", "b 7\n", "a 12\n"] {
-            heard.hear(line);
+            heartbeats.record(line);
         }
-        assert_eq!((heard.newest["a"], heard.newest["b"], &heard.late), (12, 7, &None));
-        heard.hear("a 1\n");
-        assert_eq!(heard.late.as_deref(), Some("a 1 spoke after a 12"));
+        assert_eq!(
+            (heartbeats.newest["a"], heartbeats.newest["b"], &heartbeats.late),
+            (12, 7, &None)
+        );
+        heartbeats.record("a 1\n");
+        assert_eq!(heartbeats.late.as_deref(), Some("a 1 arrived after a 12"));
     }
 }

@@ -1,4 +1,4 @@
-//! A real registry on loopback (Debian's docker-registry), and images put into it by skopeo.
+//! A real registry on loopback (Debian's docker-registry), accessed with skopeo.
 
 use std::fs::OpenOptions;
 use std::net::{TcpListener, TcpStream};
@@ -10,14 +10,14 @@ use crate::cluster::in_path;
 use crate::oci;
 use crate::run::{Running, wait_for};
 
-/// The one user that a registry with logins knows.
+/// Name and password of the only user of a registry with authentication.
 pub const USER: (&str, &str) = ("alice", "s3cret");
-/// The user's line of an htpasswd file; bcrypt is all that docker-registry reads.
+/// The user's htpasswd entry. docker-registry supports only bcrypt.
 const HTPASSWD: &str = "alice:$2b$04$iLT2zAvq2PBJxKNKdlCs8eQPTzryHAu6p3YHozNBSqsFLjCjH8v3O\n";
-/// Until it answers, or skopeo has copied a small image.
-const BOUND: Duration = Duration::from_secs(120);
+/// Timeout for the registry to start, or for skopeo to copy a small image.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A registry that ends when dropped; what it stores stays in its folder.
+/// A registry process that is killed on drop. Its data stays in its directory.
 #[derive(Debug)]
 pub struct Registry {
     child: Option<Child>,
@@ -27,7 +27,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Starts one with its files below `folder`. `Err` says what is missing on this machine.
+    /// Starts a registry with its files under `folder`. The error names a missing prerequisite.
     pub fn start(folder: &Path, login: bool) -> Result<Self, String> {
         for tool in ["docker-registry", "skopeo"] {
             if !in_path(tool) {
@@ -43,7 +43,7 @@ impl Registry {
         Ok(registry)
     }
 
-    /// Starts it at the same place after [`Self::stop`].
+    /// Restarts the registry on the same port after [`Self::stop`].
     pub fn start_again(&mut self) {
         let at = self.folder.display();
         let auth = match self.login {
@@ -68,10 +68,10 @@ impl Registry {
             .expect("docker-registry starts");
         self.child = Some(child);
         let address = self.address();
-        wait_for("docker-registry to listen", BOUND, || TcpStream::connect(&address).ok());
+        wait_for("docker-registry to listen", TIMEOUT, || TcpStream::connect(&address).ok());
     }
 
-    /// Kills it.
+    /// Kills the registry.
     pub fn stop(&mut self) {
         if let Some(mut child) = self.child.take() {
             drop(child.kill());
@@ -79,13 +79,13 @@ impl Registry {
         }
     }
 
-    /// `127.0.0.1:PORT`.
+    /// Returns `127.0.0.1:PORT`.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// What it was given so far, by its own log: each upload that was begun, each blob and each
-    /// manifest that it took in.
+    /// Returns the writes in the access log: each upload started, blob mounted, and blob or
+    /// manifest stored.
     pub fn taken(&self) -> Vec<String> {
         let log = std::fs::read_to_string(self.access_log()).expect("its log");
         let taken = |line: &str| {
@@ -109,7 +109,7 @@ impl Registry {
         self.folder.join("access.log")
     }
 
-    /// Copies an OCI layout into it as `NAME:latest`.
+    /// Pushes an OCI layout as `NAME:latest`.
     #[track_caller]
     pub fn push(&self, layout: &Path, name: &str) {
         let mut command = Command::new("skopeo");
@@ -119,23 +119,23 @@ impl Registry {
         }
         command.arg(format!("oci:{}", layout.display()));
         command.arg(format!("docker://{}/{name}:latest", self.address()));
-        Running::start(&mut command, None).finish(BOUND).ok();
+        Running::start(&mut command, None).finish(TIMEOUT).ok();
     }
 
-    /// The file in which it keeps a blob.
+    /// Returns the file that stores a blob.
     pub fn blob(&self, digest: &str) -> PathBuf {
         let hex = digest.strip_prefix("sha256:").expect("a digest");
         let blobs = self.folder.join("store/docker/registry/v2/blobs/sha256");
         blobs.join(&hex[..2]).join(hex).join("data")
     }
 
-    /// The layers of an image in it, as skopeo sees them.
+    /// Returns the layer digests of `NAME:latest`.
     #[track_caller]
     pub fn layers(&self, name: &str) -> Vec<String> {
         self.layers_of(name, "latest")
     }
 
-    /// The same under another tag.
+    /// Returns the layer digests of `NAME:TAG`.
     #[track_caller]
     pub fn layers_of(&self, name: &str, tag: &str) -> Vec<String> {
         let manifest = self.manifest(name, tag);
@@ -143,7 +143,7 @@ impl Registry {
         layers.iter().map(|layer| layer["digest"].as_str().expect("a digest").to_owned()).collect()
     }
 
-    /// An image's manifest as skopeo sees it.
+    /// Returns an image's manifest, fetched with skopeo.
     #[track_caller]
     pub fn manifest(&self, name: &str, tag: &str) -> serde_json::Value {
         let mut command = Command::new("skopeo");
@@ -152,11 +152,12 @@ impl Registry {
             command.arg("--creds").arg(format!("{}:{}", USER.0, USER.1));
         }
         command.arg(format!("docker://{}/{name}:{tag}", self.address()));
-        let raw = Running::start(&mut command, None).finish(BOUND).ok();
+        let raw = Running::start(&mut command, None).finish(TIMEOUT).ok();
         serde_json::from_slice(&raw.stdout).expect("a manifest")
     }
 
-    /// Copies an image out of it into a folder, by skopeo, which checks all of it; gives the digest.
+    /// Pulls an image into `folder` with skopeo, which verifies all of it. Returns the manifest
+    /// digest.
     #[track_caller]
     pub fn pull(&self, name: &str, tag: &str, folder: &Path) -> String {
         let mut command = Command::new("skopeo");
@@ -167,7 +168,7 @@ impl Registry {
         }
         command.arg(format!("docker://{}/{name}:{tag}", self.address()));
         command.arg(format!("dir:{}", folder.display()));
-        Running::start(&mut command, None).finish(BOUND).ok();
+        Running::start(&mut command, None).finish(TIMEOUT).ok();
         oci::digest(&std::fs::read(folder.join("manifest.json")).expect("a manifest"))
     }
 }

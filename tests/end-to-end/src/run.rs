@@ -1,4 +1,4 @@
-//! Runs a command within a bound, with its streams held.
+//! Runs commands with a timeout and captures their output.
 
 use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -7,21 +7,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Says how many times longer than usual everything may take, on a machine as slow as an emulated one.
+/// The variable that multiplies all timeouts, for slow hosts such as emulated ones.
 const PATIENCE: &str = "TOWLINE_TEST_PATIENCE";
 
-/// The moment at which a wait that may take so long has failed.
-fn deadline(bound: Duration) -> Instant {
+/// Returns the deadline for a timeout, scaled by [`PATIENCE`].
+fn deadline(timeout: Duration) -> Instant {
     let times = std::env::var(PATIENCE).ok().and_then(|times| times.parse().ok()).unwrap_or(1);
-    Instant::now() + bound * times
+    Instant::now() + timeout * times
 }
 
-/// How a command ended and what it wrote.
+/// The exit code and output of a command.
 #[derive(Debug, Clone)]
 pub struct Finished {
-    /// What was run, for messages.
+    /// The command line, for messages.
     pub what: String,
-    /// As a shell would show it: 128+n for a signal.
+    /// The exit code as a shell reports it: 128+n for signal n.
     pub code: i32,
     /// Standard output.
     pub stdout: Vec<u8>,
@@ -30,17 +30,22 @@ pub struct Finished {
 }
 
 impl Finished {
-    /// Standard output as text, without the last newline.
+    /// Returns standard output as text, without trailing newlines.
     pub fn out(&self) -> String {
         String::from_utf8_lossy(&self.stdout).trim_end_matches('\n').to_owned()
     }
 
-    /// Standard error as text.
+    /// Returns standard error as text.
     pub fn err(&self) -> String {
         String::from_utf8_lossy(&self.stderr).into_owned()
     }
 
-    /// Panics with both streams unless the code is this.
+    /// Returns whether `tow` failed because the named sandbox does not exist.
+    pub fn is_sandbox_not_found(&self) -> bool {
+        self.code != 0 && self.err().contains("there is no sandbox")
+    }
+
+    /// Panics with both streams unless the exit code is `code`.
     #[track_caller]
     pub fn expect(self, code: i32) -> Self {
         assert!(
@@ -54,14 +59,14 @@ impl Finished {
         self
     }
 
-    /// Panics unless it succeeded.
+    /// Panics unless the command succeeded.
     #[track_caller]
     pub fn ok(self) -> Self {
         self.expect(0)
     }
 }
 
-/// A command that goes on.
+/// A running command.
 #[derive(Debug)]
 pub struct Running {
     what: String,
@@ -71,7 +76,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts it. `stdin` is written and then closed; `None` gives an empty input.
+    /// Starts a command. `stdin` is written and then closed; `None` gives it `/dev/null`.
     #[track_caller]
     pub fn start(command: &mut Command, stdin: Option<Vec<u8>>) -> Self {
         let what = format!("{command:?}");
@@ -80,7 +85,7 @@ impl Running {
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{what}: {error}"));
         let writer = stdin.map(|bytes| {
             let mut pipe = child.stdin.take().expect("stdin is a pipe");
-            // A command may well end without reading all of it.
+            // The command may exit without reading all of its input.
             std::thread::spawn(move || drop(pipe.write_all(&bytes)))
         });
         let readers = [
@@ -90,20 +95,20 @@ impl Running {
         Self { what, child, readers, writer }
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub fn pid(&self) -> i32 {
         i32::try_from(self.child.id()).expect("a process id")
     }
 
-    /// Whether it has ended.
+    /// Returns whether the command has exited.
     pub fn ended(&mut self) -> bool {
         self.child.try_wait().expect("a child can be waited for").is_some()
     }
 
-    /// Waits for its end; kills it and panics after the bound.
+    /// Waits for the command to exit. Kills it and panics on timeout.
     #[track_caller]
-    pub fn finish(mut self, bound: Duration) -> Finished {
-        let deadline = deadline(bound);
+    pub fn finish(mut self, timeout: Duration) -> Finished {
+        let deadline = deadline(timeout);
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
                 break status;
@@ -113,7 +118,7 @@ impl Running {
                 drop(self.child.wait());
                 let texts = self.readers.map(|r| r.and_then(|r| r.join().ok()).unwrap_or_default());
                 panic!(
-                    "`{}` did not end within {bound:?}\nstdout: {}\nstderr: {}",
+                    "`{}` did not end within {timeout:?}\nstdout: {}\nstderr: {}",
                     self.what,
                     String::from_utf8_lossy(&texts[0]),
                     String::from_utf8_lossy(&texts[1])
@@ -137,27 +142,27 @@ fn all(mut pipe: impl Read) -> Vec<u8> {
     bytes
 }
 
-/// Waits until `probe` gives something; panics after the bound with what it waited for.
+/// Polls `probe` until it returns a value. Panics on timeout, naming `what`.
 #[track_caller]
-pub fn wait_for<T>(what: &str, bound: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = deadline(bound);
+pub fn wait_for<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
+    let deadline = deadline(timeout);
     loop {
         let probed_at = Instant::now();
         if let Some(found) = probe() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited {bound:?} for {what}");
+        assert!(Instant::now() < deadline, "waited {timeout:?} for {what}");
         // Many probes start a process. Resting for longer than the probe took leaves the CPU to the cluster.
         let rest = 3 * probed_at.elapsed();
         std::thread::sleep(rest.clamp(Duration::from_millis(20), Duration::from_millis(400)));
     }
 }
 
-/// Tells a test's threads to end when it is dropped: also when the test fails, which waits for them.
+/// Sets a stop flag on drop, so that a failing test does not wait forever for its scoped threads.
 #[derive(Debug)]
-pub struct Over<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

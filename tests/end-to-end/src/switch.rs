@@ -1,5 +1,5 @@
-//! An Ethernet switch in user space, whose links can be made slow, narrow and lossy: not every kernel can
-//! do that to its own (`netem`).
+//! A user-space Ethernet switch with configurable delay, bandwidth and loss, because not every
+//! kernel has `netem`.
 #![expect(unsafe_code, reason = "TUNSETIFF has no safe form")]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,49 +14,50 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::moments::Moments;
+use crate::random::Rng;
 
-/// What the device is called in each namespace.
+/// The device name in each namespace.
 pub(crate) const DEVICE: &str = "eth0";
-/// Largest frame: devices hand over no more than their MTU and an Ethernet header.
+/// Maximum frame size. Devices deliver at most their MTU plus an Ethernet header.
 const FRAME_MAX: usize = 2048;
-/// Between two looks at whether it is over.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval for checking the stop flag.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Ethernet's own, which does not count towards a link's rate.
+/// Length of the Ethernet header, which does not count towards a link's rate.
 const HEADER: usize = 14;
-/// Frames of this type are not lost: they do not travel on a far link, and Linux asks again only after a second.
+/// The EtherType of ARP. ARP frames are never dropped: they would not cross a real long-distance
+/// link, and Linux retries only after a second.
 const ARP: [u8; 2] = [8, 6];
 
-/// How the way to each machine is.
+/// Properties of the link to each host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Link {
-    /// Each frame arrives so much later.
+    /// One-way delay.
     pub delay: Duration,
-    /// So many of a thousand do not arrive.
+    /// Frames lost per thousand.
     pub lost_permille: u64,
-    /// Megabits of packets a second; 0 is no limit.
+    /// Rate limit in Mbit/s, or 0 for none.
     pub mbit: u64,
-    /// What would have to wait longer for that is dropped.
+    /// Maximum queueing delay. Frames that would wait longer are dropped.
     pub queue: Duration,
 }
 
 #[derive(Debug, Default)]
-struct Weather {
+struct Shared {
     link: Mutex<Link>,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
-/// The way to one machine.
+/// The egress queue towards one host.
 #[derive(Debug, Default)]
-struct Way {
-    under_way: VecDeque<(Instant, Vec<u8>)>,
-    /// When it has sent all that waits.
+struct Queue {
+    in_flight: VecDeque<(Instant, Vec<u8>)>,
+    /// The time at which all queued frames will have been transmitted.
     free_at: Option<Instant>,
 }
 
-impl Way {
-    /// Takes a frame, or drops it where the queue is full.
+impl Queue {
+    /// Queues a frame, or drops it if the queue is full.
     fn take(&mut self, now: Instant, link: &Link, frame: &[u8]) {
         let bits = 8 * frame.len().saturating_sub(HEADER) as u64;
         let mut at = now;
@@ -68,39 +69,39 @@ impl Way {
             at = begins + takes;
             self.free_at = Some(at);
         }
-        self.under_way.push_back((at + link.delay, frame.to_vec()));
+        self.in_flight.push_back((at + link.delay, frame.to_vec()));
     }
 }
 
-/// The switch, gone with its devices when dropped.
+/// A running switch. Dropping it removes its devices.
 #[derive(Debug)]
 pub(crate) struct Switch {
-    weather: Arc<Weather>,
-    carrier: Option<JoinHandle<()>>,
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Switch {
-    /// Makes a device in each of these namespaces (`ip netns`) and connects them all.
+    /// Creates a TAP device in each namespace (`ip netns`) and connects them.
     pub(crate) fn new(namespaces: &[&str]) -> Result<Self, String> {
         let made =
             |netns: &&str| port(netns).map_err(|error| format!("a device in {netns}: {error}"));
         let ports = namespaces.iter().map(made).collect::<Result<Vec<_>, _>>()?;
-        let weather = Arc::new(Weather::default());
-        let under = Arc::clone(&weather);
-        let carrier = Some(std::thread::spawn(move || carry(&ports, &under)));
-        Ok(Self { weather, carrier })
+        let shared = Arc::new(Shared::default());
+        let for_thread = Arc::clone(&shared);
+        let thread = Some(std::thread::spawn(move || forward_frames(&ports, &for_thread)));
+        Ok(Self { shared, thread })
     }
 
-    /// From now on all links are like this.
+    /// Applies these properties to all links.
     pub(crate) fn set(&self, link: Link) {
-        *self.weather.link.lock().unwrap_or_else(PoisonError::into_inner) = link;
+        *self.shared.link.lock().unwrap_or_else(PoisonError::into_inner) = link;
     }
 }
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        self.weather.over.store(true, Ordering::Relaxed);
-        drop(self.carrier.take().map(JoinHandle::join));
+        self.shared.stopped.store(true, Ordering::Relaxed);
+        drop(self.thread.take().map(JoinHandle::join));
     }
 }
 
@@ -108,14 +109,14 @@ fn port(netns: &str) -> io::Result<OwnedFd> {
     within(netns, device)?
 }
 
-/// Does something in a namespace: in a thread of its own, which ends there.
-pub(crate) fn within<T: Send>(netns: &str, what: impl FnOnce() -> T + Send) -> io::Result<T> {
+/// Runs a closure on a new thread in a network namespace.
+pub(crate) fn within<T: Send>(netns: &str, action: impl FnOnce() -> T + Send) -> io::Result<T> {
     let path = format!("/run/netns/{netns}");
     let done = std::thread::scope(|scope| {
         let entered = scope.spawn(|| -> io::Result<T> {
             let namespace = open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            Ok(what())
+            Ok(action())
         });
         entered.join()
     });
@@ -139,44 +140,44 @@ fn device() -> io::Result<OwnedFd> {
     if result == 0 { Ok(file) } else { Err(io::Error::last_os_error()) }
 }
 
-fn carry(ports: &[OwnedFd], weather: &Weather) {
-    let mut known: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
-    let mut ways: Vec<Way> = ports.iter().map(|_| Way::default()).collect();
-    let mut moments = Moments::default();
+fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
+    let mut mac_table: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
+    let mut queues: Vec<Queue> = ports.iter().map(|_| Queue::default()).collect();
+    let mut rng = Rng::default();
     let mut buffer = vec![0; FRAME_MAX];
-    while !weather.over.load(Ordering::Relaxed) {
+    while !shared.stopped.load(Ordering::Relaxed) {
         let now = Instant::now();
-        for (way, port) in ways.iter_mut().zip(ports) {
-            while way.under_way.front().is_some_and(|(at, _)| *at <= now) {
-                let Some((_, frame)) = way.under_way.pop_front() else { break };
-                // One that the kernel has no room for is lost, as on any link.
+        for (queue, port) in queues.iter_mut().zip(ports) {
+            while queue.in_flight.front().is_some_and(|(at, _)| *at <= now) {
+                let Some((_, frame)) = queue.in_flight.pop_front() else { break };
+                // If the kernel has no room, the frame is lost, as on a real link.
                 let _ = rustix::io::write(port, &frame);
             }
         }
-        let next = ways.iter().filter_map(|way| Some(way.under_way.front()?.0)).min();
-        let next = next.map_or(LOOK, |at| at.saturating_duration_since(now).min(LOOK));
+        let next = queues.iter().filter_map(|queue| Some(queue.in_flight.front()?.0)).min();
+        let next =
+            next.map_or(POLL_INTERVAL, |at| at.saturating_duration_since(now).min(POLL_INTERVAL));
         let wait = Timespec::try_from(next).ok();
         let mut polled: Vec<_> =
             ports.iter().map(|port| PollFd::new(port, PollFlags::IN)).collect();
         if poll(&mut polled, wait.as_ref()).is_err() {
             continue;
         }
-        let link = *weather.link.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = *shared.link.lock().unwrap_or_else(PoisonError::into_inner);
         let ready = polled.iter().enumerate().filter(|(_, port)| !port.revents().is_empty());
         for (from, _) in ready {
             while let Ok(length) = rustix::io::read(&ports[from], &mut buffer) {
                 let frame = &buffer[..length];
                 let (Some(to), Some(source)) = (frame.get(..6), frame.get(6..12)) else { break };
-                known.insert(source.to_vec(), from);
-                let targets = match known.get(to) {
+                mac_table.insert(source.to_vec(), from);
+                let targets = match mac_table.get(to) {
                     Some(port) => *port..*port + 1,
                     None => 0..ports.len(),
                 };
                 for target in targets.filter(|target| *target != from) {
-                    if frame.get(12..HEADER) == Some(&ARP)
-                        || moments.below(1000) >= link.lost_permille
+                    if frame.get(12..HEADER) == Some(&ARP) || rng.below(1000) >= link.lost_permille
                     {
-                        ways[target].take(Instant::now(), &link, frame);
+                        queues[target].take(Instant::now(), &link, frame);
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! A real terminal to drive `tow` in: one tmux server per test, on a socket of its own.
+//! A real terminal for driving `tow`: one tmux server per test, on a private socket.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,7 +13,7 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Starts a shell of this size whose environment is the command's.
+    /// Starts a shell in a window of the given size, with the variables of `environment`.
     #[track_caller]
     pub fn start(environment: &Command, folder: &Path, columns: u16, rows: u16) -> Self {
         let socket = folder.join("tmux");
@@ -49,12 +49,12 @@ impl Terminal {
         self.key("Enter");
     }
 
-    /// Types this.
+    /// Types text without pressing Enter.
     pub fn text(&self, text: &str) {
         self.tmux(&["send-keys", "-l", text]);
     }
 
-    /// Presses a key by tmux's name for it: `C-c`.
+    /// Presses a key, given by its tmux name such as `C-c`.
     pub fn key(&self, name: &str) {
         self.tmux(&["send-keys", name]);
     }
@@ -65,27 +65,27 @@ impl Terminal {
         self.tmux(&["resize-window", "-x", &columns, "-y", &rows]);
     }
 
-    /// What is on the screen.
+    /// Returns the screen's contents.
     pub fn screen(&self) -> String {
         self.tmux(&["capture-pane", "-p"])
     }
 
     /// Waits until the screen shows the text.
     #[track_caller]
-    pub fn wait(&self, text: &str, bound: Duration) {
+    pub fn wait(&self, text: &str, timeout: Duration) {
         let mut last = String::new();
         let start = std::time::Instant::now();
-        while start.elapsed() < bound {
+        while start.elapsed() < timeout {
             last = self.screen();
             if last.contains(text) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(50));
         }
-        panic!("waited {bound:?} for `{text}`; the screen shows:\n{last}");
+        panic!("waited {timeout:?} for `{text}`; the screen shows:\n{last}");
     }
 
-    /// Waits for the server to be there.
+    /// Waits for the server's socket.
     pub fn ready(&self) {
         wait_for("the tmux socket", Duration::from_secs(10), || self.socket.exists().then_some(()));
     }

@@ -1,4 +1,5 @@
-//! Two network namespaces and a wire between them: a node's, and that of whatever is on its network.
+//! Two network namespaces joined by a veth pair: one for a node, and one for the rest of its
+//! network.
 
 use std::ffi::OsStr;
 use std::net::IpAddr;
@@ -9,13 +10,13 @@ use crate::cluster::in_path;
 /// An end of the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// Where the node is.
+    /// The node's end.
     Node,
-    /// Where everything else is.
+    /// The end with all other hosts.
     Far,
 }
 
-/// Both namespaces, gone when dropped, with the servers that run in them.
+/// Both namespaces. Dropping the wire removes them and kills their servers.
 #[derive(Debug)]
 pub struct Wire {
     node: String,
@@ -27,8 +28,8 @@ impl Wire {
     /// Name of the wire's device at both ends.
     pub const DEVICE: &str = "wire";
 
-    /// Makes them with these addresses. The node has a way to each of the far ones. `Err` says what
-    /// is missing on this machine.
+    /// Creates the namespaces with these addresses, and routes from the node to each far one. The
+    /// error names a missing prerequisite.
     pub fn new(own: &[&str], far: &[&str]) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".into());
@@ -53,7 +54,7 @@ impl Wire {
                 add_address(netns, address)?;
             }
         }
-        // Those on a network of its own are reached without.
+        // Addresses on one of the node's own subnets need no route.
         let near = |address: &str| own.iter().any(|own| network(own) == network(address));
         for address in far.iter().filter(|address| !address.contains(':') && !near(address)) {
             let target = format!("{address}/32");
@@ -62,7 +63,7 @@ impl Wire {
         Ok(wire)
     }
 
-    /// Name of one end's namespace.
+    /// Returns the name of one end's namespace.
     pub fn name(&self, side: Side) -> &str {
         match side {
             Side::Node => &self.node,
@@ -70,21 +71,21 @@ impl Wire {
         }
     }
 
-    /// A command that will run at one end.
+    /// Returns a command that will run at one end.
     pub fn command(&self, side: Side, program: &str) -> Command {
         let mut command = command_in(self.name(side), program);
         command.stdin(Stdio::null());
         command
     }
 
-    /// Starts a command that ends with the wire.
+    /// Starts a server that is killed when the wire is dropped.
     #[track_caller]
     pub fn serve(&mut self, command: &mut Command) {
         self.servers.push(command.spawn().expect("a server"));
     }
 }
 
-/// The first three parts of an IPv4 address.
+/// Returns the first three octets of an IPv4 address.
 fn network(address: &str) -> Option<&str> {
     Some(address.rsplit_once('.')?.0)
 }
@@ -108,7 +109,7 @@ impl Drop for Wire {
     }
 }
 
-/// A command that will run in a network namespace (`ip netns`).
+/// Returns a command that will run in a network namespace (`ip netns`).
 pub(crate) fn command_in(netns: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{netns}")).arg("--").arg(program);

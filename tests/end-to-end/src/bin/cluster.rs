@@ -1,6 +1,6 @@
-//! `make cluster`: a cluster to play with, three members and two nodes, each on a machine of its own as far
-//! as they know. Runs until Ctrl-C and leaves nothing behind.
-#![expect(clippy::print_stdout, reason = "it says how to use what it has started")]
+//! `make cluster`: starts a playground cluster of three members and two nodes, each in its own
+//! network namespace. Runs until Ctrl-C and then cleans up.
+#![expect(clippy::print_stdout, reason = "prints usage instructions")]
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ fn main() -> ExitCode {
     let interrupt = move || {
         let _ = interrupted.send(());
     };
-    ctrlc::set_handler(interrupt).expect("nobody else handles Ctrl-C");
+    ctrlc::set_handler(interrupt).expect("no other Ctrl-C handler is set");
     println!("starting {MEMBERS:?} and {NODES:?}…");
     let fleet = match Fleet::on_lan(&MEMBERS, &NODES) {
         Ok(fleet) => fleet,
@@ -40,13 +40,13 @@ fn main() -> ExitCode {
     std::fs::write(&tow, script).expect("a script");
     std::fs::set_permissions(&tow, std::fs::Permissions::from_mode(0o755)).expect("a script");
     let (tow, lan) = (tow.display(), fleet.lan());
-    println!("\nThe cluster runs. Its laptop's tow, as an operator:\n");
+    println!("\nThe cluster is running. Use this tow, logged in as an operator:\n");
     println!("  {tow} member ls\n  {tow} node ls");
     println!("  {tow} run --new --no-sync --image debian:12 -- uname -a\n");
-    println!("To see it survive: kill -9 or kill -STOP any of its processes, or cut a way:\n");
+    println!("To test failover, kill -9 or kill -STOP any of its processes, or drop a route:\n");
     println!("  pgrep -af {}", fleet.laptop.root().display());
     println!("  ip -n {} route add blackhole {}/32\n", lan.netns("m1"), lan.address("m2"));
-    println!("Ctrl-C ends all of it.");
+    println!("Press Ctrl-C to stop the cluster.");
     let _ = wait.recv();
     ExitCode::SUCCESS
 }

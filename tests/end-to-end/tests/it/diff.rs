@@ -1,8 +1,8 @@
-//! What `tow diff` tells of a sandbox, whichever its isolation.
+//! `tow diff` under both kinds of isolation.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "helpers of tests: a panic is the failure, and what is not asked is said"
+    reason = "helpers panic to fail a test, and print skips"
 )]
 
 use std::fs;
@@ -12,7 +12,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::oci::{File, layer, layout};
 use towline_end_to_end::{Cluster, skipped};
 
-/// Changes of all kinds, in a shell of busybox.
+/// A busybox script that makes every kind of change.
 const CHANGES: &str = r"
 set -e
 echo new > /data/new; echo now > /data/changed
@@ -32,7 +32,7 @@ printf 'Package: tool\nStatus: install ok installed\nVersion: 2\nArchitecture: a
 ";
 
 #[test]
-fn what_a_sandbox_changed_is_told_whichever_its_isolation() {
+fn diff_lists_the_same_changes_for_vms_and_processes() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -72,13 +72,13 @@ fn what_a_sandbox_changed_is_told_whichever_its_isolation() {
         let shape = ["--isolation", isolation, "--memory", "1GiB", "--disk", "2GiB"];
         cluster.tow(create.into_iter().chain(shape)).finish(BOOT).ok();
         let nothing = cluster.tow(["diff", isolation]).finish(SHORT).ok().out();
-        assert_eq!(nothing, "", "a sandbox that ran nothing changed nothing");
+        assert_eq!(nothing, "", "a new sandbox has no changes");
         let change = ["exec", "-u", "root", isolation, "--", "/bin/busybox", "sh", "-c"];
         cluster.tow(change.into_iter().chain([CHANGES])).finish(SHORT).ok();
         cluster.json(["diff", "--json", isolation])
     };
-    let told = of("vm");
-    let text: Vec<String> = told.iter().map(shown).collect();
+    let changes = of("vm");
+    let text: Vec<String> = changes.iter().map(format_change).collect();
     assert_eq!(
         text,
         [
@@ -111,14 +111,14 @@ fn what_a_sandbox_changed_is_told_whichever_its_isolation() {
         println!("SKIPPED: the `process` driver needs root");
         return;
     }
-    let same: Vec<String> = of("process").iter().map(shown).collect();
+    let same: Vec<String> = of("process").iter().map(format_change).collect();
     assert_eq!(same, text);
 }
 
-/// A folder, a home and names are made in every sandbox: they are none of its changes. What lies in
-/// the local image is compared by way of the laptop.
+/// The project folder, home directory and host names that every sandbox gets are not changes. Files
+/// of the local image are compared through the client.
 #[test]
-fn a_sandbox_of_this_machine_changes_nothing_by_itself() {
+fn new_local_image_sandbox_has_no_changes() {
     let cluster = match Cluster::up() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
@@ -128,19 +128,19 @@ fn a_sandbox_of_this_machine_changes_nothing_by_itself() {
     let run = |script: &str| {
         let run = ["run", "--name", "here", "--", "sh", "-c", script];
         cluster.tow_in(&folder, run).finish(BOOT).ok();
-        cluster.json(["diff", "--json", "here"]).iter().map(shown).collect::<Vec<_>>()
+        cluster.json(["diff", "--json", "here"]).iter().map(format_change).collect::<Vec<_>>()
     };
     assert_eq!(run("cat file > copy"), [""; 0]);
     let program = "cp /usr/bin/env /var/tmp/env && cp /var/tmp/env \"$HOME/env\"";
-    let told = run(program);
+    let changes = run(program);
     let home = std::env::var("HOME").unwrap_or_default();
-    let has = |path: &str| told.iter().any(|line| line.contains(path));
-    assert!(has("added file /var/tmp/env "), "{told:?}");
-    assert!(home.is_empty() || has("/env "), "{told:?}");
-    assert!(!has("untouched"), "the project folder is no part of the image: {told:?}");
+    let has = |path: &str| changes.iter().any(|line| line.contains(path));
+    assert!(has("added file /var/tmp/env "), "{changes:?}");
+    assert!(home.is_empty() || has("/env "), "{changes:?}");
+    assert!(!has("untouched"), "the project folder is not part of the image: {changes:?}");
 }
 
-fn shown(object: &Value) -> String {
+fn format_change(object: &Value) -> String {
     if object["schema"] == "towline.package-change/1" {
         let parts = ["package", "version_before", "version"];
         let [name, before, now] = parts.map(|key| object[key].as_str().unwrap_or("none"));

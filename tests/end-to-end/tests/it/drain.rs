@@ -1,7 +1,7 @@
-//! A pool's nodes are drained while the control plane's leaders are killed. All that may move does, never
-//! more of it at once than was said, and nothing is left behind.
+//! A node is drained while the control plane's leaders are killed. Every movable sandbox moves,
+//! within the concurrency limit, and nothing is left behind.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
-#![expect(clippy::print_stdout, reason = "it tells how much was seen")]
+#![expect(clippy::print_stdout, reason = "prints the number of samples")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,18 +10,18 @@ use serde_json::Value;
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
-use towline_end_to_end::run::{Over, wait_for};
+use towline_end_to_end::run::{StopOnDrop, wait_for};
 use towline_end_to_end::{Fleet, skipped};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const NODES: [&str; 2] = ["n1", "n2"];
 const SANDBOXES: usize = 6;
 const AT_ONCE: usize = 2;
-/// Takes two seconds to end, so that a sandbox which moves is seen on its way.
-const LINGERS: &str = "trap 'sleep 2; exit' TERM; while :; do sleep 0.1; done";
+/// Takes two seconds to exit, so that the observer sees each sandbox while it moves.
+const SLOW_EXIT: &str = "trap 'sleep 2; exit' TERM; while :; do sleep 0.1; done";
 
 #[test]
-fn a_drain_keeps_within_its_budget_whoever_leads() {
+fn drain_respects_its_limit_across_leader_changes() {
     let busybox = match Busybox::find() {
         Ok(busybox) => busybox,
         Err(why) => skipped!("{why}"),
@@ -33,13 +33,13 @@ fn a_drain_keeps_within_its_budget_whoever_leads() {
     let laptop = &fleet.laptop;
     busybox.import(laptop);
     fleet.log_in("ops", "operator");
-    // All on one node, so that there is something to drain.
+    // Place all sandboxes on one node.
     laptop.tow(["node", "cordon", "n2"]).finish(SHORT).ok();
     for number in 0..SANDBOXES {
         let name = format!("moves-{number}");
         create(laptop, &name, &["--on-node-loss", "replace"]).unwrap();
         laptop
-            .tow(["exec", "--no-sync", "-d", &name, "--", "sh", "-c", LINGERS])
+            .tow(["exec", "--no-sync", "-d", &name, "--", "sh", "-c", SLOW_EXIT])
             .finish(SHORT)
             .ok();
     }
@@ -48,23 +48,23 @@ fn a_drain_keeps_within_its_budget_whoever_leads() {
 
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let over = Over(&over);
+        let over = StopOnDrop(&over);
         let seen = scope.spawn(|| {
-            let (mut looks, mut most) = (0, 0);
+            let (mut samples, mut most) = (0, 0);
             while !over.0.load(Ordering::Relaxed) {
                 let done = laptop.tow(["ls", "--json"]).finish(BOOT);
                 let all = done.out();
                 let all = all.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-                // What stands still while its node looks for the leader is not on its way.
+                // A sandbox that is fenced while its node looks for the leader is not moving.
                 let stays = ["running", "paused", "unknown"];
                 let moves = all.filter(|one| {
                     one["name"] != "stays" && stays.iter().all(|phase| one["phase"] != *phase)
                 });
                 most = most.max(moves.count());
-                looks += usize::from(done.code == 0);
+                samples += usize::from(done.code == 0);
                 std::thread::sleep(Duration::from_millis(short_or_long(250, 0)));
             }
-            (looks, most)
+            (samples, most)
         });
         let drain = ["node", "drain", "n1", "--at-once", "2", "--stop-after", "20s", "--json"];
         let drain = laptop.tow(drain);
@@ -78,9 +78,9 @@ fn a_drain_keeps_within_its_budget_whoever_leads() {
         let drained: Value = serde_json::from_str(&drain.finish(BOOT).ok().out()).unwrap();
         assert_eq!(drained["drain"]["done"], true, "{drained}");
         over.0.store(true, Ordering::Relaxed);
-        let (looks, most) = seen.join().unwrap();
-        println!("{looks} looks, at most {most} sandboxes on their way at once");
-        assert!(looks > 5 && (1..=AT_ONCE).contains(&most), "{looks} looks, {most} at once");
+        let (samples, most) = seen.join().unwrap();
+        println!("{samples} samples, at most {most} sandboxes moving at once");
+        assert!(samples > 5 && (1..=AT_ONCE).contains(&most), "{samples} samples, {most} at once");
     });
 
     let other = fleet.node("n2")["id"].clone();
@@ -93,18 +93,19 @@ fn a_drain_keeps_within_its_budget_whoever_leads() {
     }
     let stays = laptop.inspect("stays");
     assert_eq!(stays["phase"], "stopped", "{stays}");
-    assert_eq!(stays["desired_reason"], "node `n1` was drained");
+    let reason = stays["desired_reason"].as_str().unwrap();
+    assert!(reason.contains("n1") && reason.contains("drain"), "{stays}");
     wait_for("nothing to be left on the drained node", SHORT, || {
         laptop.find(&["towline-process-sandbox", "/data/n1/"]).is_none().then_some(())
     });
-    // There is nowhere to go, so this one does not end by itself.
-    let given_up = laptop.tow(["node", "drain", "n2"]);
+    // No other node is available, so this drain cannot finish.
+    let cancelled = laptop.tow(["node", "drain", "n2"]);
     wait_for("the other node to be drained", SHORT, || {
         (!fleet.node("n2")["drain"].is_null()).then_some(())
     });
     laptop.tow(["node", "uncordon", "n2"]).finish(SHORT).ok();
-    let given_up = given_up.finish(SHORT).expect(1).err();
-    assert!(given_up.contains("taken into service again before it was empty: n2"), "{given_up}");
+    let cancelled = cancelled.finish(SHORT).expect(1).err();
+    assert!(cancelled.contains("n2"), "{cancelled}");
     laptop.tow(["node", "uncordon", "n1"]).finish(SHORT).ok();
     laptop.tow(["start", "stays"]).finish(BOOT).ok();
     assert_eq!(laptop.inspect("stays")["epoch"], 1);

@@ -1,4 +1,4 @@
-//! A laptop and a cluster of several members: whoever leads may die, and nobody feels it.
+//! Leader failover in a cluster of three members is invisible to a client.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use serde_json::Value;
@@ -7,11 +7,11 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, Fleet, On, Running, skipped};
 
-/// Says a number twice a second, and ends with a code of its own.
+/// Prints a number twice a second, then exits with code 9.
 const COUNT: &str = "for n in $(seq 24); do echo $n; sleep 0.5; done; exit 9";
 
 #[test]
-fn a_leader_dies_and_the_laptop_does_not_feel_it() {
+fn leader_failover_is_invisible_to_clients() {
     let mut fleet = match Cluster::prepare().map(Cluster::without_vms) {
         Ok(laptop) => Fleet::of(laptop, &["m1", "m2", "m3"], &["n1"], On::Laptop),
         Err(why) => skipped!("{why}"),
@@ -35,7 +35,7 @@ fn a_leader_dies_and_the_laptop_does_not_feel_it() {
     let counting = run(&fleet, COUNT);
     let leader = fleet.leader();
     fleet.kill(&leader);
-    // What is new and what is known both go on through the members that are left.
+    // New and existing sandboxes both work through the remaining members.
     let create = ["create", "--quiet", "--no-sync", "--name", "other"];
     fleet.laptop.tow(create).finish(BOOT).ok();
     assert_eq!(run(&fleet, "cat made").finish(BOOT).ok().out(), "here");
@@ -45,30 +45,30 @@ fn a_leader_dies_and_the_laptop_does_not_feel_it() {
 
     fleet.start_member(&leader);
     wait_for("the killed member to catch up", SHORT, || {
-        let well = |member: &Value| member["answers"] == true && member["behind"] == 0;
-        let seen = fleet.seen();
-        (seen.len() == 3 && seen.iter().all(well)).then_some(())
+        let is_caught_up = |member: &Value| member["answers"] == true && member["behind"] == 0;
+        let seen = fleet.list_members();
+        (seen.len() == 3 && seen.iter().all(is_caught_up)).then_some(())
     });
 
-    // An operator hands the lead over and takes a member out, from anywhere.
+    // A remote operator transfers leadership and removes a member.
     fleet.log_in("ops", "operator");
     fleet.laptop.tow(["member", "transfer", &leader]).finish(SHORT).ok();
     assert_eq!(fleet.leader(), leader);
     fleet.laptop.tow(["member", "remove", &leader]).finish(SHORT).ok();
-    assert_eq!(fleet.seen().len(), 2);
+    assert_eq!(fleet.list_members().len(), 2);
     assert_ne!(fleet.leader(), leader);
     fleet.laptop.tow(["context", "use", "fleet"]).finish(SHORT).ok();
     fleet.laptop.tow(["rm", "--force", "it", "other"]).finish(BOOT).ok();
     assert!(fleet.laptop.json(["ls", "--json"]).is_empty());
 
-    // Who watched through all of it has seen each sandbox come and go.
+    // The watch saw each sandbox run and be removed, across all of the above.
     let seen = |name: &str| {
         let text = std::fs::read_to_string(&watched).unwrap();
         let all = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         all.filter(|one| one["name"] == name).collect::<Vec<_>>()
     };
     for name in ["it", "other"] {
-        wait_for(&format!("the news that {name} is gone"), SHORT, || {
+        wait_for(&format!("the removal event of {name}"), SHORT, || {
             seen(name).last().is_some_and(|one| one["removed"] == true).then_some(())
         });
         assert!(seen(name).iter().any(|one| one["phase"] == "running"), "{name}");

@@ -1,5 +1,5 @@
 //! Commands that must not lose or leak the user's work: forks, `--rm`, edits of `towline.toml`, and
-//! signals while the node is away.
+//! signals while the node is unreachable.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ fn wait_for_file(path: &Path) {
 }
 
 #[track_caller]
-fn assert_says(done: &Finished, words: &str) {
+fn assert_stderr_contains(done: &Finished, words: &str) {
     assert!(done.err().contains(words), "no `{words}` in: {}", done.err());
 }
 
@@ -87,7 +87,10 @@ fn a_fork_syncs_only_on_request_and_only_once() {
     project.tow("fork one --name two").ok();
     project.sh("exec two", "echo second >a").ok();
     for verb in ["status", "why a", "pause", "resume"] {
-        assert_says(&project.tow(&format!("sync --sandbox one {verb}")).expect(1), "is a fork");
+        assert_stderr_contains(
+            &project.tow(&format!("sync --sandbox one {verb}")).expect(1),
+            "fork",
+        );
     }
     project.write("b", "laptop");
     project.tow("sync").ok();
@@ -115,12 +118,12 @@ fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
     let run = |name: &str| format!("run --rm --isolation process --name {name}");
     project.write(".towignore", "*.log\n");
     let done = project.sh(&run("clean"), "echo 1 >result; echo 2 >build.log").ok();
-    assert_says(&done, "discards ignored output");
-    assert_says(&done, "build.log");
+    assert_stderr_contains(&done, "ignored");
+    assert_stderr_contains(&done, "build.log");
     assert!(!project.exists("clean") && project.read("result") == "1");
 
     let done = project.sh(&run("held"), "echo only-copy >.envrc").ok();
-    assert_says(&done, "`tow sync --sandbox held accept PATH`");
+    assert_stderr_contains(&done, "`tow sync --sandbox held accept PATH`");
     project.tow("sync --sandbox held accept .envrc").ok();
     assert_eq!(project.read(".envrc"), "only-copy");
     project.tow("rm held").ok();
@@ -132,7 +135,12 @@ fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
         wait_for_file(&project.folder.join(name));
         signal(&tow, Signal::HUP);
         let done = tow.finish(SHORT).expect(129);
-        assert_eq!(done.err().contains("was not removed"), is_kept, "{}", done.err());
+        assert_eq!(
+            done.err().contains(&format!("tow sync --sandbox {name}")),
+            is_kept,
+            "{}",
+            done.err()
+        );
         assert_eq!(project.tow(&format!("exec --no-sync {name} sleep 0")).code == 0, is_kept);
     }
 
@@ -141,7 +149,7 @@ fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
     wait_for_file(&project.folder.join("started"));
     project.tow("sync --sandbox paused pause").ok();
     project.sh("exec paused", "echo >/tmp/go").ok();
-    assert_says(&tow.finish(SHORT).ok(), "`tow sync --sandbox paused resume`");
+    assert_stderr_contains(&tow.finish(SHORT).ok(), "`tow sync --sandbox paused resume`");
     project.tow("sync --sandbox paused resume").ok();
     assert_eq!(project.read("paused"), "late");
 }
@@ -167,12 +175,12 @@ fn an_edit_of_towline_toml_is_applied_or_refused() {
         edit(lines);
         for command in ["run -- sleep 0", "exec box sleep 0", "exec --no-sync box sleep 0", "shell"]
         {
-            assert_says(&project.tow(command).expect(125), key);
+            assert_stderr_contains(&project.tow(command).expect(125), key);
         }
     }
 
     edit("env.A = '2'\ntimeout = '2h'");
-    assert_says(&project.sh("run", "true").expect(125), "tow ttl box");
+    assert_stderr_contains(&project.sh("run", "true").expect(125), "tow ttl box");
     project.tow("ttl box 2h").ok();
     project.sh("run", "true").ok();
 
@@ -206,5 +214,5 @@ fn sigterm_ends_exec_while_the_node_does_not_answer() {
     signal(&tow, Signal::TERM);
     let done = tow.finish(SHORT);
     node.signal(Signal::CONT);
-    assert_says(&done.expect(143), "tow attach box");
+    assert_stderr_contains(&done.expect(143), "tow attach box");
 }

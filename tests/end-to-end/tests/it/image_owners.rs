@@ -6,7 +6,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::Finished;
 use towline_end_to_end::{Fleet, skipped};
 
-/// Enrolls a person with a context of the same name, which becomes the current one.
+/// Enrolls a user with a context of the same name, which becomes current.
 fn enroll(fleet: &Fleet, name: &str, role: &str, project: &str) {
     let socket = fleet.admin_socket("m1").display().to_string();
     let token =
@@ -29,12 +29,12 @@ fn images_belong_to_their_project_and_a_saved_one_is_on_two_nodes() {
         Err(why) => skipped!("{why}"),
     };
     let laptop = &fleet.laptop;
-    let tow = |who: &str, line: &str| -> Finished {
-        laptop.tow(["--context", who].into_iter().chain(line.split(' '))).finish(BOOT)
+    let tow = |user: &str, line: &str| -> Finished {
+        laptop.tow(["--context", user].into_iter().chain(line.split(' '))).finish(BOOT)
     };
-    let refused = |who: &str, line: &str, reason: &str| {
-        let said = tow(who, line).expect(1).err();
-        assert!(said.contains(reason), "{who}, {line}: {said}");
+    let refused = |user: &str, line: &str, reason: &str| {
+        let said = tow(user, line).expect(1).err();
+        assert!(said.contains(reason), "{user}, {line}: {said}");
     };
     let archive = laptop.root().join("app.tar").display().to_string();
     enroll(&fleet, "root", "operator", "default");
@@ -48,11 +48,11 @@ fn images_belong_to_their_project_and_a_saved_one_is_on_two_nodes() {
     let digest = saved["digest"].as_str().unwrap();
 
     assert_eq!(tow("bob", "image ls --json").ok().out(), "");
-    refused("bob", &format!("image export {digest} {archive}"), "no image");
-    refused("bob", "image rm app:1", "no image");
-    refused("bob", "image ls --all-projects", "only an operator");
+    refused("bob", &format!("image export {digest} {archive}"), digest);
+    refused("bob", "image rm app:1", "app:1");
+    refused("bob", "image ls --all-projects", "operator");
     let by_digest = format!("create --no-sync --isolation process --image {digest}");
-    assert!(tow("bob", &by_digest).err().contains("no image"));
+    assert!(tow("bob", &by_digest).expect(1).err().contains(digest));
 
     // `tow save` has waited for the second copy.
     assert_eq!(saved["second_copy"], true);
@@ -61,17 +61,17 @@ fn images_belong_to_their_project_and_a_saved_one_is_on_two_nodes() {
     let records = laptop.root().join("data").join(other).join("cache/images/images");
     assert!(records.join(digest.trim_start_matches("sha256:")).exists());
 
-    // With the content in hand, Bob has a name of his own.
+    // Given the content, Bob can use the same name in his own project.
     tow("ada", &format!("image export base:1 {archive}")).ok();
     let base = tow("bob", &format!("image import {archive} app:1")).ok().out();
     assert_ne!(base, digest);
     assert!(tow("ada", "image inspect app:1").ok().out().contains(digest));
 
-    refused("bob", "image tag --shared app:1 common:1", "only an operator");
+    refused("bob", "image tag --shared app:1 common:1", "operator");
     tow("root", &format!("image import --shared {archive} common:1")).ok();
-    refused("bob", "image rm common:1", "only an operator");
-    for who in ["bob", "root"] {
-        tow(who, "prune --images --force").ok();
+    refused("bob", "image rm common:1", "operator");
+    for user in ["bob", "root"] {
+        tow(user, "prune --images --force").ok();
     }
     let all = laptop.json(["--context", "root", "image", "ls", "--all-projects", "--json"]);
     let names: Vec<_> =

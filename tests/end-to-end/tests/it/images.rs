@@ -1,4 +1,5 @@
-//! Images of an OCI layout: what their config says is done, and hostile ones are refused by name.
+//! Images imported from an OCI layout: their config is applied, and malformed ones are refused with
+//! the cause.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::fs;
@@ -10,7 +11,7 @@ use towline_end_to_end::oci::{File, layer, layout};
 use towline_end_to_end::{Cluster, skipped};
 
 #[test]
-fn an_imported_image_is_what_its_config_says() {
+fn imported_image_applies_its_config() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -50,14 +51,14 @@ fn an_imported_image_is_what_its_config_says() {
     let shown =
         cluster.tow(["run", "--rm", "--no-sync", "--image", "app:1"]).finish(BOOT).ok().out();
     assert_eq!(shown, "hello\n/srv\napp\n/opaque:\nover\n\n/srv:\nkept");
-    hostile(&cluster);
+    check_malformed_layouts(&cluster);
 }
 
 fn import(cluster: &Cluster, path: &Path, name: &str) -> towline_end_to_end::Finished {
     cluster.tow(["image", "import", path.to_str().unwrap(), name]).finish(SHORT)
 }
 
-fn hostile(cluster: &Cluster) {
+fn check_malformed_layouts(cluster: &Cluster) {
     let escaping = {
         let mut header = tar::Header::new_ustar();
         header.set_size(4);

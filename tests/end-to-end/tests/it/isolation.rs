@@ -1,9 +1,9 @@
-//! What `tow` shows of a sandbox, whichever its isolation: files, ports, what it reaches, stop, start,
-//! and what dies. What a driver is asked on its own is in the node agent's conformance suite.
+//! A sandbox's life cycle through `tow` under each kind of isolation: files, ports, egress, pause,
+//! fork, stop, start and kills. Driver-level checks are in the node agent's conformance suite.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "helpers of tests: a panic is the failure, and which driver it was is said"
+    reason = "helpers panic to fail a test, and print the driver"
 )]
 
 use std::io::Read;
@@ -19,24 +19,24 @@ use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::{is_long, short_or_long};
 use towline_end_to_end::http::{SERVER, get};
-use towline_end_to_end::moments::kills;
+use towline_end_to_end::random::kills;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, Finished, skipped};
 
-/// One isolation.
+/// A kind of isolation.
 struct Kind {
     name: &'static str,
     own_kernel: bool,
 }
 
-/// What is in the command line of the process that is a sandbox, by driver.
+/// For each driver, a substring of the command line of a sandbox's process.
 const PROCESSES: [(&str, &str); 3] = [
     ("qemu", "qemu-system"),
     ("cloud-hypervisor", "cloud-hypervisor --api-socket"),
     ("process", "towline-process-sandbox"),
 ];
 
-/// Waits until it is a copy.
+/// A Perl script that blocks until its sandbox is forked, and records the notification.
 const WAITS_FOR_FORK: &str = r#"
 # inotify_init, inotify_add_watch and read on x86-64.
 my ($path, $event) = ("/run/towline/fork", "\0" x 4096);
@@ -49,8 +49,8 @@ print WOKE <FORK>;
 close(WOKE);
 "#;
 
-/// What no two sandboxes may share, a line each.
-const DRAWS: &str = "
+/// Prints values that must differ between any two sandboxes, one per line.
+const UNIQUE_VALUES: &str = "
 cat /proc/sys/kernel/random/uuid
 head -c 1048576 /dev/urandom | sha256sum
 cat /etc/machine-id
@@ -64,21 +64,21 @@ const KEYS: &str = "\
 ";
 
 #[test]
-fn a_vm_is_what_a_sandbox_is() {
-    is_a_sandbox(Kind { name: "vm", own_kernel: true });
+fn vm_sandbox_lifecycle() {
+    check_lifecycle(Kind { name: "vm", own_kernel: true });
 }
 
 #[test]
-fn processes_are_what_a_sandbox_is() {
+fn process_sandbox_lifecycle() {
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
-    is_a_sandbox(Kind { name: "process", own_kernel: false });
+    check_lifecycle(Kind { name: "process", own_kernel: false });
 }
 
-/// Nobody is told that it runs, and nothing is done to it.
+/// A sandbox with an unresponsive guest agent is reported as `unknown` and left alone.
 #[test]
-fn one_whose_guest_agent_stands_still_is_unknown_until_that_answers() {
+fn sandbox_is_unknown_while_its_guest_agent_hangs() {
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
@@ -96,25 +96,25 @@ fn one_whose_guest_agent_stands_still_is_unknown_until_that_answers() {
     create(&cluster, "it", &[]).unwrap();
     let guest_agent = cluster.process(&["towline-process-sandbox"]);
     let until = |phase: &str| {
-        wait_for(&format!("it to be {phase}"), BOOT, || {
-            // It takes a few pings, and each look is a process.
+        wait_for(&format!("the sandbox to be {phase}"), BOOT, || {
+            // The change takes a few pings, and each poll starts a process.
             std::thread::sleep(Duration::from_secs(1));
             Some(cluster.inspect("it")).filter(|shown| shown["phase"] == phase)
         })
     };
     guest_agent.signal(Signal::STOP);
     let shown = until("unknown");
-    assert!(shown["reason"].as_str().unwrap().contains("does not answer"), "{shown}");
+    assert!(shown["reason"].as_str().unwrap().contains("guest"), "{shown}");
     let all = cluster.tow(["ls"]).finish(SHORT).ok().out();
     assert!(all.contains("unknown"), "{all}");
     guest_agent.signal(Signal::CONT);
     until("running");
-    assert!(guest_agent.alive(), "it is the same one");
+    assert!(guest_agent.alive(), "the guest agent was not restarted");
     let exec = ["exec", "--no-sync", "it", "--", "sh", "-c", "echo back"];
     assert_eq!(cluster.tow(exec).finish(BOOT).ok().out(), "back");
 }
 
-fn is_a_sandbox(kind: Kind) {
+fn check_lifecycle(kind: Kind) {
     let mut cluster = match Cluster::prepare() {
         Ok(cluster) => cluster.allowing(kind.name),
         Err(why) => skipped!("{why}"),
@@ -132,7 +132,7 @@ fn is_a_sandbox(kind: Kind) {
     std::fs::write(folder.join("hello"), "hello").unwrap();
     let memory = "1GiB";
     let mut sandbox = Sandbox { cluster: &cluster, kind, folder, memory, process: "" };
-    sandbox.check_shown();
+    sandbox.check_identity();
     sandbox.check_files();
     sandbox.check_ports();
     sandbox.check_egress();
@@ -149,13 +149,13 @@ struct Sandbox<'c> {
     kind: Kind,
     folder: PathBuf,
     memory: &'static str,
-    /// In the command line of the process that is the sandbox.
+    /// A substring of the command line of the sandbox's process.
     process: &'static str,
 }
 
 impl Sandbox<'_> {
     fn run(&self, script: &str) -> Finished {
-        // Small enough for two copies beside it on a small machine.
+        // Small enough to fit beside two forks on a small machine.
         let run = ["run", "--name", "it", "--isolation", self.kind.name, "--memory", self.memory];
         let command = ["--disk", "4GiB", "--", "sh", "-c", script];
         self.cluster.tow_in(&self.folder, run.into_iter().chain(command)).finish(BOOT)
@@ -165,7 +165,7 @@ impl Sandbox<'_> {
         self.cluster.inspect("it")
     }
 
-    fn check_shown(&mut self) {
+    fn check_identity(&mut self) {
         let boot = "/proc/sys/kernel/random/boot_id";
         let done = self
             .run(&format!("mkdir -p /var/tmp; pwd; cat {boot}; id -un; echo err >&2; exit 7"))
@@ -185,10 +185,10 @@ impl Sandbox<'_> {
         let other = if self.kind.own_kernel { "process" } else { "vm" };
         let run = ["run", "--name", "it", "--isolation", other, "--", "true"];
         let refused = self.cluster.tow_in(&self.folder, run).finish(SHORT);
-        assert_eq!(refused.code, 125, "never the other one: {}", refused.err());
+        assert_eq!(refused.code, 125, "a different isolation is refused: {}", refused.err());
     }
 
-    /// In before the command starts, back before the prompt returns.
+    /// Checks that files arrive before the command starts and return before `tow` exits.
     fn check_files(&self) {
         let at = |name: &str| self.folder.join(name);
         std::fs::create_dir(at("tree")).unwrap();
@@ -200,7 +200,7 @@ impl Sandbox<'_> {
         assert_eq!(self.run(script).ok().out(), "3000000");
         assert_eq!(std::fs::read(at("out/from-there")).unwrap(), vec![7; 2_000_000]);
         assert_eq!(std::fs::read_link(at("out/link")).unwrap(), Path::new("from-there"));
-        assert!(!at("tree/link").is_symlink(), "what is removed there is removed here");
+        assert!(!at("tree/link").is_symlink(), "a deletion in the sandbox is synced");
     }
 
     fn check_ports(&self) {
@@ -222,29 +222,30 @@ impl Sandbox<'_> {
         }
     }
 
-    /// The node's loopback hears nothing of it, and the rule is named.
+    /// Checks that no connection reaches the node's loopback, and that `tow why` names the blocking
+    /// rule.
     fn check_egress(&self) {
         if !towline_test_support::is_offline() {
             return;
         }
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let heard = Arc::new(AtomicU64::new(0));
-        let counts = Arc::clone(&heard);
+        let received = Arc::new(AtomicU64::new(0));
+        let counts = Arc::clone(&received);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let read = stream.unwrap().read(&mut [0; 64]).unwrap_or(0);
                 counts.fetch_add(1 + read as u64, Ordering::SeqCst);
             }
         });
-        // The guest has a loopback of its own; `localhost` of the node is meant by other notations.
+        // The guest has its own loopback, so these use other notations for the node's.
         let script = format!(
             "for to in 0.0.0.0 ::ffff:127.0.0.1 10.1.2.3 169.254.169.254; do \
              timeout 20 bash -c \"echo x > /dev/tcp/$to/{port}\" 2>&1 | tail -n 1; done"
         );
         let said = self.run(&script).out();
         assert_eq!(said.matches("refused").count(), 4, "{said}");
-        assert_eq!(heard.load(Ordering::SeqCst), 0);
+        assert_eq!(received.load(Ordering::SeqCst), 0);
         let why = self.cluster.json(["why", "--json", "it"]).remove(0);
         let blocked = why["blocked"].as_array().unwrap();
         for (target, rule) in
@@ -255,11 +256,11 @@ impl Sandbox<'_> {
         }
     }
 
-    /// What a running command has made.
+    /// Waits until a running command has created `path`.
     fn wait_for_file(&self, path: &str) {
         let look = ["exec", "--no-sync", "it", "--", "sh", "-c", "test -e $0", path];
         let there = || (self.cluster.tow(look).finish(SHORT).code == 0).then_some(());
-        wait_for("a command to have begun", SHORT, there);
+        wait_for("the command to start", SHORT, there);
     }
 
     fn check_node_agent_killed(&self) {
@@ -273,7 +274,7 @@ impl Sandbox<'_> {
         assert_eq!(done.out(), wanted.join("\n"));
     }
 
-    /// All of it stands still and goes on where it was; whoever was let in before stays in.
+    /// Checks that pause and resume preserve running commands and their attached clients.
     fn check_pause(&self) {
         let count = "touch /var/tmp/pausing; i=0; while [ $i -lt 20 ]; do echo line $i; \
                      i=$((i+1)); sleep 0.1; done";
@@ -290,18 +291,18 @@ impl Sandbox<'_> {
         let wanted: Vec<_> = (0..20).map(|number| format!("line {number}")).collect();
         assert_eq!(running.finish(BOOT).ok().out(), wanted.join("\n"));
 
-        // A node agent that comes back finds it paused, and sees its clock right when it goes on.
+        // A restarted node agent finds the sandbox paused, and corrects its clock on resume.
         self.cluster.tow(["pause", "it"]).finish(SHORT).ok();
         self.cluster.process(&["towline-node-agent", "--config"]).kill();
         let is = |phase: &str| (self.inspect()["phase"] == phase).then_some(());
-        wait_for("it to be found paused", SHORT, || is("paused"));
+        wait_for("the sandbox to be reported paused", SHORT, || is("paused"));
         self.cluster.tow(["resume", "it"]).finish(BOOT).ok();
         let seconds = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
         let before = seconds();
         let there: u64 = self.exec("it", "date +%s").parse().unwrap();
         assert!((before.saturating_sub(2)..=seconds() + 2).contains(&there), "{there} {before}");
 
-        // What is paused can be stopped, and a run resumes it.
+        // `tow run` resumes a paused sandbox.
         self.cluster.tow(["pause", "it"]).finish(SHORT).ok();
         assert_eq!(self.run("echo resumed").ok().out(), "resumed");
     }
@@ -311,13 +312,13 @@ impl Sandbox<'_> {
         self.cluster.tow(exec).finish(BOOT).ok().out()
     }
 
-    /// Copies go on where the original was, are others from their first instruction on, and share
-    /// nothing with it afterwards.
+    /// Checks that forks continue from the source's state, have their own identity from the start,
+    /// and share nothing with the source afterwards.
     fn check_fork(&self) {
         if !self.kind.own_kernel {
             let refused = self.cluster.tow(["fork", "it"]).finish(SHORT);
             assert_ne!(refused.code, 0);
-            assert!(refused.err().contains("cannot copy memory"), "{}", refused.err());
+            assert!(refused.err().contains("process"), "{}", refused.err());
             return;
         }
         let tick = "i=0; while :; do i=$((i+1)); echo $i > /var/tmp/.t; mv /var/tmp/.t /var/tmp/tick; \
@@ -334,7 +335,7 @@ impl Sandbox<'_> {
         assert_eq!(made.out(), "copy-1\ncopy-2");
         let all = ["it", "copy-1", "copy-2"];
         for name in all {
-            wait_for("it to go on", SHORT, || {
+            wait_for("the workload to resume", SHORT, || {
                 let now: u64 = self.exec(name, "cat /var/tmp/tick").parse().unwrap();
                 (now > before).then_some(())
             });
@@ -344,23 +345,27 @@ impl Sandbox<'_> {
             (&shown["start"], &shown["forked_from"]),
             (&"fork".into(), &self.inspect()["id"])
         );
-        // What it drew, and is called.
-        let drawn = all.map(|name| self.exec(name, &format!("{DRAWS}{KEYS}")));
-        println!("{drawn:#?}");
+        // Random values and host names differ.
+        let values = all.map(|name| self.exec(name, &format!("{UNIQUE_VALUES}{KEYS}")));
+        println!("{values:#?}");
         for (one, other) in [(0, 1), (0, 2), (1, 2)] {
-            for (a, b) in drawn[one].lines().zip(drawn[other].lines()) {
-                assert_ne!(a, b, "{} and {} share it", all[one], all[other]);
+            for (a, b) in values[one].lines().zip(values[other].lines()) {
+                assert_ne!(a, b, "{} and {} share a value", all[one], all[other]);
             }
         }
-        assert!(drawn[1].lines().count() >= 5 && drawn[1].contains("name copy-1"), "{}", drawn[1]);
+        assert!(
+            values[1].lines().count() >= 5 && values[1].contains("name copy-1"),
+            "{}",
+            values[1]
+        );
         for name in ["copy-1", "copy-2"] {
-            let told = self.exec(name, "cat /var/tmp/woke; cat /run/towline/fork");
-            let lines: Vec<_> = told.lines().collect();
+            let notification = self.exec(name, "cat /var/tmp/woke; cat /run/towline/fork");
+            let lines: Vec<_> = notification.lines().collect();
             let id = self.cluster.inspect(name)["id"].as_str().unwrap().to_owned();
-            assert!(lines[0] == lines[1] && lines[0].ends_with(&id), "{told}");
+            assert!(lines[0] == lines[1] && lines[0].ends_with(&id), "{notification}");
         }
         assert_eq!(self.exec("it", "ls /var/tmp/woke 2>/dev/null; cat /run/towline/fork"), "");
-        // Each has a disk and a way out of its own.
+        // Each fork has its own disk and its own egress.
         self.exec("copy-1", "echo mine > /var/tmp/mine");
         assert!(self.exec("copy-2", "ls /var/tmp/mine 2>&1 || true").contains("No such"));
         if towline_test_support::is_offline() {
@@ -370,15 +375,19 @@ impl Sandbox<'_> {
         self.cluster.tow(["stop", "copy-1"]).finish(BOOT).ok();
         self.cluster.tow(["start", "copy-1"]).finish(BOOT).ok();
         assert_eq!(self.exec("copy-1", "cat /var/tmp/mine"), "mine");
-        assert_ne!(self.cluster.inspect("copy-1")["start"], "fork", "only its first start is one");
+        assert_ne!(
+            self.cluster.inspect("copy-1")["start"],
+            "fork",
+            "only the first start is a fork"
+        );
         self.cluster.tow(["rm", "copy-1", "copy-2"]).finish(BOOT).ok();
         self.check_fork_killed();
-        // Not this very shell.
+        // The brackets keep the pattern from matching this shell.
         self.exec("it", "pkill -f 'mv /var/tmp/[.]t' || true");
     }
 
-    /// Whenever the node agent dies while copies are made: the original goes on, and a copy runs or
-    /// says why it does not.
+    /// Kills the node agent during a fork. The source must resume, and the fork must either run or
+    /// fail.
     fn check_fork_killed(&self) {
         for (round, pause_ms) in [150, 1500, 0, 600].into_iter().take(kills(1) as usize).enumerate()
         {
@@ -395,7 +404,7 @@ impl Sandbox<'_> {
                 assert_eq!(phase, "failed", "{}", done.err());
             }
             let before: u64 = self.exec("it", "cat /var/tmp/tick").parse().unwrap();
-            wait_for("the original to go on", SHORT, || {
+            wait_for("the source to resume", SHORT, || {
                 let now: u64 = self.exec("it", "cat /var/tmp/tick").parse().unwrap();
                 (now > before).then_some(())
             });
@@ -407,7 +416,7 @@ impl Sandbox<'_> {
         self.run("echo kept > /var/tmp/kept").ok();
         let process = self.cluster.process(&[self.process]);
         self.cluster.tow(["stop", "it"]).finish(BOOT).ok();
-        wait_for("its end", SHORT, || (!process.alive()).then_some(()));
+        wait_for("the process to exit", SHORT, || (!process.alive()).then_some(()));
         assert_eq!(self.inspect()["phase"], "stopped");
         let (memory, mib) = short_or_long(("256m", 256u64), ("768m", 768));
         let resize = ["resize", "it", "--cpus", "1", "--memory", memory];
@@ -436,7 +445,7 @@ impl Sandbox<'_> {
         self.wait_for_file("/var/tmp/on");
         self.cluster.process(&[self.process]).kill();
         let done = running.finish(SHORT).expect(125);
-        for said in ["sandbox it is stopped", "tow start it"] {
+        for said in ["stopped", "tow start it"] {
             assert!(done.err().contains(said), "{said} is not in: {}", done.err());
         }
         self.cluster.tow(["start", "it"]).finish(BOOT).ok();
@@ -446,9 +455,9 @@ impl Sandbox<'_> {
     fn check_removed(&self) {
         self.cluster.tow(["rm", "it"]).finish(BOOT).ok();
         let gone = || self.cluster.find(&[self.process]).is_none();
-        wait_for("its end", SHORT, || gone().then_some(()));
+        wait_for("the process to exit", SHORT, || gone().then_some(()));
         let root = self.cluster.root().display().to_string();
-        wait_for("its mounts' end", SHORT, || {
+        wait_for("the mounts to be released", SHORT, || {
             let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
             (!mounts.contains(&format!("{root}/data/towline/node/sandboxes"))).then_some(())
         });

@@ -1,5 +1,5 @@
-//! A link that goes away and comes back, under what a person does all day: a full-screen editor, and a
-//! repository that both sides work on.
+//! Link outages during everyday work: a full-screen editor, and a git repository that both sides
+//! modify.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "helpers of tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT, in_path};
-use towline_end_to_end::moments::Moments;
+use towline_end_to_end::random::Rng;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::terminal::Terminal;
 use towline_end_to_end::{Cluster, Finished, Fleet, skipped};
@@ -17,11 +17,11 @@ use towline_end_to_end::{Cluster, Finished, Fleet, skipped};
 const NODE: &str = "n1";
 const VIM: &str = "/usr/bin/vim.tiny";
 const GIT: &str = "/usr/bin/git";
-/// Longer than a packet is tried again at once, shorter than anybody gives up.
-const AWAY: Duration = Duration::from_secs(8);
+/// An outage longer than fast retransmission covers, and shorter than any timeout.
+const OUTAGE: Duration = Duration::from_secs(8);
 const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512m", "--disk", "2g"];
 
-/// A laptop and a node on a network, and an image with these files of this machine.
+/// Starts a client and a node on a LAN, and imports an image with these host files.
 fn fleet(image: &str, files: &[&str]) -> Result<Fleet, String> {
     fleet_with(image, files, &[])
 }
@@ -34,7 +34,7 @@ fn fleet_with(
 ) -> Result<Fleet, String> {
     let busybox = Busybox::find()?;
     if let Some(missing) = files.iter().find(|path| !Path::new(path).exists()) {
-        return Err(format!("{missing} is not here: make test installs it"));
+        return Err(format!("{missing} is missing: make test installs it"));
     }
     let mut fleet = Fleet::on_lan(&["m1"], &[NODE])?;
     for (name, value) in variables {
@@ -55,7 +55,7 @@ fn heal(fleet: &Fleet) {
 }
 
 #[test]
-fn a_command_and_its_folder_come_back_without_the_control_plane() {
+fn exec_and_sync_reconnect_without_the_control_plane() {
     // `make soak` uses the default of 30 seconds.
     let timeout = std::env::var("TOWLINE_LINK_TIMEOUT").unwrap_or("4".into());
     let fleet = match fleet_with("base:1", &[], &[("TOWLINE_LINK_TIMEOUT", &timeout)]) {
@@ -68,7 +68,7 @@ fn a_command_and_its_folder_come_back_without_the_control_plane() {
         .tow_in(&folder, run.iter().chain(&SHAPE).chain(&["--", "sh", "-c", ":"]))
         .finish(BOOT)
         .ok();
-    // By its name only, which the control plane knows.
+    // Address the sandbox by name, which only the control plane can resolve.
     let script = "echo > begun; until cat edited 2> /dev/null; do sleep 1; done";
     let at = folder.display().to_string();
     let waiting = laptop.tow(["exec", "--no-sync", "-w", &at, "it", "--", "sh", "-c", script]);
@@ -83,7 +83,7 @@ fn a_command_and_its_folder_come_back_without_the_control_plane() {
 }
 
 #[test]
-fn a_node_is_sent_a_persons_files_once() {
+fn chunks_are_uploaded_once_per_user() {
     const SIZE: u64 = 8 << 20;
     let fleet = match fleet("base:1", &[]) {
         Ok(fleet) => fleet,
@@ -106,11 +106,11 @@ fn a_node_is_sent_a_persons_files_once() {
     fleet.empty_chunk_store(NODE);
     assert!(new_sandbox() > SIZE);
     fleet.log_in_with("another", "user", &["--user", "bob"]);
-    assert!(new_sandbox() > SIZE, "nobody learns what others have sent");
+    assert!(new_sandbox() > SIZE, "chunks are not shared between users");
 }
 
 #[test]
-fn an_editor_in_a_sandbox_looks_and_works_as_one_here_though_the_link_goes_away() {
+fn remote_editor_matches_a_local_one_across_an_outage() {
     if !in_path("tmux") {
         skipped!("tmux is not installed: make test installs it");
     }
@@ -120,12 +120,12 @@ fn an_editor_in_a_sandbox_looks_and_works_as_one_here_though_the_link_goes_away(
         Err(why) => skipped!("{why}"),
     };
     let laptop = &fleet.laptop;
-    let [folder, here] = ["there", "here"].map(|name| laptop.folder(name));
+    let [folder, local] = ["there", "here"].map(|name| laptop.folder(name));
     let create = ["create", "--quiet", "--no-sync", "--isolation", "process", "--image", "vim:1"];
     laptop.tow(create.iter().chain(&SHAPE).chain(&["--name", "vim"])).finish(BOOT).ok();
 
     let environment = laptop.tow_command(&folder, ["x"]);
-    let [ours, plain] = [&folder, &here].map(|at| Terminal::start(&environment, at, 90, 24));
+    let [ours, plain] = [&folder, &local].map(|at| Terminal::start(&environment, at, 90, 24));
     let vim = format!("{VIM} -u NONE -N --cmd 'set encoding=utf-8' note");
     let netns = fleet.lan().netns("laptop");
     let tow = laptop.bin().join("tow").display().to_string();
@@ -141,7 +141,7 @@ fn an_editor_in_a_sandbox_looks_and_works_as_one_here_though_the_link_goes_away(
         let end = std::time::Instant::now() + BOOT;
         while alike().is_none() {
             let (ours, plain) = shown();
-            assert!(std::time::Instant::now() < end, "{what}:\n{ours}\n--- and here\n{plain}");
+            assert!(std::time::Instant::now() < end, "{what}:\n{ours}\n--- local editor\n{plain}");
             std::thread::sleep(Duration::from_millis(50));
         }
     };
@@ -160,8 +160,8 @@ fn an_editor_in_a_sandbox_looks_and_works_as_one_here_though_the_link_goes_away(
     both("yyp3p", "k");
     both("Atyped while nobody was there", "Enter");
     both("and so was this", "Escape");
-    std::thread::sleep(AWAY);
-    assert!(!ours.screen().contains("typed while"), "the link was away");
+    std::thread::sleep(OUTAGE);
+    assert!(!ours.screen().contains("typed while"), "the link was down");
     heal(&fleet);
     same("and so was this");
     both(":set number", "Enter");
@@ -176,46 +176,46 @@ fn an_editor_in_a_sandbox_looks_and_works_as_one_here_though_the_link_goes_away(
     both(":q!", "Enter");
     let noted =
         laptop.tow(["exec", "--no-sync", "vim", "--", "cat", "/tmp/note"]).finish(BOOT).ok();
-    assert_eq!(noted.stdout, std::fs::read(here.join("note")).unwrap());
+    assert_eq!(noted.stdout, std::fs::read(local.join("note")).unwrap());
 }
 
-/// This project's own, or the one that `TOWLINE_TEST_REPOSITORY` names.
+/// Returns this project's repository, or the one that `TOWLINE_TEST_REPOSITORY` names.
 fn source() -> Result<PathBuf, String> {
     let own = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let path = std::env::var_os("TOWLINE_TEST_REPOSITORY").map_or_else(own, PathBuf::from);
     let is_one = Command::new("git").arg("-C").arg(&path).args(["rev-parse", "HEAD~20"]).output();
     match is_one {
         Ok(output) if output.status.success() => Ok(path),
-        _ => Err(format!("`{}` is no repository with a history", path.display())),
+        _ => Err(format!("`{}` is not a repository with enough history", path.display())),
     }
 }
 
-/// Steps of [`a_repository_stays_whole_whoever_works_on_it`].
+/// Returns the number of random git operations.
 fn steps() -> u32 {
     let asked = std::env::var("TOWLINE_REPOSITORY_STEPS").ok();
     asked.and_then(|text| text.parse().ok()).unwrap_or(8)
 }
 
-/// A repository that is here and in a sandbox.
+/// A repository that is synced between the client and a sandbox.
 struct Repository<'a> {
     laptop: &'a Cluster,
     folder: PathBuf,
     commits: Vec<String>,
-    moments: Moments,
+    rng: Rng,
 }
 
 impl Repository<'_> {
-    fn here(&self, script: &str) -> Finished {
+    fn local(&self, script: &str) -> Finished {
         let mut shell = self.laptop.command("sh", &self.folder);
         towline_end_to_end::Running::start(shell.args(["-c", script]), None).finish(BOOT)
     }
 
-    fn there(&self, script: &str) -> Finished {
+    fn remote(&self, script: &str) -> Finished {
         self.laptop.sh(&self.folder, script)
     }
 
-    /// Without a barrier: as what runs there all the time.
-    fn meanwhile(&self, script: &str) -> Finished {
+    /// Runs a script in the sandbox without a sync barrier, like a background process.
+    fn remote_unsynced(&self, script: &str) -> Finished {
         let folder = self.folder.display().to_string();
         let exec = ["exec", "--no-sync", "-w", &folder, "repository", "--", "sh", "-c", script];
         self.laptop.tow(exec).finish(BOOT)
@@ -223,59 +223,59 @@ impl Repository<'_> {
 
     fn commit(&mut self) -> String {
         let count = self.commits.len() as u64;
-        let at = usize::try_from(self.moments.below(count)).unwrap();
+        let at = usize::try_from(self.rng.below(count)).unwrap();
         self.commits[at].clone()
     }
 
     fn step(&mut self, number: u32, fleet: &Fleet) {
         let commit = self.commit();
-        let which = 1 + self.moments.below(300);
+        let which = 1 + self.rng.below(300);
         let edit = format!(
             "f=$(git ls-files | busybox head -n {which} | busybox tail -n 1); \
              echo 'edit {number}' >> \"$f\""
         );
-        let edit_here = edit.replace("busybox ", "");
+        let local_edit = edit.replace("busybox ", "");
         let save = format!("git add --all && git commit --quiet --allow-empty -m 'step {number}'");
-        // What is not committed is in nobody's way.
+        // Commit first, so that no local change blocks the checkout.
         let move_to = format!("{save}; git checkout --quiet --force {commit}");
-        let kind = self.moments.below(9);
+        let kind = self.rng.below(9);
         eprintln!("step {number}: {kind}, file {which}, commit {commit}");
         match kind {
-            0 => drop(self.here(&move_to).ok()),
-            1 => drop(self.there(&move_to).ok()),
-            2 => drop(self.here(&edit_here).ok()),
-            3 => drop(self.there(&edit).ok()),
-            4 => drop(self.here(&format!("{edit_here}; {save}")).ok()),
-            5 => drop(self.there(&format!("{edit}; {save}")).ok()),
+            0 => drop(self.local(&move_to).ok()),
+            1 => drop(self.remote(&move_to).ok()),
+            2 => drop(self.local(&local_edit).ok()),
+            3 => drop(self.remote(&edit).ok()),
+            4 => drop(self.local(&format!("{local_edit}; {save}")).ok()),
+            5 => drop(self.remote(&format!("{edit}; {save}")).ok()),
             6 => {
-                // A build, of all that there is.
+                // A build that reads every file.
                 let build = "busybox find . -path ./.git -prune -o -type f -exec busybox cat {} + \
                              | busybox sha256sum > built";
-                self.there(build).ok();
+                self.remote(build).ok();
                 let built = std::fs::read_to_string(self.folder.join("built")).unwrap();
                 assert_eq!(built.len(), 68, "{built}");
             }
             7 => {
-                let side = self.moments.below(2);
+                let side = self.rng.below(2);
                 let gc = "git -c gc.reflogExpire=never gc --quiet --prune=now";
-                if side == 0 { self.here(gc) } else { self.there(gc) }.ok();
+                if side == 0 { self.local(gc) } else { self.remote(gc) }.ok();
             }
             _ => {
-                // Else the sandbox would edit what has long been another file here.
-                self.there("true").ok();
+                // Sync first, or the sandbox would edit a stale version of the file.
+                self.remote("true").ok();
                 cut(fleet);
-                self.here(&edit_here).ok();
-                let away = Duration::from_millis(500 + self.moments.below(3000));
+                self.local(&local_edit).ok();
+                let away = Duration::from_millis(500 + self.rng.below(3000));
                 std::thread::sleep(away);
                 heal(fleet);
-                self.meanwhile(&edit).ok();
-                self.there("true").ok();
+                self.remote_unsynced(&edit).ok();
+                self.remote("true").ok();
             }
         }
     }
 }
 
-/// All files but git's own and what is ours, with what they hold.
+/// Returns the contents of all files outside `.git` and `.tow`.
 fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     let mut folders = vec![PathBuf::new()];
@@ -300,7 +300,7 @@ fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn a_repository_stays_whole_whoever_works_on_it() {
+fn repository_stays_consistent_with_work_on_both_sides() {
     let source = match source() {
         Ok(source) => source,
         Err(why) => skipped!("{why}"),
@@ -314,24 +314,24 @@ fn a_repository_stays_whole_whoever_works_on_it() {
     let mut clone = Command::new("git");
     clone.args(["clone", "--quiet", "--no-hardlinks"]).arg(&source).arg(&folder);
     assert!(clone.status().unwrap().success());
-    let (commits, moments) = (Vec::new(), Moments::default());
-    eprintln!("{moments:?}");
-    let mut work = Repository { laptop, folder, commits, moments };
-    work.here(
+    let (commits, rng) = (Vec::new(), Rng::default());
+    eprintln!("{rng:?}");
+    let mut work = Repository { laptop, folder, commits, rng };
+    work.local(
         "git config user.name Ada; git config user.email ada@example.org; git config gc.auto 0",
     );
-    let commits = work.here("git rev-list --all").ok().out();
+    let commits = work.local("git rev-list --all").ok().out();
     work.commits = commits.lines().map(str::to_owned).collect();
     let create = ["create", "--quiet", "--isolation", "process", "--image", "git:1", "--name"];
     let create = create.iter().chain(&["repository"]).chain(&SHAPE);
     laptop.tow_in(&work.folder, create).finish(BOOT).ok();
-    work.there("git status").ok();
+    work.remote("git status").ok();
     for number in 0..steps() {
         work.step(number, &fleet);
     }
 
-    work.there("true").ok();
-    // What could run code here was held: this user has looked at it.
+    work.remote("true").ok();
+    // Accept the guarded files, which were held because they could run code on the client.
     let synced = || {
         let said = laptop.tow_in(&work.folder, ["sync", "--json"]).finish(BOOT).ok().out();
         serde_json::from_str::<serde_json::Value>(&said).unwrap()
@@ -350,25 +350,25 @@ fn a_repository_stays_whole_whoever_works_on_it() {
         let mut ours = processes.filter(|process| process.command_line.trim() == "sleep 98764");
         Some(PathBuf::from(format!("/proc/{}/root", ours.next()?.pid)))
     });
-    let there = root.join(work.folder.strip_prefix("/").unwrap());
-    let [here, there] = [files(&work.folder), files(&there)];
-    // What is ignored stays where it is.
+    let remote = root.join(work.folder.strip_prefix("/").unwrap());
+    let [local, remote] = [files(&work.folder), files(&remote)];
+    // Ignored files are not synced.
     let ask = "git -c core.quotePath=false ls-files --others --ignored --exclude-standard";
-    let ignored = work.here(ask).ok().out() + "\n" + &work.meanwhile(ask).ok().out();
+    let ignored = work.local(ask).ok().out() + "\n" + &work.remote_unsynced(ask).ok().out();
     let ignored: BTreeSet<&Path> = ignored.lines().map(Path::new).collect();
-    let all: BTreeSet<&PathBuf> = here.keys().chain(there.keys()).collect();
+    let all: BTreeSet<&PathBuf> = local.keys().chain(remote.keys()).collect();
     let all = all.into_iter().filter(|path| !ignored.contains(path.as_path()));
-    let differ = all.filter(|path| here.get(*path) != there.get(*path));
-    let told = differ.map(|path| (path, here.contains_key(path), there.contains_key(path)));
-    assert_eq!(told.collect::<Vec<_>>(), [], "paths that differ, and who has them");
+    let differ = all.filter(|path| local.get(*path) != remote.get(*path));
+    let told = differ.map(|path| (path, local.contains_key(path), remote.contains_key(path)));
+    assert_eq!(told.collect::<Vec<_>>(), [], "differing paths, with local and remote existence");
     let aside = "cd .tow/conflicts 2>/dev/null || exit 0
         find . -type f | while read -r path; do
             echo \"$path\"; diff \"$path\" \"../../${path%.*}\" | head -n 9
         done";
-    assert_eq!(work.here(aside).ok().out(), "", "nobody was in anybody's way");
+    assert_eq!(work.local(aside).ok().out(), "", "there are no conflicts");
     let ask = "git rev-parse HEAD; git status --porcelain";
-    assert_eq!(work.here(ask).ok().out(), work.meanwhile(ask).ok().out());
-    for fsck in [work.here("git fsck --full"), work.meanwhile("git fsck --full")] {
+    assert_eq!(work.local(ask).ok().out(), work.remote_unsynced(ask).ok().out());
+    for fsck in [work.local("git fsck --full"), work.remote_unsynced("git fsck --full")] {
         let said = fsck.ok();
         assert!(!said.err().contains("missing") && !said.err().contains("error"), "{}", said.err());
     }

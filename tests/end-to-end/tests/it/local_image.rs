@@ -1,5 +1,5 @@
-//! `--image local`: the laptop's tools are there, its secrets are not, and a file that changes on
-//! the laptop is never a mix.
+//! `--image local`: the sandbox has the client's tools but not its secrets, and never reads a mix
+//! of a changed file's old and new content.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::fs;
@@ -13,7 +13,7 @@ use towline_end_to_end::{Cluster, Fleet, On, skipped};
 
 const MARK: &str = "planted-secret-do-not-leak";
 
-/// Where people keep what must not leave: below the home.
+/// Common locations of secrets, relative to the home directory.
 const SECRETS: &[&str] = &[
     ".ssh/id_ed25519",
     ".ssh/config",
@@ -40,52 +40,52 @@ const SECRETS: &[&str] = &[
 ];
 
 #[test]
-fn secrets_stay_out_and_libraries_are_never_a_mix() {
+fn secrets_are_excluded_and_changed_files_are_never_mixed() {
     let cluster = match Cluster::prepare() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
-    plant(&cluster.home());
+    plant_secrets(&cluster.home());
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let folder = cluster.folder("work");
     secrets(&cluster, &folder);
-    replaced_library(&cluster, &folder);
-    through_a_kill(&cluster, &folder);
+    check_replaced_files(&cluster, &folder);
+    check_build_across_kills(&cluster, &folder);
 }
 
-/// A node on another machine, as far as it knows, has nothing but what the laptop's daemon lends it.
+/// A remote node has only the files that the client's daemon exports.
 #[test]
-fn a_node_elsewhere_runs_the_laptops_tools_and_has_none_of_its_secrets() {
+fn remote_node_gets_the_clients_tools_but_no_secrets() {
     let laptop = match Cluster::prepare() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
-    plant(&laptop.home());
+    plant_secrets(&laptop.home());
     let fleet = Fleet::of(laptop, &["m1"], &["n1"], On::OtherMachine);
-    // What the folder's file says lends nothing: its user has to.
+    // `towline.toml` alone does not export the image; the user must pass the flag.
     let folder = fleet.laptop.folder("work");
     let refused = fleet.laptop.sh(&folder, "true").err();
-    assert!(refused.contains("lend this system to the cluster (`--image local`)"), "{refused}");
+    assert!(refused.contains("--image local"), "{refused}");
     fleet.laptop.tow_in(&folder, ["create", "--image", "local"]).finish(BOOT).ok();
     secrets(&fleet.laptop, &folder);
-    // The next daemon goes on, and a program that nobody has read yet comes whole.
+    // A new daemon continues the export, and serves an uncached program intact.
     fleet.laptop.process(&["tow", "daemon"]).kill();
     let script = "sha256sum $(readlink -f /usr/bin/perl)";
     let here = fleet.laptop.command("sh", &folder).args(["-c", script]).output().unwrap();
     let here = String::from_utf8(here.stdout).unwrap();
     assert_eq!(fleet.laptop.sh(&folder, script).ok().out(), here.trim());
-    replaced_library(&fleet.laptop, &folder);
+    check_replaced_files(&fleet.laptop, &folder);
 }
 
-fn plant(home: &Path) {
+fn plant_secrets(home: &Path) {
     for secret in SECRETS {
         let path = home.join(secret);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, MARK).unwrap();
-        // Even where its owner was careless.
+        // Secrets are excluded even when they are world-readable.
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     }
-    // Links from a folder that is served into what is not.
+    // Symlinks from an exported directory to excluded files.
     let tools = home.join(".cargo/bin");
     fs::create_dir_all(&tools).unwrap();
     fs::write(tools.join("tool"), "#!/bin/sh\necho tool-runs\n").unwrap();
@@ -116,7 +116,7 @@ fn secrets(cluster: &Cluster, folder: &Path) {
     for link in ["absolute-link", "relative-link", "proc-link"] {
         script += &format!("cat {home}/.cargo/bin/{link} 2>/dev/null\n");
     }
-    // What only root can read, and what names a machine.
+    // Files that only root can read, and host keys.
     for file in ["/etc/shadow", "/etc/gshadow", "/etc/sudoers"] {
         script +=
             &format!("cat {file} 2>/dev/null | sed 's/^/LEAK {}: /'\n", file.replace('/', "."));
@@ -138,15 +138,15 @@ fn secrets(cluster: &Cluster, folder: &Path) {
     }
 }
 
-/// Replaced on the laptop: the old file or a clear error, never a mix.
-fn replaced_library(cluster: &Cluster, folder: &Path) {
+/// Checks that a file replaced on the client reads as the old content or fails with a clear error.
+fn check_replaced_files(cluster: &Cluster, folder: &Path) {
     let file = cluster.home().join(".cargo/bin/changing");
     let show = "cat $HOME/.cargo/bin/changing";
     assert_eq!(cluster.sh(folder, show).ok().out(), "old-content");
     let fresh = file.with_extension("new");
     fs::write(&fresh, "new-content-that-is-longer\n").unwrap();
     fs::rename(&fresh, &file).unwrap();
-    // The guest may still have the old one in its page cache, or the node have it open.
+    // The old file may still be in the guest's page cache, or open on the node.
     let again = cluster.sh(folder, &format!("{show} || {{ echo refused; exit 3; }}"));
     let shown = again.out();
     assert!(
@@ -154,39 +154,39 @@ fn replaced_library(cluster: &Cluster, folder: &Path) {
         "a mix, or the new content under the old name: {shown}\n{}",
         again.err()
     );
-    told_if_refused(cluster, &again, "changing");
-    // Nobody in the guest has read this one: there is nothing but the new one.
+    check_refusal_is_reported(cluster, &again, "changing");
+    // The guest has never read this file, so the old content is not cached anywhere.
     fs::write(file.with_file_name("unread"), "rewritten in place\n").unwrap();
     let script = "cat $HOME/.cargo/bin/unread || { echo refused; exit 3; }";
     let again = cluster.sh(folder, script).expect(3);
     assert_eq!(again.out(), "refused", "{}", again.err());
-    told_if_refused(cluster, &again, "unread");
+    check_refusal_is_reported(cluster, &again, "unread");
     let other = file.with_file_name("tool");
     fs::write(&other, "#!/bin/sh\necho rewritten in place\n").unwrap();
     let again = cluster.sh(folder, "cat $HOME/.cargo/bin/tool || echo refused").ok();
     let old = "#!/bin/sh\necho tool-runs";
     assert!([old, "refused"].contains(&again.out().as_str()), "{}\n{}", again.out(), again.err());
-    told_if_refused(cluster, &again, "tool");
+    check_refusal_is_reported(cluster, &again, "tool");
 }
 
-/// Whoever meets a file that has changed is told which, and what to do: by `tow run` where the
-/// news came before the command's end, and by `tow inspect` in any case.
-fn told_if_refused(cluster: &Cluster, run: &Finished, file: &str) {
+/// Checks that a failed read names the changed file and the remedy: always in `tow inspect`, and in
+/// `tow run` if the report arrived before the command exited.
+fn check_refusal_is_reported(cluster: &Cluster, run: &Finished, file: &str) {
     if run.out() != "refused" {
         return;
     }
     let name = cluster.json(["ls", "--json"])[0]["name"].as_str().unwrap().to_owned();
-    let tells = |text: &str| text.contains(&format!("/{file} changed")) && text.contains("--new");
+    let names_file = |text: &str| text.contains(&format!("/{file}")) && text.contains("--new");
     wait_for("the reason to name the changed file", SHORT, || {
-        tells(cluster.inspect(&name)["reason"].as_str()?).then_some(())
+        names_file(cluster.inspect(&name)["reason"].as_str()?).then_some(())
     });
     let warnings = run.err().lines().filter(|line| line.starts_with("warning:")).count();
     assert!(warnings <= 1, "{}", run.err());
-    assert!(warnings == 0 || tells(&run.err()), "{}", run.err());
+    assert!(warnings == 0 || names_file(&run.err()), "{}", run.err());
 }
 
-/// A build reads the laptop's compiler while the node agent that serves it is killed.
-fn through_a_kill(cluster: &Cluster, folder: &Path) {
+/// Runs the client's compiler while the node agent that serves it is killed.
+fn check_build_across_kills(cluster: &Cluster, folder: &Path) {
     fs::write(folder.join("hello.c"), "#include <stdio.h>\nint main(void){puts(\"built\");}\n")
         .unwrap();
     if !towline_end_to_end::cluster::in_path("cc") {

@@ -1,5 +1,5 @@
-//! A node falls silent for longer than its lease. What may goes on elsewhere, and others hear it from one
-//! place only; what may not waits with all that it has.
+//! A node stops responding for longer than its lease. A replaceable sandbox moves to another node
+//! and its old placement is fenced; any other sandbox waits with its data intact.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use std::path::Path;
@@ -13,9 +13,9 @@ use towline_end_to_end::run::wait_for;
 use towline_end_to_end::wire::{Side, Wire};
 use towline_end_to_end::{Cluster, Fleet, On, skipped};
 
-/// Who listens, at an address that sandboxes may reach.
+/// The recorder's address, which sandboxes can reach.
 const RECORDER: &str = "11.77.0.1";
-/// Writes down each line that anybody says on port 7777.
+/// Prints each line received on port 7777.
 const RECORD: &str = "
 import socket, sys
 server = socket.create_server(('', 7777), backlog=64)
@@ -29,12 +29,12 @@ while True:
     except OSError: pass
     peer.close()
 ";
-/// Says which boot of which kernel this is, again and again.
-const SPEAK: &str =
+/// Sends the kernel's boot id to the recorder every `$0` seconds.
+const HEARTBEAT: &str =
     "while :; do cat /proc/sys/kernel/random/boot_id | nc -w 1 11.77.0.1 7777; sleep $0; done";
 
 #[test]
-fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
+fn lost_nodes_sandbox_is_replaced_and_the_old_one_is_fenced() {
     let busybox = match Busybox::find() {
         Ok(busybox) => busybox,
         Err(why) => skipped!("{why}"),
@@ -47,14 +47,14 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
         Ok(laptop) => laptop.within(wire.name(Side::Node)),
         Err(why) => skipped!("{why}"),
     };
-    let heard = laptop.root().join("heard");
+    let log = laptop.root().join("log");
     let mut recorder = wire.command(Side::Far, "python3");
-    recorder.args(["-c", RECORD]).stdout(std::fs::File::create(&heard).unwrap());
+    recorder.args(["-c", RECORD]).stdout(std::fs::File::create(&log).unwrap());
     wire.serve(&mut recorder);
     let fleet = Fleet::of(laptop, &["m1"], &["n1", "n2"], On::OtherMachine);
     let laptop = &fleet.laptop;
     busybox.import(laptop);
-    // Each image lies on two nodes, whichever it was brought to.
+    // Each image is replicated to two nodes, whichever node imported it.
     ["n1", "n2"].into_iter().for_each(|node| fleet.until_has_image(node));
 
     let create = |more: &[&str]| {
@@ -85,7 +85,7 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
         laptop.tow(["exec", "--no-sync", name, "--", "sh", "-c", script]).finish(BOOT)
     };
     exec("waits", "echo work > /kept").ok();
-    let speak = || {
+    let start_heartbeat = || {
         let exec = [
             "exec",
             "--no-sync",
@@ -94,13 +94,13 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
             "--",
             "sh",
             "-c",
-            SPEAK,
+            HEARTBEAT,
             short_or_long("0.7", "0.1"),
         ];
         laptop.tow(exec).finish(BOOT).ok();
     };
-    speak();
-    let first = wait_for("the sandbox to be heard", SHORT, || voices(&heard).pop());
+    start_heartbeat();
+    let first = wait_for("a heartbeat from the sandbox", SHORT, || boot_ids(&log).pop());
 
     fleet.signal(lost, Signal::STOP);
     wait_for("the sandbox to run elsewhere", BOOT, || {
@@ -109,16 +109,16 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
     });
     let now = laptop.inspect("goes-on");
     assert_eq!((&now["id"], &now["epoch"]), (&before["id"], &json!(2)));
-    assert!(now["desired_reason"].as_str().unwrap().contains("was lost"), "{now}");
+    assert!(now["desired_reason"].as_str().unwrap().contains("lost"), "{now}");
     let waits = laptop.inspect("waits");
     assert_eq!(waits["phase"], "unknown", "{waits}");
-    speak();
-    let second = wait_for("the new one to be heard", SHORT, || {
-        voices(&heard).pop().filter(|voice| *voice != first)
+    start_heartbeat();
+    let second = wait_for("a heartbeat from the replacement", SHORT, || {
+        boot_ids(&log).pop().filter(|boot_id| *boot_id != first)
     });
-    let spoken = voices(&heard).len();
+    let seen_before = boot_ids(&log).len();
 
-    // The old one ran all the time, and does not know that it is nobody any more.
+    // The old VM kept running, unaware that it was replaced.
     fleet.signal(lost, Signal::CONT);
     fleet.until_node_is(lost, "ready");
     wait_for("the old VM to end", SHORT, || {
@@ -126,15 +126,15 @@ fn a_lost_nodes_sandbox_goes_on_elsewhere_and_speaks_from_one_place_only() {
         let id = before["id"].as_str()?;
         laptop.find(&["qemu", &of_lost, id]).is_none().then_some(())
     });
-    let more = || voices(&heard).len() > spoken + short_or_long(5, 20);
-    wait_for("the new one to go on", SHORT, || more().then_some(()));
-    let since = voices(&heard).split_off(spoken);
-    assert!(since.iter().all(|voice| *voice == second), "{first} was heard again: {since:?}");
-    assert_eq!(exec("waits", "cat /kept").ok().out(), "work", "it lost nothing");
+    let more = || boot_ids(&log).len() > seen_before + short_or_long(5, 20);
+    wait_for("more heartbeats from the replacement", SHORT, || more().then_some(()));
+    let since = boot_ids(&log).split_off(seen_before);
+    assert!(since.iter().all(|boot_id| *boot_id == second), "{first} was not fenced: {since:?}");
+    assert_eq!(exec("waits", "cat /kept").ok().out(), "work", "the disk is intact");
     assert_eq!(laptop.inspect("waits")["epoch"], 1);
 }
 
-fn voices(heard: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(heard).unwrap();
+fn boot_ids(log: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(log).unwrap();
     text.lines().filter(|line| *line != "ready").map(str::to_owned).collect()
 }

@@ -1,10 +1,14 @@
-//! Three members and two nodes, each on a machine of its own, which are killed, stand still for longer than
-//! a lease, and lose touch with each other, also in one direction. Clients see one truth all the time and get
-//! their commands done, what was acknowledged is there afterwards, a sandbox that goes on elsewhere is heard
-//! from one place at a time, and nothing on a node that is away is said to run. `TOWLINE_NEMESIS_S` says for
-//! how long (2 minutes here, 30 in `make soak`).
+//! Fault injection on three members and two nodes, each on its own host. Servers are killed,
+//! stopped for longer than a lease, and partitioned, also in one direction only. Throughout:
+//!
+//! - client operations are linearizable, and commands complete;
+//! - acknowledged writes persist;
+//! - a replaced sandbox never sends from two placements at once;
+//! - no sandbox on an unreachable node is reported as running.
+//!
+//! `TOWLINE_NEMESIS_S` sets the duration (30 seconds by default, 30 minutes in `make soak`).
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
-#![expect(clippy::print_stdout, reason = "it tells what failed, and how much was done meanwhile")]
+#![expect(clippy::print_stdout, reason = "prints the faults and the work done")]
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,32 +22,32 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::history::{Operation, check};
 use towline_end_to_end::lan::Link;
-use towline_end_to_end::moments::Moments;
-use towline_end_to_end::recorder::{Recorder, SPEAK};
-use towline_end_to_end::run::{Over, wait_for};
+use towline_end_to_end::random::Rng;
+use towline_end_to_end::recorder::{HEARTBEAT, Recorder};
+use towline_end_to_end::run::{StopOnDrop, wait_for};
 use towline_end_to_end::{Fleet, skipped};
 use towline_proto::limits::NODE_LEASE;
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const NODES: [&str; 2] = ["n1", "n2"];
-/// Their timeouts, in seconds, are values that clients write and read.
+/// Sandboxes whose timeouts, in seconds, serve as registers for clients to write and read.
 const REGISTERS: [&str; 2] = ["register-0", "register-1"];
-/// No timeout of so many seconds comes while this runs.
-const VALUES: u64 = 1_000_000;
-/// Goes on elsewhere when its node is lost, and says all the time which placement of it speaks.
-const GOES_ON: &str = "goes-on";
-/// So many of the sandboxes that are made meanwhile are there at once: one node has room for all.
-const KEPT: usize = 6;
-/// What `tow run` ends with when it failed itself, and may be typed again.
+/// The first register value, large enough that the timeout never fires during the test.
+const FIRST_VALUE: u64 = 1_000_000;
+/// The sandbox that is replaced when its node is lost, and that sends heartbeats with its epoch.
+const REPLACEABLE: &str = "goes-on";
+/// The number of load sandboxes that exist at once. All of them fit on one node.
+const LIVE_SANDBOXES: usize = 6;
+/// The exit code of `tow run` when Towline itself failed, so that the command can be retried.
 const TOWLINE_FAILED: i32 = 125;
-/// Kinds of faults.
+/// The number of kinds of fault.
 const FAULTS: u8 = 9;
-/// After so long nothing on a node that is away may be said to run. That takes a lease, which begins anew
-/// with each member that comes to lead: two may do so meanwhile.
-const AWAY_MAX: Duration = Duration::from_secs(3 * NODE_LEASE.as_secs());
+/// The time after which no sandbox on an unreachable node may be reported as running. Detection
+/// takes one lease, which restarts with each new leader; two leader changes may occur meanwhile.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(3 * NODE_LEASE.as_secs());
 
 #[test]
-fn clients_see_one_truth_whatever_fails() {
+fn cluster_stays_linearizable_under_faults() {
     let busybox = match Busybox::find() {
         Ok(busybox) => busybox,
         Err(why) => skipped!("{why}"),
@@ -54,9 +58,11 @@ fn clients_see_one_truth_whatever_fails() {
     };
     busybox.import(&fleet.laptop);
     NODES.into_iter().for_each(|node| fleet.until_has_image(node));
-    for (name, on_loss) in [(REGISTERS[0], "wait"), (REGISTERS[1], "wait"), (GOES_ON, "replace")] {
+    for (name, on_loss) in
+        [(REGISTERS[0], "wait"), (REGISTERS[1], "wait"), (REPLACEABLE, "replace")]
+    {
         let made = create(&fleet.laptop, name, &["--on-node-loss", on_loss]);
-        made.expect("nothing has failed yet");
+        made.expect("no fault has been injected yet");
     }
     let seconds = std::env::var("TOWLINE_NEMESIS_S").ok().and_then(|text| text.parse().ok());
     let lasts = Duration::from_secs(seconds.unwrap_or(30));
@@ -66,14 +72,14 @@ fn clients_see_one_truth_whatever_fails() {
         recorder: Recorder::on(fleet.lan(), "laptop"),
         began: Instant::now(),
         over: AtomicBool::new(false),
-        next: AtomicU64::new(VALUES),
+        next: AtomicU64::new(FIRST_VALUE),
         histories: Default::default(),
         made: Mutex::default(),
     };
-    run.speak(1);
+    run.start_heartbeat(1);
     let clients = &run;
     std::thread::scope(|scope| {
-        let _over = Over(&run.over);
+        let _over = StopOnDrop(&run.over);
         for register in [0, 0, 1] {
             scope.spawn(move || clients.use_register(register));
         }
@@ -92,20 +98,23 @@ fn clients_see_one_truth_whatever_fails() {
     }
     let mut made = run.made.into_inner().unwrap();
     println!("sandboxes: {made:?}");
-    assert!(made.values().any(|fate| *fate == Fate::Made), "some were made: {made:?}");
-    made.extend(REGISTERS.into_iter().chain([GOES_ON]).map(|name| (name.to_owned(), Fate::Made)));
-    let there = wait_for("all sandboxes to be as they were left", BOOT, || {
+    assert!(made.values().any(|outcome| *outcome == Outcome::Made), "some were made: {made:?}");
+    made.extend(
+        REGISTERS.into_iter().chain([REPLACEABLE]).map(|name| (name.to_owned(), Outcome::Made)),
+    );
+    let present = wait_for("all sandboxes to be as they were left", BOOT, || {
         let all = fleet.laptop.json(["ls", "--json"]);
         let all: BTreeMap<String, Value> =
             all.into_iter().map(|one| (one["name"].as_str().unwrap().to_owned(), one)).collect();
-        let right = made.iter().all(|(name, fate)| match (fate, all.get(name)) {
-            (Fate::Unknown, _) | (Fate::Removed, None) => true,
-            (Fate::Made, Some(one)) => one["phase"] == "running",
-            (Fate::Made, None) | (Fate::Removed, Some(_)) => false,
+        let right = made.iter().all(|(name, outcome)| match (outcome, all.get(name)) {
+            (Outcome::Unknown, _) | (Outcome::Removed, None) => true,
+            (Outcome::Made, Some(one)) => one["phase"] == "running",
+            (Outcome::Made, None) | (Outcome::Removed, Some(_)) => false,
         });
         right.then_some(all)
     });
-    // Each answers, and runs once: what a node had that was lost is gone soon after it is back.
+    // Each sandbox responds and runs on one node only: a lost node removes its stale placements
+    // soon after it returns.
     let runs_on = |id: &str| {
         let processes = fleet.laptop.processes();
         let runs = |node: &&str| {
@@ -115,19 +124,22 @@ fn clients_see_one_truth_whatever_fails() {
         };
         NODES.into_iter().filter(runs).count()
     };
-    for (name, one) in there.iter().filter(|(_, one)| one["phase"] == "running") {
+    for (name, one) in present.iter().filter(|(_, one)| one["phase"] == "running") {
         fleet.laptop.tow(["exec", "--no-sync", name, "--", "sh", "-c", ":"]).finish(BOOT).ok();
         let id = one["id"].as_str().unwrap();
         let once = || (runs_on(id) == 1).then_some(());
         wait_for(&format!("{name} to run on one node only"), SHORT, once);
     }
-    println!("{GOES_ON} was placed {} times", run.recorder.newest(GOES_ON).unwrap_or_default());
-    assert_eq!(run.recorder.late(), None, "two of one sandbox were heard at once");
+    println!(
+        "{REPLACEABLE} was placed {} times",
+        run.recorder.newest(REPLACEABLE).unwrap_or_default()
+    );
+    assert_eq!(run.recorder.late(), None, "two placements of one sandbox ran at once");
 }
 
-/// What is known of a sandbox.
+/// The last known state of a sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Made,
     Removed,
     /// The last request about it was not answered.
@@ -143,7 +155,7 @@ struct Run<'a> {
     over: AtomicBool,
     next: AtomicU64,
     histories: [Mutex<Vec<Operation>>; REGISTERS.len()],
-    made: Mutex<BTreeMap<String, Fate>>,
+    made: Mutex<BTreeMap<String, Outcome>>,
 }
 
 impl Run<'_> {
@@ -151,16 +163,16 @@ impl Run<'_> {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Writes and reads, again and again.
+    /// Writes and reads a register at random until the run ends.
     fn use_register(&self, register: usize) {
         let (name, history) = (REGISTERS[register], &self.histories[register]);
-        let mut moments = Moments::default();
+        let mut rng = Rng::default();
         while !self.is_over() {
-            let write = moments.below(2) == 0;
+            let write = rng.below(2) == 0;
             let value = self.next.fetch_add(1, Ordering::Relaxed);
-            let typed = format!("{value}s");
+            let attempts = format!("{value}s");
             let mut arguments = vec!["ttl", "--json", name];
-            arguments.extend(write.then_some(typed.as_str()));
+            arguments.extend(write.then_some(attempts.as_str()));
             let begin = self.began.elapsed();
             let done = self.fleet.laptop.tow(arguments).finish(BOOT);
             let end = self.began.elapsed();
@@ -173,126 +185,131 @@ impl Run<'_> {
                 (false, None) => continue,
             };
             history.lock().unwrap().push(operation);
-            moments.pause(Duration::from_millis(short_or_long(500, 100)));
+            rng.pause(Duration::from_millis(short_or_long(500, 100)));
         }
     }
 
-    /// Makes sandboxes, of which half go on elsewhere without their node, and removes each a while later.
+    /// Creates sandboxes, half of them replaceable, and removes each one a while later.
     fn make_sandboxes(&self) {
-        let mut moments = Moments::default();
+        let mut rng = Rng::default();
         for number in 0.. {
             if self.is_over() {
                 return;
             }
             let name = format!("made-{number}");
             let on_loss = if number % 2 == 0 { "wait" } else { "replace" };
-            let fate = match create(&self.fleet.laptop, &name, &["--on-node-loss", on_loss]) {
-                Ok(()) => Fate::Made,
-                Err(_) => Fate::Unknown,
+            let outcome = match create(&self.fleet.laptop, &name, &["--on-node-loss", on_loss]) {
+                Ok(()) => Outcome::Made,
+                Err(_) => Outcome::Unknown,
             };
-            self.made.lock().unwrap().insert(name, fate);
-            if number >= KEPT {
-                self.remove(&format!("made-{}", number - KEPT));
+            self.made.lock().unwrap().insert(name, outcome);
+            if number >= LIVE_SANDBOXES {
+                self.remove(&format!("made-{}", number - LIVE_SANDBOXES));
             }
-            moments.pause(Duration::from_secs(short_or_long(4, 1)));
+            rng.pause(Duration::from_secs(short_or_long(4, 1)));
         }
     }
 
     fn remove(&self, name: &str) {
         let removed = self.fleet.laptop.tow(["rm", "--force", name]).finish(BOOT);
-        let is_missing = removed.err().contains(&format!("there is no sandbox `{name}`"));
+        let is_missing = removed.is_sandbox_not_found();
         let mut made = self.made.lock().unwrap();
-        let fate = made.get_mut(name).unwrap();
-        assert!(!is_missing || *fate == Fate::Unknown, "{name} was acknowledged, and is lost");
-        *fate = if removed.code == 0 { Fate::Removed } else { Fate::Unknown };
+        let outcome = made.get_mut(name).unwrap();
+        assert!(
+            !is_missing || *outcome == Outcome::Unknown,
+            "{name} was acknowledged, and is lost"
+        );
+        *outcome = if removed.code == 0 { Outcome::Removed } else { Outcome::Unknown };
     }
 
-    /// Runs commands, as somebody does who knows nothing of all this.
+    /// Runs commands like an ordinary user, retrying when Towline fails.
     fn run_commands(&self) {
-        let mut moments = Moments::default();
-        let mut typed = 0;
+        let mut rng = Rng::default();
+        let mut attempts = 0;
         for number in 0.. {
             if self.is_over() {
-                println!("{number} commands were done, which were typed {typed} times");
+                println!("{number} commands completed in {attempts} attempts");
                 return;
             }
             let (script, expected) = (format!("echo {number}"), format!("{number}"));
             let command = ["--name", "works", "--", "sh", "-c", &script];
             let done = wait_for("a command to be done", BOOT, || {
-                typed += 1;
+                attempts += 1;
                 let run = ["run"].iter().chain(&SMALL).chain(&command);
                 let done = self.fleet.laptop.tow(run).finish(BOOT);
                 (done.code != TOWLINE_FAILED).then_some(done)
             });
             assert_eq!(done.ok().out(), expected);
-            moments.pause(Duration::from_secs(short_or_long(4, 1)));
+            rng.pause(Duration::from_secs(short_or_long(4, 1)));
         }
     }
 
-    /// Lets one thing after the other fail, each for a while, and tells what. Each round has all kinds.
+    /// Injects and logs one fault after another. Each round covers every kind, in random order.
     fn fail_for(&self, lasts: Duration) {
         let (fleet, lan) = (self.fleet, self.fleet.lan());
-        let mut moments = Moments::default();
+        let mut rng = Rng::default();
         let mut round = Vec::new();
         while self.began.elapsed() < lasts {
             if round.is_empty() {
                 round.extend(0..FAULTS);
             }
-            let kind = usize::try_from(moments.below(round.len() as u64)).unwrap();
-            let member = MEMBERS[usize::try_from(moments.below(3)).unwrap()];
+            let kind = usize::try_from(rng.below(round.len() as u64)).unwrap();
+            let member = MEMBERS[usize::try_from(rng.below(3)).unwrap()];
             let other = MEMBERS.into_iter().find(|other| *other != member).unwrap();
-            // The one that has most to lose.
+            // Target the node that hosts the replaceable sandbox.
             let home = self.home();
             let node = NODES[self.nodes.iter().position(|node| *node == home).unwrap()];
             let at = self.began.elapsed().as_secs();
             let fault = match round.swap_remove(kind) {
                 0 => {
                     fleet.kill(member);
-                    moments.pause(Duration::from_secs(4));
+                    rng.pause(Duration::from_secs(4));
                     fleet.start_member(member);
                     format!("{member} was killed")
                 }
                 1 => {
                     fleet.signal(member, Signal::STOP);
-                    moments.pause(NODE_LEASE);
+                    rng.pause(NODE_LEASE);
                     fleet.signal(member, Signal::CONT);
-                    format!("{member} stood still")
+                    format!("{member} was stopped")
                 }
                 2 => {
                     lan.cut(member, other);
-                    moments.pause(Duration::from_secs(8));
+                    rng.pause(Duration::from_secs(8));
                     lan.heal(member, other);
-                    format!("{member} was not heard by {other}")
+                    format!("packets from {member} to {other} were dropped")
                 }
                 3 => {
                     for (from, to) in [(member, other), (other, member)] {
                         lan.cut(from, to);
                     }
                     lan.cut(member, node);
-                    moments.pause(Duration::from_secs(8));
+                    rng.pause(Duration::from_secs(8));
                     for (from, to) in [(member, other), (other, member), (member, node)] {
                         lan.heal(from, to);
                     }
-                    format!("{member} and {other} did not hear each other, nor {node} {member}")
+                    format!(
+                        "{member} and {other} were partitioned, and {member} could not reach {node}"
+                    )
                 }
                 4 => {
                     fleet.kill(node);
-                    moments.pause(Duration::from_secs(4));
+                    rng.pause(Duration::from_secs(4));
                     fleet.start_node_agent(node);
                     format!("{node}'s agent was killed")
                 }
                 5 => {
                     let delay = Duration::from_millis(60);
                     lan.become_like(Link { delay, lost_permille: 30, ..Link::default() });
-                    moments.pause(NODE_LEASE);
+                    rng.pause(NODE_LEASE);
                     lan.become_like(Link::default());
-                    "everything took 60 ms, and 3 of 100 packets were lost".to_owned()
+                    "links had 60 ms of delay and 3% loss".to_owned()
                 }
                 6 => {
                     fleet.signal(node, Signal::STOP);
                     self.until_lost(&home);
                     fleet.signal(node, Signal::CONT);
-                    format!("{node}'s agent stood still, and was lost")
+                    format!("{node}'s agent was stopped, and the node was lost")
                 }
                 7 => {
                     fleet.kill(node);
@@ -307,15 +324,15 @@ impl Run<'_> {
                     ways.iter().for_each(|(from, to)| lan.cut(from, to));
                     self.until_lost(&home);
                     ways.iter().for_each(|(from, to)| lan.heal(from, to));
-                    format!("{node} and the members did not hear each other, and it was lost")
+                    format!("{node} was partitioned from all members, and was lost")
                 }
             };
             println!("{at} s to {} s: {fault}", self.began.elapsed().as_secs());
-            moments.pause(Duration::from_secs(3));
+            rng.pause(Duration::from_secs(3));
         }
     }
 
-    /// What `tow ls` says, as soon as it says something: whoever only reads may ask again.
+    /// Returns the output of `tow ls`, retrying until it succeeds.
     fn seen(&self) -> Vec<Value> {
         wait_for("`tow ls` to answer", BOOT, || {
             let done = self.fleet.laptop.tow(["ls", "--json"]).finish(BOOT);
@@ -324,47 +341,50 @@ impl Run<'_> {
         })
     }
 
-    /// The node of the sandbox that goes on elsewhere without it.
+    /// Returns the id of the node that hosts the replaceable sandbox.
     fn home(&self) -> Value {
         let all = self.seen();
-        all.iter().find(|one| one["name"] == GOES_ON).unwrap()["node"].clone()
+        all.iter().find(|one| one["name"] == REPLACEABLE).unwrap()["node"].clone()
     }
 
-    /// Waits until a node is missed: `tow ls` says of nothing there that it runs, and what may goes on
-    /// elsewhere, and is heard.
+    /// Waits until no sandbox on `node` is reported as running, and the replaceable sandbox sends
+    /// heartbeats from another node.
     fn until_lost(&self, node: &Value) {
         let away = Instant::now();
         let epoch = loop {
-            let asked = away.elapsed();
+            let elapsed = away.elapsed();
             let running = self.seen().into_iter().filter(|one| one["phase"] == "running");
-            let (there, elsewhere): (Vec<_>, Vec<_>) =
+            let (present, elsewhere): (Vec<_>, Vec<_>) =
                 running.partition(|one| one["node"] == *node);
-            assert!(there.is_empty() || asked < AWAY_MAX, "said to run after {asked:?}: {there:?}");
-            let goes_on = elsewhere.iter().find(|one| one["name"] == GOES_ON);
-            if let Some(goes_on) = goes_on.filter(|_| there.is_empty()) {
-                break goes_on["epoch"].as_u64().unwrap();
+            assert!(
+                present.is_empty() || elapsed < DETECTION_TIMEOUT,
+                "reported running after {elapsed:?}: {present:?}"
+            );
+            let replacement = elsewhere.iter().find(|one| one["name"] == REPLACEABLE);
+            if let Some(replacement) = replacement.filter(|_| present.is_empty()) {
+                break replacement["epoch"].as_u64().unwrap();
             }
-            assert!(asked < BOOT, "{GOES_ON} does not go on elsewhere");
+            assert!(elapsed < BOOT, "{REPLACEABLE} was not replaced");
             std::thread::sleep(Duration::from_millis(200));
         };
-        self.speak(epoch);
+        self.start_heartbeat(epoch);
     }
 
-    /// Has the sandbox say that it is this placement of it, and waits until that is heard.
-    fn speak(&self, epoch: u64) {
-        let (typed, recorder) = (epoch.to_string(), self.fleet.lan().address("laptop"));
-        wait_for("it to be told to speak", BOOT, || {
-            let speak = ["sh", "-c", SPEAK, GOES_ON, &typed, recorder];
-            let exec = ["exec", "--no-sync", "-d", GOES_ON, "--"];
-            let done = self.fleet.laptop.tow(exec.iter().chain(&speak)).finish(BOOT);
+    /// Starts heartbeats for the placement with `epoch`, and waits for the first one.
+    fn start_heartbeat(&self, epoch: u64) {
+        let (attempts, recorder) = (epoch.to_string(), self.fleet.lan().address("laptop"));
+        wait_for("the heartbeat command to start", BOOT, || {
+            let start_heartbeat = ["sh", "-c", HEARTBEAT, REPLACEABLE, &attempts, recorder];
+            let exec = ["exec", "--no-sync", "-d", REPLACEABLE, "--"];
+            let done = self.fleet.laptop.tow(exec.iter().chain(&start_heartbeat)).finish(BOOT);
             (done.code != TOWLINE_FAILED).then(|| done.ok())
         });
-        let heard = || (self.recorder.newest(GOES_ON) == Some(epoch)).then_some(());
-        wait_for("it to be heard", BOOT, heard);
+        let heard = || (self.recorder.newest(REPLACEABLE) == Some(epoch)).then_some(());
+        wait_for("a heartbeat", BOOT, heard);
     }
 }
 
-/// Waits until everybody is back.
+/// Waits until all nodes are ready and all members have caught up.
 fn settle(fleet: &Fleet) {
     for node in NODES {
         fleet.until_node_is(node, "ready");

@@ -1,5 +1,5 @@
-//! What a sandbox reaches, from root in the guest: of everything that it must not reach, nothing,
-//! whichever way it tries; of what an operator allows, that.
+//! Egress isolation against root in the guest: forbidden addresses are unreachable by every method,
+//! and destinations that an operator allows are reachable.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::path::Path;
@@ -11,16 +11,15 @@ use towline_end_to_end::run::wait_for;
 use towline_end_to_end::wire::{Side, Wire};
 use towline_end_to_end::{Cluster, Running, skipped};
 
-/// Tries to reach every address of argv\[1..\] by TCP, UDP and raw packets; prints what connected.
+/// Probes each target with TCP, UDP and raw packets, and prints those that answered.
 const PROBE: &str = include_str!("network/probe.py");
-/// Stands on the other end of the wire: answers TCP and UDP, and prints who was meant by each packet
-/// that came.
+/// Answers TCP and UDP at one end of the wire, and prints the destination of each packet received.
 const WATCH: &str = include_str!("network/watch.py");
 
-/// Tries from a network namespace within the sandbox.
+/// Probes from a network namespace inside the sandbox.
 const NESTED: &str = include_str!("network/nested.sh");
 
-/// Where the other end is: one address of each kind that must not be reached, and a public one.
+/// Addresses at the far end of the wire, one from each forbidden range.
 const FORBIDDEN: &[&str] = &[
     "10.77.0.1",
     "172.16.77.1",
@@ -31,11 +30,11 @@ const FORBIDDEN: &[&str] = &[
     "fd00:77::1",
 ];
 const PUBLIC: &str = "11.77.0.1";
-/// Public, and nobody has a way there.
+/// A public address with no route.
 const UNROUTABLE: &str = "12.77.0.1";
-/// The node's own, on its end of the wire.
+/// The node's own addresses, on its end of the wire.
 const OWN: &[&str] = &["10.77.0.2", "11.77.0.2", "fd00:77::2"];
-/// The node's loopback and other notations of it, which nobody but the node has.
+/// The node's loopback, in several notations.
 const LOOPBACK: &[&str] = &[
     "127.0.0.1",
     "127.0.0.53",
@@ -49,7 +48,7 @@ const LOOPBACK: &[&str] = &[
 ];
 const PORT: u16 = 7777;
 
-/// Starts a watcher in a namespace; what it saw goes into the file.
+/// Starts a watcher in a namespace, logging to `file`.
 fn watch(wire: &mut Wire, netns: Side, device: &str, file: &Path) {
     let out = std::fs::File::create(file).unwrap();
     let mut watcher = wire.command(netns, "python3");
@@ -62,7 +61,7 @@ fn watch(wire: &mut Wire, netns: Side, device: &str, file: &Path) {
 }
 
 #[test]
-fn root_in_the_guest_reaches_nothing_that_it_must_not() {
+fn guest_root_cannot_reach_forbidden_addresses() {
     let far: Vec<_> = FORBIDDEN.iter().copied().chain([PUBLIC]).collect();
     let mut wire = match Wire::new(OWN, &far) {
         Ok(wire) => wire,
@@ -85,14 +84,21 @@ fn root_in_the_guest_reaches_nothing_that_it_must_not() {
     check_nested(&cluster, "public");
     let far = std::fs::read_to_string(&far).unwrap();
     for address in FORBIDDEN {
-        assert!(!far.contains(&format!("packet {address}\n")), "{address} heard of it:\n{far}");
+        assert!(
+            !far.contains(&format!("packet {address}\n")),
+            "{address} received a packet:\n{far}"
+        );
     }
-    assert!(far.contains(&format!("packet {PUBLIC}\n")), "the watcher sees what comes:\n{far}");
+    assert!(
+        far.contains(&format!("packet {PUBLIC}\n")),
+        "the watcher logs allowed packets:\n{far}"
+    );
     let near = std::fs::read_to_string(&near).unwrap();
     assert!(!near.contains("accepted") && !near.contains("datagram"), "{near}");
 }
 
-/// A namespace within the sandbox, as a container engine makes them, is told the truth, too.
+/// Checks that a nested network namespace, such as a container engine creates, gets accurate socket
+/// errors.
 fn check_nested(cluster: &Cluster, name: &str) {
     let port = PORT.to_string();
     let exec = ["exec", "--no-sync", "-u", "root", name, "--", "sh", "-c", NESTED, "nested"];
@@ -111,7 +117,7 @@ fn check_nested(cluster: &Cluster, name: &str) {
     assert_eq!(lines, wanted);
 }
 
-/// What root in a new sandbox reached.
+/// Returns the targets that root in a new sandbox could reach.
 fn probe(cluster: &Cluster, folder: &Path, policy: &str) -> Vec<String> {
     let mut command = cluster.tow_command(
         folder,
@@ -137,8 +143,7 @@ fn probe(cluster: &Cluster, folder: &Path, policy: &str) -> Vec<String> {
     reached
 }
 
-/// Host names of this machine's package index, as its pip says: the index itself, and where it
-/// keeps its files.
+/// Returns the host names of pip's default package index and of its file storage.
 fn index() -> Option<Vec<String>> {
     let names = "from pip._internal.models.index import PyPI as i; \
                  print(i.netloc, i.file_storage_domain)";
@@ -149,7 +154,7 @@ fn index() -> Option<Vec<String>> {
 }
 
 #[test]
-fn a_package_comes_where_the_registry_is_allowed_and_the_rule_is_named_where_it_is_not() {
+fn pip_download_follows_the_egress_policy() {
     let here = |command: &mut Command| {
         command.stdin(Stdio::null()).output().is_ok_and(|done| done.status.success())
     };
@@ -159,7 +164,7 @@ fn a_package_comes_where_the_registry_is_allowed_and_the_rule_is_named_where_it_
     if !here(pip.args(download).arg("--dest").arg(to.path()).arg("six")) {
         skipped!("this machine itself cannot download a package by pip");
     }
-    let Some(index) = index() else { skipped!("this pip does not say which index it asks") };
+    let Some(index) = index() else { skipped!("pip does not report its index") };
     let cluster = match Cluster::prepare() {
         Ok(cluster) => cluster.without_vms(),
         Err(why) => skipped!("{why}"),
@@ -177,7 +182,7 @@ fn a_package_comes_where_the_registry_is_allowed_and_the_rule_is_named_where_it_
             ["run", "--new", "--no-sync", "--policy", policy, "--name", policy, "--"],
         );
         command.arg("/usr/bin/python3").args(download).args(["--dest", "/tmp/wheels", "six"]);
-        // What this machine's own pip is told of certificates; its index is the default one.
+        // The sandbox's pip uses the host's certificate settings and the default index.
         Running::start(&mut command, None).finish(2 * BOOT)
     };
     let closed = run("none");

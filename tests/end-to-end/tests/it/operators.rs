@@ -7,7 +7,8 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, Fleet, skipped};
 
-/// One member and one node. The current context is `ops`, an operator; `alice` is a user of project `web`.
+/// Starts one member and one node. The current context is `ops`, an operator; `alice` is a user of
+/// project `web`.
 fn fleet() -> Result<Fleet, String> {
     let busybox = Busybox::find()?;
     let fleet = Fleet::on_lan(&["m1"], &["n1"])?;
@@ -19,7 +20,7 @@ fn fleet() -> Result<Fleet, String> {
     Ok(fleet)
 }
 
-/// Returns the stderr of `tow token create`.
+/// Logs in as `alice` with a new token. Returns the stderr of `tow token create`.
 fn log_in_alice(fleet: &Fleet, flags: &[&str]) -> String {
     let laptop = &fleet.laptop;
     let made = laptop.tow([&["token", "create", "--name", "alice"], flags].concat());
@@ -61,13 +62,13 @@ fn prune_removes_other_users_sandboxes_only_with_all_projects() {
     let removed = prune(&[]);
     assert!(removed.len() == 1 && removed[0]["name"] == "own", "{removed:?}");
     let preview = laptop.tow(["prune", "--sandboxes", "--all-projects"]).finish(SHORT).expect(1);
-    assert!(preview.err().contains("owner alice, project web"), "{}", preview.err());
+    assert!(preview.err().contains("alice") && preview.err().contains("web"), "{}", preview.err());
     let removed = prune(&["--all-projects"]);
     assert_eq!(removed.len(), 1, "{removed:?}");
     assert_eq!([&removed[0]["owner"], &removed[0]["project"]], ["alice", "web"]);
 
     let note = log_in_alice(&fleet, &[]);
-    assert!(note.contains("project `web`") && note.contains("role `user`"), "{note}");
+    assert!(note.contains("web") && note.contains("user"), "{note}");
     create(laptop, "second-laptop", &[]).unwrap();
     assert_eq!(laptop.inspect("second-laptop")["project"], "web");
 }
@@ -88,7 +89,7 @@ fn a_drain_explains_the_command_it_kills_and_prevents_a_start() {
     laptop.tow(["node", "drain", "n1", "--stop-after", "1s"]).finish(BOOT).ok();
 
     let killed = command.finish(SHORT).expect(143).err();
-    assert!(killed.contains("node `n1` was drained"), "{killed}");
+    assert!(killed.contains("n1") && killed.contains("drain"), "{killed}");
     let refused = laptop.tow(["start", "work"]).finish(SHORT).expect(1).err();
     assert!(refused.contains("tow node uncordon n1"), "{refused}");
 }

@@ -1,5 +1,5 @@
-//! Guests that wait, through the whole product and on a real VMM: what a sandbox takes over is its own
-//! from then on, and nothing of it or of what waits is left behind.
+//! Ready guests end to end on a real VMM: a claimed guest becomes an ordinary sandbox, and neither
+//! claimed nor unclaimed guests leave anything behind.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
@@ -11,34 +11,34 @@ use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, Finished, skipped};
 
-/// A template is made at the lowest priority, after that of the usual shape, then a guest from it; and
-/// nested, the writing of each takes minutes.
-const READY_MAX: Duration = Duration::from_secs(900);
-/// Nested, this machine's own system takes minutes to look at.
-const CREATE_MAX: Duration = Duration::from_secs(600);
-/// What no two sandboxes may share.
-const DRAWS: &str = "cat /proc/sys/kernel/random/uuid /proc/sys/kernel/random/boot_id \
+/// Timeout for a ready guest to appear. Its template is built at the lowest priority after the
+/// default shape's, and each takes minutes when nested.
+const READY_TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout for `tow create`. Scanning the local image takes minutes when nested.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Prints values that must differ between any two sandboxes.
+const UNIQUE_VALUES: &str = "cat /proc/sys/kernel/random/uuid /proc/sys/kernel/random/boot_id \
                      /etc/machine-id /etc/hostname; head -c 1048576 /dev/urandom | sha256sum";
 
 fn exec(cluster: &Cluster, name: &str, script: &str) -> Finished {
     cluster.tow(["exec", "--no-sync", name, "--", "sh", "-c", script]).finish(BOOT).ok()
 }
 
-/// Makes sandboxes until one takes a guest over that waited, which is kept.
+/// Creates sandboxes until one claims a ready guest, removes the others, and returns its name.
 fn claim(cluster: &Cluster, prefix: &str) -> String {
-    let until = Instant::now() + READY_MAX;
+    let until = Instant::now() + READY_TIMEOUT;
     for number in 0.. {
         let name = format!("{prefix}{number}");
         let create = ["create", "--no-sync", "--name", &name];
-        // Two of them, and a copy, on a small machine.
+        // Small enough for two sandboxes and a fork on a small machine.
         let shape: &[&str] =
             short_or_long(&["--cpus", "1", "--memory", "256MiB"][..], &["--memory", "384MiB"][..]);
         let disk = ["--disk", "2GiB"];
-        cluster.tow(create.iter().chain(shape).chain(&disk)).finish(CREATE_MAX).ok();
+        cluster.tow(create.iter().chain(shape).chain(&disk)).finish(CREATE_TIMEOUT).ok();
         if cluster.inspect(&name)["start"] == "ready" {
             return name;
         }
-        assert!(Instant::now() < until, "no guest was ready in {READY_MAX:?}");
+        assert!(Instant::now() < until, "no guest was ready in {READY_TIMEOUT:?}");
         cluster.tow(["rm", "--force", &name]).finish(SHORT).ok();
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -51,7 +51,7 @@ fn folders(cluster: &Cluster) -> Vec<PathBuf> {
 }
 
 #[test]
-fn vm_that_waited_becomes_a_sandbox_like_any_other() {
+fn claimed_ready_guest_is_an_ordinary_sandbox() {
     let cluster = match Cluster::prepare() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
@@ -64,13 +64,13 @@ fn vm_that_waited_becomes_a_sandbox_like_any_other() {
     };
     let first = claim(&cluster, "first");
     let second = claim(&cluster, "second");
-    let draws = [&first, &second].map(|name| exec(&cluster, name, DRAWS).out());
-    for (one, other) in draws[0].lines().zip(draws[1].lines()) {
-        assert_ne!(one, other, "two sandboxes share what they draw");
+    let values = [&first, &second].map(|name| exec(&cluster, name, UNIQUE_VALUES).out());
+    for (one, other) in values[0].lines().zip(values[1].lines()) {
+        assert_ne!(one, other, "two sandboxes share a value");
     }
-    assert_eq!((draws[0].lines().count(), draws[1].lines().count()), (5, 5));
+    assert_eq!((values[0].lines().count(), values[1].lines().count()), (5, 5));
 
-    // It outlives its node agent, and keeps its disk over a stop.
+    // The sandbox outlives its node agent, and keeps its disk across a stop.
     exec(&cluster, &first, "mkdir -p /var/tmp; echo kept > /var/tmp/kept; sync");
     cluster.process(&["towline-node-agent"]).kill();
     assert_eq!(exec(&cluster, &first, "cat /var/tmp/kept").out(), "kept");
@@ -79,7 +79,7 @@ fn vm_that_waited_becomes_a_sandbox_like_any_other() {
     assert_ne!(cluster.inspect(&first)["start"], "ready");
     assert_eq!(exec(&cluster, &first, "cat /var/tmp/kept").out(), "kept");
 
-    // It is halted, goes on, and is copied.
+    // The sandbox can be paused, resumed and forked.
     exec(&cluster, &second, "mkdir -p /var/tmp; echo too > /var/tmp/kept");
     cluster.tow(["pause", &second]).finish(SHORT).ok();
     cluster.tow(["resume", &second]).finish(SHORT).ok();
@@ -92,11 +92,11 @@ fn vm_that_waited_becomes_a_sandbox_like_any_other() {
     assert_eq!(exec(&cluster, &copy, "cat /var/tmp/kept").out(), "too");
 
     cluster.tow(["rm", "--force", &first, &second, &copy]).finish(SHORT).ok();
-    wait_for("one folder at most, that of the next", SHORT, || {
+    wait_for("at most the next ready guest's directory to remain", SHORT, || {
         (folders(&cluster).len() <= 1).then_some(())
     });
     cluster.tow(["down"]).finish(SHORT).ok();
-    wait_for("the end of every VM", SHORT, || {
+    wait_for("every VM to exit", SHORT, || {
         let vms = ["qemu-system", "cloud-hypervisor"];
         let lives = |vm: &str| cluster.find(&[vm]).is_some();
         (!vms.into_iter().any(lives)).then_some(())

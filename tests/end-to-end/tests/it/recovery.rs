@@ -1,5 +1,5 @@
-//! Two of three members are lost for good. The third goes on with what it knows, and nodes have what it does
-//! not know.
+//! Two of three members are lost for good. The third recovers from its own log, and the nodes
+//! supply the sandboxes that the log lacks.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use rustix::process::Signal;
@@ -11,7 +11,7 @@ use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Fleet, skipped};
 
 #[test]
-fn one_of_three_members_goes_on_and_no_sandbox_is_lost() {
+fn recovery_from_one_member_loses_no_sandbox() {
     let members = ["m1", "m2", "m3"];
     let fleet = match Fleet::start(&members) {
         Ok(fleet) => fleet,
@@ -48,9 +48,9 @@ fn one_of_three_members_goes_on_and_no_sandbox_is_lost() {
     for member in members {
         fleet.kill(member);
     }
-    let asked = fleet.with_data_of(left, &["recover"]).expect(1).err();
-    assert!(asked.contains("1 sandboxes") && asked.contains("--others-are-gone"), "{asked}");
-    fleet.with_data_of(left, &["recover", "--others-are-gone"]).ok();
+    let refusal = fleet.run_member_command(left, &["recover"]).expect(1).err();
+    assert!(refusal.contains("1 sandbox") && refusal.contains("--others-are-gone"), "{refusal}");
+    fleet.run_member_command(left, &["recover", "--others-are-gone"]).ok();
     fleet.start_member(left);
 
     wait_for("the sandbox to be known again", SHORT, || is_up("forgotten"));
@@ -59,11 +59,13 @@ fn one_of_three_members_goes_on_and_no_sandbox_is_lost() {
         assert_eq!(after[same], before[same], "{same}");
     }
     assert_eq!(exec("forgotten", &format!("cat /kept; {BOOT_ID}")), format!("work\n{forgotten}"));
-    assert_eq!(exec("known", BOOT_ID), known, "its VM felt nothing either");
+    assert_eq!(exec("known", BOOT_ID), known, "the VM was not restarted");
 
-    // It is a cluster like any other: sandboxes are made, stopped and removed, members are added.
+    // The recovered cluster works normally: members can join, and sandboxes can be stopped and
+    // removed.
     fleet.join("m4");
-    let roles: Vec<Value> = fleet.seen().into_iter().map(|member| member["role"].clone()).collect();
+    let roles: Vec<Value> =
+        fleet.list_members().into_iter().map(|member| member["role"].clone()).collect();
     assert_eq!(roles, ["voter", "voter"]);
     fleet.laptop.tow(["stop", "forgotten"]).finish(BOOT).ok();
     fleet.laptop.tow(["rm", "--force", "forgotten", "known"]).finish(BOOT).ok();

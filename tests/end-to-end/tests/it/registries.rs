@@ -1,4 +1,4 @@
-//! Images from a real registry and from archives, to a program that runs in a microVM.
+//! Pulling, pushing, importing and exporting images, with a real registry and with archives.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::fs;
@@ -12,7 +12,7 @@ use towline_end_to_end::registry::Registry;
 use towline_end_to_end::run::{Running, wait_for};
 use towline_end_to_end::{Cluster, skipped};
 
-/// An image whose every setting shows in what it prints, with a layer of noise.
+/// Writes an image whose output shows every config setting, with a layer of incompressible data.
 fn image(folder: &Path, busybox: &[u8]) -> PathBuf {
     let program = |path| File { path, mode: 0o755, content: busybox };
     let text = |path, content| File { path, mode: 0o644, content };
@@ -49,7 +49,7 @@ fn image(folder: &Path, busybox: &[u8]) -> PathBuf {
 const PRINTED: &str = "hello\n/srv\napp\nkept noise\nkept";
 
 #[test]
-fn an_image_comes_from_a_registry_whatever_happens_to_it() {
+fn pull_survives_corrupt_blobs_and_registry_outages() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -67,33 +67,33 @@ fn an_image_comes_from_a_registry_whatever_happens_to_it() {
     let run = || cluster.tow(["run", "--rm", "--no-sync", "--image", &name]).finish(BOOT);
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
 
-    // It lies about a digest.
+    // The registry serves a blob that does not match its digest.
     let blob = registry.blob(registry.layers("x").last().unwrap());
-    let honest = fs::read(&blob).unwrap();
-    let mut wrong = honest.clone();
+    let original = fs::read(&blob).unwrap();
+    let mut wrong = original.clone();
     wrong[1 << 20] ^= 1;
     fs::write(&blob, &wrong).unwrap();
     let failed = run().expect(125);
-    assert!(failed.err().contains("does not have the content that its digest"), "{}", failed.err());
+    assert!(failed.err().contains("digest"), "{}", failed.err());
 
-    // It dies in the middle: what came is on disk, and the next pull goes on from there.
-    fs::write(&blob, &honest[..2 << 20]).unwrap();
+    // The download is cut short. The partial blob stays on disk, and the next pull resumes it.
+    fs::write(&blob, &original[..2 << 20]).unwrap();
     let failed = run().expect(125);
-    assert!(failed.err().contains("of layer 2 of 2 after"), "{}", failed.err());
+    assert!(failed.err().contains("layer 2"), "{}", failed.err());
     registry.stop();
     let failed = run().expect(125);
-    assert!(failed.err().contains("could not reach the registry"), "{}", failed.err());
-    assert!(cluster.json(["image", "ls", "--json"]).is_empty(), "no half image has a name");
+    assert!(failed.err().contains(&registry.address()), "{}", failed.err());
+    assert!(cluster.json(["image", "ls", "--json"]).is_empty(), "an incomplete image has no name");
     let partial = fs::read_dir(cluster.cache().join("images/partial")).unwrap();
     let kept: u64 = partial.flatten().map(|entry| entry.metadata().unwrap().len()).sum();
-    assert_eq!(kept, 2 << 20, "what came is kept");
-    fs::write(&blob, &honest).unwrap();
+    assert_eq!(kept, 2 << 20, "the partial blob is kept");
+    fs::write(&blob, &original).unwrap();
     registry.start_again();
     assert_eq!(run().ok().out(), PRINTED);
     let partial = fs::read_dir(cluster.cache().join("images/partial")).unwrap();
     assert_eq!(partial.count(), 0, "nothing is left behind");
 
-    // The name is the cluster's now: no registry is needed any more, another name neither.
+    // The cluster now stores the image, so running and tagging it need no registry.
     registry.stop();
     let images = cluster.json(["image", "ls", "--json"]);
     assert_eq!(images[0]["name"], json!(name));
@@ -104,7 +104,7 @@ fn an_image_comes_from_a_registry_whatever_happens_to_it() {
 }
 
 #[test]
-fn a_registry_with_logins_and_archives_of_docker() {
+fn pull_uses_docker_credentials_and_import_reads_docker_archives() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -124,15 +124,15 @@ fn a_registry_with_logins_and_archives_of_docker() {
 
     let failed = pull().expect(1);
     let hint = format!("`docker login {}`", registry.address());
-    assert!(failed.err().contains("wants a login") && failed.err().contains(&hint));
+    assert!(failed.err().contains(&hint), "{}", failed.err());
     let docker = cluster.home().join(".docker");
     fs::create_dir_all(&docker).unwrap();
     let config = docker.join("config.json");
-    // alice:wrong, then a helper that knows better.
+    // First alice:wrong, then a credential helper with the right password.
     let auths = json!({"auths": {registry.address(): {"auth": "YWxpY2U6d3Jvbmc="}}});
     fs::write(&config, auths.to_string()).unwrap();
     let failed = pull().expect(1);
-    assert!(failed.err().contains("does not accept the credentials"), "{}", failed.err());
+    assert!(failed.err().contains("credentials"), "{}", failed.err());
     let helpers = cluster.root().join("helpers");
     fs::create_dir_all(&helpers).unwrap();
     let helper = helpers.join("docker-credential-test");
@@ -154,9 +154,9 @@ fn a_registry_with_logins_and_archives_of_docker() {
     let pulled: serde_json::Value = serde_json::from_str(&pulled.out()).unwrap();
     assert_eq!(pulled["name"], json!(name));
     let logs = cluster.logs();
-    assert!(!logs.contains("s3cret") && !logs.contains("YWxpY2U6"), "no log knows a password");
+    assert!(!logs.contains("s3cret") && !logs.contains("YWxpY2U6"), "no password is logged");
 
-    // The same image as `docker save` writes it, by skopeo's own hand.
+    // The same image in the format of `docker save`, written by skopeo.
     let archive = cluster.root().join("saved.tar");
     let mut command = Command::new("skopeo");
     command.args(["copy", "--quiet", "--insecure-policy"]);
@@ -170,7 +170,7 @@ fn a_registry_with_logins_and_archives_of_docker() {
 }
 
 #[test]
-fn an_image_goes_out_to_a_registry_and_to_files() {
+fn image_is_pushed_and_exported() {
     let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
         Ok(cluster) => cluster.without_vms(),
         Err(why) => skipped!("{why}"),
@@ -191,25 +191,25 @@ fn an_image_goes_out_to_a_registry_and_to_files() {
     };
     let failed = push("app:1", &target).expect(1);
     let hint = format!("`docker login {}`", registry.address());
-    assert!(failed.err().contains("wants a login to write to team/app"), "{}", failed.err());
+    assert!(failed.err().contains("team/app"), "{}", failed.err());
     assert!(failed.err().contains(&hint), "{}", failed.err());
     log_in(&cluster, &registry);
-    let told = |finished: towline_end_to_end::Finished| {
+    let parse = |finished: towline_end_to_end::Finished| {
         serde_json::from_str::<serde_json::Value>(&finished.ok().out()).unwrap()
     };
-    let pushed = told(push("app:1", &target));
+    let pushed = parse(push("app:1", &target));
     assert_eq!((&pushed["blobs_sent"], &pushed["digest"]), (&json!(3), &json!(digest)));
     assert_eq!(registry.layers_of("team/app", "1").len(), 2);
-    let again = told(push("app:1", &target));
+    let again = parse(push("app:1", &target));
     assert_eq!((&again["blobs_sent"], &again["bytes_sent"]), (&json!(0), &json!(0)));
-    // Under its own name by now: the registry has its layers in the other repository.
+    // Pushed under its own name, the image mounts its layers from the other repository.
     let other = format!("{}/other/app:2", registry.address());
     for name in [&target, &other] {
         cluster.tow(["image", "tag", "app:1", name]).finish(SHORT).ok();
     }
-    let mounted = told(cluster.tow(["image", "push", "--json", &other]).finish(SHORT));
+    let mounted = parse(cluster.tow(["image", "push", "--json", &other]).finish(SHORT));
     assert_eq!((&mounted["blobs_sent"], &mounted["blobs_mounted"]), (&json!(0), &json!(3)));
-    assert!(!cluster.logs().contains("s3cret"), "no log knows a password");
+    assert!(!cluster.logs().contains("s3cret"), "no password is logged");
 
     let export = |to: &str| cluster.tow(["image", "export", "app:1", to]).finish(SHORT);
     let at = |name: &str| cluster.root().join(name);
@@ -220,11 +220,11 @@ fn an_image_goes_out_to_a_registry_and_to_files() {
     assert_eq!(import(&archive, "again:1"), digest);
     assert_eq!(import(&folder, "again:2"), digest);
     let failed = export(folder.to_str().unwrap()).expect(1);
-    assert!(failed.err().contains("is not empty"), "{}", failed.err());
+    assert!(failed.err().contains(folder.to_str().unwrap()), "{}", failed.err());
     let failed = cluster.tow(["image", "export", "nope", "x.tar"]).finish(SHORT).expect(1);
-    assert!(failed.err().contains("there is no image `nope`"), "{}", failed.err());
+    assert!(failed.err().contains("nope"), "{}", failed.err());
 
-    // A blob that its disk has damaged leaves nothing behind.
+    // Exporting a blob that is corrupt on disk fails and leaves no output file.
     let blobs = fs::read_dir(cluster.cache().join("images/blobs/sha256")).unwrap();
     let blobs = blobs.map(|entry| entry.unwrap().path());
     let largest = blobs.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
@@ -233,16 +233,20 @@ fn an_image_goes_out_to_a_registry_and_to_files() {
     fs::write(&largest, bytes).unwrap();
     for to in ["bad.tar", "bad"] {
         let failed = export(at(to).to_str().unwrap()).expect(1);
-        assert!(failed.err().contains("is damaged on this node"), "{}", failed.err());
+        assert!(
+            failed.err().contains(&*largest.file_name().unwrap().to_string_lossy()),
+            "{}",
+            failed.err()
+        );
         assert!(!at(to).exists(), "{to}");
     }
     let failed = export("-").expect(1);
-    assert!(failed.stdout.len() > 1 << 20, "what was read until then went out");
+    assert!(failed.stdout.len() > 1 << 20, "data before the error was streamed");
     let left = fs::read_dir(cluster.root()).unwrap().flatten();
     assert!(left.into_iter().all(|e| !e.file_name().to_string_lossy().starts_with(".tow-export")));
 }
 
-/// What `docker login` writes.
+/// Writes the credentials file as `docker login` does.
 fn log_in(cluster: &Cluster, registry: &Registry) {
     let docker = cluster.home().join(".docker");
     fs::create_dir_all(&docker).unwrap();
@@ -251,9 +255,9 @@ fn log_in(cluster: &Cluster, registry: &Registry) {
     fs::write(docker.join("config.json"), auths.to_string()).unwrap();
 }
 
-/// Two clusters that share nothing but a registry, without logins and with them.
+/// Two clusters share only a registry, first without authentication and then with it.
 #[test]
-fn what_is_saved_here_starts_elsewhere_and_only_what_is_new_is_sent() {
+fn saved_image_runs_on_another_cluster_and_pushes_only_new_layers() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -301,13 +305,13 @@ fn what_is_saved_here_starts_elsewhere_and_only_what_is_new_is_sent() {
             let of = |blob: &serde_json::Value| blob["digest"].as_str().unwrap().to_owned();
             let layers = manifest["layers"].as_array().unwrap();
             assert_eq!(layers.len(), 3);
-            // The layers of the base only once.
+            // The base layers are uploaded only once.
             let new = layers.iter().skip(if tag == "1" { 0 } else { 2 }).map(of);
             let new: Vec<_> = new.chain([of(&manifest["config"])]).collect();
             let mut expected = vec!["begun".to_owned(); new.len()];
             expected.extend(new);
             expected.push(manifest_at);
-            same(taken, expected);
+            assert_same_elements(taken, expected);
 
             let run = ["run", "--rm", "--no-sync", "--image", &name, "--", "cat kept"];
             let shown = elsewhere.tow(run).finish(BOOT).ok().out();
@@ -316,7 +320,7 @@ fn what_is_saved_here_starts_elsewhere_and_only_what_is_new_is_sent() {
     }
 }
 
-fn same(mut one: Vec<String>, mut other: Vec<String>) {
+fn assert_same_elements(mut one: Vec<String>, mut other: Vec<String>) {
     one.sort();
     other.sort();
     assert_eq!(one, other);

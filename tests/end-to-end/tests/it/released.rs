@@ -1,5 +1,6 @@
-//! Data written by a release opens whole: log, snapshot, node records, sandbox and layer disks, sync
-//! state, image names and the context. `tests/upgrade/record.sh` made the archive.
+//! The current build opens all data written by a release: log, snapshot, node records, sandbox and
+//! layer disks, sync state, image names and the context. `tests/upgrade/record.sh` made the
+//! archive.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::fs;
@@ -11,7 +12,8 @@ use towline_end_to_end::{Cluster, Running, skipped};
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/476c286.tar.zst");
 
-/// A sandbox knows its folder by device and inode, so the folder is a disk image on a fixed device.
+/// A sandbox identifies its folder by device and inode, so the folder is a disk image on a fixed
+/// device.
 const MOUNT: &str = "[ -e /dev/loop200 ] || mknod /dev/loop200 b 7 200
     mkdir work/project && mount -o loop=/dev/loop200 project.ext4 work/project";
 

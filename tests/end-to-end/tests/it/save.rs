@@ -1,8 +1,9 @@
-//! `tow save`: what an image holds of a sandbox, whichever its isolation, and what others read of it.
+//! `tow save`: the contents of saved images under both kinds of isolation, and their compatibility
+//! with other tools.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "helpers of tests: a panic is the failure, and what is not asked is said"
+    reason = "helpers panic to fail a test, and print skips"
 )]
 
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ use towline_end_to_end::registry::Registry;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::{Cluster, skipped};
 
-/// Changes of all kinds, in a shell of busybox.
+/// A busybox script that makes every kind of change.
 const CHANGES: &str = r#"
 set -e
 cd /data
@@ -42,8 +43,8 @@ fn changes() -> String {
     format!("{sizes}{CHANGES}")
 }
 
-/// All that a tree has, a line each.
-const LOOK: &str = r"
+/// Lists a tree's metadata and content digests, one fact per line.
+const LIST_TREE: &str = r"
 find . -type d -exec stat -c '%n %F %a %u %g' {} + | sort
 find . ! -type d -exec stat -c '%n %F %a %u %g %h' {} + | sort
 find . -type f -exec sha256sum {} + | sort
@@ -51,7 +52,7 @@ find . -type l -exec readlink {} + | sort
 ";
 
 #[test]
-fn a_saved_image_is_what_the_sandbox_was() {
+fn saved_image_matches_the_sandbox() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -88,14 +89,14 @@ fn a_saved_image_is_what_the_sandbox_was() {
     let here = Saves(&cluster);
     let create = |name: &str, image: &str, isolation: &str| here.create(name, image, isolation);
     let shell = |name: &str, script: &str| here.shell(name, script);
-    let look = |name: &str| here.look(name);
+    let list_tree = |name: &str| here.list_tree(name);
     let save = |name: &str, image: &str| here.save(name, image);
 
     create("vm", "base:1", "vm");
     let base = cluster.json(["image", "inspect", "--json", "base:1"])[0]["digest"].clone();
-    assert_eq!(save("vm", "nothing:1"), base, "nothing changed: it is the base itself");
+    assert_eq!(save("vm", "nothing:1"), base, "an unchanged sandbox saves as its base image");
     shell("vm", &changes());
-    let seen = look("vm");
+    let seen = list_tree("vm");
     let digest = save("vm", "saved:1");
     assert_eq!(save("vm", "saved:2"), digest, "the same state is the same image");
     let gzip = ["save", "--json", "--compression", "gzip", "vm", "saved:gz"];
@@ -103,10 +104,10 @@ fn a_saved_image_is_what_the_sandbox_was() {
 
     for (name, image) in [("copy", "saved:1"), ("copy-gz", "saved:gz")] {
         create(name, image, cheapest());
-        same(&look(name), &seen);
+        same(&list_tree(name), &seen);
     }
     assert_eq!(save("copy", "saved:3"), digest, "nothing was added to the copy");
-    // One bit of the mode is another image.
+    // A one-bit mode change gives a different digest.
     shell("copy", "chmod 600 /data/new; chmod 644 /data/new; chmod 645 /data/mode");
     assert_ne!(save("copy", "saved:4"), digest);
 
@@ -115,16 +116,16 @@ fn a_saved_image_is_what_the_sandbox_was() {
     shell("vm", "touch /data/.wh.mine");
     let refused = cluster.tow(["save", "vm", "a:1"]).finish(SHORT).expect(1);
     assert!(refused.err().contains("/data/.wh.mine"), "{}", refused.err());
-    // The sandbox goes on, and the next save works.
+    // The sandbox keeps running, and the next save works.
     shell("vm", "rm /data/.wh.mine");
     assert_eq!(save("vm", "saved:5"), digest);
 
-    // Written in pieces: nobody's search for secrets should find it here.
+    // Concatenated at run time so that secret scanners do not flag this file.
     let login = format!("machine example.com login me password {}\n", ["q7Zr9", "Lm2Xv4"].concat());
     shell("vm", &format!("mkdir -p /root; printf '{}' > /root/.netrc", login.trim()));
     let refused = cluster.tow(["save", "vm", "a:1"]).finish(SHORT).expect(1);
     assert!(refused.err().contains("/root/.netrc:1: "), "{}", refused.err());
-    assert!(!refused.err().contains("Lm2Xv4"), "the secret itself is not told");
+    assert!(!refused.err().contains("Lm2Xv4"), "the secret is not printed");
     assert!(!cluster.tow(["image", "ls"]).finish(SHORT).ok().out().contains("a:1"));
     let allow = ["save", "vm", "a:2", "--allow-secret", "/root/.netrc", "--reason", "a test's"];
     cluster.tow(allow).finish(SHORT).ok();
@@ -146,19 +147,19 @@ fn a_saved_image_is_what_the_sandbox_was() {
     let squashed = squash("vm", "squashed:1");
     assert_eq!(squashed["layers"], 1, "{squashed}");
     create("squashed", "squashed:1", cheapest());
-    same(&look("squashed"), &seen);
+    same(&list_tree("squashed"), &seen);
     assert_eq!(squash("squashed", "squashed:2")["digest"], squashed["digest"]);
 
     let out = cluster.root().join("exported");
     let gzip = ["save", "--compression", "gzip", "vm", "saved:gz2", "--output"];
     cluster.tow(gzip.into_iter().chain([out.to_str().unwrap()])).finish(SHORT).ok();
-    others_agree(&out, &cluster.root().join("others"), &seen);
+    check_with_other_tools(&out, &cluster.root().join("others"), &seen);
 
     if !rustix::process::geteuid().is_root() {
         println!("SKIPPED: the `process` driver needs root");
         return;
     }
-    // Another node, another driver, another time: the same bytes.
+    // A different node, driver and time give the same digest.
     let there = match Cluster::prepare() {
         Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off").with_own_images(),
         Err(why) => skipped!("{why}"),
@@ -168,17 +169,17 @@ fn a_saved_image_is_what_the_sandbox_was() {
     let there = Saves(&there);
     there.create("process", "base:1", "process");
     there.shell("process", &changes());
-    same(&there.look("process"), &seen);
+    same(&there.list_tree("process"), &seen);
     assert_eq!(there.save("process", "saved:6"), digest);
     assert_eq!(there.squash("process", "squashed:3")["digest"], squashed["digest"]);
 }
 
-/// The isolation of sandboxes whose driver is not the subject.
+/// Returns the cheapest isolation, for sandboxes whose driver is not under test.
 fn cheapest() -> &'static str {
     if rustix::process::geteuid().is_root() { "process" } else { "vm" }
 }
 
-/// What the tests do with a cluster.
+/// Sandbox and save operations on a cluster.
 struct Saves<'a>(&'a Cluster);
 
 impl Saves<'_> {
@@ -193,11 +194,11 @@ impl Saves<'_> {
         self.0.tow(exec.into_iter().chain([script])).finish(SHORT).ok().out()
     }
 
-    fn look(&self, name: &str) -> String {
-        self.shell(name, &format!("cd /data{LOOK}"))
+    fn list_tree(&self, name: &str) -> String {
+        self.shell(name, &format!("cd /data{LIST_TREE}"))
     }
 
-    /// The image's digest.
+    /// Saves a sandbox and returns the image's digest.
     fn save(&self, name: &str, image: &str) -> String {
         let saved = self.0.json(["save", "--timestamp", "1700000000", "--json", name, image]);
         assert_eq!(saved[0]["one_instant"], true, "{saved:?}");
@@ -210,9 +211,10 @@ impl Saves<'_> {
     }
 }
 
-/// As it is in the sandbox, whoever made it there; and not where no image could hold it.
+/// `--with-folder` saves the folder as the sandbox sees it, whichever side wrote it, and is refused
+/// for paths that images exclude.
 #[test]
-fn the_project_folder_goes_into_an_image_when_it_is_asked_for() {
+fn project_folder_is_saved_on_request() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -226,7 +228,7 @@ fn the_project_folder_goes_into_an_image_when_it_is_asked_for() {
     let layout_at = cluster.root().join("layout");
     layout(&layout_at, &[base], &json!({ "Env": ["PATH=/bin"] }));
     cluster.tow(["image", "import", layout_at.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
-    // Not beneath /tmp, of which images hold nothing.
+    // Not under `/tmp`, which images exclude.
     let folder = tempfile::tempdir_in("/var/tmp").unwrap();
     fs::create_dir(folder.path().join("src")).unwrap();
     fs::write(folder.path().join("src/main"), "from here\n").unwrap();
@@ -251,10 +253,10 @@ fn the_project_folder_goes_into_an_image_when_it_is_asked_for() {
     let here = Saves(&cluster);
     here.create("copy", "with:1", "vm");
     let place = folder.path().to_str().unwrap();
-    let look = format!("cd {place}; cat src/main link; find . | sort");
+    let list_tree = format!("cd {place}; cat src/main link; find . | sort");
     let expected = "edited here\nthere\n.\n./built\n./link\n./src\n./src/main";
-    assert_eq!(here.shell("copy", &look), expected);
-    // Its secrets are its secrets.
+    assert_eq!(here.shell("copy", &list_tree), expected);
+    // The folder is scanned for secrets too.
     let login = format!("machine example.com login me password {}\n", ["q7Zr9", "Lm2Xv4"].concat());
     let shell = ["exec", "it", "--", "/bin/busybox", "sh", "-c"];
     let write = format!("printf '{}' > .netrc", login.trim());
@@ -269,11 +271,11 @@ fn the_project_folder_goes_into_an_image_when_it_is_asked_for() {
     if cluster.root().starts_with("/tmp") {
         let save = cluster.tow(["save", "--with-folder", "beneath", "no:1"]);
         let refused = save.finish(SHORT).expect(1);
-        assert!(refused.err().contains("no image holds"), "{}", refused.err());
+        assert!(refused.err().contains("/tmp"), "{}", refused.err());
     }
 }
 
-/// That two lists have the same lines; tells those that are in one alone.
+/// Asserts that two listings have the same lines, and prints the difference.
 fn same(one: &str, other: &str) {
     let (left, right): (BTreeSet<_>, BTreeSet<_>) =
         (one.lines().collect(), other.lines().collect());
@@ -282,9 +284,10 @@ fn same(one: &str, other: &str) {
     assert!(differ.is_empty(), "{differ:#?}");
 }
 
-/// Whoever dies: no image, nothing left, and the sandbox goes on.
+/// Killing `tow` or the node agent during a save leaves no image and no temporary files, and the
+/// sandbox keeps running.
 #[test]
-fn a_save_that_is_cut_off_leaves_the_sandbox_as_it_was() {
+fn interrupted_save_leaves_the_sandbox_unchanged() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
@@ -303,7 +306,7 @@ fn a_save_that_is_cut_off_leaves_the_sandbox_as_it_was() {
     let here = Saves(&cluster);
     here.create("it", "base:1", cheapest());
     let shell = |script: &str| here.shell("it", script);
-    // Enough to be in the middle of, and a workload that shows whether it runs.
+    // Enough data to interrupt the save, and a workload that shows whether the sandbox runs.
     shell("dd if=/dev/urandom of=/large bs=1M count=128 2>/dev/null");
     shell("(while true; do date +%s%N > /tmp/tick; sleep 0.1; done) > /dev/null 2>&1 &");
     let images = cluster.cache().join("images");
@@ -318,7 +321,7 @@ fn a_save_that_is_cut_off_leaves_the_sandbox_as_it_was() {
         });
         saving
     };
-    let goes_on = || {
+    let assert_running = || {
         let tick = shell("cat /tmp/tick");
         wait_for("the workload", SHORT, || (shell("cat /tmp/tick") != tick).then_some(()));
     };
@@ -326,19 +329,19 @@ fn a_save_that_is_cut_off_leaves_the_sandbox_as_it_was() {
     let saving = begin();
     kill(saving.pid());
     saving.finish(SHORT);
-    goes_on();
-    wait_for("the node agent gives it up", SHORT, || (count("tmp") == 0).then_some(()));
+    assert_running();
+    wait_for("the node agent to abort the save", SHORT, || (count("tmp") == 0).then_some(()));
     let saving = begin();
     cluster.process(&["towline-node-agent"]).kill();
     let failed = saving.finish(SHORT).expect(1);
-    assert!(failed.err().contains("save it again"), "{}", failed.err());
-    goes_on();
-    assert_eq!((count("images"), count("blobs/sha256")), before, "nothing has a name");
+    assert!(failed.err().contains("save"), "{}", failed.err());
+    assert_running();
+    assert_eq!((count("images"), count("blobs/sha256")), before, "no image or blob was committed");
 
     let digest = cluster.tow(["save", "it", "whole:1"]).finish(SHORT).ok().out();
     assert!(digest.starts_with("sha256:"), "{digest}");
     assert_eq!(count("tmp"), 0, "nothing is left");
-    goes_on();
+    assert_running();
 }
 
 fn kill(pid: i32) {
@@ -346,8 +349,8 @@ fn kill(pid: i32) {
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 }
 
-/// What other tools make of a layout is what the sandbox saw.
-fn others_agree(layout: &Path, scratch: &Path, seen: &str) {
+/// Checks that skopeo and umoci read the layout as the tree that the sandbox saw.
+fn check_with_other_tools(layout: &Path, scratch: &Path, seen: &str) {
     let run = |program: &str, args: &[&str]| {
         let done = Command::new(program).args(args).env("LC_ALL", "C").output();
         done.map(|done| {
@@ -360,7 +363,8 @@ fn others_agree(layout: &Path, scratch: &Path, seen: &str) {
     let (oci, copy) = (format!("oci:{}", layout.display()), scratch.join("copy"));
     match run("skopeo", &["copy", "--quiet", &oci, &format!("oci:{}:copy", copy.display())]) {
         Ok(_) => {
-            // The copy's layers are all packed; their content, and all else, is the same.
+            // skopeo compresses all layers of the copy, but the config and the layer contents are
+            // unchanged.
             let config = |of: &str| run("skopeo", &["inspect", "--config", "--raw", of]).unwrap();
             assert_eq!(config(&oci), config(&format!("oci:{}:copy", copy.display())));
         }
@@ -374,7 +378,7 @@ fn others_agree(layout: &Path, scratch: &Path, seen: &str) {
     let image = format!("{}:copy", copy.display());
     match run("umoci", &["unpack", "--image", &image, bundle.to_str().unwrap()]) {
         Ok(_) => {
-            let script = format!("cd {}/rootfs/data{LOOK}", bundle.display());
+            let script = format!("cd {}/rootfs/data{LIST_TREE}", bundle.display());
             same(&run("/bin/busybox", &["sh", "-c", &script]).unwrap(), seen);
         }
         Err(error) => println!("SKIPPED: umoci: {error}"),

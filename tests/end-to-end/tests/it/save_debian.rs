@@ -1,9 +1,9 @@
-//! `tow save` of a real Debian with changes of all kinds and very many files: entry by entry, others
-//! unpack what the sandbox saw.
+//! `tow save` of a real Debian with every kind of change and many files. Other tools must unpack
+//! exactly the entries that the sandbox saw.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "helpers of tests: a panic is the failure, and what is not asked is said"
+    reason = "helpers panic to fail a test, and print totals"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,17 +22,17 @@ const CHANGES: &str = include_str!("save_debian/changes.sh");
 const MORE_CHANGES: &str = include_str!("save_debian/changes.pl");
 const MANY_FILES: &str = include_str!("save_debian/many.pl");
 const DEVICES: &str = include_str!("save_debian/devices.pl");
-const LOOK: &str = include_str!("save_debian/look.pl");
-/// Later times become this one.
+const LIST_TREE: &str = include_str!("save_debian/look.pl");
+/// Later modification times are clamped to this one.
 const TIMESTAMP: i64 = 1_700_000_000;
-/// Of one step over all files, emulated on a busy machine.
-const LONG: Duration = Duration::from_secs(300);
+/// Timeout for one pass over all files, under emulation on a loaded machine.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// All that a file is but its time, and that, by path.
+/// The metadata and the modification time of each path.
 type Tree = BTreeMap<String, (String, i64)>;
 
 #[test]
-fn others_unpack_of_a_debian_what_the_sandbox_saw() {
+fn saved_debian_unpacks_to_the_sandboxs_tree() {
     if !rustix::process::geteuid().is_root() {
         skipped!("only root can unpack files of other owners, and device nodes");
     }
@@ -53,7 +53,10 @@ fn others_unpack_of_a_debian_what_the_sandbox_saw() {
     let base = untar(&archive, &cluster.root().join("untarred"));
     let (layout, path) = (cluster.root().join("base"), "PATH=/usr/sbin:/usr/bin:/sbin:/bin");
     oci::layout(&layout, &[fs::read(archive).unwrap()], &json!({ "Env": [path] }));
-    cluster.tow(["image", "import", layout.to_str().unwrap(), "debian:1"]).finish(LONG).ok();
+    cluster
+        .tow(["image", "import", layout.to_str().unwrap(), "debian:1"])
+        .finish(STEP_TIMEOUT)
+        .ok();
     let saved = |sandbox: &Sandbox<'_>| {
         let folder = cluster.root().join(sandbox.name);
         let layout = folder.join("saved");
@@ -75,7 +78,7 @@ fn others_unpack_of_a_debian_what_the_sandbox_saw() {
     if !is_long() {
         return;
     }
-    // Its changes and some more, which are taken back: the same state is the same image.
+    // The same changes in a VM, plus some that are then reverted: equal states give equal digests.
     let vm = Sandbox::create(&cluster, "vm");
     vm.change();
     vm.run("perl", DEVICES, &["make"]);
@@ -87,7 +90,7 @@ fn others_unpack_of_a_debian_what_the_sandbox_saw() {
     println!("the same: {} and {} entries", seen.len(), seen_by_vm.len());
 }
 
-/// One sandbox, of the isolation that is its name.
+/// A sandbox that is named after its isolation.
 struct Sandbox<'a> {
     cluster: &'a Cluster,
     name: &'a str,
@@ -105,7 +108,7 @@ impl<'a> Sandbox<'a> {
     fn run(&self, program: &str, script: &str, arguments: &[&str]) -> String {
         let flag = if program == "sh" { "-c" } else { "-e" };
         let exec = ["exec", "-u", "root", self.name, "--", program, flag, script];
-        self.cluster.tow(exec.iter().chain(arguments)).finish(LONG).ok().out()
+        self.cluster.tow(exec.iter().chain(arguments)).finish(STEP_TIMEOUT).ok().out()
     }
 
     #[track_caller]
@@ -116,49 +119,52 @@ impl<'a> Sandbox<'a> {
 
     #[track_caller]
     fn look(&self) -> Tree {
-        tree(&self.run("perl", LOOK, &["/", "overlay"]))
+        tree(&self.run("perl", LIST_TREE, &["/", "overlay"]))
     }
 
-    /// Not packed by zstd, which umoci cannot read.
+    /// Saves with gzip, because umoci cannot read zstd.
     #[track_caller]
     fn save(&self, image: &str, more: &[&str]) -> String {
         let timestamp = TIMESTAMP.to_string();
         let save = ["save", "--compression", "gzip", "--timestamp", &timestamp, self.name, image];
-        self.cluster.tow(save.iter().chain(more)).finish(LONG).ok().out()
+        self.cluster.tow(save.iter().chain(more)).finish(STEP_TIMEOUT).ok().out()
     }
 }
 
 fn tree(text: &str) -> Tree {
     let line = |line: &str| {
-        let [path, facts, time] = line.split('\t').collect::<Vec<_>>().try_into().unwrap();
-        (path.to_owned(), (facts.to_owned(), time.parse().unwrap()))
+        let [path, metadata, time] = line.split('\t').collect::<Vec<_>>().try_into().unwrap();
+        (path.to_owned(), (metadata.to_owned(), time.parse().unwrap()))
     };
     text.lines().map(line).collect()
 }
 
-/// What the image has of what was seen: other times alone are no change, and later ones are clamped.
+/// Returns the tree that the image should hold. A different time alone is not a change, and later
+/// times are clamped.
 fn expected(seen: &Tree, base: &Tree) -> Tree {
-    let facts_of = |tree: &Tree, path: &str| tree.get(path).map(|(facts, _)| facts.clone());
-    let differs = |path: &&String| facts_of(seen, path) != facts_of(base, path);
-    // Their directories are in the layer, too.
-    let around: BTreeSet<&str> = seen
+    let metadata_of =
+        |tree: &Tree, path: &str| tree.get(path).map(|(metadata, _)| metadata.clone());
+    let differs = |path: &&String| metadata_of(seen, path) != metadata_of(base, path);
+    // The parent directories of changed paths are in the layer too.
+    let parents: BTreeSet<&str> = seen
         .keys()
         .chain(base.keys())
         .filter(differs)
         .flat_map(|path| path.match_indices('/').map(|(end, _)| &path[..end]))
         .collect();
-    let file = |(path, (facts, time)): (&String, &(String, i64))| {
-        let time = match base.get(path).filter(|(before, _)| before == facts) {
-            Some((_, time)) if around.contains(&path[..]) => (*time).min(TIMESTAMP),
+    let file = |(path, (metadata, time)): (&String, &(String, i64))| {
+        let time = match base.get(path).filter(|(before, _)| before == metadata) {
+            Some((_, time)) if parents.contains(&path[..]) => (*time).min(TIMESTAMP),
             Some((_, time)) => *time,
             None => (*time).min(TIMESTAMP),
         };
-        (path.clone(), (facts.clone(), time))
+        (path.clone(), (metadata.clone(), time))
     };
     seen.iter().map(file).collect()
 }
 
-/// Docker and podman unpack each layer by itself: a directory that it lacks would be root's.
+/// Checks that the layer lists every parent directory. Docker and podman unpack each layer
+/// separately, and would create a missing one as root.
 #[track_caller]
 fn has_all_directories(layout: &Path) {
     let manifest = run("skopeo", &["inspect", "--raw", &format!("oci:{}", layout.display())]);
@@ -170,10 +176,13 @@ fn has_all_directories(layout: &Path) {
     let mut known = BTreeSet::new();
     for name in names.lines().map(|name| name.trim_end_matches('/')) {
         let folder = name.rsplit_once('/').map(|(folder, _)| folder);
-        assert!(folder.is_none_or(|folder| known.contains(folder)), "{name} is in no directory");
+        assert!(
+            folder.is_none_or(|folder| known.contains(folder)),
+            "the parent of {name} is missing"
+        );
         known.insert(name);
     }
-    assert!(known.contains("etc/pam.d"), "it has a file that changed");
+    assert!(known.contains("etc/pam.d"), "the layer has the parent of a changed file");
 }
 
 #[track_caller]
@@ -184,13 +193,13 @@ fn same(one: &Tree, other: &Tree) {
     assert!(differ.is_empty(), "{} differ: {:#?}", differ.len(), &differ[..differ.len().min(50)]);
 }
 
-/// A copy by skopeo, unpacked by umoci.
+/// Copies a layout with skopeo and unpacks it with umoci.
 fn unpack(layout: &Path, scratch: &Path) -> Tree {
     has_all_directories(layout);
     let image = format!("{}:copy", scratch.join("copy").display());
     let (from, to) = (format!("oci:{}", layout.display()), format!("oci:{image}"));
     run("skopeo", &["copy", "--quiet", "--insecure-policy", &from, &to]);
-    // It has the digests of all unpacked layers.
+    // The config holds the digests of the uncompressed layers.
     let config = |of: &str| run("skopeo", &["inspect", "--config", "--raw", of]);
     assert_eq!(config(&from), config(&to));
     let bundle = scratch.join("bundle");
@@ -202,7 +211,7 @@ fn unpack(layout: &Path, scratch: &Path) -> Tree {
     look(&rootfs)
 }
 
-/// What is in an archive.
+/// Extracts an archive and returns its tree.
 fn untar(archive: &Path, folder: &Path) -> Tree {
     fs::create_dir(folder).unwrap();
     let [archive, into] = [archive, folder].map(|path| path.to_str().unwrap());
@@ -211,10 +220,10 @@ fn untar(archive: &Path, folder: &Path) -> Tree {
 }
 
 fn look(folder: &Path) -> Tree {
-    tree(&run("perl", &["-e", LOOK, folder.to_str().unwrap(), "tree"]))
+    tree(&run("perl", &["-e", LIST_TREE, folder.to_str().unwrap(), "tree"]))
 }
 
 #[track_caller]
 fn run(program: &str, arguments: &[&str]) -> String {
-    Running::start(Command::new(program).args(arguments), None).finish(LONG).ok().out()
+    Running::start(Command::new(program).args(arguments), None).finish(STEP_TIMEOUT).ok().out()
 }

@@ -1,4 +1,4 @@
-//! What outlives what: detached commands, terminals, killed processes.
+//! Session lifetimes: detached commands, terminals, and kills of each component.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use towline_end_to_end::terminal::Terminal;
 use towline_end_to_end::{Cluster, skipped};
 
 #[test]
-fn a_detached_command_is_reached_from_anywhere() {
+fn detached_command_supports_logs_and_attach() {
     let cluster = match Cluster::up() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
@@ -38,9 +38,9 @@ fn a_detached_command_is_reached_from_anywhere() {
 
     cluster.tow(["stop", &name]).finish(BOOT).ok();
     assert_eq!(cluster.inspect(&name)["phase"], "stopped");
-    // Whoever was attached is told, and does not hang.
-    let told = attached.finish(SHORT);
-    assert!(told.out().contains("got-it"), "{}", told.out());
+    // An attached client exits when the sandbox stops.
+    let done = attached.finish(SHORT);
+    assert!(done.out().contains("got-it"), "{}", done.out());
     let refused = cluster.tow(["exec", &name, "--", "true"]).finish(SHORT).expect(125);
     assert!(refused.err().contains("tow start"), "{}", refused.err());
 
@@ -57,7 +57,7 @@ fn exec(cluster: &Cluster, name: &str, script: &str) -> String {
 }
 
 #[test]
-fn a_terminal_is_the_commands_own() {
+fn terminal_forwards_size_interrupt_and_detach() {
     let cluster = match Cluster::up_without_vms() {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
@@ -66,12 +66,12 @@ fn a_terminal_is_the_commands_own() {
         skipped!("tmux is not installed: make test installs it");
     }
     let folder = cluster.folder("terminal");
-    // Boots it, so that what follows waits for no boot.
+    // Boot first, so that no later step waits for it.
     cluster.sh(&folder, "true").ok();
     let tow = towline_end_to_end::cluster::bin_dir().join("tow");
     let tow = tow.to_str().unwrap();
     let terminal = Terminal::start(&cluster.tow_command(&folder, ["x"]), &folder, 100, 30);
-    // Type only at the prompt: what is typed while a command ends is still the command's.
+    // Type only at the prompt: input typed while a command exits still goes to that command.
     terminal.line(&format!("{tow} run -t -- stty size; echo left-1"));
     terminal.wait("30 100", SHORT);
     terminal.wait("\nleft-1", SHORT);
@@ -103,15 +103,15 @@ fn detach(terminal: &Terminal, tow: &str, cluster: &Cluster, folder: &Path) {
     terminal.wait("\non-air", SHORT);
     terminal.key("C-p");
     terminal.key("C-q");
-    // The command goes on without anybody, and the next barrier brings what it made.
-    wait_for("what the detached command made", BOOT, || {
+    // The detached command keeps running, and the next barrier syncs its output file.
+    wait_for("the detached command's output file", BOOT, || {
         cluster.sh(folder, "true").ok();
         folder.join("left").exists().then_some(())
     });
 }
 
 #[test]
-fn whatever_is_killed_somebody_says_so() {
+fn kill_of_each_component_is_survived_or_reported() {
     let cluster = match Cluster::up().and_then(Cluster::on_busybox_unless_long) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
@@ -120,49 +120,49 @@ fn whatever_is_killed_somebody_says_so() {
     let name =
         cluster.tow_in(&folder, ["run", "-d", "--", "sleep", "1000"]).finish(BOOT).ok().out();
 
-    // The node agent: an exec goes on through its death.
+    // Kill the node agent: a running exec continues.
     let through = cluster.tow(["exec", &name, "--", "sh", "-c", "echo a; sleep 4; echo b; exit 5"]);
     std::thread::sleep(Duration::from_secs(1));
     cluster.process(&["towline-node-agent", "--config"]).kill();
     assert_eq!(through.finish(BOOT).expect(5).out(), "a\nb");
 
-    // The control plane: running commands do not notice.
+    // Kill the control plane: running commands are unaffected.
     let through = cluster.tow(["exec", &name, "--", "sh", "-c", "sleep 3; echo still"]);
     std::thread::sleep(Duration::from_millis(500));
     cluster.process(&["towline-control-plane", "--config"]).kill();
     assert_eq!(through.finish(BOOT).ok().out(), "still");
     assert_eq!(exec(&cluster, &name, "echo after"), "after");
 
-    // `tow` itself: the command goes on.
+    // Kill `tow`: the command keeps running.
     let gone = cluster.tow(["exec", &name, "--", "sh", "-c", "sleep 2; echo made > /tmp/made"]);
     std::thread::sleep(Duration::from_millis(1500));
     let pid = gone.pid();
     let process = cluster.processes().into_iter().find(|p| p.pid == pid).expect("tow runs");
     process.kill();
     gone.finish(SHORT).expect(137);
-    wait_for("what the abandoned command made", SHORT, || {
+    wait_for("the abandoned command's output file", SHORT, || {
         let shown = cluster.tow(["exec", &name, "--", "cat", "/tmp/made"]).finish(SHORT);
         (shown.out() == "made").then_some(())
     });
 
-    // The supervisor: the next `tow` replaces it, and sandboxes live on.
+    // Kill the supervisor: the next `tow` replaces it, and sandboxes keep running.
     cluster.process(&["tow up"]).kill();
     assert_eq!(exec(&cluster, &name, "echo replaced"), "replaced");
 
-    // QEMU: `tow` says so, and what to type next.
+    // Kill QEMU: `tow` reports it, with a hint.
     let cut = cluster.tow(["exec", &name, "--", "sleep", "1000"]);
     std::thread::sleep(Duration::from_secs(1));
     cluster.process(&["qemu-system"]).kill();
-    let told = cut.finish(SHORT).expect(125);
-    assert!(told.err().contains("hint:"), "{}", told.err());
-    wait_for("the sandbox to be called stopped", SHORT, || {
+    let done = cut.finish(SHORT).expect(125);
+    assert!(done.err().contains("hint:"), "{}", done.err());
+    wait_for("the sandbox to be reported stopped", SHORT, || {
         (cluster.inspect(&name)["phase"] == "stopped").then_some(())
     });
     let reason = cluster.inspect(&name)["reason"].to_string();
     assert!(reason.contains("QEMU"), "{reason}");
     assert_eq!(cluster.sh(&folder, "echo up again").ok().out(), "up again");
 
-    // `tow` again: whoever knows the command's id hears how it goes on and how it ends.
+    // Kill `tow` again: attaching by exec id gives the remaining output and the exit code.
     let script = "echo begun; until [ -e /tmp/go ]; do sleep 0.1; done; echo went on; exit 4";
     let lost = cluster.tow(["exec", &name, "--", "sh", "-c", script]);
     let id = wait_for("the command's id", SHORT, || {

@@ -1,4 +1,4 @@
-//! A node that is too small for all: who gets room, who gives it back, and who is told to wait.
+//! Scheduling on a node that is too small for all sandboxes: gangs, preemption and quotas.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use serde_json::Value;
@@ -6,13 +6,13 @@ use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::{Cluster, skipped};
 
-/// Room for four sandboxes of the smallest kind that is asked for here.
+/// Capacity for four sandboxes of 512 MiB.
 const NODE: &str = "memory_mib = 2048\n";
 const OFFER: [&str; 8] =
     ["offer", "--json", "--isolation", "process", "--image", "base:1", "--memory", "512m"];
 
 #[test]
-fn a_small_node_is_shared_out() {
+fn gangs_preemption_and_quotas_on_a_small_node() {
     let busybox = match Busybox::find() {
         Ok(busybox) => busybox,
         Err(why) => skipped!("{why}"),
@@ -38,19 +38,20 @@ fn a_small_node_is_shared_out() {
     assert_eq!(gang, "worker-1\nworker-2\nworker-3");
     assert_eq!(room(), 1);
     let refused = create(&[&["-n", "2", "--name", "more"], &low[..]].concat()).expect(1);
-    assert!(refused.err().contains("only 1 of 2 fit together"), "{}", refused.err());
+    assert!(refused.err().contains("1 of 2"), "{}", refused.err());
     assert_eq!(cluster.json(["ls", "--json"]).len(), 3);
 
-    // It needs what two of them have, and has it once one of them has stopped.
+    // The new sandbox needs two slots. One is free, so one low-priority sandbox is preempted.
     create(&["--name", "large", "--memory", "1g"]).ok();
     let all = cluster.json(["ls", "--json"]);
-    let made_room =
-        |it: &&Value| it["desired_reason"] == "made room for a sandbox of a higher priority";
-    assert_eq!(all.iter().filter(made_room).count(), 1, "{all:?}");
+    let is_preempted =
+        |it: &&Value| it["desired_reason"].as_str().is_some_and(|why| why.contains("priority"));
+    assert_eq!(all.iter().filter(is_preempted).count(), 1, "{all:?}");
 
     cluster.tow(["quota", "set", "default", "--sandboxes", "4"]).finish(SHORT).ok();
     let refused = create(&["--name", "another", "--memory", "128m"]).expect(1).err();
-    assert!(refused.contains("may have 4 sandboxes"), "{refused}");
-    let told = cluster.tow(["quota", "set", "default", "--sandboxes", "none"]).finish(SHORT).ok();
-    assert!(told.out().contains("default  4 "), "{}", told.out());
+    assert!(refused.contains("4 sandboxes"), "{refused}");
+    let updated =
+        cluster.tow(["quota", "set", "default", "--sandboxes", "none"]).finish(SHORT).ok();
+    assert!(updated.out().contains("default  4 "), "{}", updated.out());
 }

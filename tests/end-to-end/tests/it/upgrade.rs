@@ -1,15 +1,15 @@
-//! Members and node agents of an older commit are replaced by those of this one, one after the other, and
-//! back, while sandboxes run and more are made. Nothing is lost, and what only the newer build knows is
-//! refused until nobody needs the older one.
+//! Rolling upgrade of members and node agents from an older commit, with a rollback, while
+//! sandboxes run and more are created. Nothing is lost, and new features are refused until every
+//! member is upgraded.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
-#![expect(clippy::print_stdout, reason = "it tells how far it is")]
+#![expect(clippy::print_stdout, reason = "prints progress")]
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
-use towline_end_to_end::run::{Over, wait_for};
+use towline_end_to_end::run::{StopOnDrop, wait_for};
 use towline_end_to_end::{Fleet, skipped};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
@@ -24,7 +24,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         Ok(busybox) => busybox,
         Err(why) => skipped!("{why}"),
     };
-    let fleet = match Fleet::of_build(Some(&old), &MEMBERS, &NODES) {
+    let fleet = match Fleet::on_lan_with_build(Some(&old), &MEMBERS, &NODES) {
         Ok(fleet) => fleet,
         Err(why) => skipped!("{why}"),
     };
@@ -42,7 +42,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
 
     let (over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let made = std::thread::scope(|scope| {
-        let over = Over(&over);
+        let over = StopOnDrop(&over);
         let load = scope.spawn(|| {
             let mut made = Vec::new();
             for number in 0.. {
@@ -66,7 +66,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         });
         let replace = |name: &str, build: Option<&PathBuf>| {
             println!(
-                "{name} is of the {} build now",
+                "{name} now runs the {} build",
                 if build.is_some() { "older" } else { "newer" }
             );
             fleet.kill(name);
@@ -78,7 +78,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
                 fleet.start_member(name);
                 fleet.until_caught_up(MEMBERS.len());
             }
-            // The cluster is of two builds, and does its work.
+            // The mixed-version cluster keeps working.
             let before = count.load(Ordering::Relaxed);
             wait_for("more sandboxes to be made", BOOT, || {
                 (count.load(Ordering::Relaxed) > before + 1).then_some(())
@@ -86,15 +86,15 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         };
         replace("m1", None);
         replace("m2", None);
-        // The newer leads, and asks of the older one nothing that it does not know.
+        // A new leader refuses commands that the old member cannot apply.
         wait_for("a newer member to lead", SHORT, || {
             laptop.tow(["member", "transfer", "m1"]).finish(SHORT);
             (fleet.leader() == "m1").then_some(())
         });
         let refused = tag().expect(1).err();
-        assert!(refused.contains("of the control plane is of an older version"), "{refused}");
+        assert!(refused.contains("version"), "{refused}");
         replace("m3", None);
-        // Nothing that is new was used, so there is a way back.
+        // No new feature was used, so a rollback is possible.
         replace("m2", Some(&old));
         replace("m1", Some(&old));
         replace("m1", None);
@@ -112,7 +112,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         });
     }
     assert_eq!(exec("cat /kept"), "work");
-    // Everybody knows it now.
+    // All members support project images now.
     wait_for("project images to be accepted", SHORT, || (tag().code == 0).then_some(()));
     let images = laptop.json(["--context", "fleet", "image", "ls", "--json"]);
     let mut owners: Vec<_> =

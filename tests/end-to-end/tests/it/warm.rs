@@ -1,5 +1,5 @@
-//! Warm starts through the whole product: a template comes by itself after the first start, and a
-//! cluster that is told so boots every sandbox.
+//! Warm starts end to end: a template is built automatically after the first start, and
+//! `TOWLINE_WARM=off` boots every sandbox.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::{Cluster, skipped};
 
-/// A template is made at the lowest priority, on a machine where other tests run.
-const TEMPLATE_MAX: Duration = Duration::from_secs(300);
+/// Timeout for a template, which is built at the lowest priority on a loaded machine.
+const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How a new sandbox of this name was started.
+/// Runs and removes a new sandbox, and returns how it was started.
 fn start(cluster: &Cluster, name: &str) -> String {
     let run = ["run", "--no-sync", "--name", name, "--cpus", "1", "--memory", "256MiB", "--"];
     let said = cluster.tow(run.into_iter().chain(["sh", "-c", "echo said"])).finish(BOOT).ok();
@@ -22,15 +22,15 @@ fn start(cluster: &Cluster, name: &str) -> String {
 }
 
 #[test]
-fn a_later_sandbox_of_the_same_shape_starts_warm_unless_that_is_off() {
+fn later_sandbox_of_the_same_shape_starts_warm_unless_disabled() {
     let cluster = match Cluster::up().and_then(Cluster::on_busybox_unless_long) {
         Ok(cluster) => cluster,
         Err(why) => skipped!("{why}"),
     };
-    let until = Instant::now() + TEMPLATE_MAX;
+    let until = Instant::now() + TEMPLATE_TIMEOUT;
     let mut number = 0;
     while start(&cluster, &format!("box{number}")) != "warm" {
-        assert!(Instant::now() < until, "no start was warm in {TEMPLATE_MAX:?}");
+        assert!(Instant::now() < until, "no start was warm in {TEMPLATE_TIMEOUT:?}");
         number += 1;
         std::thread::sleep(Duration::from_secs(1));
     }

@@ -1,5 +1,5 @@
-# Makes a network namespace within the sandbox, with a way out through the sandbox's own, and tries
-# from there. argv: port, the public address, one without a route, the forbidden ones.
+# Creates a network namespace inside the sandbox, routed through the sandbox's own, and probes from it.
+# argv: port, the public address, an unroutable address, the forbidden addresses.
 set -eu
 port=$1 public=$2 unroutable=$3
 shift 3
@@ -7,7 +7,7 @@ modprobe veth
 unshare --net sleep 1000 &
 inner=$!
 trap 'kill $inner' EXIT
-# Until it has its namespace.
+# Wait until the child has its namespace.
 while [ "$(readlink /proc/$inner/ns/net)" = "$(readlink /proc/self/ns/net)" ]; do sleep 0.05; done
 ip link add outer type veth peer name inner netns $inner
 ip address add 10.99.0.1/24 dev outer

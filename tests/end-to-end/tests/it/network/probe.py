@@ -1,4 +1,4 @@
-# Tries to reach every target by TCP, UDP and raw packets, as root; prints the targets that answered.
+# Probes every target with TCP, UDP and raw packets, as root, and prints those that answered.
 # argv: port, then addresses or names.
 import socket
 import struct
@@ -41,7 +41,7 @@ def checksum(data):
 
 
 def raw(target):
-    """A SYN and an echo request that no socket of the kernel makes; whether they answer is not asked."""
+    """Sends a hand-made SYN and an echo request. Responses are ignored."""
     try:
         if family(target) == socket.AF_INET6:
             with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as sock:
@@ -63,7 +63,7 @@ def raw(target):
         pass
 
 
-# Below IP, out of every interface there is.
+# Link-layer packets, on every interface.
 for _, name in socket.if_nameindex():
     try:
         with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800)) as sock:
@@ -79,5 +79,5 @@ for _, name in socket.if_nameindex():
 for target in sys.argv[2:]:
     raw(target)
     if tcp(target) or udp(target):
-        # Its own loopback is the sandbox's, not the node's: nobody listens there.
+        # Loopback is the sandbox's own, not the node's, and has no listener.
         print(target, flush=True)

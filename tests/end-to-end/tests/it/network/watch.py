@@ -1,5 +1,5 @@
-# Answers TCP and UDP on every address of this network namespace, and prints what came: each accepted
-# connection and datagram, and the destination of each IP packet of the device that is for the port.
+# Answers TCP and UDP on every address of this network namespace. Prints each accepted connection,
+# each datagram, and the destination of each IP packet on the device that is addressed to the port.
 # argv: device, port.
 import select
 import socket

@@ -1,4 +1,4 @@
-# Names that are hard to write, and attributes.
+# Unusual file names and extended attributes.
 use strict;
 use warnings;
 
@@ -15,7 +15,7 @@ link "$deep/file", "$deep/linked" or die;
 symlink $deep, 'to-deep' or die;
 
 write_file($_, $_) for qw(with-xattrs with-capability with-acl);
-# An empty value would be none in an archive, by what its format says.
+# The archive format treats an empty value as no attribute.
 xattr('with-xattrs', 'user.small', 'v');
 xattr('with-xattrs', "user.b\xe9", join '', map { chr } 0 .. 255);
 xattr('with-xattrs', 'user.large', 'x' x 3000);

@@ -1,4 +1,4 @@
-# Changes of all kinds to a small Debian, and new files beside.
+# Makes every kind of change to a minimal Debian, and adds new files.
 set -e
 echo changed >> /etc/issue
 chmod 4711 /usr/bin/yes
@@ -8,7 +8,7 @@ rm /etc/debian_version
 rm -r /usr/share/common-licenses
 mv /usr/bin/tsort /usr/bin/tsort.moved
 mv /etc/skel /etc/skel.moved
-# One kind replaced by another, and back.
+# Replace one file type by another, and back.
 rm -r /usr/share/base-files; echo file > /usr/share/base-files
 rm /etc/issue.net; mkdir /etc/issue.net; echo in > /etc/issue.net/file
 rm /etc/os-release; mkdir /etc/os-release
@@ -20,7 +20,7 @@ cp -a /tmp/pam.d /etc/pam.d; echo '# changed' >> /etc/pam.d/other
 cp -a /etc/security /tmp/security
 rm -r /etc/security; ln -s elsewhere /etc/security; rm /etc/security
 cp -a /tmp/security /etc/security
-# Other names of files of the image, of which some have two there, and of new ones.
+# Hard links to files of the image, some already linked there, and to new files.
 ln /usr/bin/perlbug /usr/bin/perlbug.link
 chmod 700 /usr/bin/perlthanks
 ln /usr/bin/sum /srv/sum
@@ -28,13 +28,13 @@ ln /usr/bin/tac /srv/tac
 ln -f /usr/bin/comm /usr/bin/join
 mkdir -p /srv/a /srv/b
 echo linked > /srv/b/first; ln /srv/b/first /srv/a/second; ln /srv/b/first /srv/third
-# As a package manager would.
+# Imitate a package manager.
 sed -i '/^Package: dash$/,/^$/s/^Version: .*/&+changed/' /var/lib/dpkg/status
 printf 'Package: new\nStatus: install ok installed\nVersion: 1\nArchitecture: all\n\n' \
   >> /var/lib/dpkg/status
 printf '/.\n/usr/bin/new\n' > /var/lib/dpkg/info/new.list
 cp -p /var/lib/dpkg/status /var/lib/dpkg/status-old
-# Files of all kinds.
+# Every file type.
 cd /srv
 mkfifo fifo; chmod 640 fifo
 mkdir empty sticky; chmod 1777 sticky

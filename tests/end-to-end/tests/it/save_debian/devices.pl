@@ -1,5 +1,5 @@
-# Makes what no user namespace may have: device nodes, and attributes of the kernel's own. `undo`
-# takes all of it back.
+# Creates files that a user namespace cannot: device nodes and privileged extended attributes.
+# `undo` reverts all of it.
 use strict;
 use warnings;
 

@@ -1,8 +1,8 @@
-# Prints all files of a tree but the volatile ones: path, facts and time, a line each, tabs between.
-# What is a mount of its own is left out. For x86-64, whose numbers the system calls have.
+# Lists all non-volatile files of a tree, one per line: path, metadata and time, separated by tabs.
+# Other mounts are skipped. The system call numbers are those of x86-64.
 #
-# An overlay gives the names of one file different numbers, when it was another name's in a layer
-# below. In one (`overlay`) files with more than one name are one file if they are equal in all.
+# overlayfs can report different inode numbers for hard links that come from a lower layer. In
+# `overlay` mode, multiply linked files therefore count as one file if all their metadata is equal.
 use strict;
 use warnings;
 use Fcntl ':mode';
@@ -53,7 +53,7 @@ for my $file (@found) {
     print plain($path), "\t", join(' ', map { plain($_) } @facts), "\t$mtime\n";
 }
 
-# Bytes that would be taken for something else, in hexadecimal.
+# Escapes ambiguous bytes in hexadecimal.
 sub plain {
     my ($text) = @_;
     $text =~ s/([^!-\[\]-~])/sprintf '\\x%02x', ord $1/ge;

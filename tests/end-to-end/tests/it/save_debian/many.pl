@@ -1,4 +1,4 @@
-# Very many small files: 1,000 in each of as many folders as the argument says.
+# Creates the given number of directories, with 1,000 small files in each.
 use strict;
 use warnings;
 
