@@ -12,12 +12,13 @@ use std::time::Duration;
 use serde::Deserialize;
 use towline_link::config_file::{self, CONFIG_BYTES_MAX, shorten};
 use towline_link::identity::check_name;
+use towline_link::relay::RELAYS_MAX;
 use towline_proto::labels;
 
 use crate::egress::rules::{self, OperatorRules, RuleText};
-use crate::hypervisor::DiskLimits;
-use crate::hypervisor::cloud_hypervisor;
-use crate::hypervisor::qemu::AccelChoice;
+use crate::vm::DiskLimits;
+use crate::vm::cloud_hypervisor;
+use crate::vm::qemu::AccelChoice;
 pub use relay::RelayChoice;
 
 /// Names the static guest agent when the file does not.
@@ -113,6 +114,29 @@ pub enum ConfigError {
         /// What is wrong with which.
         reason: String,
     },
+}
+
+/// A value that is out of range or conflicts with another setting.
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("`{key}` is {given}; with less than {min} a guest may not boot in time")]
+    DiskLimitTooLow { key: &'static str, given: u32, min: u32 },
+    #[error("`{key}` is {given}; expected {} to {}", range.start(), range.end())]
+    OutOfRange { key: &'static str, given: u64, range: std::ops::RangeInclusive<u64> },
+    #[error("`ready_guests` is {0}; expected at most {READY_GUESTS_MAX}")]
+    TooManyReadyGuests(usize),
+    #[error("`ready_guests` needs templates; remove `warm = false`")]
+    ReadyGuestsWithoutTemplates,
+    #[error("a ready guest has no console; remove `ready_guests` or `guest_console`")]
+    ReadyGuestsWithConsole,
+    #[error("`lease_s` needs a `helper`, which enforces the lease while the node agent is down")]
+    LeaseWithoutHelper,
+    #[error(
+        "`relay` must be `true`, the \"host:port\" of a relay, or a list of up to {RELAYS_MAX} relays"
+    )]
+    InvalidRelay,
+    #[error("remove `link_advertise`: clients reach this node through `relay`")]
+    RelayWithAdvertise,
 }
 
 /// What the file says, checked.
@@ -259,12 +283,13 @@ impl Config {
             |reason: String| ConfigError::Parse { path: path.into(), reason: shorten(&reason) };
         let value =
             |reason: String| ConfigError::Value { path: path.into(), reason: shorten(&reason) };
+        let invalid = |error: ValueError| value(error.to_string());
         let table: toml::Table = text.parse().map_err(|e: toml::de::Error| parse(e.to_string()))?;
         if let Some((key, nearest)) = unknown_key(&table) {
             return Err(ConfigError::UnknownKey { path: path.into(), key, nearest });
         }
         let file: File = table.try_into().map_err(|e: toml::de::Error| parse(e.to_string()))?;
-        let ready_guests = ready_guests(&file).map_err(value)?;
+        let ready_guests = ready_guests(&file).map_err(invalid)?;
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
         let missing = |key: &str| value(format!("`{key}` is missing"));
         let name = file.name.ok_or_else(|| missing("name"))?;
@@ -292,7 +317,7 @@ impl Config {
             token_file: file.token_file,
             link_listen: address("link_listen", listen)?,
             link_advertise: file.link_advertise,
-            relay: relay.map_err(value)?,
+            relay: relay.map_err(invalid)?,
             metrics_listen: metrics.transpose()?,
             embedded: file.embedded,
             pool: file.pool,
@@ -332,12 +357,12 @@ impl Config {
                     )));
                 }
             },
-            lease: lease(file.lease_s, file.helper.as_deref()).map_err(value)?,
-            guest_ping: guest_ping(file.guest_ping_s).map_err(value)?,
+            lease: lease(file.lease_s, file.helper.as_deref()).map_err(invalid)?,
+            guest_ping: guest_ping(file.guest_ping_s).map_err(invalid)?,
             helper: file.helper.or_else(helper_of_environment),
             disk_limits: DiskLimits {
-                mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN).map_err(value)?,
-                iops: at_least("disk_iops", file.disk_iops, DISK_IOPS_MIN).map_err(value)?,
+                mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN).map_err(invalid)?,
+                iops: at_least("disk_iops", file.disk_iops, DISK_IOPS_MIN).map_err(invalid)?,
             },
             guest_console: file.guest_console,
             warm: file.warm.unwrap_or(true),
@@ -349,27 +374,20 @@ impl Config {
     }
 }
 
-fn at_least(key: &str, given: Option<u32>, min: u32) -> Result<Option<u32>, String> {
+fn at_least(key: &'static str, given: Option<u32>, min: u32) -> Result<Option<u32>, ValueError> {
     match given {
-        Some(given) if given < min => {
-            Err(format!("`{key}` is {given}; with less than {min} a guest may not boot in time"))
-        }
+        Some(given) if given < min => Err(ValueError::DiskLimitTooLow { key, given, min }),
         given => Ok(given),
     }
 }
 
-fn ready_guests(file: &File) -> Result<usize, String> {
+fn ready_guests(file: &File) -> Result<usize, ValueError> {
     match file.ready_guests {
         0 => Ok(0),
-        _ if file.warm == Some(false) => {
-            Err("`ready_guests` needs templates; leave `warm = false` away".into())
-        }
-        _ if file.guest_console => {
-            Err("a guest that waits has no console; leave `ready_guests` or `guest_console` away"
-                .into())
-        }
+        _ if file.warm == Some(false) => Err(ValueError::ReadyGuestsWithoutTemplates),
+        _ if file.guest_console => Err(ValueError::ReadyGuestsWithConsole),
         given @ 1..=READY_GUESTS_MAX => Ok(given),
-        given => Err(format!("`ready_guests` is {given}; at most {READY_GUESTS_MAX} is expected")),
+        given => Err(ValueError::TooManyReadyGuests(given)),
     }
 }
 
@@ -378,28 +396,25 @@ fn helper_of_environment() -> Option<PathBuf> {
     Some(std::env::var_os(HELPER_VARIABLE).filter(|path| !path.is_empty())?.into())
 }
 
-fn guest_ping(seconds: Option<u64>) -> Result<Option<Duration>, String> {
+fn guest_ping(seconds: Option<u64>) -> Result<Option<Duration>, ValueError> {
     match seconds {
         Some(seconds) if !GUEST_PING_S.contains(&seconds) => {
-            let (least, most) = GUEST_PING_S.into_inner();
-            Err(format!("`guest_ping_s` is {seconds}; expected {least} to {most}"))
+            Err(ValueError::OutOfRange { key: "guest_ping_s", given: seconds, range: GUEST_PING_S })
         }
         _ => Ok(seconds.map(Duration::from_secs)),
     }
 }
 
-fn lease(seconds: Option<u64>, helper: Option<&Path>) -> Result<Option<Duration>, String> {
+fn lease(seconds: Option<u64>, helper: Option<&Path>) -> Result<Option<Duration>, ValueError> {
     match (seconds, helper) {
         (None, _) => Ok(None),
-        (Some(_), None) => Err("`lease_s` needs a `helper`, which alone can outlive this".into()),
+        (Some(_), None) => Err(ValueError::LeaseWithoutHelper),
         (Some(seconds), Some(_)) if LEASE_S.contains(&seconds) => {
             Ok(Some(Duration::from_secs(seconds)))
         }
-        (Some(seconds), Some(_)) => Err(format!(
-            "`lease_s` is {seconds}; {} to {} is expected",
-            LEASE_S.start(),
-            LEASE_S.end()
-        )),
+        (Some(seconds), Some(_)) => {
+            Err(ValueError::OutOfRange { key: "lease_s", given: seconds, range: LEASE_S })
+        }
     }
 }
 
@@ -497,7 +512,7 @@ mod tests {
         assert!(error(&format!("{rule}name = 'a'")).contains("either a `name` or a `range`"));
         assert!(error(&format!("{rule}ports = ['a']")).contains("ports"));
         assert!(error("ready_guests = 65").contains("at most 64"));
-        assert!(error("ready_guests = 1\nwarm = false").contains("leave `warm = false` away"));
+        assert!(error("ready_guests = 1\nwarm = false").contains("remove `warm = false`"));
         assert!(error("ready_guests = 1\nguest_console = true").contains("has no console"));
         let error = Config::parse(Path::new("f"), "data_dir = \"/d\"").unwrap_err();
         assert!(error.to_string().contains("`name` is missing"));
@@ -505,7 +520,7 @@ mod tests {
 
     #[test]
     fn an_oversized_file_or_line_gets_a_short_error() {
-        let endless = crate::chain(&Config::load(Path::new("/dev/zero")).unwrap_err());
+        let endless = crate::error::chain(&Config::load(Path::new("/dev/zero")).unwrap_err());
         assert!(endless.contains("limit of 1024 KiB"), "{endless}");
         let junk = "x".repeat(100_000);
         for line in [junk.clone(), format!("{junk} = 1"), format!("accel = '{junk}'")] {

@@ -4,12 +4,16 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use serde_json::{Value, json};
 use towline_node_helper::client::Helper;
 
 use crate::config::{Config, VmmChoice};
-use crate::hypervisor::{cloud_hypervisor, confine, qemu};
-use crate::{capacity, chain, disks, prepare, vm_driver};
+use crate::error::chain;
+use crate::node::drivers::vm_driver;
+use crate::node::{capacity, prepare};
+use crate::vm::disks;
+use crate::vm::{cloud_hypervisor, confine, qemu};
 
 /// Programs that the node agent runs, the Debian package of each, and what is not there without it.
 const PROGRAMS: &[(&str, &str, &str)] = &[
@@ -103,10 +107,10 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
     match config {
         Some(config) => {
             checks.push(guest_agent(&config.guest_agent));
-            checks.push(room("data_dir", &config.data_dir));
-            checks.push(room("cache_dir", &config.cache_dir));
+            checks.push(disk_space("data_dir", &config.data_dir));
+            checks.push(disk_space("cache_dir", &config.cache_dir));
             checks.push(reflinks(&config.data_dir));
-            checks.push(offers(config));
+            checks.push(offered_capacity(config));
             checks.push(driver(config).await);
         }
         None => checks.push(Check::note(
@@ -154,16 +158,15 @@ fn kvm(by_helper: bool) -> Check {
 /// Of both VMMs: what is wanted must be there, and one of them in any case.
 fn vmms(wanted: VmmChoice, program: Option<PathBuf>) -> Vec<Check> {
     let program = program.or_else(cloud_hypervisor::find_program);
-    let cloud = match program {
-        None => Err("not found".to_owned()),
-        Some(program) => cloud_hypervisor::version_of(&program).map_err(|error| chain(&error)),
-    };
-    let qemu = qemu::version_here().map_err(|error| chain(&error));
+    let cloud = program
+        .context("not found")
+        .and_then(|program| Ok(cloud_hypervisor::version_of(&program)?));
+    let qemu = qemu::installed_version().map_err(anyhow::Error::from);
     let none = cloud.is_err() && qemu.is_err();
-    let check = |name, found: &Result<String, String>, needed: bool, todo: &str| match found {
+    let check = |name, found: &anyhow::Result<String>, needed: bool, todo: &str| match found {
         Ok(version) => Check::ok(name, version),
-        Err(problem) if needed => Check::missing(name, problem, todo),
-        Err(problem) => Check::note(name, problem, todo),
+        Err(problem) if needed => Check::missing(name, format!("{problem:#}"), todo),
+        Err(problem) => Check::note(name, format!("{problem:#}"), todo),
     };
     let needs_cloud = wanted == VmmChoice::CloudHypervisor;
     let needs_qemu = wanted == VmmChoice::Qemu || (none && !needs_cloud);
@@ -251,7 +254,7 @@ fn existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"))
 }
 
-fn room(name: &'static str, path: &Path) -> Check {
+fn disk_space(name: &'static str, path: &Path) -> Check {
     let at = existing(path);
     let shown = path.display();
     if let Err(error) = tempfile::tempfile_in(at) {
@@ -283,7 +286,7 @@ fn reflinks(data: &Path) -> Check {
     }
 }
 
-fn offers(config: &Config) -> Check {
+fn offered_capacity(config: &Config) -> Check {
     const NAME: &str = "offers";
     let asked = Config { data_dir: existing(&config.data_dir).to_owned(), ..config.clone() };
     match capacity::capacity(&asked) {
@@ -348,9 +351,9 @@ mod tests {
     #[test]
     fn a_folder_that_cannot_be_written_to_is_missing() {
         let dir = tempfile::tempdir().unwrap();
-        let check = room("data_dir", &dir.path().join("not/yet/there"));
+        let check = disk_space("data_dir", &dir.path().join("not/yet/there"));
         assert_ne!(check.grade, Grade::Missing, "{check:?}");
-        let check = room("data_dir", Path::new("/proc/self/data"));
+        let check = disk_space("data_dir", Path::new("/proc/self/data"));
         assert_eq!(check.grade, Grade::Missing, "{check:?}");
         assert!(
             check.text().starts_with("MISSING data_dir: `/proc/self/data` cannot be"),

@@ -5,9 +5,9 @@
 //! it may have open at once is bounded. [`policy`] decides and is pure; the other files do.
 
 pub mod dial;
+pub mod local_addresses;
 pub mod lookup;
 pub mod name;
-pub mod own;
 pub mod policy;
 pub mod resolver;
 pub mod rules;
@@ -27,12 +27,14 @@ use towline_proto::v1::{
 };
 use towline_streams::{FrameReader, FrameWriter};
 
+#[doc(hidden)]
+pub use crate::compat::renamed::{own, understand};
 use crate::feed::Feed;
 use crate::gates::{Gates, Pass, Refused};
 use crate::streams;
-use dial::{Dialler, Target};
+use dial::{Dialer, Target};
+use local_addresses::LocalAddresses;
 use name::TargetName;
-use own::Own;
 use policy::{Decision, Policy};
 use resolver::Resolve;
 use rules::OperatorRules;
@@ -48,7 +50,7 @@ pub const LOOKUPS_MAX: usize = 16;
 /// What all sandboxes of a node share.
 #[derive(Debug)]
 pub struct Egress {
-    dialler: Dialler,
+    dialer: Dialer,
     /// Descriptors that all of them may hold, so that the node agent always has some left.
     sockets: Arc<Semaphore>,
 }
@@ -58,21 +60,21 @@ impl Egress {
     /// together.
     pub fn new(
         rules: OperatorRules,
-        own: Own,
+        own: LocalAddresses,
         resolver: Arc<dyn Resolve>,
         sockets_max: usize,
     ) -> Arc<Self> {
         let sockets = Arc::new(Semaphore::new(sockets_max));
-        Arc::new(Self { dialler: Dialler { rules, own, resolver }, sockets })
+        Arc::new(Self { dialer: Dialer { rules, own, resolver }, sockets })
     }
 
     /// More addresses that are the cluster's: no sandbox reaches them.
-    pub fn control_plane_is_at(&self, members: &[String]) {
-        self.dialler.own.add_cluster(members);
+    pub fn add_control_plane(&self, members: &[String]) {
+        self.dialer.own.add_cluster(members);
     }
 
     /// One sandbox's share.
-    pub fn of_sandbox(
+    pub fn for_sandbox(
         self: &Arc<Self>,
         sandbox: SandboxId,
         policy: Policy,
@@ -144,7 +146,7 @@ impl SandboxEgress {
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
-        let (protocol, target, port) = match understand(open) {
+        let (protocol, target, port) = match parse_open(open) {
             Ok(understood) => understood,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
@@ -196,23 +198,23 @@ impl SandboxEgress {
             Target::Name(_) => Some(self.lookups.acquire().await),
             Target::Address(_) => None,
         };
-        let chosen = self.node.dialler.choose(self.policy, target, port, protocol).await?;
+        let chosen = self.node.dialer.choose(self.policy, target, port, protocol).await?;
         drop(lookup);
         let record = |decision: &Decision, address: String| {
-            self.feed.egress(decision_of(protocol, target, port, address, decision));
+            self.feed.egress(feed_decision(protocol, target, port, address, decision));
         };
         let shown = |address: std::net::IpAddr| match target {
             Target::Name(_) => address.to_string(),
             Target::Address(_) => String::new(),
         };
         match chosen {
-            dial::Chosen::Allowed(addresses) => {
+            dial::Verdict::Allowed(addresses) => {
                 if let Some((address, decision)) = addresses.first() {
                     record(decision, shown(*address));
                 }
                 Ok(addresses.into_iter().map(|(address, _)| address).collect())
             }
-            dial::Chosen::Blocked(address, decision) => {
+            dial::Verdict::Blocked(address, decision) => {
                 record(&decision, address.map(shown).unwrap_or_default());
                 let message = format!("blocked by rule `{}`", decision.rule);
                 Err(Refused::new(StreamErrorCode::Blocked, message))
@@ -238,7 +240,7 @@ impl SandboxEgress {
     }
 }
 
-fn decision_of(
+fn feed_decision(
     protocol: EgressProtocol,
     target: &Target,
     port: u16,
@@ -258,7 +260,7 @@ fn decision_of(
 }
 
 /// Checks what a guest asks for.
-pub fn understand(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Refused> {
+pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Refused> {
     let invalid = |message: String| Refused::new(StreamErrorCode::Invalid, message);
     let protocol = match open.protocol() {
         EgressProtocol::Unspecified => {
@@ -294,9 +296,9 @@ pub fn fuzz(bytes: &[u8]) {
         let _ = TargetName::parse(&open.name);
     }
     let Ok(open) = EgressOpen::decode(bytes) else { return };
-    let Ok((protocol, Target::Address(address), port)) = understand(&open) else { return };
+    let Ok((protocol, Target::Address(address), port)) = parse_open(&open) else { return };
     let (rules, own) = (OperatorRules::default(), policy::OwnAddresses::default());
-    let wanted = policy::Wanted { name: None, address, port, protocol };
+    let wanted = policy::Destination { name: None, address, port, protocol };
     let decision = policy::decide(Policy::Public, &rules, &own, wanted);
     let special = special::special(address).is_some();
     assert!(!(decision.allowed && special), "{address} is allowed");
@@ -304,12 +306,12 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 /// Says that it is open.
-async fn say_opened<W: AsyncWrite + Unpin>(writer: &mut FrameWriter<W>) -> std::io::Result<()> {
+async fn send_opened<W: AsyncWrite + Unpin>(writer: &mut FrameWriter<W>) -> std::io::Result<()> {
     writer.send(&Frame::message(FrameKind::EgressOpened, &EgressOpened {})).await
 }
 
 /// The error of a socket as the guest is told it.
-fn refused_by(error: &std::io::Error) -> Refused {
+fn socket_refusal(error: &std::io::Error) -> Refused {
     use std::io::ErrorKind;
     let code = match error.kind() {
         ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => {

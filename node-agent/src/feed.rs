@@ -29,7 +29,7 @@ const ENTRIES_MAX: usize = 1024;
 /// Longest text of a note.
 const NOTE_MAX: usize = 300;
 /// After the first repetition, how long before it is told how many there were.
-const FLUSH_AFTER: Duration = Duration::from_secs(5);
+const FLUSH_DELAY: Duration = Duration::from_secs(5);
 
 /// One sandbox's feed.
 #[derive(Debug)]
@@ -104,12 +104,12 @@ impl Feed {
         let now = self.start.elapsed();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.flush_due = false;
-        let (decisions, untold) = state.coalescer.flush(now);
+        let (decisions, suppressed) = state.coalescer.flush(now);
         for decision in decisions {
             self.append(&mut state, What::Egress(decision));
         }
-        if untold > 0 {
-            let text = format!("{untold} more connections were decided than are listed");
+        if suppressed > 0 {
+            let text = format!("{suppressed} more connections were decided than are listed");
             self.append(&mut state, What::Note(text));
         }
     }
@@ -129,7 +129,7 @@ impl Feed {
 }
 
 async fn flush_later(feed: Weak<Feed>) {
-    sleep(FLUSH_AFTER).await;
+    sleep(FLUSH_DELAY).await;
     if let Some(feed) = feed.upgrade() {
         feed.flush();
     }
@@ -198,9 +198,9 @@ mod tests {
         feed.egress(blocked(2));
         assert_eq!(feed.after(0, 10).len(), 3);
         feed.flush();
-        let told = feed.after(3, 10);
-        let Some(What::Egress(decision)) = &told[0].what else { panic!("{told:?}") };
-        assert_eq!((told.len(), decision.port, decision.count), (1, 1, 99));
+        let emitted = feed.after(3, 10);
+        let Some(What::Egress(decision)) = &emitted[0].what else { panic!("{emitted:?}") };
+        assert_eq!((emitted.len(), decision.port, decision.count), (1, 1, 99));
         drop(feed);
         let feed = Feed::open(dir.path());
         assert_eq!(feed.after(0, 10).len(), 4);

@@ -18,7 +18,7 @@ use towline_node_core::Gate;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::StreamErrorCode;
 
-use crate::capacity::boottime;
+use crate::host::boottime;
 
 /// A stream that may not be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -148,15 +148,15 @@ impl Gates {
 
     /// Lets a stream in that shows a ticket of this epoch.
     pub fn enter(&self, sandbox: SandboxId, epoch: u64) -> Result<Pass, Refused> {
-        self.let_in(sandbox, Some(epoch))
+        self.admit(sandbox, Some(epoch))
     }
 
     /// Lets a stream in that the sandbox's own guest opened.
     pub fn enter_running(&self, sandbox: SandboxId) -> Result<Pass, Refused> {
-        self.let_in(sandbox, None)
+        self.admit(sandbox, None)
     }
 
-    fn let_in(&self, sandbox: SandboxId, epoch: Option<u64>) -> Result<Pass, Refused> {
+    fn admit(&self, sandbox: SandboxId, epoch: Option<u64>) -> Result<Pass, Refused> {
         let gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
         let not_running = |reason: &str| {
             let message = format!("the sandbox is not running on this node: {reason}");

@@ -10,7 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use towline_link::telemetry;
 use towline_node_agent::config::{Config, default_cache};
 use towline_node_agent::doctor::{self, Check, Grade};
-use towline_node_agent::{kernel, memory, prepare, start};
+use towline_node_agent::vm::kernel;
+use towline_node_agent::{memory, prepare, start};
 
 /// Runs sandboxes as microVMs on this machine.
 #[derive(Debug, Parser)]
@@ -36,7 +37,7 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    memory::be_frugal();
+    memory::tune_malloc();
     let arguments = Arguments::parse();
     let result = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

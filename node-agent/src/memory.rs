@@ -2,6 +2,9 @@
 //! megabytes for a second, and an idle node agent should be small.
 #![expect(unsafe_code, reason = "glibc's allocator is told by C functions")]
 
+#[doc(hidden)]
+pub use crate::compat::renamed::{be_frugal, give_back};
+
 /// Allocations from this size on are mappings of their own, returned when they are freed. Set, it
 /// stays; unset, glibc raises it with the first large allocation that is freed.
 const MAPPED_FROM: libc::c_int = 256 << 10;
@@ -9,7 +12,7 @@ const MAPPED_FROM: libc::c_int = 256 << 10;
 const ARENAS_MAX: libc::c_int = 4;
 
 /// Sets the allocator up. Call it before the first thread starts.
-pub fn be_frugal() {
+pub fn tune_malloc() {
     // SAFETY: both options take any number and only change how glibc allocates from here on.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_FROM);
@@ -18,7 +21,7 @@ pub fn be_frugal() {
 }
 
 /// Returns free memory to the system, after something large.
-pub fn give_back() {
+pub fn trim() {
     // SAFETY: it may be called at any time by any thread.
     unsafe {
         libc::malloc_trim(0);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
+use towline_link::stream::{LinkStream, RESET_CANCELLED};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{StreamError, StreamErrorCode, StreamOpen};
 use towline_streams::{FrameReader, FrameWriter};
@@ -11,7 +12,7 @@ use towline_streams::{FrameReader, FrameWriter};
 use crate::gates::Refused;
 
 /// Bound on a stream's first frame, and on telling why it was refused.
-const OPEN_MAX: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Frames both ways.
 pub(crate) fn framed<R, W>(reader: R, writer: W) -> (FrameReader<R>, FrameWriter<W>)
@@ -27,7 +28,7 @@ pub(crate) async fn read_open<R: AsyncRead + Unpin>(
     reader: &mut FrameReader<R>,
 ) -> Result<StreamOpen, Refused> {
     let invalid = |message: &str| Refused::new(StreamErrorCode::Invalid, message);
-    match timeout(OPEN_MAX, reader.next()).await {
+    match timeout(OPEN_TIMEOUT, reader.next()).await {
         Ok(Ok(Some(frame))) => open_of(&frame),
         Ok(Ok(None)) => Err(invalid("the stream ended before its OPEN")),
         Ok(Err(error)) => Err(invalid(&format!("the stream's first frame is broken: {error}"))),
@@ -46,10 +47,15 @@ pub(crate) fn open_of(frame: &Frame) -> Result<StreamOpen, Refused> {
 /// Says why a stream is refused, and ends it.
 pub(crate) async fn refuse<W: AsyncWrite + Unpin>(writer: &mut FrameWriter<W>, refused: &Refused) {
     let error = StreamError { code: refused.code.into(), message: refused.message.clone() };
-    let told = async {
+    let send = async {
         writer.send_message(FrameKind::Error, &error).await?;
         writer.finish().await
     };
     // Who does not listen is not told.
-    let _ = timeout(OPEN_MAX, told).await;
+    let _ = timeout(OPEN_TIMEOUT, send).await;
+}
+
+/// Resets a stream whose client has disconnected.
+pub(crate) fn cancel(stream: LinkStream) {
+    stream.reset(RESET_CANCELLED);
 }

@@ -14,7 +14,7 @@ pub struct Traces(Mutex<BTreeMap<SandboxId, String>>);
 
 impl Traces {
     /// Somebody wants it to run, from this step or from none.
-    pub fn asked(&self, sandbox: SandboxId, traceparent: String) {
+    pub fn set_parent(&self, sandbox: SandboxId, traceparent: String) {
         if traceparent.is_empty() {
             self.forget(sandbox);
         } else if trace::is_recorded() {

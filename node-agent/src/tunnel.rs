@@ -3,8 +3,9 @@
 //! A stream's first frame carries the ticket, which the guest never sees. What the guest has no part
 //! in is served here: pings, feeds, image imports, and what the chunk store has of a folder.
 
-mod carried;
+pub mod chunks;
 mod stalled;
+mod traffic;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,7 +18,7 @@ use towline_images::Collected;
 use towline_link::endpoint::{CLOSE_REFUSED, LinkConnection, LinkServer};
 use towline_link::identity::Role;
 use towline_link::revoked::{self, Revoked};
-use towline_link::stream::{LinkStream, Priority, RESET_CANCELLED};
+use towline_link::stream::{LinkStream, Priority};
 use towline_link::ticket::{
     CheckedTicket, TicketContext, TicketTarget, TicketVerifier, keep_digest,
 };
@@ -30,21 +31,23 @@ use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{ImagesCollected, LayerOpen, NodeRegistered, StreamErrorCode, StreamOpen};
 use towline_streams::{FrameReader, FrameWriter, Priority as GuestPriority, splice};
 
-use crate::chunks::{Access, Chunks};
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
-use crate::guests::Guests;
-use crate::image_access::ImageAccess;
-use crate::image_pull::Pulls;
-use crate::image_push::Pushes;
-use crate::images::Images;
-use crate::neighbours::Neighbours;
-use crate::save::{self, Saves};
+use crate::guest::Guests;
+use crate::image::Images;
+use crate::image::access::ImageAccess;
+use crate::image::export;
+use crate::image::import;
+use crate::image::peers::Peers;
+use crate::image::pull::Pulls;
+use crate::image::push::Pushes;
+use crate::image::save::{self, Saves};
 use crate::store::Store;
-use crate::{image_export, image_import, streams};
-pub use carried::Bytes;
-use carried::Carried;
+use crate::streams;
+use crate::tunnel::chunks::{Access, Chunks};
 use stalled::Stalled;
+pub use traffic::Bytes;
+use traffic::Traffic;
 
 /// Connections of laptops at once.
 const CONNECTIONS_MAX: usize = 1024;
@@ -53,7 +56,7 @@ const IMPORTS_MAX: usize = 2;
 /// Exports at once: each reads from the disk as fast as its laptop takes.
 const EXPORTS_MAX: usize = 8;
 /// A node that has just been started for the first time is given this long to be registered.
-const REGISTERED_WAIT: Duration = Duration::from_secs(5);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Who this node is to ticket holders.
 #[derive(Debug)]
@@ -72,7 +75,7 @@ pub struct Tunnel {
     feeds: Arc<Feeds>,
     authority: watch::Sender<Option<Arc<Authority>>>,
     revoked: watch::Sender<Revoked>,
-    carried: Carried,
+    carried: Traffic,
     imports: Arc<Semaphore>,
     pulls: Pulls,
     saves: Saves,
@@ -80,7 +83,7 @@ pub struct Tunnel {
     chunks: Option<Chunks>,
     exports: Semaphore,
     pushes: Pushes,
-    neighbours: Arc<Neighbours>,
+    peers: Arc<Peers>,
 }
 
 impl Tunnel {
@@ -92,7 +95,7 @@ impl Tunnel {
         feeds: Arc<Feeds>,
         sandboxes: Arc<Store>,
         chunks: Option<Chunks>,
-        neighbours: Arc<Neighbours>,
+        peers: Arc<Peers>,
     ) -> Arc<Self> {
         let imports = Arc::new(Semaphore::new(IMPORTS_MAX));
         let pulls = Pulls::new(&images, Arc::clone(&imports));
@@ -106,7 +109,7 @@ impl Tunnel {
             feeds,
             authority,
             revoked: watch::Sender::default(),
-            carried: Carried::default(),
+            carried: Traffic::default(),
             imports,
             pulls,
             exports,
@@ -114,7 +117,7 @@ impl Tunnel {
             saves,
             sandboxes,
             chunks,
-            neighbours,
+            peers,
         })
     }
 
@@ -160,10 +163,10 @@ impl Tunnel {
 
     /// Serves a laptop until it leaves or is shut out: tickets alone would leave open what is open.
     async fn until_revoked(self: Arc<Self>, connection: LinkConnection) {
-        let (told, laptop) = (self.revoked.subscribe(), connection.clone());
+        let (revocations, laptop) = (self.revoked.subscribe(), connection.clone());
         tokio::select! {
             biased;
-            () = revoked::refusal(told, laptop.peer()) => {
+            () = revoked::refusal(revocations, laptop.peer()) => {
                 let identity = laptop.peer().identity.as_ref().map(ToString::to_string);
                 tracing::info!(?identity, "link ended: shut out");
                 laptop.close(CLOSE_REFUSED, "whoever this is was shut out");
@@ -206,17 +209,17 @@ impl Tunnel {
             TicketTarget::Sandbox(sandbox) => Some(sandbox),
             _ => None,
         };
-        crate::crashes::scope(sandbox, self.admitted(checked, open, stream, stalled)).await;
+        crate::crashes::scope(sandbox, self.dispatch(checked, open, stream, stalled)).await;
     }
 
-    async fn admitted(
+    async fn dispatch(
         &self,
         checked: CheckedTicket,
         open: StreamOpen,
         mut stream: LinkStream,
         stalled: Stalled,
     ) {
-        let access = || ImageAccess::new(&self.neighbours, &checked.identity);
+        let access = || ImageAccess::new(&self.peers, &checked.identity);
         let refusal = match (&open.kind, checked.target) {
             (kind, _)
                 if checked.identity.role() == Role::Node
@@ -272,13 +275,14 @@ impl Tunnel {
             }
             (Some(Kind::LocalImage(open)), TicketTarget::Sandbox(sandbox)) => {
                 // It takes this to start: no gate is open yet.
-                let (laptops, dir) = (self.images.laptops(), self.sandboxes.sandbox(sandbox));
-                return laptops.serve(sandbox, checked.epoch, open, &dir, stream).await;
+                let (image_exports, dir) =
+                    (self.images.image_exports(), self.sandboxes.sandbox(sandbox));
+                return image_exports.serve(sandbox, checked.epoch, open, &dir, stream).await;
             }
             (Some(Kind::ImageImport(import)), TicketTarget::Images) => {
                 let Ok(_permit) = self.imports.acquire().await else { return };
                 let (store, name) = (self.images.store(), import.name.clone());
-                return image_import::serve(store, name, &access(), stream).await;
+                return import::serve(store, name, &access(), stream).await;
             }
             (Some(Kind::ImagePull(pull)), TicketTarget::Images) => {
                 return Box::pin(self.pulls.serve(pull.clone(), &access(), stream)).await;
@@ -288,7 +292,7 @@ impl Tunnel {
                     return streams::refuse(&mut stream.writer, &refused).await;
                 }
                 let Ok(_permit) = self.exports.acquire().await else { return };
-                return image_export::serve(self.images.store().clone(), open, stream).await;
+                return export::serve(self.images.store().clone(), open, stream).await;
             }
             (Some(Kind::ImagePush(push)), TicketTarget::Images) => {
                 if let Err(refused) = access().authorize_read(&push.digest).await {
@@ -464,7 +468,7 @@ impl Tunnel {
         let spki = connection.peer().spki_sha256;
         let spki = spki.ok_or_else(|| refused("the connection has no certificate".into()))?;
         let mut known = self.authority.subscribe();
-        let authority = match timeout(REGISTERED_WAIT, known.wait_for(Option::is_some)).await {
+        let authority = match timeout(REGISTRATION_TIMEOUT, known.wait_for(Option::is_some)).await {
             Ok(Ok(known)) => known.clone(),
             Ok(Err(_)) | Err(_) => None,
         };
@@ -524,9 +528,4 @@ fn priority(kind: Option<&Kind>) -> GuestPriority {
         )
         | None => GuestPriority::Control,
     }
-}
-
-/// Gives a stream up whose laptop is gone.
-pub(crate) fn give_up(stream: LinkStream) {
-    stream.reset(RESET_CANCELLED);
 }

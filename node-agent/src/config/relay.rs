@@ -3,6 +3,8 @@
 use toml::Value;
 use towline_link::relay::RELAYS_MAX;
 
+use super::ValueError;
+
 /// Longest `host:port` of a relay: all of them fit into what a node announces.
 const ADDRESS_MAX: usize = 128;
 
@@ -20,7 +22,10 @@ pub enum RelayChoice {
 
 impl RelayChoice {
     /// Reads `true`, a relay, or several, beside what `link_advertise` says.
-    pub(super) fn read(given: Option<&Value>, advertised: Option<&str>) -> Result<Self, String> {
+    pub(super) fn read(
+        given: Option<&Value>,
+        advertised: Option<&str>,
+    ) -> Result<Self, ValueError> {
         let relays: Option<Vec<&str>> = match given {
             None | Some(Value::Boolean(false)) => return Ok(Self::Direct),
             Some(Value::Boolean(true)) => return Ok(Self::Relay),
@@ -29,14 +34,10 @@ impl RelayChoice {
         };
         let relays = relays.unwrap_or_default();
         if relays.is_empty() || relays.len() > RELAYS_MAX || !relays.iter().all(is_address) {
-            return Err(format!(
-                "`relay` is neither `true` nor the \"host:port\" of a relay, or a list of up to \
-                 {RELAYS_MAX} of them"
-            ));
+            return Err(ValueError::InvalidRelay);
         }
         if advertised.is_some() {
-            let why = "leave `link_advertise` away: laptops reach this node through `relay`";
-            return Err(why.into());
+            return Err(ValueError::RelayWithAdvertise);
         }
         Ok(Self::Behind(relays.into_iter().map(str::to_owned).collect()))
     }
@@ -56,31 +57,31 @@ fn is_address(text: &&str) -> bool {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<RelayChoice, String> {
+    fn read(text: &str) -> Result<RelayChoice, ValueError> {
         let table: toml::Table = text.parse().unwrap();
         RelayChoice::read(table.get("relay"), None)
     }
 
     #[test]
     fn a_node_relays_or_waits_at_relays_or_neither() {
-        assert_eq!(read(""), Ok(RelayChoice::Direct));
-        assert_eq!(read("relay = false"), Ok(RelayChoice::Direct));
-        assert_eq!(read("relay = true"), Ok(RelayChoice::Relay));
+        assert_eq!(read("").unwrap(), RelayChoice::Direct);
+        assert_eq!(read("relay = false").unwrap(), RelayChoice::Direct);
+        assert_eq!(read("relay = true").unwrap(), RelayChoice::Relay);
         let one = RelayChoice::Behind(vec!["gpu1.corp:7443".into()]);
-        assert_eq!(read("relay = 'gpu1.corp:7443'"), Ok(one));
+        assert_eq!(read("relay = 'gpu1.corp:7443'").unwrap(), one);
         let two = RelayChoice::Behind(vec!["a:1".into(), "[::1]:2".into()]);
-        assert_eq!(read("relay = ['a:1', '[::1]:2']"), Ok(two));
+        assert_eq!(read("relay = ['a:1', '[::1]:2']").unwrap(), two);
     }
 
     #[test]
     fn mistakes_are_named() {
         for wrong in ["7443", "'gpu1'", "'gpu1:0'", "'n1@a:1'", "'a:1,b:1'", "[]", "['a:1', 2]"] {
             let error = read(&format!("relay = {wrong}")).unwrap_err();
-            assert!(error.contains("neither `true` nor"), "{wrong}: {error}");
+            assert!(matches!(error, ValueError::InvalidRelay), "{wrong}: {error}");
         }
         assert!(read("relay = ['a:1', 'b:1', 'c:1', 'd:1']").is_err());
         assert!(read("relay = 'fe80::1:7443'").is_err(), "no brackets");
         let both = RelayChoice::read(Some(&Value::String("a:1".into())), Some("b"));
-        assert!(both.unwrap_err().contains("leave `link_advertise` away"));
+        assert!(matches!(both, Err(ValueError::RelayWithAdvertise)));
     }
 }

@@ -14,20 +14,20 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 use towline_proto::v1::{EgressProtocol, StreamErrorCode};
 
+use super::local_addresses::LocalAddresses;
 use super::name::TargetName;
-use super::own::Own;
-use super::policy::{self, Decision, Policy, Wanted};
-use super::refused_by;
+use super::policy::{self, Decision, Destination, Policy};
 use super::resolver::{Resolve, ResolveError};
 use super::rules::OperatorRules;
+use super::socket_refusal;
 use crate::gates::Refused;
 
 /// Addresses of one name that are dialled.
 const TRIES_MAX: usize = 6;
 /// How long one of several is waited for, and the last or only one: as long as Linux tries by
 /// default would keep a stream busy for two minutes.
-const NEXT_AFTER: Duration = Duration::from_secs(4);
-const CONNECT_MAX: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A peer that has vanished is noticed after this much silence and some probes.
 const KEEPALIVE: Duration = Duration::from_secs(120);
 
@@ -51,7 +51,7 @@ impl fmt::Display for Target {
 
 /// What was decided.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Chosen {
+pub(crate) enum Verdict {
     /// These may be dialled; at least one.
     Allowed(Vec<(IpAddr, Decision)>),
     /// None may: the first of them and why, or no address where none was looked up.
@@ -60,13 +60,13 @@ pub(crate) enum Chosen {
 
 /// Resolves and decides.
 #[derive(Debug)]
-pub(crate) struct Dialler {
+pub(crate) struct Dialer {
     pub(crate) rules: OperatorRules,
-    pub(crate) own: Own,
+    pub(crate) own: LocalAddresses,
     pub(crate) resolver: Arc<dyn Resolve>,
 }
 
-impl Dialler {
+impl Dialer {
     /// Decides about every address of a target.
     pub(crate) async fn choose(
         &self,
@@ -74,9 +74,9 @@ impl Dialler {
         target: &Target,
         port: u16,
         protocol: EgressProtocol,
-    ) -> Result<Chosen, Refused> {
+    ) -> Result<Verdict, Refused> {
         if policy == Policy::None {
-            return Ok(Chosen::Blocked(None, policy::closed()));
+            return Ok(Verdict::Blocked(None, policy::closed()));
         }
         let (name, addresses) = match target {
             Target::Address(address) => (None, vec![*address]),
@@ -91,7 +91,7 @@ impl Dialler {
                 let message = format!("the node does not know its own addresses: {error}");
                 Refused::new(StreamErrorCode::Internal, message)
             })?;
-            let wanted = Wanted { name, address, port, protocol };
+            let wanted = Destination { name, address, port, protocol };
             let decision = policy::decide(policy, &self.rules, &own, wanted);
             if decision.allowed {
                 allowed.push((address, decision));
@@ -100,8 +100,8 @@ impl Dialler {
             }
         }
         match (allowed.is_empty(), blocked) {
-            (false, _) => Ok(Chosen::Allowed(allowed)),
-            (true, Some((address, decision))) => Ok(Chosen::Blocked(Some(address), decision)),
+            (false, _) => Ok(Verdict::Allowed(allowed)),
+            (true, Some((address, decision))) => Ok(Verdict::Blocked(Some(address), decision)),
             (true, None) => {
                 Err(Refused::new(StreamErrorCode::NameNotFound, "the name has no addresses"))
             }
@@ -123,17 +123,17 @@ pub(crate) async fn connect(allowed: &[IpAddr], port: u16) -> Result<TcpStream, 
     let mut worst: Option<Refused> = None;
     let tries = allowed.len().min(TRIES_MAX);
     for (at, address) in allowed.iter().take(tries).enumerate() {
-        let bound = if at + 1 == tries { CONNECT_MAX } else { NEXT_AFTER };
+        let bound = if at + 1 == tries { CONNECT_TIMEOUT } else { ATTEMPT_TIMEOUT };
         let connected = timeout(bound, TcpStream::connect(SocketAddr::new(*address, port))).await;
         let refused = match connected {
             Ok(Ok(stream)) => match set_up(&stream) {
                 Ok(()) => return Ok(stream),
-                Err(error) => refused_by(&error),
+                Err(error) => socket_refusal(&error),
             },
-            Ok(Err(error)) => refused_by(&error),
-            Err(_) => refused_by(&io::ErrorKind::TimedOut.into()),
+            Ok(Err(error)) => socket_refusal(&error),
+            Err(_) => socket_refusal(&io::ErrorKind::TimedOut.into()),
         };
-        if worst.as_ref().is_none_or(|worst| telling(worst) <= telling(&refused)) {
+        if worst.as_ref().is_none_or(|worst| severity(worst) <= severity(&refused)) {
             worst = Some(refused);
         }
     }
@@ -141,7 +141,7 @@ pub(crate) async fn connect(allowed: &[IpAddr], port: u16) -> Result<TcpStream, 
 }
 
 /// Which of several failures says most about the other end.
-fn telling(refused: &Refused) -> u8 {
+fn severity(refused: &Refused) -> u8 {
     match refused.code {
         StreamErrorCode::ConnectionRefused => 3,
         StreamErrorCode::Limit => 2,
@@ -170,7 +170,7 @@ pub(crate) async fn flow(allowed: &[IpAddr], port: u16) -> Result<UdpSocket, Ref
         };
         match connected.await {
             Ok(socket) => return Ok(socket),
-            Err(error) => last = Some(refused_by(&error)),
+            Err(error) => last = Some(socket_refusal(&error)),
         }
     }
     Err(last.unwrap_or_else(|| Refused::new(StreamErrorCode::Unreachable, "no address to try")))

@@ -14,7 +14,7 @@ use super::dial::Target;
 use super::name::TargetName;
 use super::policy::{Policy, closed};
 use super::resolver::ResolveError;
-use super::{SandboxEgress, decision_of};
+use super::{SandboxEgress, feed_decision};
 use crate::gates::Refused;
 use crate::streams;
 
@@ -62,7 +62,7 @@ impl SandboxEgress {
         if self.policy == Policy::None {
             let target = Target::Name(name);
             let protocol = EgressProtocol::Unspecified;
-            let decision = decision_of(protocol, &target, 0, String::new(), &closed());
+            let decision = feed_decision(protocol, &target, 0, String::new(), &closed());
             self.feed.egress(decision);
             return Ok(LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() });
         }
@@ -70,7 +70,7 @@ impl SandboxEgress {
             return Ok(LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() });
         }
         let permit = self.lookups.acquire().await;
-        let resolver = &self.node.dialler.resolver;
+        let resolver = &self.node.dialer.resolver;
         let answer = if [A, AAAA].contains(&wanted) {
             resolver.addresses(name).await.map(|addresses| LookupAnswer {
                 has_ipv4: addresses.iter().any(IpAddr::is_ipv4),

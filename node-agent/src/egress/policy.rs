@@ -12,6 +12,8 @@ use towline_proto::v1::EgressProtocol;
 use super::name::TargetName;
 use super::rules::{OperatorRules, Rule};
 use super::special::{Special, carried, special};
+#[doc(hidden)]
+pub use crate::compat::renamed::Wanted;
 
 /// Mail between servers: a way to send spam, and of no use to a build.
 pub const MAIL_PORT: u16 = 25;
@@ -27,7 +29,7 @@ pub enum Policy {
 
 impl Policy {
     /// Reads it from a spec. A name that this version does not know means nothing is reachable.
-    pub fn of_spec(name: &str) -> Self {
+    pub fn from_spec(name: &str) -> Self {
         if name == "public" { Self::Public } else { Self::None }
     }
 }
@@ -43,7 +45,7 @@ pub struct OwnAddresses {
 
 /// A connection or flow that is wanted.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct Destination<'a> {
     /// What the workload asked for, if it was a name.
     pub name: Option<&'a TargetName>,
     /// What it would be dialled as.
@@ -79,13 +81,13 @@ pub fn decide(
     policy: Policy,
     rules: &OperatorRules,
     own: &OwnAddresses,
-    wanted: Wanted<'_>,
+    wanted: Destination<'_>,
 ) -> Decision {
     if policy == Policy::None {
         return closed();
     }
     let blocks = blocks(wanted.address, own);
-    if let Some(rule) = rules.of_port(wanted.port).find(|rule| admits(rule, &wanted, &blocks)) {
+    if let Some(rule) = rules.for_port(wanted.port).find(|rule| admits(rule, &wanted, &blocks)) {
         return Decision { allowed: true, rule: rule.to_string(), hint: String::new() };
     }
     if let Some(block) = blocks.first() {
@@ -121,17 +123,17 @@ fn owned(address: IpAddr, own: &OwnAddresses) -> Option<Special> {
 
 /// A name rule opens what the name leads to, but never what is guarded. A range opens a guarded
 /// block only from within it: `0.0.0.0/0` does not mean the node's loopback.
-fn admits(rule: &Rule, wanted: &Wanted<'_>, blocks: &[Special]) -> bool {
+fn admits(rule: &Rule, wanted: &Destination<'_>, blocks: &[Special]) -> bool {
     if let Some(range) = rule.range_with(wanted.address) {
         return blocks.iter().filter(|block| block.guarded).all(|block| {
             let single = range.prefix_len() == range.max_prefix_len();
             single || (block.range.contains(&wanted.address) && block.range.contains(&range))
         });
     }
-    wanted.name.is_some_and(|name| rule.is_about(name)) && blocks.iter().all(|b| !b.guarded)
+    wanted.name.is_some_and(|name| rule.matches_name(name)) && blocks.iter().all(|b| !b.guarded)
 }
 
-fn hint(wanted: &Wanted<'_>, blocks: &[Special]) -> String {
+fn hint(wanted: &Destination<'_>, blocks: &[Special]) -> String {
     let port = wanted.port;
     let subject = match wanted.name {
         Some(name) if blocks.iter().all(|block| !block.guarded) => format!("name = \"{name}\""),

@@ -28,7 +28,7 @@ fn own() -> OwnAddresses {
 fn ask(policy: Policy, rules: &OperatorRules, target: (&str, &str, u16)) -> Decision {
     let (name, address, port) = target;
     let name = (!name.is_empty()).then(|| TargetName::parse(name).unwrap());
-    let wanted = Wanted {
+    let wanted = Destination {
         name: name.as_ref(),
         address: address.parse().unwrap(),
         port,
@@ -190,7 +190,7 @@ fn special_v4() -> impl Strategy<Value = Ipv4Addr> {
 }
 
 fn allowed(address: IpAddr, port: u16) -> bool {
-    let wanted = Wanted { name: None, address, port, protocol: EgressProtocol::Udp };
+    let wanted = Destination { name: None, address, port, protocol: EgressProtocol::Udp };
     decide(Policy::Public, &OperatorRules::default(), &own(), wanted).allowed
 }
 
@@ -213,7 +213,7 @@ proptest! {
     #[test]
     fn none_allows_nothing(bits: u128, v4: u32, port: u16) {
         for address in [IpAddr::V6(Ipv6Addr::from_bits(bits)), IpAddr::V4(Ipv4Addr::from_bits(v4))] {
-            let wanted = Wanted { name: None, address, port, protocol: EgressProtocol::Tcp };
+            let wanted = Destination { name: None, address, port, protocol: EgressProtocol::Tcp };
             let own = OwnAddresses::default();
             let decision = decide(Policy::None, &OperatorRules::default(), &own, wanted);
             prop_assert!(!decision.allowed);

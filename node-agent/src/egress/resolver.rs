@@ -23,7 +23,7 @@ use super::name::TargetName;
 /// Look-ups of the system that run at once, each on a thread of its own.
 const SYSTEM_LOOKUPS_MAX: usize = 128;
 /// How long a look-up is waited for: as long as a stub resolver tries by default, twice.
-const LOOKUP_MAX: Duration = Duration::from_secs(20);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Addresses of one name that are looked at.
 pub const ADDRESSES_MAX: usize = 32;
 /// Records of an answer, and bytes of one, that are passed on.
@@ -40,7 +40,7 @@ pub enum ResolveError {
     #[error("the name has no such records")]
     NoData,
     /// No answer in time.
-    #[error("no answer within {} s", LOOKUP_MAX.as_secs())]
+    #[error("no answer within {} s", LOOKUP_TIMEOUT.as_secs())]
     TimedOut,
     /// Something else.
     #[error("the node could not look it up: {0}")]
@@ -90,7 +90,7 @@ impl Resolve for SystemResolver {
                 });
                 looked_up.await.unwrap_or_else(|e| Err(ResolveError::Failed(e.to_string())))
             };
-            timeout(LOOKUP_MAX, work).await.unwrap_or(Err(ResolveError::TimedOut))
+            timeout(LOOKUP_TIMEOUT, work).await.unwrap_or(Err(ResolveError::TimedOut))
         })
     }
 
@@ -104,7 +104,7 @@ impl Resolve for SystemResolver {
                 let resolver = self.dns.get_or_try_init(|| async { system_dns() }).await?;
                 dns_records(resolver, &name, record_type).await
             };
-            timeout(LOOKUP_MAX, work).await.unwrap_or(Err(ResolveError::TimedOut))
+            timeout(LOOKUP_TIMEOUT, work).await.unwrap_or(Err(ResolveError::TimedOut))
         })
     }
 }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Deserialize;
 
-use super::name::TargetName;
+use super::name::{NameError, TargetName};
 
 /// Keys of one rule.
 pub const KEYS: &[&str] = &["name", "range", "ports"];
@@ -24,6 +24,23 @@ pub struct RuleText {
     range: Option<String>,
     #[serde(default)]
     ports: Vec<u16>,
+}
+
+/// A mistake in an `[[egress.allow]]` entry.
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error("each `egress.allow` has either a `name` or a `range`")]
+    Subject,
+    #[error("`egress.allow`: 0 is not a port")]
+    PortZero,
+    #[error("`egress.allow`: name `{0}`: it is an address; use `range`")]
+    NameIsAddress(String),
+    #[error("`egress.allow`: name `{0}`: {1}")]
+    Name(String, NameError),
+    #[error("`egress.allow`: range `{0}`: expected CIDR notation, such as 10.1.0.0/16")]
+    Range(String),
+    #[error("`egress.allow`: range `{0}`: it has bits beyond its prefix; did you mean `{1}`?")]
+    HostBits(String, IpNet),
 }
 
 /// What a rule is about.
@@ -55,24 +72,25 @@ impl OperatorRules {
         if texts.len() > RULES_MAX {
             return Err(format!("`egress.allow` has {} rules; at most {RULES_MAX}", texts.len()));
         }
-        texts.into_iter().map(Rule::parse).collect::<Result<_, _>>().map(Self)
+        let rules: Result<_, _> = texts.into_iter().map(Rule::parse).collect();
+        rules.map(Self).map_err(|error| error.to_string())
     }
 
     /// Returns the rules that are about this port.
-    pub(crate) fn of_port(&self, port: u16) -> impl Iterator<Item = &Rule> {
+    pub(crate) fn for_port(&self, port: u16) -> impl Iterator<Item = &Rule> {
         self.0.iter().filter(move |rule| rule.has_port(port))
     }
 }
 
 impl Rule {
-    fn parse(text: RuleText) -> Result<Self, String> {
+    fn parse(text: RuleText) -> Result<Self, RuleError> {
         let subject = match (&text.name, &text.range) {
             (Some(name), None) => named(name)?,
             (None, Some(range)) => Subject::Range(range_of(range)?),
-            _ => return Err("each `egress.allow` has either a `name` or a `range`".into()),
+            _ => return Err(RuleError::Subject),
         };
         if text.ports.contains(&0) {
-            return Err("`egress.allow`: 0 is not a port".into());
+            return Err(RuleError::PortZero);
         }
         Ok(Self { subject, ports: text.ports })
     }
@@ -82,7 +100,7 @@ impl Rule {
         self.ports.contains(&port) || (self.ports.is_empty() && port != super::policy::MAIL_PORT)
     }
 
-    pub(crate) fn is_about(&self, name: &TargetName) -> bool {
+    pub(crate) fn matches_name(&self, name: &TargetName) -> bool {
         match &self.subject {
             Subject::Name(rule) => rule == name,
             Subject::Below(rule) => name.is_below(rule),
@@ -111,28 +129,25 @@ impl fmt::Display for Rule {
     }
 }
 
-fn named(text: &str) -> Result<Subject, String> {
-    let bad = |why: &dyn fmt::Display| format!("`egress.allow`: name `{text}`: {why}");
+fn named(text: &str) -> Result<Subject, RuleError> {
     if text.trim_end_matches('.').parse::<IpAddr>().is_ok() {
-        return Err(bad(&"it is an address; use `range`"));
+        return Err(RuleError::NameIsAddress(text.into()));
     }
     let (rest, below) = match text.strip_prefix("*.") {
         Some(rest) => (rest, true),
         None => (text, false),
     };
-    let name = TargetName::parse(rest).map_err(|error| bad(&error))?;
+    let name = TargetName::parse(rest).map_err(|error| RuleError::Name(text.into(), error))?;
     Ok(if below { Subject::Below(name) } else { Subject::Name(name) })
 }
 
-fn range_of(text: &str) -> Result<IpNet, String> {
-    let bad = |why: &str| format!("`egress.allow`: range `{text}`: {why}");
+fn range_of(text: &str) -> Result<IpNet, RuleError> {
     let range = match text.parse::<IpAddr>() {
         Ok(address) => IpNet::from(address),
-        Err(_) => text.parse::<IpNet>().map_err(|_| bad("expected as 10.1.0.0/16"))?,
+        Err(_) => text.parse::<IpNet>().map_err(|_| RuleError::Range(text.into()))?,
     };
     if range.trunc() != range {
-        let network = range.trunc();
-        return Err(bad(&format!("it has bits beyond its prefix; did you mean `{network}`?")));
+        return Err(RuleError::HostBits(text.into(), range.trunc()));
     }
     Ok(range)
 }
@@ -141,7 +156,7 @@ fn range_of(text: &str) -> Result<IpNet, String> {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Rule, String> {
+    fn parse(text: &str) -> Result<Rule, RuleError> {
         Rule::parse(toml::from_str(text).unwrap())
     }
 
@@ -164,7 +179,7 @@ mod tests {
             ("", "either a `name` or a `range`"),
             ("name = 'a'\nrange = '10.0.0.0/8'", "either a `name` or a `range`"),
             ("range = '10.1.2.3/8'", "did you mean `10.0.0.0/8`"),
-            ("range = 'mirror'", "expected as"),
+            ("range = 'mirror'", "expected CIDR"),
             ("name = 'a b'", "name `a b`"),
             ("name = '10.0.0.1'", "use `range`"),
             ("name = '*'", "name `*`"),
@@ -172,7 +187,7 @@ mod tests {
             ("name = 'a'\nports = [0]", "0 is not a port"),
         ];
         for (text, says) in cases {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(says), "{text:?}: {error}");
         }
     }
@@ -180,7 +195,7 @@ mod tests {
     #[test]
     fn a_suffix_is_below_only() {
         let rule = parse("name = '*.b.example'").unwrap();
-        let about = |name: &str| rule.is_about(&TargetName::parse(name).unwrap());
+        let about = |name: &str| rule.matches_name(&TargetName::parse(name).unwrap());
         assert!(about("a.b.example") && about("x.A.B.EXAMPLE."));
         assert!(!about("b.example") && !about("ab.example") && !about("a.b.example.evil"));
     }

@@ -21,12 +21,12 @@ pub struct Special {
 
 /// How a block is treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum Scope {
     Global,
-    Not,
+    NonGlobal,
     Guarded,
 }
-use Reach::{Global, Guarded, Not};
+use Scope::{Global, Guarded, NonGlobal};
 
 const fn v4(a: u8, b: u8, c: u8, d: u8, prefix: u8) -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix)
@@ -37,44 +37,44 @@ const fn v6(high: [u16; 4], low: u16, prefix: u8) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::new(a, b, c, d, 0, 0, 0, low), prefix)
 }
 
-const V4: &[(Ipv4Net, &str, Reach)] = &[
+const V4: &[(Ipv4Net, &str, Scope)] = &[
     (v4(0, 0, 0, 0, 0), "public", Global),
     (v4(0, 0, 0, 0, 8), "this network", Guarded),
-    (v4(10, 0, 0, 0, 8), "private", Not),
-    (v4(100, 64, 0, 0, 10), "shared address space (CGNAT)", Not),
+    (v4(10, 0, 0, 0, 8), "private", NonGlobal),
+    (v4(100, 64, 0, 0, 10), "shared address space (CGNAT)", NonGlobal),
     (v4(100, 100, 100, 200, 32), "metadata", Guarded),
     (v4(127, 0, 0, 0, 8), "loopback", Guarded),
     (v4(168, 63, 129, 16, 32), "metadata", Guarded),
     (v4(169, 254, 0, 0, 16), "link-local", Guarded),
     (v4(169, 254, 169, 254, 32), "metadata", Guarded),
-    (v4(172, 16, 0, 0, 12), "private", Not),
-    (v4(192, 0, 0, 0, 24), "IETF protocol assignments", Not),
+    (v4(172, 16, 0, 0, 12), "private", NonGlobal),
+    (v4(192, 0, 0, 0, 24), "IETF protocol assignments", NonGlobal),
     (v4(192, 0, 0, 9, 32), "PCP anycast", Global),
     (v4(192, 0, 0, 10, 32), "TURN anycast", Global),
     (v4(192, 0, 0, 192, 32), "metadata", Guarded),
-    (v4(192, 0, 2, 0, 24), "documentation", Not),
-    (v4(192, 88, 99, 0, 24), "6to4 relay", Not),
-    (v4(192, 168, 0, 0, 16), "private", Not),
-    (v4(198, 18, 0, 0, 15), "benchmarking", Not),
-    (v4(198, 51, 100, 0, 24), "documentation", Not),
-    (v4(203, 0, 113, 0, 24), "documentation", Not),
+    (v4(192, 0, 2, 0, 24), "documentation", NonGlobal),
+    (v4(192, 88, 99, 0, 24), "6to4 relay", NonGlobal),
+    (v4(192, 168, 0, 0, 16), "private", NonGlobal),
+    (v4(198, 18, 0, 0, 15), "benchmarking", NonGlobal),
+    (v4(198, 51, 100, 0, 24), "documentation", NonGlobal),
+    (v4(203, 0, 113, 0, 24), "documentation", NonGlobal),
     (v4(224, 0, 0, 0, 4), "multicast", Guarded),
-    (v4(240, 0, 0, 0, 4), "reserved", Not),
+    (v4(240, 0, 0, 0, 4), "reserved", NonGlobal),
     (v4(255, 255, 255, 255, 32), "broadcast", Guarded),
 ];
 
-const V6: &[(Ipv6Net, &str, Reach)] = &[
-    (v6([0; 4], 0, 0), "reserved", Not),
+const V6: &[(Ipv6Net, &str, Scope)] = &[
+    (v6([0; 4], 0, 0), "reserved", NonGlobal),
     (v6([0; 4], 0, 96), "IPv4-compatible", Guarded),
     (v6([0; 4], 0, 128), "unspecified", Guarded),
     (v6([0; 4], 1, 128), "loopback", Guarded),
     // Its IPv4 address is looked at too.
     (v6([0x64, 0xff9b, 0, 0], 0, 96), "NAT64", Global),
-    (v6([0x64, 0xff9b, 1, 0], 0, 48), "local NAT64", Not),
-    (v6([0x100, 0, 0, 0], 0, 64), "discard", Not),
+    (v6([0x64, 0xff9b, 1, 0], 0, 48), "local NAT64", NonGlobal),
+    (v6([0x100, 0, 0, 0], 0, 64), "discard", NonGlobal),
     (v6([0x2000, 0, 0, 0], 0, 3), "public", Global),
-    (v6([0x2001, 0, 0, 0], 0, 23), "IETF protocol assignments", Not),
-    (v6([0x2001, 0, 0, 0], 0, 32), "Teredo", Not),
+    (v6([0x2001, 0, 0, 0], 0, 23), "IETF protocol assignments", NonGlobal),
+    (v6([0x2001, 0, 0, 0], 0, 32), "Teredo", NonGlobal),
     (v6([0x2001, 1, 0, 0], 1, 128), "PCP anycast", Global),
     (v6([0x2001, 1, 0, 0], 2, 128), "TURN anycast", Global),
     (v6([0x2001, 1, 0, 0], 3, 128), "DNS-SD anycast", Global),
@@ -82,14 +82,14 @@ const V6: &[(Ipv6Net, &str, Reach)] = &[
     (v6([0x2001, 4, 0x112, 0], 0, 48), "AS112", Global),
     (v6([0x2001, 0x20, 0, 0], 0, 28), "ORCHIDv2", Global),
     (v6([0x2001, 0x30, 0, 0], 0, 28), "drone identifiers", Global),
-    (v6([0x2001, 0xdb8, 0, 0], 0, 32), "documentation", Not),
-    (v6([0x2002, 0, 0, 0], 0, 16), "6to4", Not),
-    (v6([0x3fff, 0, 0, 0], 0, 20), "documentation", Not),
-    (v6([0xfc00, 0, 0, 0], 0, 7), "unique local", Not),
+    (v6([0x2001, 0xdb8, 0, 0], 0, 32), "documentation", NonGlobal),
+    (v6([0x2002, 0, 0, 0], 0, 16), "6to4", NonGlobal),
+    (v6([0x3fff, 0, 0, 0], 0, 20), "documentation", NonGlobal),
+    (v6([0xfc00, 0, 0, 0], 0, 7), "unique local", NonGlobal),
     (v6([0xfd00, 0xec2, 0, 0], 0x254, 128), "metadata", Guarded),
     (v6([0xfd20, 0xce, 0, 0], 0x254, 128), "metadata", Guarded),
     (v6([0xfe80, 0, 0, 0], 0, 10), "link-local", Guarded),
-    (v6([0xfec0, 0, 0, 0], 0, 10), "site-local", Not),
+    (v6([0xfec0, 0, 0, 0], 0, 10), "site-local", NonGlobal),
     (v6([0xff00, 0, 0, 0], 0, 8), "multicast", Guarded),
 ];
 

@@ -14,7 +14,7 @@ use towline_streams::{FrameReader, FrameWriter};
 use crate::gates::Pass;
 
 /// Bytes that are carried at once, to begin with and at most: idle connections hold little.
-const FIRST: usize = 4 << 10;
+const BUFFER_MIN: usize = 4 << 10;
 const BUFFER_MAX: usize = 64 << 10;
 
 /// A connection that is reset when it is dropped before its end.
@@ -50,7 +50,7 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    super::say_opened(&mut guest_writer).await?;
+    super::send_opened(&mut guest_writer).await?;
     let (from_guest, first) = guest_reader.into_parts();
     let (from, to) = upstream.stream.split();
     let mut to = pass.guard(to);
@@ -67,7 +67,7 @@ async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<u64> {
-    let mut buffer = vec![0; FIRST];
+    let mut buffer = vec![0; BUFFER_MIN];
     let mut total = 0;
     loop {
         let len = from.read(&mut buffer).await?;

@@ -1,5 +1,5 @@
 //! Datagrams between a guest and what was connected for it, until the guest ends the flow, the
-//! other end refuses, or nothing came either way for [`IDLE_MAX`].
+//! other end refuses, or nothing came either way for [`IDLE_TIMEOUT`].
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATAGRAM_MAX;
 use towline_streams::{FrameReader, FrameWriter};
 
-use super::{error_frame, refused_by};
+use super::{error_frame, socket_refusal};
 use crate::gates::Pass;
 
 /// Silence after which a flow is forgotten, as NATs do.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Says that it is open, then passes datagrams on.
 pub(super) async fn relay<R, W>(
@@ -26,11 +26,11 @@ pub(super) async fn relay<R, W>(
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    if super::say_opened(&mut writer).await.is_err() {
+    if super::send_opened(&mut writer).await.is_err() {
         return;
     }
     let mut buffer = vec![0; DATAGRAM_MAX];
-    let mut deadline = Instant::now() + IDLE_MAX;
+    let mut deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let passed = tokio::select! {
             frame = reader.next() => match frame {
@@ -53,11 +53,11 @@ pub(super) async fn relay<R, W>(
             () = sleep_until(deadline) => break,
         };
         match passed {
-            Ok(()) => deadline = Instant::now() + IDLE_MAX,
+            Ok(()) => deadline = Instant::now() + IDLE_TIMEOUT,
             // One datagram too long for the way is lost, as on any way.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
             Err(error) => {
-                let _ = writer.send(&error_frame(&refused_by(&error))).await;
+                let _ = writer.send(&error_frame(&socket_refusal(&error))).await;
                 break;
             }
         }

@@ -9,25 +9,25 @@ use towline_proto::v1::EgressDecision;
 /// Different decisions that are remembered as told.
 const KEYS_MAX: usize = 256;
 /// How often the same decision is told again, with its count.
-const REPEAT_AFTER: Duration = Duration::from_secs(10);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Decisions that may be told at once, and then one more each so often.
 const BURST: u32 = 64;
-const REFILL: Duration = Duration::from_millis(250);
+const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 type Key = (i32, String, u32, String);
 
 /// What was told lately.
 #[derive(Debug)]
 pub(super) struct Coalescer {
-    told: BTreeMap<Key, Told>,
+    emitted: BTreeMap<Key, Emitted>,
     tokens: u32,
     refilled: Duration,
     /// Decisions that are not told one by one.
-    untold: u64,
+    suppressed: u64,
 }
 
 #[derive(Debug)]
-struct Told {
+struct Emitted {
     at: Duration,
     /// Counts those since.
     since: EgressDecision,
@@ -35,7 +35,7 @@ struct Told {
 
 impl Default for Coalescer {
     fn default() -> Self {
-        Self { told: BTreeMap::new(), tokens: BURST, refilled: Duration::ZERO, untold: 0 }
+        Self { emitted: BTreeMap::new(), tokens: BURST, refilled: Duration::ZERO, suppressed: 0 }
     }
 }
 
@@ -44,48 +44,57 @@ impl Coalescer {
     pub(super) fn take(&mut self, now: Duration, decision: EgressDecision) -> Vec<EgressDecision> {
         let d = &decision;
         let key = (d.protocol, d.target.clone(), d.port, d.rule.clone());
-        if let Some(told) = self.told.get_mut(&key) {
-            let count = told.since.count.saturating_add(1);
-            told.since = EgressDecision { count, ..decision };
-            if now.saturating_sub(told.at) < REPEAT_AFTER || !self.spend(now) {
+        if let Some(emitted) = self.emitted.get_mut(&key) {
+            let count = emitted.since.count.saturating_add(1);
+            emitted.since = EgressDecision { count, ..decision };
+            if now.saturating_sub(emitted.at) < REPEAT_INTERVAL || !self.spend(now) {
                 return Vec::new();
             }
-            return self.told.get_mut(&key).and_then(|told| told.tell(now)).into_iter().collect();
+            return self
+                .emitted
+                .get_mut(&key)
+                .and_then(|emitted| emitted.emit(now))
+                .into_iter()
+                .collect();
         }
         if !self.spend(now) {
-            self.untold += 1;
+            self.suppressed += 1;
             return Vec::new();
         }
-        let mut all = self.make_room();
+        let mut all = self.evict();
         let since = EgressDecision { count: 0, ..decision.clone() };
-        self.told.insert(key, Told { at: now, since });
+        self.emitted.insert(key, Emitted { at: now, since });
         all.push(EgressDecision { count: 1, ..decision });
         all
     }
 
     /// Whether something was counted and not told.
     pub(super) fn has_pending(&self) -> bool {
-        self.untold > 0 || self.told.values().any(|told| told.since.count > 0)
+        self.suppressed > 0 || self.emitted.values().any(|emitted| emitted.since.count > 0)
     }
 
     /// Tells what was counted, and how many were not told one by one.
     pub(super) fn flush(&mut self, now: Duration) -> (Vec<EgressDecision>, u64) {
-        let told = self.told.values_mut().filter_map(|told| told.tell(now)).collect();
-        (told, std::mem::take(&mut self.untold))
+        let emitted = self.emitted.values_mut().filter_map(|emitted| emitted.emit(now)).collect();
+        (emitted, std::mem::take(&mut self.suppressed))
     }
 
     /// Forgets the one that was told longest ago, with its count.
-    fn make_room(&mut self) -> Vec<EgressDecision> {
-        if self.told.len() < KEYS_MAX {
+    fn evict(&mut self) -> Vec<EgressDecision> {
+        if self.emitted.len() < KEYS_MAX {
             return Vec::new();
         }
-        let oldest = self.told.iter().min_by_key(|(_, told)| told.at).map(|(key, _)| key.clone());
-        let gone = oldest.and_then(|key| self.told.remove(&key));
-        gone.filter(|told| told.since.count > 0).map(|told| told.since).into_iter().collect()
+        let oldest =
+            self.emitted.iter().min_by_key(|(_, emitted)| emitted.at).map(|(key, _)| key.clone());
+        let gone = oldest.and_then(|key| self.emitted.remove(&key));
+        gone.filter(|emitted| emitted.since.count > 0)
+            .map(|emitted| emitted.since)
+            .into_iter()
+            .collect()
     }
 
     fn spend(&mut self, now: Duration) -> bool {
-        let steps = now.saturating_sub(self.refilled).as_millis() / REFILL.as_millis();
+        let steps = now.saturating_sub(self.refilled).as_millis() / REFILL_INTERVAL.as_millis();
         let steps = u32::try_from(steps).unwrap_or(u32::MAX);
         if steps > 0 {
             self.tokens = self.tokens.saturating_add(steps).min(BURST);
@@ -97,15 +106,15 @@ impl Coalescer {
     }
 }
 
-impl Told {
-    fn tell(&mut self, now: Duration) -> Option<EgressDecision> {
+impl Emitted {
+    fn emit(&mut self, now: Duration) -> Option<EgressDecision> {
         if self.since.count == 0 {
             return None;
         }
         self.at = now;
-        let told = self.since.clone();
+        let emitted = self.since.clone();
         self.since.count = 0;
-        Some(told)
+        Some(emitted)
     }
 }
 
@@ -138,13 +147,13 @@ mod tests {
     #[test]
     fn a_flood_of_different_ones_has_a_rate_and_is_counted() {
         let mut coalescer = Coalescer::default();
-        let mut told = 0;
+        let mut emitted = 0;
         for port in 0..60_000 {
-            told += coalescer.take(at(u64::from(port)), decision(port)).len();
+            emitted += coalescer.take(at(u64::from(port)), decision(port)).len();
         }
-        let (rest, untold) = coalescer.flush(at(60_000));
-        assert!((200..=400).contains(&told), "{told}");
-        assert_eq!(told as u64 + rest.len() as u64 + untold, 60_000);
-        assert!(coalescer.told.len() <= KEYS_MAX);
+        let (rest, suppressed) = coalescer.flush(at(60_000));
+        assert!((200..=400).contains(&emitted), "{emitted}");
+        assert_eq!(emitted as u64 + rest.len() as u64 + suppressed, 60_000);
+        assert!(coalescer.emitted.len() <= KEYS_MAX);
     }
 }

@@ -17,7 +17,7 @@ const FILE_MAX: u64 = 128 << 10;
 /// Bytes of one entry.
 const ENTRY_MAX: usize = 4 << 10;
 /// Length and CRC32C, both little endian.
-const HEAD: usize = 8;
+const HEADER_LEN: usize = 8;
 
 /// The newer file, open for appending.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ fn encode(entry: &FeedEntry) -> Option<Vec<u8>> {
         return None;
     }
     let body = entry.encode_to_vec();
-    let mut bytes = Vec::with_capacity(HEAD + len);
+    let mut bytes = Vec::with_capacity(HEADER_LEN + len);
     bytes.extend_from_slice(&u32::try_from(len).ok()?.to_le_bytes());
     bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
     bytes.extend_from_slice(&body);
@@ -125,7 +125,7 @@ fn next(bytes: &[u8]) -> Option<(FeedEntry, usize)> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
         return None;
     }
-    Some((FeedEntry::decode(body).ok()?, HEAD + len))
+    Some((FeedEntry::decode(body).ok()?, HEADER_LEN + len))
 }
 
 #[cfg(test)]
@@ -155,7 +155,7 @@ mod tests {
             assert_eq!(entries.len(), cut / each + 1);
         }
         let mut damaged = whole.clone();
-        damaged[each + HEAD + 1] ^= 1;
+        damaged[each + HEADER_LEN + 1] ^= 1;
         fs::write(&path, &damaged).unwrap();
         assert_eq!(FeedFile::open(dir.path()).1, [entry(1, "a text")]);
     }

@@ -13,8 +13,8 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// A sandbox that lets a stream wait for so long while it takes less than this has stalled it.
-const PATIENCE: Duration = Duration::from_secs(30);
-const ENOUGH: usize = 256 << 10;
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const PROGRESS_MIN: usize = 256 << 10;
 /// Stalled streams of one connection: together they hold half of its window.
 const STALLED_MAX: usize = 8;
 
@@ -22,30 +22,38 @@ const STALLED_MAX: usize = 8;
 #[derive(Debug, Clone)]
 pub(super) struct Stalled {
     count: Arc<AtomicUsize>,
-    patience: Duration,
-    enough: usize,
+    timeout: Duration,
+    progress_min: usize,
 }
 
 impl Default for Stalled {
     fn default() -> Self {
-        Self { count: Arc::default(), patience: PATIENCE, enough: ENOUGH }
+        Self { count: Arc::default(), timeout: STALL_TIMEOUT, progress_min: PROGRESS_MIN }
     }
 }
 
 impl Stalled {
     /// The way to the sandbox, given up when it stalls and enough others have.
-    pub(super) fn bound<W>(&self, to: W) -> Bounded<W> {
+    pub(super) fn bound<W>(&self, to: W) -> StallGuard<W> {
         let (stalled, waited) = (self.clone(), Duration::ZERO);
-        Bounded { to, stalled, alarm: None, waits_since: None, waited, taken: 0, is_counted: false }
+        StallGuard {
+            to,
+            stalled,
+            timer: None,
+            waits_since: None,
+            waited,
+            taken: 0,
+            is_counted: false,
+        }
     }
 }
 
 /// What [`Stalled::bound`] gives.
 #[derive(Debug)]
-pub(super) struct Bounded<W> {
+pub(super) struct StallGuard<W> {
     to: W,
     stalled: Stalled,
-    alarm: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
     waits_since: Option<Instant>,
     /// Since it last took enough: how long it let us wait, and what it took.
     waited: Duration,
@@ -53,51 +61,51 @@ pub(super) struct Bounded<W> {
     is_counted: bool,
 }
 
-impl<W> Bounded<W> {
-    fn took(&mut self, bytes: usize) {
+impl<W> StallGuard<W> {
+    fn record_write(&mut self, bytes: usize) {
         self.waited += self.waits_since.take().map_or(Duration::ZERO, |since| since.elapsed());
         self.taken += bytes;
-        if self.taken >= self.stalled.enough {
+        if self.taken >= self.stalled.progress_min {
             (self.waited, self.taken) = (Duration::ZERO, 0);
-            self.goes_on();
+            self.clear_stall();
         }
     }
 
-    fn goes_on(&mut self) {
+    fn clear_stall(&mut self) {
         if std::mem::take(&mut self.is_counted) {
             self.stalled.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     /// Ready when it is to be given up.
-    fn poll_patience(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+    fn poll_stall(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         if self.is_counted {
             return Poll::Pending;
         }
-        let until = Instant::now() + self.stalled.patience.saturating_sub(self.waited);
-        let alarm = self.alarm.get_or_insert_with(|| Box::pin(sleep_until(until)));
+        let until = Instant::now() + self.stalled.timeout.saturating_sub(self.waited);
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
         if self.waits_since.is_none() {
             self.waits_since = Some(Instant::now());
-            alarm.as_mut().reset(until);
+            timer.as_mut().reset(until);
         }
-        ready!(alarm.as_mut().poll(cx));
+        ready!(timer.as_mut().poll(cx));
         self.is_counted = true;
         if self.stalled.count.fetch_add(1, Ordering::Relaxed) < STALLED_MAX {
             return Poll::Pending;
         }
-        self.goes_on();
+        self.clear_stall();
         let why = "the sandbox reads neither this stream nor many others";
         Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, why))
     }
 }
 
-impl<W> Drop for Bounded<W> {
+impl<W> Drop for StallGuard<W> {
     fn drop(&mut self) {
-        self.goes_on();
+        self.clear_stall();
     }
 }
 
-impl<W: AsyncWrite + Unpin> AsyncWrite for Bounded<W> {
+impl<W: AsyncWrite + Unpin> AsyncWrite for StallGuard<W> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -105,17 +113,17 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Bounded<W> {
     ) -> Poll<io::Result<usize>> {
         match Pin::new(&mut self.to).poll_write(cx, bytes) {
             Poll::Ready(result) => {
-                self.took(result.as_ref().map_or(0, |bytes| *bytes));
+                self.record_write(result.as_ref().map_or(0, |bytes| *bytes));
                 Poll::Ready(result)
             }
-            Poll::Pending => self.poll_patience(cx).map(Err),
+            Poll::Pending => self.poll_stall(cx).map(Err),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.to).poll_flush(cx))?;
         // It has all that came. One that stalls again soon counts again at once.
-        self.goes_on();
+        self.clear_stall();
         Poll::Ready(Ok(()))
     }
 
@@ -134,7 +142,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_few_streams_may_stall_and_others_are_given_up() {
-        let stalled = Stalled { patience: Duration::ZERO, enough: 3, ..Stalled::default() };
+        let stalled = Stalled { timeout: Duration::ZERO, progress_min: 3, ..Stalled::default() };
         let mut streams = Vec::new();
         for _ in 0..STALLED_MAX {
             let (near, far) = duplex(1);

@@ -1,0 +1,585 @@
+//! One attendant per running guest: holds its link, takes it up again when it is cut, hears what
+//! the guest says, serves the streams that it opens, and sees the end of its VM.
+//!
+//! The guest is hostile: its texts are cut, its events slowed down, its streams counted, and what
+//! it says decides about nothing but its own sandbox.
+
+pub mod local_image;
+pub(crate) mod remote_image;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use towline_node_core::{Input, Run};
+use towline_proto::frame::{Frame, FrameError, FrameKind};
+use towline_proto::ids::{ForkId, SandboxId};
+use towline_proto::mux::GUEST_OPENED_MAX;
+use towline_proto::v1::stream_open::Kind;
+use towline_proto::v1::{
+    Became, Become, ExitStatus, Freeze, Frozen, GuestCommand, GuestConfigure, GuestConfigured,
+    GuestEvent, StreamErrorCode, Thaw, guest_command, guest_event,
+};
+use towline_streams::{FrameReader, Incoming, MuxHandle, MuxRecv, MuxSend};
+
+use crate::crashes;
+use crate::egress::SandboxEgress;
+use crate::error::chain;
+use crate::gates::Refused;
+use crate::streams;
+use crate::vm::guest_link::{Control, GuestLink, GuestLinkError};
+use crate::vm::{Vm, VmExit};
+use local_image::LocalImage;
+
+/// How long a guest whose link was cut is waited for, before it counts as lost.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// A link that lives shorter than this was not one.
+const LINK_LIFE_MIN: Duration = Duration::from_secs(2);
+/// So many of those in a row, and the guest is lost.
+const SHORT_LINKS_MAX: u32 = 20;
+/// Between two links.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// A client's stream waits this long for a link that is being taken up again.
+const LINK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Between two events of a guest: each may cost the node a write to its disk.
+const EVENT_INTERVAL: Duration = Duration::from_millis(100);
+/// Between two notices about a guest's local image: the control plane commits each.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+/// Until the workload is frozen: a process that waits for a disk is not before that has answered.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Commands that wait for a link: a shutdown and a few clock settings.
+const COMMANDS_MAX: usize = 8;
+/// Longest text of or about a guest that is shown to people.
+const TEXT_MAX: usize = 300;
+
+/// One run's guest.
+#[derive(Debug)]
+pub struct Guest {
+    /// Whose.
+    pub sandbox: SandboxId,
+    /// Which run.
+    pub run: Run,
+    /// Its VM.
+    pub vm: Arc<Vm>,
+    /// Held by who halts its VM or lets it go on; whether it is paused.
+    pub orders: tokio::sync::Mutex<bool>,
+    is_saved: watch::Sender<bool>,
+    link: watch::Sender<Option<MuxHandle>>,
+    commands: mpsc::Sender<GuestCommand>,
+    frozen: watch::Sender<Option<Frozen>>,
+}
+
+impl Guest {
+    /// Opens a stream to the guest agent, waiting for a link that is being taken up again.
+    pub async fn open(
+        &self,
+        priority: towline_streams::Priority,
+    ) -> Result<(MuxSend, MuxRecv), Refused> {
+        let mut link = self.link.subscribe();
+        let waiting = link.wait_for(|link| link.as_ref().is_some_and(|link| !link.is_ended()));
+        let refused = |message: String| Refused::new(StreamErrorCode::NotRunning, message);
+        let handle = match timeout(LINK_TIMEOUT, waiting).await {
+            Ok(Ok(handle)) => handle.clone(),
+            Ok(Err(_)) => return Err(refused("the sandbox's VM has ended".into())),
+            Err(_) => {
+                let waited = LINK_TIMEOUT.as_secs();
+                return Err(refused(format!("the guest could not be reached for {waited} s")));
+            }
+        };
+        let handle = handle.expect("waited for one");
+        handle.open(priority).map_err(|error| {
+            let message = format!("could not open a stream to the guest: {error}");
+            Refused::new(StreamErrorCode::Limit, message)
+        })
+    }
+
+    /// Has the guest agent freeze its workload, so that a copy can be made of it.
+    pub async fn freeze(&self, fork: ForkId) -> Result<(), String> {
+        self.frozen.send_replace(None);
+        let mut frozen = self.frozen.subscribe();
+        let command = guest_command::Command::Freeze(Freeze { fork_id: fork.to_vec() });
+        if !self.command(GuestCommand { command: Some(command) }) {
+            return Err("its guest agent takes no orders".into());
+        }
+        let fork = fork.to_vec();
+        let answered = frozen.wait_for(|event| event.as_ref().is_some_and(|it| it.fork_id == fork));
+        match timeout(FREEZE_TIMEOUT, answered).await {
+            Ok(Ok(event)) => match event.as_ref().and_then(|event| event.error.as_ref()) {
+                None => Ok(()),
+                Some(error) => Err(sanitize(&error.message)),
+            },
+            Ok(Err(_)) => Err("its VM has ended".into()),
+            Err(_) => {
+                Err(format!("its guest agent did not answer within {} s", FREEZE_TIMEOUT.as_secs()))
+            }
+        }
+    }
+
+    /// Waits until it is being saved, so that copies can be made of it: it is halted then, and cannot
+    /// answer.
+    pub async fn until_saved(&self) {
+        let mut is_saved = self.is_saved.subscribe();
+        // We hold the sender.
+        let _ = is_saved.wait_for(|is_saved| *is_saved).await;
+    }
+
+    /// Says whether it is, by who holds the orders.
+    pub(crate) fn set_saved(&self, is_saved: bool) {
+        self.is_saved.send_replace(is_saved);
+    }
+
+    /// Sends a command for which it waits within a bound; false when there was no room.
+    pub async fn command_within(&self, command: GuestCommand, bound: Duration) -> bool {
+        matches!(timeout(bound, self.commands.send(command)).await, Ok(Ok(())))
+    }
+
+    /// Sends a command when there is a link; false when too many wait already.
+    pub fn command(&self, command: GuestCommand) -> bool {
+        self.commands.try_send(command).is_ok()
+    }
+}
+
+/// The guests of this node, by sandbox.
+#[derive(Debug, Default)]
+pub struct Guests {
+    guests: Mutex<BTreeMap<SandboxId, Arc<Guest>>>,
+    /// Their attendants, which end with the table.
+    supervisors: Mutex<JoinSet<()>>,
+}
+
+impl Guests {
+    /// The guest of a sandbox.
+    pub fn get(&self, sandbox: SandboxId) -> Option<Arc<Guest>> {
+        self.guests.lock().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
+    }
+
+    fn put(&self, guest: Arc<Guest>) {
+        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        guests.insert(guest.sandbox, guest);
+    }
+
+    fn remove(&self, guest: &Arc<Guest>) {
+        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        if guests.get(&guest.sandbox).is_some_and(|other| Arc::ptr_eq(other, guest)) {
+            guests.remove(&guest.sandbox);
+        }
+    }
+}
+
+/// What an attendant needs.
+#[derive(Debug)]
+pub struct GuestSupervisor {
+    /// Whose guest.
+    pub sandbox: SandboxId,
+    /// Which run.
+    pub run: Run,
+    /// Its VM.
+    pub vm: Arc<Vm>,
+    /// Marks later sessions.
+    pub secret: [u8; 32],
+    /// What it may ask the node for.
+    pub served: Arc<GuestServices>,
+    /// Where to tell what happens.
+    pub inputs: mpsc::Sender<Input>,
+    /// The newest that the guest said of being frozen.
+    pub frozen: watch::Sender<Option<Frozen>>,
+}
+
+/// What serves the streams that a guest opens.
+#[derive(Debug)]
+pub struct GuestServices {
+    /// Its local image, if it has one.
+    pub local: Option<Arc<LocalImage>>,
+    /// The newest that people should know about its local image; empty once it was told.
+    pub notices: watch::Sender<String>,
+    /// Its way out.
+    pub egress: Arc<SandboxEgress>,
+}
+
+/// Attends to a guest from its first link on, until its VM has ended. Puts it into the table at
+/// once, so that streams can be opened when this returns.
+pub fn supervise(
+    guests: &Arc<Guests>,
+    supervisor: GuestSupervisor,
+    link: GuestLink,
+    opened: JoinSet<()>,
+) {
+    let (commands, waiting) = mpsc::channel(COMMANDS_MAX);
+    let guest = Arc::new(Guest {
+        sandbox: supervisor.sandbox,
+        run: supervisor.run,
+        vm: Arc::clone(&supervisor.vm),
+        orders: tokio::sync::Mutex::default(),
+        is_saved: watch::Sender::default(),
+        link: watch::Sender::new(Some(link.handle.clone())),
+        commands,
+        frozen: supervisor.frozen.clone(),
+    });
+    guests.put(Arc::clone(&guest));
+    let table = Arc::downgrade(guests);
+    let mut supervisors = guests.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+    while supervisors.try_join_next().is_some() {}
+    supervisors.spawn(crashes::scope(Some(guest.sandbox), async move {
+        let exit = tokio::select! {
+            exit = supervisor.until_exit(&guest, link, opened, waiting) => exit,
+            never = supervisor.forward_notices() => match never {},
+        };
+        if let Some(guests) = table.upgrade() {
+            guests.remove(&guest);
+        }
+        let (sandbox, run, reason) = (guest.sandbox, guest.run, exit_reason(&exit));
+        tracing::info!(%sandbox, run, reason, "vm ended");
+        let _ = supervisor.inputs.send(Input::VmExited { sandbox, run, reason }).await;
+    }));
+}
+
+/// An exit in words for people.
+pub fn exit_reason(exit: &VmExit) -> String {
+    if exit.status == "exit status: 0" {
+        return "the guest powered itself off, or its kernel crashed".into();
+    }
+    exit.to_string()
+}
+
+impl GuestSupervisor {
+    /// Configures a guest. Serves its streams meanwhile: it wants its local image before it can
+    /// answer. Returns the streams that go on.
+    pub async fn configure(
+        &self,
+        link: &mut GuestLink,
+        configure: &GuestConfigure,
+        bound: Duration,
+    ) -> Result<JoinSet<()>, GuestLinkError> {
+        let configure = Frame::message(FrameKind::Configure, configure);
+        self.request(link, &configure, |frame| configured(Some(&frame)).map(Some), bound).await
+    }
+
+    /// Tells a copy who it is, and waits until it has become that. As `configure`.
+    pub async fn become_copy(
+        &self,
+        link: &mut GuestLink,
+        request: Become,
+        bound: Duration,
+    ) -> Result<JoinSet<()>, GuestLinkError> {
+        let fork_id = request.fork_id.clone();
+        let command = Some(guest_command::Command::Become(request));
+        let request = Frame::message(FrameKind::Command, &GuestCommand { command });
+        self.request(link, &request, |frame| became(&frame, &fork_id), bound).await
+    }
+
+    /// Sends an order and waits for what answers it: `answer` takes the guest's frames until it has it.
+    async fn request(
+        &self,
+        link: &mut GuestLink,
+        request: &Frame,
+        mut answer: impl FnMut(Frame) -> Result<Option<()>, GuestLinkError>,
+        bound: Duration,
+    ) -> Result<JoinSet<()>, GuestLinkError> {
+        let mut opened = JoinSet::new();
+        let Control { events, commands } = &mut link.control;
+        let request = async {
+            commands.send(request).await?;
+            loop {
+                let frame = events.next().await?;
+                let frame = frame.ok_or_else(|| {
+                    GuestLinkError::Protocol("it ended its control stream".to_owned())
+                })?;
+                if let Some(()) = answer(frame)? {
+                    return Ok(());
+                }
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = timeout(bound, request) => result,
+            () = self.serve_incoming(&mut link.incoming, &mut opened) => {
+                Ok(Err(link.handle.ended().await.into()))
+            }
+            exit = self.vm.wait_exit() => Ok(Err(GuestLinkError::Exited(exit))),
+        };
+        let what = "the guest to set itself up (disks, mounts)";
+        result.unwrap_or(Err(GuestLinkError::TimedOut { what, waited: bound }))?;
+        Ok(opened)
+    }
+
+    async fn until_exit(
+        &self,
+        guest: &Guest,
+        first: GuestLink,
+        mut opened: JoinSet<()>,
+        mut commands: mpsc::Receiver<GuestCommand>,
+    ) -> VmExit {
+        let (mut link, mut short) = (first, 0);
+        loop {
+            guest.link.send_replace(Some(link.handle.clone()));
+            let since = Instant::now();
+            tokio::select! {
+                biased;
+                exit = self.vm.wait_exit() => return exit,
+                () = self.serve(&mut link, &mut opened, &mut commands) => {}
+            }
+            opened.shutdown().await;
+            guest.link.send_replace(None);
+            drop(link);
+            short = if since.elapsed() < LINK_LIFE_MIN { short + 1 } else { 0 };
+            link = match self.reconnect(guest, short).await {
+                Ok(mut link) => {
+                    // The order to go on was lost with the session, unless a fork is under way.
+                    if link.hello.frozen && guest.orders.try_lock().is_ok() {
+                        let command = Some(guest_command::Command::Thaw(Thaw {}));
+                        let thaw = GuestCommand { command };
+                        let commands = &mut link.control.commands;
+                        // A session that is cut again has the next one do it.
+                        let _ = commands.send_message(FrameKind::Command, &thaw).await;
+                    }
+                    link
+                }
+                Err(GuestLinkError::Exited(exit)) => return exit,
+                Err(error) => {
+                    self.lost(chain(&error)).await;
+                    return self.vm.wait_exit().await;
+                }
+            };
+        }
+    }
+
+    async fn reconnect(&self, guest: &Guest, short: u32) -> Result<GuestLink, GuestLinkError> {
+        tracing::debug!(sandbox = %self.sandbox, "guest link was cut, taking it up again");
+        if short > SHORT_LINKS_MAX {
+            let problem = "it ends each session as soon as it begins".to_owned();
+            return Err(GuestLinkError::Protocol(problem));
+        }
+        sleep(RECONNECT_DELAY).await;
+        let link = loop {
+            let saves = guest.is_saved.subscribe();
+            let link = GuestLink::connect(&self.vm, self.secret, RECONNECT_TIMEOUT).await;
+            // A guest that was halted for a fork meanwhile could not answer.
+            let was_halted =
+                saves.has_changed().unwrap_or(false) || guest.orders.try_lock().is_err();
+            if !(was_halted && matches!(link, Err(GuestLinkError::TimedOut { .. }))) {
+                break link?;
+            }
+        };
+        if !link.hello.configured {
+            return Err(GuestLinkError::BeganAnew);
+        }
+        Ok(link)
+    }
+
+    async fn lost(&self, reason: String) {
+        let (sandbox, run) = (self.sandbox, self.run);
+        tracing::warn!(%sandbox, run, reason, "guest lost");
+        let reason = format!("the guest agent is out of reach: {reason}");
+        let _ = self.inputs.send(Input::GuestLost { sandbox, run, reason }).await;
+    }
+
+    /// Serves one session, until it ends.
+    async fn serve(
+        &self,
+        link: &mut GuestLink,
+        opened: &mut JoinSet<()>,
+        commands: &mut mpsc::Receiver<GuestCommand>,
+    ) {
+        let events = self.read_events(&mut link.control.events);
+        let orders = async {
+            while let Some(command) = commands.recv().await {
+                let sent = link.control.commands.send_message(FrameKind::Command, &command).await;
+                if sent.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = events => {}
+            () = orders => {}
+            () = self.serve_incoming(&mut link.incoming, opened) => {}
+            _ = link.handle.ended() => {}
+        }
+    }
+
+    /// Serves the streams that the guest opens, until the session ends.
+    async fn serve_incoming(&self, incoming: &mut Incoming, opened: &mut JoinSet<()>) {
+        while let Some((send, recv)) = incoming.next().await {
+            while opened.try_join_next().is_some() {}
+            // One too many is dropped, which resets it.
+            if opened.len() < GUEST_OPENED_MAX {
+                let serve = serve_opened(Arc::clone(&self.served), send, recv);
+                opened.spawn(crashes::scope(Some(self.sandbox), serve));
+            }
+        }
+    }
+
+    /// Tells the newest notice, and the next one not before a pause.
+    async fn forward_notices(&self) -> Infallible {
+        let (sandbox, run) = (self.sandbox, self.run);
+        let mut notices = self.served.notices.subscribe();
+        loop {
+            let some = notices.wait_for(|notice| !notice.is_empty()).await;
+            drop(some.expect("we hold the sender"));
+            let text = sanitize(&self.served.notices.send_replace(String::new()));
+            tracing::info!(%sandbox, run, text, "local image");
+            let _ = self.inputs.send(Input::GuestNotice { sandbox, run, text }).await;
+            sleep(NOTICE_INTERVAL).await;
+        }
+    }
+
+    async fn read_events(&self, events: &mut FrameReader<MuxRecv>) {
+        let (sandbox, run) = (self.sandbox, self.run);
+        loop {
+            let event = match events.next().await {
+                Ok(Some(frame)) => parse_event(&frame),
+                Ok(None) | Err(_) => return,
+            };
+            let input = match event {
+                Ok(ControlEvent::MainEnded(status)) => Input::MainExited { sandbox, run, status },
+                Ok(ControlEvent::Notice(text)) => Input::GuestNotice { sandbox, run, text },
+                Ok(ControlEvent::Frozen(event)) => {
+                    self.frozen.send_replace(Some(event));
+                    continue;
+                }
+                Ok(ControlEvent::Became(_) | ControlEvent::Nothing) => continue,
+                Err(error) => {
+                    tracing::warn!(%sandbox, %error, "guest breaks the protocol");
+                    return;
+                }
+            };
+            if self.inputs.send(input).await.is_err() {
+                return;
+            }
+            sleep(EVENT_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether the guest's answer to CONFIGURE is that it is ready.
+fn configured(frame: Option<&Frame>) -> Result<(), GuestLinkError> {
+    let frame = frame.filter(|frame| frame.is(FrameKind::Configured)).ok_or_else(|| {
+        GuestLinkError::Protocol("it did not answer CONFIGURE with CONFIGURED".into())
+    })?;
+    let answer: GuestConfigured =
+        frame.decode().map_err(|error| GuestLinkError::Protocol(error.to_string()))?;
+    match answer.error {
+        None => Ok(()),
+        Some(error) => Err(GuestLinkError::Refused(sanitize(&error.message))),
+    }
+}
+
+/// Whether a frame is a copy's answer that it has become what it was told.
+fn became(frame: &Frame, fork_id: &[u8]) -> Result<Option<()>, GuestLinkError> {
+    match parse_event(frame).map_err(|error| GuestLinkError::Protocol(error.to_string()))? {
+        ControlEvent::Became(event) if event.fork_id == fork_id => match event.error {
+            None => Ok(Some(())),
+            Some(error) => Err(GuestLinkError::Refused(sanitize(&error.message))),
+        },
+        // What it says besides is its source's, or comes again.
+        _ => Ok(None),
+    }
+}
+
+/// What a frame of the control stream means.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ControlEvent {
+    /// The newest main command ended.
+    MainEnded(ExitStatus),
+    /// People should know.
+    Notice(String),
+    /// The workload is frozen, or could not be.
+    Frozen(Frozen),
+    /// A copy has become what it was told, or could not.
+    Became(Became),
+    /// Nothing that this node agent knows.
+    Nothing,
+}
+
+/// Reads a frame that a guest sent on its control stream, and cuts its texts.
+pub fn parse_event(frame: &Frame) -> Result<ControlEvent, FrameError> {
+    if !frame.is(FrameKind::Event) {
+        return Err(FrameError::Unexpected { got: frame.kind, wanted: "an EVENT" });
+    }
+    let event: GuestEvent = frame.decode()?;
+    Ok(match event.event {
+        Some(guest_event::Event::ExecEnded(ended)) if ended.main => {
+            let mut status = ended.status.unwrap_or_default();
+            status.reason = sanitize(&status.reason);
+            ControlEvent::MainEnded(status)
+        }
+        Some(guest_event::Event::OutOfMemory(out)) => ControlEvent::Notice(sanitize(&out.message)),
+        Some(guest_event::Event::Frozen(frozen)) => ControlEvent::Frozen(frozen),
+        Some(guest_event::Event::Became(became)) => ControlEvent::Became(became),
+        Some(guest_event::Event::ExecEnded(_)) | None => ControlEvent::Nothing,
+    })
+}
+
+/// A text of or about a guest, fit for people and logs.
+fn sanitize(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(TEXT_MAX).collect()
+}
+
+async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) {
+    let (mut reader, mut writer) = streams::framed(recv, send);
+    let open = streams::read_open(&mut reader).await;
+    let refused = match open.map(|open| open.kind) {
+        Ok(Some(Kind::Fuse(_))) => match served.local.clone() {
+            Some(image) => {
+                return local_image::serve(image, served.notices.clone(), reader, writer).await;
+            }
+            None => Refused::new(StreamErrorCode::Unsupported, "this sandbox has no local image"),
+        },
+        Ok(Some(Kind::Egress(open))) => return served.egress.serve(open, reader, writer).await,
+        Ok(Some(Kind::Lookup(open))) => return served.egress.serve_lookup(open, writer).await,
+        Ok(_) => {
+            Refused::new(StreamErrorCode::Unsupported, "the node serves no such stream to guests")
+        }
+        Err(refused) => refused,
+    };
+    streams::refuse(&mut writer, &refused).await;
+}
+
+/// Does to any bytes what is done to those that a guest sends on its control stream; for fuzzing.
+pub fn fuzz_control(bytes: &[u8]) {
+    let mut buffer = bytes::BytesMut::from(bytes);
+    while let Ok(Some(frame)) = towline_proto::frame::decode(&mut buffer) {
+        if let Ok(ControlEvent::Notice(text)) = parse_event(&frame) {
+            assert!(text.chars().count() <= TEXT_MAX);
+        }
+        let _ = streams::open_of(&frame);
+        let _ = configured(Some(&frame));
+        let _ = became(&frame, b"");
+        let _ = ExitStatus::decode(frame.body);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use towline_proto::v1::{ExecEnded, OutOfMemory};
+
+    fn event(event: guest_event::Event) -> Frame {
+        Frame::message(FrameKind::Event, &GuestEvent { event: Some(event) })
+    }
+
+    #[test]
+    fn only_a_main_commands_end_is_told_and_texts_are_cut() {
+        let ended = |main| {
+            let status = ExitStatus { reason: "\x1b[2Jx".repeat(200), ..ExitStatus::default() };
+            let status = Some(status);
+            event(guest_event::Event::ExecEnded(ExecEnded { exec_id: vec![], main, status }))
+        };
+        assert_eq!(parse_event(&ended(false)), Ok(ControlEvent::Nothing));
+        let Ok(ControlEvent::MainEnded(status)) = parse_event(&ended(true)) else {
+            panic!("not told")
+        };
+        assert!(status.reason.chars().count() <= TEXT_MAX && !status.reason.contains('\x1b'));
+        let message = "x".repeat(100_000);
+        let out = event(guest_event::Event::OutOfMemory(OutOfMemory { message }));
+        assert_eq!(parse_event(&out), Ok(ControlEvent::Notice("x".repeat(TEXT_MAX))));
+        assert!(parse_event(&Frame::raw(FrameKind::Configure, vec![])).is_err());
+        fuzz_control(&out.to_bytes());
+        fuzz_control(&[32, 255, 0, 0, 0, 1]);
+    }
+}

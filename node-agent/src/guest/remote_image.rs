@@ -1,0 +1,394 @@
+//! Laptops that lend their own system to sandboxes here, as their image. A laptop's daemon opens a
+//! stream for each; over that the node asks for what it lacks.
+//!
+//! Many questions are under way at once, and a block is asked for once however many wait for it.
+//! What a stream takes with it when it breaks is asked over the next one, and a laptop that is away
+//! is waited for, within a bound. What answers are worth is `towline-images`' affair.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use towline_images::Digest;
+use towline_images::local::{Ahead, Server};
+use towline_link::stream::LinkStream;
+use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{LocalContent, LocalContentWanted, LocalImageOpen, StreamErrorCode};
+use towline_streams::{FrameReader, FrameWriter};
+
+use crate::gates::Refused;
+use crate::store::SandboxDir;
+use crate::streams;
+
+/// How long a laptop is waited for that is away. One that has been for longer is not waited for: a
+/// command that reads a hundred files would fail a hundred times as late.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for one that has not come yet: it looks at all of its files first.
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(150);
+/// For an answer, over all streams. Guests wait for longer, and then nobody says why.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(100);
+/// Questions that are under way at once.
+const IN_FLIGHT_MAX: usize = 64;
+/// How often it is seen to that a laptop lends nothing to what does not run any more.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// No client exports the image. The message follows the name of the file that was read.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "is not on the node yet, and the laptop that has it is away: run `tow start` with the \
+     sandbox's name on that laptop to reconnect it"
+)]
+pub(crate) struct ExportUnavailable;
+
+/// The laptops of all sandboxes.
+#[derive(Debug, Default)]
+pub(crate) struct HostImageExports(Mutex<BTreeMap<SandboxId, Weak<HostImageExport>>>);
+
+/// The laptop of one sandbox, there or not.
+#[derive(Debug)]
+pub(crate) struct HostImageExport {
+    streams: watch::Sender<Streams>,
+}
+
+/// Several daemons of one laptop may lend the same, and another laptop something else.
+#[derive(Debug)]
+struct Streams {
+    /// The newest last.
+    open: Vec<ExportStream>,
+    /// When the last one ended.
+    disconnected_at: Instant,
+}
+
+#[derive(Debug)]
+struct ExportStream {
+    manifest: Digest,
+    ahead: Mutex<Ahead>,
+    requests: mpsc::Sender<BlockRequest>,
+}
+
+#[derive(Debug)]
+struct BlockRequest {
+    wanted: LocalContentWanted,
+    answer: oneshot::Sender<LocalContent>,
+}
+
+impl HostImageExports {
+    /// That of a sandbox, from now on.
+    pub(crate) fn of(&self, sandbox: SandboxId) -> Arc<HostImageExport> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, export| export.strong_count() > 0);
+        if let Some(export) = all.get(&sandbox).and_then(Weak::upgrade) {
+            return export;
+        }
+        let export = Arc::new(HostImageExport::disconnected_at(Instant::now()));
+        all.insert(sandbox, Arc::downgrade(&export));
+        export
+    }
+
+    /// Has a laptop asked over a stream that it has opened, while the sandbox is to run here.
+    pub(crate) async fn serve(
+        &self,
+        sandbox: SandboxId,
+        epoch: u64,
+        open: &LocalImageOpen,
+        dir: &SandboxDir,
+        mut stream: LinkStream,
+    ) {
+        let refused = match check(dir, epoch, open) {
+            Err(refused) => refused,
+            Ok(manifest) => {
+                tracing::info!(%sandbox, %manifest, "a laptop lends its system");
+                let export = self.of(sandbox);
+                let LinkStream { reader, writer } = &mut stream;
+                tokio::select! {
+                    () = export.fetch_over(manifest, &open.profile, reader, writer) => return,
+                    refused = until_refused(dir, epoch, open) => refused,
+                }
+            }
+        };
+        streams::refuse(&mut stream.writer, &refused).await;
+    }
+}
+
+/// Refuses unless the sandbox is to run here, as of this epoch, and with this image.
+fn check(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Result<Digest, Refused> {
+    let refused = |code, why: &str| Err(Refused::new(code, why));
+    let Some(record) = dir.record() else {
+        return refused(StreamErrorCode::NotRunning, "the node does not have this sandbox (yet)");
+    };
+    if record.assignment.epoch != epoch {
+        return refused(StreamErrorCode::Ticket, "the ticket is of another epoch than the sandbox");
+    }
+    if record.rest.is_some() || !record.assignment.desired.is_up() {
+        return refused(StreamErrorCode::NotRunning, "the sandbox does not run");
+    }
+    if !record.image_digest.is_empty() && record.image_digest != open.manifest {
+        return refused(StreamErrorCode::Invalid, "the sandbox has another image");
+    }
+    open.manifest.parse().map_err(|_| {
+        Refused::new(StreamErrorCode::Invalid, "the stream does not say which image it lends")
+    })
+}
+
+async fn until_refused(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Refused {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if let Err(refused) = check(dir, epoch, open) {
+            return refused;
+        }
+    }
+}
+
+impl HostImageExport {
+    fn disconnected_at(disconnected_at: Instant) -> Self {
+        Self { streams: watch::Sender::new(Streams { open: Vec::new(), disconnected_at }) }
+    }
+
+    /// Which manifest it has, once it is there.
+    pub(crate) async fn manifest(&self) -> Option<Digest> {
+        let mut streams = self.streams.subscribe();
+        let is_connected = |streams: &Streams| !streams.open.is_empty();
+        let streams =
+            timeout(FIRST_CONNECT_TIMEOUT, streams.wait_for(is_connected)).await.ok()?.ok()?;
+        streams.open.last().map(|stream| stream.manifest)
+    }
+
+    /// What a guest that reads this will read next, by the laptop's access profile. Nothing while that is away.
+    pub(crate) fn prefetch_after(
+        &self,
+        server: &Server,
+        read: LocalContentWanted,
+    ) -> Vec<LocalContentWanted> {
+        let (streams, manifest) = (self.streams.borrow(), server.manifest().digest());
+        let stream = streams.open.iter().rfind(|stream| stream.manifest == manifest);
+        let Some(stream) = stream else { return Vec::new() };
+        let mut ahead = stream.ahead.lock().unwrap_or_else(PoisonError::into_inner);
+        ahead.after(read, |wanted| server.block_len(wanted))
+    }
+
+    /// Asks for a block, as of this manifest.
+    pub(crate) async fn fetch(
+        &self,
+        manifest: Digest,
+        wanted: LocalContentWanted,
+    ) -> Result<LocalContent, ExportUnavailable> {
+        let pending = async {
+            loop {
+                let requests = self.requests(manifest).await?;
+                let (answer, answered) = oneshot::channel();
+                // What its stream takes with it is asked again.
+                if requests.send(BlockRequest { wanted, answer }).await.is_ok()
+                    && let Ok(content) = answered.await
+                {
+                    return Some(content);
+                }
+            }
+        };
+        let content = timeout(FETCH_TIMEOUT, pending).await.ok().flatten();
+        content.ok_or(ExportUnavailable)
+    }
+
+    /// Where to ask one that has this manifest; `None` where it does not come.
+    async fn requests(&self, manifest: Digest) -> Option<mpsc::Sender<BlockRequest>> {
+        let mut streams = self.streams.subscribe();
+        let until = streams.borrow().disconnected_at + RECONNECT_TIMEOUT;
+        let has_it = |stream: &&ExportStream| stream.manifest == manifest;
+        let is_connected = |streams: &Streams| streams.open.iter().any(|stream| has_it(&stream));
+        let streams = timeout_at(until, streams.wait_for(is_connected)).await.ok()?.ok()?;
+        streams.open.iter().rfind(has_it).map(|stream| stream.requests.clone())
+    }
+
+    /// Asks over a stream until that ends.
+    async fn fetch_over<R, W>(
+        &self,
+        manifest: Digest,
+        profile: &[LocalContentWanted],
+        reader: &mut FrameReader<R>,
+        writer: &mut FrameWriter<W>,
+    ) where
+        R: AsyncRead + Unpin,
+        W: AsyncWrite + Unpin,
+    {
+        let (requests, mut waiting) = mpsc::channel(IN_FLIGHT_MAX);
+        let ahead = Mutex::new(Ahead::new(profile));
+        self.streams.send_modify(|streams| {
+            streams.open.push(ExportStream { manifest, ahead, requests: requests.clone() });
+        });
+        // Dropped before the questions that wait: whoever asks again does not ask here.
+        let _open = StreamGuard { export: self, requests };
+        let mut pending: BTreeMap<_, Vec<oneshot::Sender<LocalContent>>> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                request = waiting.recv(), if pending.len() < IN_FLIGHT_MAX => {
+                    // The stream itself holds a sender.
+                    let Some(BlockRequest { wanted, answer }) = request else { return };
+                    let waiters = pending.entry((wanted.entry, wanted.block)).or_default();
+                    waiters.push(answer);
+                    // Questions are short: there is room for all of them on their way.
+                    let request = Frame::message(FrameKind::LocalContentWanted, &wanted);
+                    if waiters.len() == 1 && writer.send(&request).await.is_err() {
+                        return;
+                    }
+                }
+                frame = reader.next() => {
+                    let Ok(Some(frame)) = frame else { return };
+                    let content = frame.decode::<LocalContent>().ok();
+                    let content = content.filter(|_| frame.is(FrameKind::LocalContent));
+                    let Some(content) = content else { return };
+                    let wanted = content.wanted.unwrap_or_default();
+                    let waiters = pending.remove(&(wanted.entry, wanted.block)).unwrap_or_default();
+                    for answer in waiters {
+                        let _ = answer.send(content.clone());
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// An open stream: nobody is asked over it any more once this is dropped.
+struct StreamGuard<'a> {
+    export: &'a HostImageExport,
+    requests: mpsc::Sender<BlockRequest>,
+}
+
+impl Drop for StreamGuard<'_> {
+    fn drop(&mut self) {
+        self.export.streams.send_modify(|streams| {
+            streams.open.retain(|stream| !stream.requests.same_channel(&self.requests));
+            streams.disconnected_at = Instant::now();
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::os::unix::fs::PermissionsExt;
+    use std::path::Path;
+
+    use towline_images::local::{self, BLOCK, unpack};
+    use towline_node_core::{Assignment, Record, Rest};
+    use towline_proto::v1::{Desired, DesiredSandbox};
+
+    use super::*;
+
+    fn machine(content: &[u8]) -> (tempfile::TempDir, Arc<Server>) {
+        let dir = tempfile::tempdir().unwrap();
+        let (cache, root) = (dir.path().join("cache"), dir.path().join("root"));
+        std::fs::create_dir_all(root.join("usr/bin")).unwrap();
+        std::fs::write(root.join("usr/bin/tool"), content).unwrap();
+        for path in ["usr", "usr/bin", "usr/bin/tool"] {
+            let everybody = std::fs::Permissions::from_mode(0o755);
+            std::fs::set_permissions(root.join(path), everybody).unwrap();
+        }
+        let built = local::build(&cache, &root, Path::new("/home/u"), &mut |_| {}).unwrap();
+        let server = Arc::new(local::serve(built.manifest, &root).unwrap());
+        (dir, server)
+    }
+
+    /// Lends a machine's files over one stream. That breaks with the question after so many.
+    async fn lend(export: &HostImageExport, server: &Server, times: u32, pending: &Cell<u32>) {
+        let (near, far) = tokio::io::duplex(BLOCK);
+        let (read, write) = tokio::io::split(near);
+        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let manifest = server.manifest().digest();
+        let node = export.fetch_over(manifest, &[], &mut reader, &mut writer);
+        let (read, write) = tokio::io::split(far);
+        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let daemon = async {
+            for request in 0.. {
+                let frame = reader.next().await.unwrap().unwrap();
+                pending.set(pending.get() + 1);
+                if request == times {
+                    return;
+                }
+                let content = server.lend(frame.decode().unwrap());
+                writer.send_message(FrameKind::LocalContent, &content).await.unwrap();
+            }
+        };
+        tokio::select! {
+            () = node => panic!("the node has ended the stream"),
+            () = daemon => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn a_block_is_asked_for_once_and_again_where_a_stream_breaks() {
+        let (_dir, server) = machine(b"tool");
+        let (exports, id) = (HostImageExports::default(), SandboxId::from_bytes([1; 16]));
+        let export = exports.of(id);
+        assert!(Arc::ptr_eq(&export, &exports.of(id)));
+        let manifest = server.manifest().digest();
+        let entry = server.manifest().find(b"usr/bin/tool").unwrap();
+        let tool = LocalContentWanted { entry, block: 0 };
+        let fetch = |wanted| export.fetch(manifest, wanted);
+        let requests = Cell::new(0);
+        let lending = async {
+            lend(&export, &server, 1, &requests).await;
+            lend(&export, &server, u32::MAX, &requests).await;
+        };
+        let asking = async {
+            for answer in <[_; 2]>::from(tokio::join!(fetch(tool), fetch(tool))) {
+                assert_eq!(unpack(&answer.unwrap(), None).unwrap(), b"tool");
+            }
+            let whole = fetch(LocalContentWanted::default()).await.unwrap();
+            assert_eq!(unpack(&whole, None).unwrap(), server.manifest().bytes());
+            // Whoever has another manifest is another machine, or has changed since.
+            tokio::select! {
+                answer = export.fetch(Digest::of(b"another"), tool) => panic!("{answer:?}"),
+                answer = fetch(tool) => assert!(answer.is_ok()),
+            }
+        };
+        tokio::select! {
+            () = lending => panic!("it lends for ever"),
+            () = asking => {}
+        }
+        assert_eq!(requests.get(), 4, "two at once are one, and one was asked twice");
+    }
+
+    #[tokio::test]
+    async fn a_laptop_that_has_been_away_for_long_is_not_waited_for() {
+        let long_ago = Instant::now().checked_sub(RECONNECT_TIMEOUT).unwrap();
+        let export = HostImageExport::disconnected_at(long_ago);
+        let pending = export.fetch(Digest::of(b"it"), LocalContentWanted::default());
+        let answer = timeout(RECONNECT_TIMEOUT / 2, pending).await.expect("an answer at once");
+        assert!(matches!(answer, Err(ExportUnavailable)));
+    }
+
+    #[test]
+    fn a_laptop_lends_only_to_what_runs_and_is_of_its_system() {
+        let data = tempfile::tempdir().unwrap();
+        let store = crate::store::Store::open(data.path()).unwrap();
+        let dir = store.sandbox(SandboxId::from_bytes([1; 16]));
+        let open = LocalImageOpen { manifest: Digest::of(b"it").to_string(), profile: Vec::new() };
+        let code = |epoch| check(&dir, epoch, &open).unwrap_err().code;
+        assert_eq!(code(2), StreamErrorCode::NotRunning);
+        let desired = DesiredSandbox {
+            sandbox_id: vec![1; 16],
+            epoch: 2,
+            desired: Desired::Running.into(),
+            ..DesiredSandbox::default()
+        };
+        let mut record = Record {
+            assignment: Assignment::try_from(desired).unwrap(),
+            came_up: false,
+            rest: None,
+            main_exit: None,
+            image_digest: String::new(),
+        };
+        dir.set_record(&record).unwrap();
+        assert!(check(&dir, 2, &open).is_ok());
+        assert_eq!(code(1), StreamErrorCode::Ticket);
+        record.image_digest = Digest::of(b"another").to_string();
+        dir.set_record(&record).unwrap();
+        assert_eq!(code(2), StreamErrorCode::Invalid);
+        record.rest = Some(Rest::Stopped { reason: String::new() });
+        dir.set_record(&record).unwrap();
+        assert_eq!(code(2), StreamErrorCode::NotRunning);
+    }
+}

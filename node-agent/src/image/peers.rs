@@ -1,0 +1,262 @@
+//! Images that another node has: fetched from there when a sandbox needs one that this node lacks.
+//!
+//! The control plane says whom to ask and signs a ticket for it; the bytes come straight from that node,
+//! and are checked as those of any archive are. The same way the images are brought that the control
+//! plane has this node keep, so that none is lost with a node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use towline_images::{Digest, Progress, Store, import};
+use towline_link::endpoint::LinkClient;
+use towline_link::identity::Role;
+use towline_link::leader::ask_leader;
+use towline_link::members::Members;
+use towline_link::retry::RetryPolicy;
+use towline_link::rpc;
+use towline_link::status::RpcError;
+use towline_link::stream::{LinkStream, Priority};
+use towline_link::tls::{ALPN_H2, Trust, client_config};
+use towline_link::trace;
+use towline_node_core::Failure;
+use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::v1::{
+    ImageExportOpen, IssueTicketRequest, IssueTicketResponse, StreamError, StreamOpen,
+    stream_open::Kind,
+};
+use towline_streams::archive_reader;
+
+use crate::cluster::membership::Membership;
+use crate::error::chain;
+
+/// Nodes that are asked for one image.
+const PEERS_MAX: usize = 16;
+/// Bound on the certificate of a node that has just been started.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause before images are looked for again that nobody gave.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// A node that says nothing for so long while it sends has gone.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The other nodes of the cluster.
+#[derive(Debug, Default)]
+pub struct Peers {
+    membership: watch::Sender<Option<Membership>>,
+    members: Mutex<Option<Members>>,
+    /// Held by who fetches an image, for as long as others want the same.
+    fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+/// Why one node did not give an image.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Link(#[from] towline_link::endpoint::LinkError),
+    #[error("the connection broke: {0}")]
+    Stream(String),
+    #[error("{0}")]
+    Refused(String),
+    #[error("what it sent is not the image")]
+    Image(#[from] towline_images::ImageError),
+    #[error("it sent {0} instead")]
+    WrongDigest(Digest),
+}
+
+impl Peers {
+    /// Says who this node is, and which members of the control plane there are.
+    pub fn joined(&self, membership: Membership, members: Members) {
+        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
+        self.membership.send_replace(Some(membership));
+    }
+
+    /// Brings an image into the store, if it is not there. `on_progress` is told how far it is.
+    pub async fn fetch(
+        &self,
+        store: &Store,
+        digest: Digest,
+        on_progress: impl Fn(String),
+    ) -> Result<(), Failure> {
+        if store.has_image(&digest) {
+            return Ok(());
+        }
+        let fetch_lock = self.fetch_lock(digest);
+        let _guard = fetch_lock.lock().await;
+        let transient = |reason: String| Failure { reason, transient: true };
+        let membership = self.membership().await.ok_or_else(|| {
+            transient(format!("the image {digest} is not here, and this node has no certificate"))
+        })?;
+        let mut not_nodes = Vec::new();
+        let mut last = String::new();
+        while !store.has_image(&digest) {
+            let ticket = self.ticket(&digest, &not_nodes).await.map_err(|error| {
+                let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
+                let reason = format!(
+                    "the image {digest} is not on this node, and no other gives it: {error}{why}; \
+                     `tow image pull` or `tow image import` brings it in again"
+                );
+                Failure { reason, transient: error.may_retry() }
+            })?;
+            let fetched = from_node(store, &membership, &digest, &ticket, &on_progress).await;
+            let Err(error) = fetched else { continue };
+            last = format!("{} said: {}", ticket.link_endpoint, chain(&error));
+            tracing::info!(%digest, reason = last, "image not got from another node");
+            not_nodes.push(ticket.node_id);
+            if not_nodes.len() >= PEERS_MAX {
+                return Err(transient(format!("no node gives the image {digest}: {last}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+        let mut fetching = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+        fetching.retain(|_, fetch_lock| fetch_lock.strong_count() > 0);
+        let fetch_lock = fetching.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
+        fetching.insert(digest, Arc::downgrade(&fetch_lock));
+        fetch_lock
+    }
+
+    /// Brings what this node is to keep, one image after the other, until nobody tells any more.
+    pub async fn replicate(&self, store: &Store, mut updates: watch::Receiver<Vec<String>>) {
+        loop {
+            let wanted = updates.borrow_and_update().clone();
+            let mut missing = 0;
+            for digest in wanted.iter().filter_map(|digest| digest.parse::<Digest>().ok()) {
+                if let Err(failure) = self.fetch(store, digest, |_| {}).await {
+                    tracing::warn!(%digest, reason = failure.reason, "image to keep is not here");
+                    missing += 1;
+                }
+            }
+            let again = if missing > 0 { RETRY_INTERVAL } else { Duration::MAX };
+            if let Ok(Err(_)) = timeout(again, updates.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn membership(&self) -> Option<Membership> {
+        let mut known = self.membership.subscribe();
+        let known = timeout(MEMBERSHIP_TIMEOUT, known.wait_for(Option::is_some)).await;
+        known.ok().and_then(Result::ok).and_then(|known| known.clone())
+    }
+
+    /// Makes a call to the control plane's leader as this node. It must be safe to repeat.
+    pub(crate) async fn call_control_plane<T, F>(
+        &self,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, RpcError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let invalid = RpcError::Invalid;
+        let membership = self.membership().await;
+        let membership =
+            membership.ok_or_else(|| invalid("this node has no certificate".into()))?;
+        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut members = members.ok_or_else(|| invalid("no member is known".into()))?;
+        let trust = Trust::Ca(membership.ca.clone());
+        let tls = client_config(Some(&membership.store), trust, Role::Member, &[ALPN_H2]);
+        let tls = tls.map_err(|error| invalid(error.to_string()))?;
+        let answer = ask_leader(&mut members, &tls, RetryPolicy::default(), call).await;
+        // The next call starts at the member that answered.
+        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
+        answer
+    }
+
+    async fn ticket(
+        &self,
+        digest: &Digest,
+        not_nodes: &[Vec<u8>],
+    ) -> Result<IssueTicketResponse, RpcError> {
+        let request = IssueTicketRequest {
+            image_digest: digest.to_string(),
+            not_nodes: not_nodes.to_vec(),
+            ..Default::default()
+        };
+        let call = |channel| {
+            let request = request.clone();
+            async move { rpc::control_plane(channel).issue_ticket(request).await }
+        };
+        self.call_control_plane(call).await
+    }
+}
+
+async fn from_node(
+    store: &Store,
+    membership: &Membership,
+    digest: &Digest,
+    ticket: &IssueTicketResponse,
+    on_progress: &impl Fn(String),
+) -> Result<(), FetchError> {
+    let link = LinkClient::new(&membership.store, &membership.ca)?;
+    let wanted = Some(&*ticket.node_name).filter(|name| !name.is_empty());
+    let connection = link.connect(&ticket.link_endpoint, wanted).await?;
+    let broke = |error: std::io::Error| FetchError::Stream(error.to_string());
+    let open = ImageExportOpen { digest: digest.to_string(), name: String::new() };
+    let kind = Some(Kind::ImageExport(open));
+    let mut stream = connection.open(Priority::of(kind.as_ref())).await.map_err(broke)?;
+    let traceparent = trace::traceparent();
+    let open = StreamOpen { ticket: ticket.ticket.clone(), kind, traceparent };
+    stream.writer.send_message(FrameKind::Open, &open).await.map_err(broke)?;
+
+    let (pieces, archive) = archive_reader();
+    let (into, progress) = (store.clone(), watch::Sender::new(None));
+    let mut steps = progress.subscribe();
+    let importing = tokio::task::spawn_blocking(move || {
+        let mut on_progress = |step: Progress| {
+            progress.send_replace(Some(step));
+        };
+        import(&into, archive, &mut on_progress)
+    });
+    let receiving = receive(stream, pieces);
+    tokio::pin!(receiving);
+    let received = loop {
+        tokio::select! {
+            received = &mut receiving => break received,
+            Ok(()) = steps.changed() => {
+                if let Some(step) = steps.borrow_and_update().as_ref() {
+                    on_progress(format!("image from another node: {} {} MiB", step.stage, step.done >> 20));
+                }
+            }
+        }
+    };
+    let imported = importing.await.map_err(|error| FetchError::Stream(error.to_string()))?;
+    link.close().await;
+    // Why it was not sent says more than what the importer made of the half.
+    received?;
+    match imported?.digest {
+        got if got == *digest => Ok(()),
+        other => Err(FetchError::WrongDigest(other)),
+    }
+}
+
+/// Hands the archive on as it comes. The importer sees an archive that breaks off as one.
+async fn receive(
+    mut stream: LinkStream,
+    pieces: mpsc::Sender<bytes::Bytes>,
+) -> Result<(), FetchError> {
+    loop {
+        let frame = timeout(IDLE_TIMEOUT, stream.reader.next()).await;
+        let frame: Option<Frame> = match frame {
+            Ok(Ok(frame)) => frame,
+            Ok(Err(error)) => return Err(FetchError::Stream(error.to_string())),
+            Err(_) => return Err(FetchError::Stream("it fell silent".into())),
+        };
+        let Some(frame) = frame else { return Err(FetchError::Stream("it ended early".into())) };
+        if frame.is(FrameKind::ExportData) {
+            let is_last = frame.body.is_empty();
+            // An importer that has stopped has its reason.
+            if pieces.send(frame.body).await.is_err() || is_last {
+                return Ok(());
+            }
+        } else if frame.is(FrameKind::Error) {
+            let error = frame.decode::<StreamError>();
+            let message = error.map_or_else(|error| error.to_string(), |error| error.message);
+            return Err(FetchError::Refused(message.chars().take(300).collect()));
+        }
+    }
+}

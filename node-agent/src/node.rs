@@ -1,0 +1,237 @@
+//! Assembles a node agent from its configuration and runs it.
+
+pub mod capacity;
+pub(crate) mod drivers;
+mod join;
+mod lease;
+pub mod metrics;
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use towline_images::registry::Private;
+use towline_node_core::bounds::PING_EVERY;
+use towline_node_core::{Input, NodeAgent};
+use towline_node_helper::client::Helper;
+use towline_proto::v1::Isolation;
+
+use crate::cluster::uplink;
+use crate::config::Config;
+use crate::egress::Egress;
+use crate::egress::local_addresses::LocalAddresses;
+use crate::egress::resolver::{Resolve, SystemResolver};
+use crate::feed::Feeds;
+use crate::image::Images;
+use crate::sandbox::cleanup;
+use crate::sandbox::driver::{Driver, INPUTS_MAX, Parts};
+use crate::sandbox::executor::EffectExecutor;
+use crate::sandbox::forks::Forks;
+use crate::sandbox::ready::{self, ReadyGuests};
+use crate::store::Store;
+use crate::tunnel::Tunnel;
+use crate::tunnel::chunks::Chunks;
+use crate::vm::Hypervisors;
+use crate::vm::template_queue::{self, TemplateQueue};
+use crate::{crashes, host};
+pub use drivers::prepare;
+use join::Join;
+use metrics::MetricsSource;
+
+/// For the end of guests that wait; a stop takes longer only where one cannot be killed.
+const READY_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What egress knows of the world outside of the node.
+#[derive(Debug)]
+pub struct HostNetwork {
+    /// What counts as the node itself.
+    pub own: LocalAddresses,
+    /// Looks names up.
+    pub resolver: Arc<dyn Resolve>,
+}
+
+/// Runs a node agent with the drivers of this machine until `stop` is ready. VMs live on.
+pub async fn start(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    // The only one on these data, or it has no say about a lease.
+    let store = Arc::new(Store::open(&config.data_dir)?);
+    let journal = store.crash_journal();
+    crashes::install(&journal).with_context(|| format!("opening `{}`", journal.display()))?;
+    let helper = config.helper.as_ref().map(|socket| Arc::new(Helper::new(socket)));
+    if let Some(helper) = &helper {
+        lease::renew(helper, config.lease).await.context("`helper` is configured")?;
+    }
+    // Also while a kernel is fetched, or a VMM is tried: VMs of the node agent before run meanwhile.
+    let lease = config.lease;
+    let running = Box::pin(start_on(store, config, stop));
+    match (&helper, lease) {
+        (Some(helper), Some(lease)) => tokio::select! {
+            result = running => result,
+            never = lease::renew_forever(helper, lease) => match never {},
+        },
+        _ => running.await,
+    }
+}
+
+async fn start_on(
+    store: Arc<Store>,
+    config: Config,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let hypervisors = drivers::load(&store, &config).await?;
+    let network = HostNetwork {
+        own: LocalAddresses::for_host(
+            config.control_plane.clone(),
+            config.link_advertise.as_deref(),
+        ),
+        resolver: Arc::new(SystemResolver::default()),
+    };
+    run(config, store, hypervisors, network, Path::new("/"), stop).await
+}
+
+/// Runs a node agent on the given store and drivers; local images are images of `root`.
+pub async fn run(
+    config: Config,
+    store: Arc<Store>,
+    hypervisors: Hypervisors,
+    network: HostNetwork,
+    root: &Path,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let capacity = capacity::capacity(&config).context("measuring this machine")?;
+    let (inputs, waiting) = mpsc::channel(INPUTS_MAX);
+    let (templates, wanted) = template_queue::channel();
+    let executor = executor(&config, store, hypervisors, network, root, inputs, templates)?;
+    let tunnel = tunnel(&config, &executor);
+    let (reports, outgoing) = uplink::channel();
+    let (registered, on_registered) = watch::channel(None);
+    let (stats, askers) = mpsc::channel(1);
+    let source =
+        MetricsSource { core: stats, tunnel: Arc::clone(&tunnel), starts: executor.starts.clone() };
+    let driver = Driver::new(Parts {
+        core: NodeAgent::new(capacity).pinging_every(config.guest_ping.unwrap_or(PING_EVERY)),
+        machine: Arc::clone(&executor),
+        gates: Arc::clone(&executor.gates),
+        tunnel: Arc::clone(&tunnel),
+        reports,
+        registered: on_registered,
+        askers,
+    });
+    clean_up(&config, &executor.store, &executor.hypervisors).await?;
+    let known = executor.store.registered();
+    // Running VMs are adopted at once, without waiting for the control plane.
+    let join = Join {
+        config: &config,
+        capacity,
+        executor: &executor,
+        tunnel: &tunnel,
+        known,
+        outgoing,
+        registered,
+    };
+    let vms = executor.hypervisors.get(Isolation::Vm).filter(|_| config.warm);
+    let (stop_ready, stopped) = oneshot::channel::<Infallible>();
+    let ready_pool = vms.map(|vms| {
+        let stop = async { drop(stopped.await) };
+        tokio::spawn(Arc::clone(&executor.ready).keep(Arc::clone(vms), stop))
+    });
+    let templates = async {
+        if let Some(vms) = vms {
+            template_queue::run(vms.as_ref(), wanted).await;
+        }
+        std::future::pending::<Infallible>().await
+    };
+    let result = tokio::select! {
+        result = driver.run(waiting, stop) => result,
+        result = serve_metrics(&config, source) => result,
+        result = join.run() => result.context("taking part in the cluster"),
+        never = templates => match never {},
+    };
+    // What no sandbox has taken is nobody's when this ends.
+    drop(stop_ready);
+    if let Some(pool) = ready_pool
+        && timeout(READY_SHUTDOWN_TIMEOUT, pool).await.is_err()
+    {
+        tracing::warn!("ready guests are left to the next node agent, which ends them");
+    }
+    result
+}
+
+/// Builds the executor and the services that it shares with the tunnel.
+fn executor(
+    config: &Config,
+    store: Arc<Store>,
+    hypervisors: Hypervisors,
+    network: HostNetwork,
+    root: &Path,
+    inputs: mpsc::Sender<Input>,
+    templates: TemplateQueue,
+) -> anyhow::Result<Arc<EffectExecutor>> {
+    let private = match config.embedded {
+        true => Private::Any,
+        false => Private::Only(config.private_registries.clone()),
+    };
+    let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
+    Ok(Arc::new(EffectExecutor {
+        images: Arc::new(images),
+        neighbours: Arc::default(),
+        hypervisors,
+        guests: Arc::default(),
+        egress: Egress::new(
+            config.egress.clone(),
+            network.own,
+            network.resolver,
+            host::sockets_max(),
+        ),
+        feeds: Feeds::new(Arc::clone(&store)),
+        forks: Arc::new(Forks::new(&config.data_dir)),
+        gates: Arc::default(),
+        inputs,
+        cache_dir: config.cache_dir.clone(),
+        console: config.guest_console,
+        warm: config.warm,
+        templates,
+        ready: Arc::new(ReadyGuests::new(config.ready_guests, &store, &config.cache_dir)),
+        starts: metrics::starts(),
+        traces: Arc::default(),
+        vms: Mutex::default(),
+        store,
+    }))
+}
+
+fn tunnel(config: &Config, executor: &EffectExecutor) -> Arc<Tunnel> {
+    Tunnel::new(
+        Arc::clone(&executor.gates),
+        Arc::clone(&executor.guests),
+        Arc::clone(&executor.images),
+        Arc::clone(&executor.feeds),
+        Arc::clone(&executor.store),
+        Chunks::open(&config.data_dir, config.chunk_store_mib),
+        Arc::clone(&executor.neighbours),
+    )
+}
+
+/// Removes the orphaned VMs, ready guests and temporary files of earlier node agents.
+async fn clean_up(config: &Config, store: &Store, hypervisors: &Hypervisors) -> anyhow::Result<()> {
+    let (data, cache) = (config.data_dir.clone(), config.cache_dir.clone());
+    for driver in hypervisors.iter() {
+        for folder in [data.join("sandboxes"), store.ready()] {
+            cleanup::kill_orphans(driver.as_ref(), &folder).await;
+        }
+    }
+    let ended = ready::kill_leftovers(hypervisors, store).await;
+    ended.context("ending the ready guests of an earlier node agent")?;
+    tokio::task::spawn_blocking(move || cleanup::remove_temporary(&data, &cache)).await?;
+    Ok(())
+}
+
+/// Serves metrics if `metrics_listen` is set; otherwise never completes.
+async fn serve_metrics(config: &Config, source: MetricsSource) -> anyhow::Result<()> {
+    match config.metrics_listen {
+        Some(address) => Box::pin(metrics::serve(address, source)).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,104 @@
+//! Selects and initialises the hypervisor drivers of this host.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use towline_node_helper::client::Helper;
+
+use crate::config::{Config, VmmChoice};
+use crate::error::chain;
+use crate::store::Store;
+use crate::vm::cloud_hypervisor::{CloudHypervisor, CloudHypervisorConfig};
+use crate::vm::launch::require_landlock;
+use crate::vm::process::Process;
+use crate::vm::qemu::{AccelChoice, Qemu, QemuConfig};
+use crate::vm::{
+    Hypervisor, HypervisorError, Hypervisors, Starter, Vmm, confine, initramfs, kernel,
+};
+
+/// Fetches and makes ahead what the first start of a VM needs: the guest kernel, the initramfs.
+/// Blocks, for minutes when it must download.
+pub fn prepare(config: &Config) -> anyhow::Result<QemuConfig> {
+    let progress = |text: &str| tracing::info!("{text}");
+    let kernel =
+        kernel::ensure(&config.cache_dir, &progress).context("getting the guest kernel")?;
+    let initramfs = initramfs::ensure(&config.cache_dir, &kernel, &config.guest_agent)
+        .context("making the guest's initramfs")?;
+    let (cache_dir, accel, starter) = (config.cache_dir.clone(), config.accel, starter(config));
+    let disk_limits = config.disk_limits;
+    Ok(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
+}
+
+/// Who starts VMMs, as configured.
+fn starter(config: &Config) -> Starter {
+    let helper = config.helper.as_ref().map(|socket| Arc::new(Helper::new(socket)));
+    helper.map_or(Starter::Own, Starter::Helper)
+}
+
+/// Returns the configured drivers, the VM driver first.
+pub(super) async fn load(store: &Store, config: &Config) -> anyhow::Result<Hypervisors> {
+    let wanted = config.clone();
+    let qemu = tokio::task::spawn_blocking(move || prepare(&wanted)).await??;
+    let running = running_vmm(store, &starter(config)).context("looking for running VMs")?;
+    let mut drivers =
+        vec![vm_driver(config, running, qemu).await.context("looking for a hypervisor")?];
+    if config.isolation_process {
+        let process = Process::new(&config.guest_agent);
+        drivers.push(Arc::new(process.context("`isolation_process = true` is configured")?));
+    }
+    for driver in &drivers {
+        let capabilities = driver.capabilities();
+        let (accel, reason) = (capabilities.accel.as_str(), &capabilities.accel_reason);
+        tracing::info!(driver = capabilities.driver, accel, reason, "hypervisor ready");
+        for missing in &capabilities.missing {
+            tracing::warn!(driver = capabilities.driver, missing, "a limit is missing here");
+        }
+    }
+    Ok(Hypervisors::new(drivers))
+}
+
+/// What VMs of an earlier node agent run under, if there are some.
+fn running_vmm(store: &Store, starter: &Starter) -> Result<Option<Vmm>, HypervisorError> {
+    let sandboxes = store.sandboxes().unwrap_or_default().into_iter();
+    starter.running_vmm(&sandboxes.map(|id| store.sandbox(id).vm()).collect::<Vec<_>>())
+}
+
+/// The driver for VMs, as configured. Where VMs of an earlier node agent run, it is theirs.
+pub(crate) async fn vm_driver(
+    config: &Config,
+    running: Option<Vmm>,
+    qemu: QemuConfig,
+) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
+    if config.landlock_required {
+        require_landlock(confine::abi())?;
+    }
+    let choice = match (config.vmm, running) {
+        (choice, None)
+        | (choice @ VmmChoice::Qemu, Some(Vmm::Qemu))
+        | (choice @ VmmChoice::CloudHypervisor, Some(Vmm::CloudHypervisor)) => choice,
+        (VmmChoice::Auto, Some(Vmm::Qemu)) => VmmChoice::Qemu,
+        (VmmChoice::Auto, Some(Vmm::CloudHypervisor)) => VmmChoice::CloudHypervisor,
+        (VmmChoice::Qemu | VmmChoice::CloudHypervisor, Some(running)) => {
+            return Err(HypervisorError::InUse { running: running.as_str() });
+        }
+    };
+    let wanted = match choice {
+        VmmChoice::Qemu => None,
+        VmmChoice::Auto if config.accel == AccelChoice::Tcg => None,
+        VmmChoice::Auto => config.cloud_hypervisor.clone(),
+        VmmChoice::CloudHypervisor => {
+            Some(config.cloud_hypervisor.clone().unwrap_or("cloud-hypervisor".into()))
+        }
+    };
+    if let Some(program) = wanted {
+        let QemuConfig { cache_dir, kernel, initramfs, starter, disk_limits, .. } = qemu.clone();
+        let wanted =
+            CloudHypervisorConfig { cache_dir, program, kernel, initramfs, starter, disk_limits };
+        match CloudHypervisor::new(wanted).await {
+            Ok(driver) => return Ok(Arc::new(driver)),
+            Err(error) if choice == VmmChoice::CloudHypervisor => return Err(error),
+            Err(error) => tracing::info!(reason = chain(&error), "cloud hypervisor not used"),
+        }
+    }
+    Ok(Arc::new(Qemu::new(qemu).await?))
+}

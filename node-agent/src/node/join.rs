@@ -1,0 +1,154 @@
+//! Joins the cluster: enrols the node, listens for clients and registers with the control plane.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context;
+use tokio::sync::{mpsc, watch};
+use towline_link::endpoint::LinkServer;
+use towline_link::members::Members;
+use towline_link::relay::Relayed;
+use towline_link::revoked::Revoked;
+use towline_proto::v1::{Capacity, Driver as DriverInfo, NodeRegistered, RegisterNode};
+
+use crate::cluster::membership::Membership;
+use crate::cluster::uplink::{Outgoing, Uplink};
+use crate::config::{Config, RelayChoice};
+use crate::error::chain;
+use crate::host;
+use crate::sandbox::executor::EffectExecutor;
+use crate::store::Store;
+use crate::tunnel::Tunnel;
+use crate::vm::{Hypervisor, Hypervisors};
+
+/// The node's state and channels for its session with the control plane.
+pub(super) struct Join<'a> {
+    pub(super) config: &'a Config,
+    pub(super) capacity: Capacity,
+    pub(super) executor: &'a EffectExecutor,
+    pub(super) tunnel: &'a Arc<Tunnel>,
+    /// The last registration stored on disk.
+    pub(super) known: Option<NodeRegistered>,
+    /// Reports from the driver.
+    pub(super) outgoing: mpsc::Receiver<Outgoing>,
+    /// Publishes each new registration to the driver.
+    pub(super) registered: watch::Sender<Option<NodeRegistered>>,
+}
+
+impl Join<'_> {
+    /// Enrols the node, then serves the control plane and clients until the node agent stops.
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let Self { config, capacity, executor, tunnel, known, outgoing, registered } = self;
+        let membership = Membership::obtain(config).await?;
+        let server = Arc::new(bind(config, &executor.store, &membership, &tunnel.revoked())?);
+        let endpoint = advertised(config, server.local_addr()?);
+        tracing::info!(endpoint, "link listens");
+        let register =
+            watch::Sender::new(registration(config, capacity, endpoint, &executor.hypervisors)?);
+        let renewal = membership.clone().renew_forever(config.control_plane.clone());
+        let (first, others) = config.control_plane.split_first().context("no control_plane")?;
+        let known = known.map(|known| known.members).unwrap_or_default();
+        let members = Members::new(first, others.iter().cloned().chain(known));
+        executor.neighbours.joined(membership.clone(), members.clone());
+        let (held_images, to_hold) = watch::channel(Vec::new());
+        let uplink = Uplink {
+            membership,
+            members,
+            register: register.subscribe(),
+            inputs: executor.inputs.clone(),
+            held_images,
+            registered,
+            revoked: tunnel.revoked(),
+            traces: Arc::clone(&executor.traces),
+        };
+        tokio::select! {
+            () = Box::pin(uplink.run(outgoing)) => {}
+            () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
+            () = renewal => {}
+            () = executor.neighbours.replicate(executor.images.store(), to_hold) => {}
+        }
+        Ok(())
+    }
+}
+
+fn registration(
+    config: &Config,
+    capacity: Capacity,
+    endpoint: String,
+    hypervisors: &Hypervisors,
+) -> std::io::Result<RegisterNode> {
+    Ok(RegisterNode {
+        name: config.name.clone(),
+        boot_id: host::boot_id(),
+        capacity: Some(capacity),
+        link_endpoint: endpoint,
+        drivers: hypervisors.iter().map(|driver| driver_info(driver.as_ref())).collect(),
+        embedded: config.embedded,
+        version: env!("CARGO_PKG_VERSION").into(),
+        machine_cpus: host::machine_cpus()?,
+        pool: config.pool.clone(),
+        labels: config.labels.clone(),
+        keeps_leases: true,
+        // No driver hands any out yet.
+        gpus: Vec::new(),
+    })
+}
+
+/// Listens where laptops may know this node from before, and waits for them at its relays.
+fn bind(
+    config: &Config,
+    store: &Store,
+    membership: &Membership,
+    revoked: &watch::Sender<Revoked>,
+) -> anyhow::Result<LinkServer> {
+    let mut address = config.link_listen;
+    let wants_any = address.port() == 0;
+    if wants_any && let Some(port) = store.link_port() {
+        address.set_port(port);
+    }
+    let (own, ca) = (&membership.store, &membership.ca);
+    let bind = |address| match config.relay {
+        RelayChoice::Relay => LinkServer::bind_relay(address, own, ca, revoked.subscribe()),
+        RelayChoice::Direct | RelayChoice::Behind(_) => LinkServer::bind(address, own, ca),
+    };
+    let mut server = match bind(address) {
+        Err(_) if wants_any && address.port() != 0 => bind(config.link_listen),
+        result => result,
+    }?;
+    if wants_any && let Err(error) = store.set_link_port(server.local_addr()?.port()) {
+        tracing::warn!(reason = chain(&error), "link port not kept");
+    }
+    if let RelayChoice::Behind(relays) = &config.relay {
+        server.wait_at(relays, own, ca)?;
+    }
+    Ok(server)
+}
+
+fn advertised(config: &Config, listening: SocketAddr) -> String {
+    if let RelayChoice::Behind(relays) = &config.relay {
+        return Relayed { node: config.name.clone(), relays: relays.clone() }.to_string();
+    }
+    let port = listening.port();
+    match &config.link_advertise {
+        Some(endpoint) if endpoint.contains(':') => endpoint.clone(),
+        Some(host) => format!("{host}:{port}"),
+        None if listening.ip().is_unspecified() => {
+            let name = rustix::system::uname();
+            format!("{}:{port}", name.nodename().to_string_lossy())
+        }
+        None => listening.to_string(),
+    }
+}
+
+fn driver_info(hypervisor: &dyn Hypervisor) -> DriverInfo {
+    let capabilities = hypervisor.capabilities();
+    DriverInfo {
+        name: capabilities.driver.into(),
+        isolation: capabilities.isolation.into(),
+        snapshot: capabilities.snapshot,
+        hotplug: capabilities.hotplug,
+        gpu: capabilities.gpu,
+        fork: hypervisor.snapshot_compat_key().is_some(),
+        accel: capabilities.accel.as_str().into(),
+    }
+}

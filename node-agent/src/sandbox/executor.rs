@@ -1,0 +1,307 @@
+//! Carries out what the core decided about one sandbox: prepare, start, adopt, probe, stop, kill,
+//! destroy. Each is a task of its own that ends with an input.
+//!
+//! The promise behind it: when a run is told to be over, no process of it lives. Every name derives
+//! from the sandbox's id, so everything may be done twice.
+
+mod clones;
+mod pause;
+mod prepare;
+mod quarantine;
+mod start;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use towline_link::metrics::Outcomes;
+use towline_node_core::{Assignment, Failure, FoundVm, Input, Record, Run};
+use towline_proto::frame::FrameKind;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{
+    GuestCommand, Isolation, PingOpen, Shutdown, StreamError, StreamOpen, guest_command,
+    stream_open,
+};
+use towline_streams::Priority;
+
+use crate::egress::Egress;
+use crate::error::{chain, permanent};
+use crate::feed::Feeds;
+use crate::gates::{Gates, Refused};
+use crate::guest::{Guest, Guests, exit_reason};
+use crate::host::boot_id;
+use crate::image::Images;
+use crate::image::peers::Peers;
+use crate::sandbox::forks::Forks;
+use crate::sandbox::ready::ReadyGuests;
+use crate::store::{State, Store, StoreError};
+use crate::streams;
+use crate::traces::Traces;
+use crate::vm::template_queue::TemplateQueue;
+use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
+/// A VMM that is killed may write its disks out first.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a VM is looked for that nobody can tell of, and how often.
+const FIND_TIMEOUT: Duration = Duration::from_secs(10);
+const FIND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The reason why a guest did not answer a ping.
+#[derive(Debug, thiserror::Error)]
+enum PingError {
+    #[error("it has no guest")]
+    NoGuest,
+    #[error(transparent)]
+    Open(#[from] Refused),
+    #[error("{0}")]
+    Io(io::Error),
+    #[error("{0}")]
+    Guest(String),
+    #[error("unexpected response to a ping")]
+    UnexpectedResponse,
+    #[error("no answer in time")]
+    TimedOut,
+}
+
+/// The reason why a sandbox's VM or directory could not be removed.
+#[derive(Debug, thiserror::Error)]
+enum TeardownError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Hypervisor(#[from] HypervisorError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// What the tasks share.
+#[derive(Debug)]
+pub struct EffectExecutor {
+    /// Records and folders.
+    pub store: Arc<Store>,
+    /// Images.
+    pub images: Arc<Images>,
+    /// Other nodes, which may have an image that is not here.
+    pub neighbours: Arc<Peers>,
+    /// VMs.
+    pub hypervisors: Hypervisors,
+    /// Running guests.
+    pub guests: Arc<Guests>,
+    /// Their way out.
+    pub egress: Arc<Egress>,
+    /// What happened to them.
+    pub feeds: Arc<Feeds>,
+    /// Moments of which copies are made.
+    pub forks: Arc<Forks>,
+    /// Whether it is open.
+    pub gates: Arc<Gates>,
+    /// The core's inputs.
+    pub inputs: mpsc::Sender<Input>,
+    /// Templates of disks.
+    pub cache_dir: std::path::PathBuf,
+    /// Keep consoles.
+    pub console: bool,
+    /// Start from templates where there are some.
+    pub warm: bool,
+    /// Has the missing ones made.
+    pub templates: TemplateQueue,
+    /// Guests that wait for a sandbox.
+    pub ready: Arc<ReadyGuests>,
+    /// How long VMs took to start.
+    pub starts: Outcomes,
+    /// Whose traces their starts belong to.
+    pub traces: Arc<Traces>,
+    /// VMs that were started here, from the moment that they live: they are reaped with their last
+    /// handle.
+    pub vms: Mutex<BTreeMap<SandboxId, Arc<Vm>>>,
+}
+
+impl EffectExecutor {
+    /// What an earlier node agent left of a sandbox's VM.
+    pub fn found_vm(&self, record: &Record) -> FoundVm {
+        let dir = self.store.sandbox(record.assignment.sandbox);
+        match self.find_vm(&dir.vm()) {
+            Ok(Some(_)) => return FoundVm::Alive,
+            Ok(None) => {}
+            Err(error) => {
+                let (sandbox, reason) = (record.assignment.sandbox, chain(&error));
+                tracing::warn!(%sandbox, reason, "could not look for the sandbox's vm");
+            }
+        }
+        let assignment = &record.assignment;
+        let started = |state: &State| {
+            record.came_up
+                || (state.epoch, state.generation) == (assignment.epoch, assignment.generation)
+        };
+        match dir.state().filter(started) {
+            _ if record.rest.is_some() => FoundVm::None,
+            None => FoundVm::None,
+            Some(state) if state.boot_id != boot_id() => {
+                FoundVm::Ended { reason: "host restarted".into() }
+            }
+            Some(_) => {
+                let what = match assignment.spec.isolation() {
+                    Isolation::Unspecified | Isolation::Vm => "the VM's process",
+                    Isolation::Process => "its first process",
+                };
+                FoundVm::Ended { reason: format!("{what} ended while the node agent was away") }
+            }
+        }
+    }
+
+    /// Looks for a VM that runs in a folder; a helper that is just being restarted is asked again.
+    fn find_vm(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
+        let until = Instant::now() + FIND_TIMEOUT;
+        loop {
+            match self.hypervisors.adopt(dir) {
+                Err(_) if Instant::now() < until => std::thread::sleep(FIND_RETRY_INTERVAL),
+                found => return found,
+            }
+        }
+    }
+
+    /// Ends the VM of a folder whose record cannot be read.
+    pub async fn end_leftover(&self, sandbox: SandboxId) {
+        if let Err(error) = self.end_vm(sandbox).await {
+            let reason = chain(&error);
+            tracing::error!(%sandbox, reason, "vm of an unknown sandbox could not be ended");
+        }
+    }
+
+    /// The driver that the sandbox asks for, or why there is none: never another one instead.
+    fn driver(&self, assignment: &Assignment) -> Result<&Arc<dyn Hypervisor>, Failure> {
+        self.hypervisors.get(assignment.spec.isolation()).ok_or_else(|| {
+            permanent(match assignment.spec.isolation() {
+                Isolation::Unspecified | Isolation::Vm => "this node runs no VMs".into(),
+                Isolation::Process => "this node does not allow `--isolation process`: leave it \
+                     away, or set `isolation_process = true` in the node agent's configuration"
+                    .into(),
+            })
+        })
+    }
+
+    /// `Effect::Probe`: a ping through the very path that clients' streams take.
+    pub async fn probe(self: Arc<Self>, sandbox: SandboxId, run: Run) {
+        let answer = timeout(PROBE_TIMEOUT, self.ping(sandbox)).await;
+        let input = match answer.unwrap_or(Err(PingError::TimedOut)) {
+            Ok(()) => Input::ProbeAnswered { sandbox, run },
+            Err(error) => Input::ProbeFailed { sandbox, run, reason: error.to_string() },
+        };
+        self.notify(input).await;
+    }
+
+    async fn ping(&self, sandbox: SandboxId) -> Result<(), PingError> {
+        let guest = self.guests.get(sandbox).ok_or(PingError::NoGuest)?;
+        tokio::select! {
+            answered = ping(&guest) => answered,
+            // That it cannot answer says nothing against it.
+            () = guest.until_saved() => Ok(()),
+        }
+    }
+
+    /// `Effect::StopVm`. The attendant tells the end; a guest that cannot be told meets the core's
+    /// deadline.
+    pub fn stop(&self, sandbox: SandboxId, grace: Duration) {
+        let Some(guest) = self.guests.get(sandbox) else { return };
+        let grace_ms = u32::try_from(grace.as_millis()).unwrap_or(u32::MAX);
+        let command = Some(guest_command::Command::Shutdown(Shutdown { grace_ms }));
+        if !guest.command(GuestCommand { command }) {
+            tracing::warn!(%sandbox, "guest takes no commands, it will be killed");
+        }
+    }
+
+    /// `Effect::KillVm`, after the run's work has been given up.
+    pub async fn kill(self: Arc<Self>, sandbox: SandboxId, run: Run) {
+        let reason = match self.end_vm(sandbox).await {
+            Ok(reason) => reason,
+            Err(error) => {
+                let reason = chain(&error);
+                // The core asks again: a run is over only when nothing of it lives.
+                tracing::error!(%sandbox, run, reason, "vm could not be ended");
+                return;
+            }
+        };
+        self.notify(Input::VmExited { sandbox, run, reason }).await;
+    }
+
+    /// `Effect::Destroy`, after the sandbox's work has been given up.
+    pub async fn destroy(self: Arc<Self>, sandbox: SandboxId) {
+        let input = match self.remove(sandbox).await {
+            Ok(freed_bytes) => {
+                tracing::info!(%sandbox, freed_bytes, "sandbox destroyed");
+                Input::Destroyed { sandbox, freed_bytes }
+            }
+            Err(error) => {
+                let reason = chain(&error);
+                tracing::error!(%sandbox, reason, "sandbox could not be destroyed");
+                Input::DestroyFailed { sandbox, reason }
+            }
+        };
+        self.notify(input).await;
+    }
+
+    async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {
+        if let Some(guest) = self.guests.get(sandbox) {
+            guest.vm.kill()?;
+        }
+        self.end_vm(sandbox).await?;
+        let dir = self.store.sandbox(sandbox);
+        Ok(tokio::task::spawn_blocking(move || dir.remove()).await??)
+    }
+
+    /// Ends whatever VM runs in the sandbox's folder.
+    async fn end_vm(&self, sandbox: SandboxId) -> Result<String, TeardownError> {
+        let known = self.vms.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
+        // That of an earlier start may have ended by itself, and another one run by now.
+        let known = known.filter(|vm| vm.is_running());
+        let vm = match (self.guests.get(sandbox), known) {
+            (Some(guest), _) => Some(Arc::clone(&guest.vm)),
+            (None, Some(vm)) => Some(vm),
+            (None, None) => {
+                let dir = self.store.sandbox(sandbox).vm();
+                self.hypervisors.adopt(&dir)?.map(Arc::new)
+            }
+        };
+        let Some(vm) = vm else { return Ok("it had no VM".into()) };
+        Ok(exit_reason(&vm.quit(QUIT_TIMEOUT).await?))
+    }
+
+    async fn notify(&self, input: Input) {
+        // Nobody listens only when the node agent stops.
+        let _ = self.inputs.send(input).await;
+    }
+}
+
+async fn ping(guest: &Guest) -> Result<(), PingError> {
+    let (send, recv) = guest.open(Priority::Control).await?;
+    let (mut reader, mut writer) = streams::framed(recv, send);
+    let kind = Some(stream_open::Kind::Ping(PingOpen { guest: true }));
+    let open = StreamOpen { kind, ..StreamOpen::default() };
+    let sent = writer.send_message(FrameKind::Open, &open).await;
+    sent.map_err(PingError::Io)?;
+    match reader.next().await {
+        Ok(Some(frame)) if frame.is(FrameKind::Pong) => Ok(()),
+        Ok(Some(frame)) if frame.is(FrameKind::Error) => {
+            let error = StreamError::decode(frame.body).unwrap_or_default();
+            let message = error.message.chars().filter(|c| !c.is_control()).take(300).collect();
+            Err(PingError::Guest(message))
+        }
+        Ok(_) => Err(PingError::UnexpectedResponse),
+        Err(error) => Err(PingError::Io(error)),
+    }
+}
+
+async fn kill_and_wait(vm: &Vm) {
+    if let Err(error) = vm.kill() {
+        tracing::error!(%error, dir = %vm.dir().display(), "vm could not be killed");
+    }
+    vm.wait_exit().await;
+}

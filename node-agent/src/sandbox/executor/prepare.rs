@@ -1,0 +1,104 @@
+//! Prepares a sandbox to start: fetches its image, builds the layer disks and creates the writable
+//! disk.
+
+use std::sync::Arc;
+
+use towline_link::trace::Step;
+use towline_node_core::{Assignment, Failure, Input, Run};
+
+use super::EffectExecutor;
+use crate::crashes;
+use crate::error::{chain, permanent, transient};
+use crate::sandbox::forks::ForkSnapshot;
+use crate::vm::disks::{self, DiskError};
+
+/// Said of a sandbox that ran here and has no disk: an empty one would look like its own.
+const LOST_DISK: &str = "its disk is not on this node any more; remove the sandbox (`tow rm`) and \
+                         create it anew";
+
+impl EffectExecutor {
+    /// `Effect::Prepare`.
+    pub async fn prepare(self: Arc<Self>, run: Run, assignment: Assignment) {
+        let sandbox = assignment.sandbox;
+        let step = Arc::new(self.traces.step("sandbox prepare", sandbox));
+        let result = match self.driver(&assignment) {
+            Err(refusal) => Err(refusal),
+            Ok(driver) => match self.prepare_fork(run, &assignment, driver).await {
+                Err(refusal) => Err(refusal),
+                Ok(snapshot) => match self.fetch_image(run, &assignment, &step).await {
+                    Err(refusal) => Err(refusal),
+                    Ok(()) => self.prepare_blocking(run, assignment, snapshot, &step).await,
+                },
+            },
+        };
+        let input = match result {
+            Ok(image_digest) => Input::Prepared { sandbox, run, image_digest },
+            Err(failure) => {
+                step.failed(&failure.reason);
+                tracing::warn!(%sandbox, run, reason = failure.reason, "preparation failed");
+                Input::PrepareFailed { sandbox, run, failure }
+            }
+        };
+        self.notify(input).await;
+    }
+
+    /// Has the sandbox's image brought here, if it lies on another node only. Of one that a laptop
+    /// lends, that is its manifest.
+    async fn fetch_image(
+        &self,
+        run: Run,
+        assignment: &Assignment,
+        step: &Step,
+    ) -> Result<(), Failure> {
+        let sandbox = assignment.sandbox;
+        let notify = |text: String| {
+            let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
+        };
+        // A local image has no digest.
+        let Ok(digest) = assignment.image_digest.parse() else {
+            let dir = self.store.sandbox(sandbox);
+            return self.images.fetch_manifest(assignment, &dir, notify).await;
+        };
+        let part = step.part("fetch image");
+        part.of(self.neighbours.fetch(self.images.store(), digest, notify)).await
+    }
+
+    async fn prepare_blocking(
+        self: &Arc<Self>,
+        run: Run,
+        assignment: Assignment,
+        snapshot: Option<ForkSnapshot>,
+        step: &Arc<Step>,
+    ) -> Result<String, Failure> {
+        let (executor, step) = (Arc::clone(self), Arc::clone(step));
+        let work = crashes::spawn_blocking(move || {
+            let sandbox = assignment.sandbox;
+            let dir = executor.store.sandbox(sandbox);
+            dir.create().map_err(|error| transient(&error))?;
+            if assignment.ran && !dir.upper().exists() {
+                return Err(permanent(LOST_DISK.into()));
+            }
+            if let Some(snapshot) = &snapshot {
+                // Of an earlier try that has come to nothing.
+                snapshot.copy_disk_to(&dir)?;
+            }
+            let mut progress = |text: String| {
+                // Progress that does not fit is not worth waiting for.
+                let _ = executor.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
+            };
+            let part = step.part("image");
+            let image = executor.images.prepare(&assignment, &dir, &mut progress)?;
+            drop(part);
+            let _part = step.part("disk");
+            let disk_mib = assignment.spec.shape.unwrap_or_default().disk_mib;
+            disks::create(&executor.cache_dir, &dir.upper(), disk_mib).map_err(
+                |error| match error {
+                    DiskError::Io { .. } => transient(&error),
+                    _ => permanent(chain(&error)),
+                },
+            )?;
+            Ok(image.digest)
+        });
+        work.await.unwrap_or_else(|error| Err(permanent(format!("preparing it broke: {error}"))))
+    }
+}

@@ -1,0 +1,426 @@
+//! Moments of running sandboxes of which copies are made: `<data_dir>/forks/<fork>/{moment,saved,
+//! upper.img,local.manifest}`.
+//!
+//! The source's workload is frozen by its guest agent, so that nothing of it runs in a copy before that
+//! knows that it is one; its VM is halted, memory and disk are saved, and it goes on, whatever
+//! happened: a fork never kills its source. What lies under a fork's name is complete. The core says which are kept.
+
+mod space;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use towline_node_core::{Failure, Fork};
+use towline_proto::ids::ForkId;
+use towline_proto::v1::{GuestCommand, SetClock, Thaw, guest_command::Command};
+
+use crate::error::{chain, permanent};
+use crate::guest::Guest;
+use crate::sandbox::guest_config::unix_ns;
+use crate::store::{SandboxDir, Store, UPPER};
+use crate::vm::Hypervisor;
+use crate::vm::disks::{self, DiskError};
+use crate::vm::seal::{Key, Seal};
+
+/// What is kept of a moment besides memory and disk.
+#[derive(Clone, PartialEq, Message)]
+struct Metadata {
+    /// With which the source's guest agent is spoken to, and so each copy's at first.
+    #[prost(bytes = "vec", tag = "1")]
+    secret: Vec<u8>,
+    /// What must be found again to restore it.
+    #[prost(string, tag = "2")]
+    compat_key: String,
+    /// Memory and disk as they were saved, with the rest of this and the fork's id.
+    #[prost(message, optional, tag = "3")]
+    seal: Option<Seal>,
+}
+
+impl Metadata {
+    fn sealed_with(&self, fork: ForkId) -> Vec<u8> {
+        let rest = Self { seal: None, ..self.clone() };
+        [&fork.to_vec()[..], &rest.encode_to_vec()].concat()
+    }
+}
+
+/// What to do about a copy that never came to be.
+pub(crate) const RETRY_HINT: &str = "remove it (`tow rm`) and fork again";
+/// The key of their seals.
+const KEY: &str = "key";
+const METADATA: &str = "moment";
+const SAVED: &str = "saved";
+const MANIFEST: &str = "local.manifest";
+/// Names that `cleaning` removes when their maker was killed.
+const TEMP_PREFIX: &str = ".new-";
+/// Halting a VM.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Writing all of a guest's memory, on a busy disk: shorter than the core's bound for a preparation.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(480);
+/// One attempt to resume it, and the pause before the next.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A moment that copies can be made of.
+#[derive(Debug)]
+pub struct ForkSnapshot {
+    dir: PathBuf,
+    /// With which a copy is spoken to at first.
+    pub secret: [u8; 32],
+}
+
+impl ForkSnapshot {
+    /// Its memory and devices.
+    pub fn saved(&self) -> PathBuf {
+        self.dir.join(SAVED)
+    }
+
+    /// Gives a sandbox this moment's disk, whatever it had. Blocks.
+    pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
+        space::check(&self.dir, 0, &self.dir.join(UPPER))?;
+        disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
+        let (manifest, own) = (self.dir.join(MANIFEST), to.local_manifest());
+        if manifest.exists() && !own.exists() {
+            link_or_copy(&manifest, &own).map_err(|error| save_failure(&error))?;
+        }
+        Ok(())
+    }
+}
+
+type Outcome = watch::Receiver<Option<Result<(), Failure>>>;
+
+/// The moments of this node.
+#[derive(Debug)]
+pub struct Forks {
+    dir: PathBuf,
+    in_progress: Mutex<BTreeMap<ForkId, Outcome>>,
+    /// Which are kept; all of them before it was first said.
+    kept: Mutex<Option<BTreeSet<ForkId>>>,
+}
+
+impl Forks {
+    /// Those beneath the node's data directory.
+    pub fn new(data: &Path) -> Self {
+        Self { dir: data.join("forks"), in_progress: Mutex::default(), kept: Mutex::default() }
+    }
+
+    /// Makes a moment unless it was made; all copies of a fork wait for the same one.
+    pub async fn ready(
+        self: &Arc<Self>,
+        fork: Fork,
+        source: Result<Source, Failure>,
+    ) -> Result<(), Failure> {
+        if self.path(fork.id).exists() {
+            return Ok(());
+        }
+        let mut outcome = {
+            let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+            in_progress.retain(|_, outcome| outcome.borrow().is_none());
+            match in_progress.get(&fork.id) {
+                Some(outcome) => outcome.clone(),
+                None => {
+                    let (forks, source) = (Arc::clone(self), source?);
+                    let (done, outcome) = watch::channel(None);
+                    in_progress.insert(fork.id, outcome.clone());
+                    // Of its own: a copy that is given up must not leave the source halted.
+                    tokio::spawn(async move {
+                        let made = forks.make(fork, source).await;
+                        forks.prune();
+                        let _ = done.send(Some(made));
+                    });
+                    outcome
+                }
+            }
+        };
+        let made = outcome.wait_for(Option::is_some).await;
+        made.ok().and_then(|made| made.clone()).unwrap_or_else(|| {
+            Err(permanent(format!("the node could not save what it is a copy of: {RETRY_HINT}")))
+        })
+    }
+
+    /// A moment that was made; an error if this driver could not restore it.
+    pub fn open(&self, fork: ForkId, driver: &dyn Hypervisor) -> Result<ForkSnapshot, Failure> {
+        let dir = self.path(fork);
+        let kept =
+            fs::read(dir.join(METADATA)).ok().and_then(|bytes| Metadata::decode(&*bytes).ok());
+        let gone =
+            || permanent(format!("what it is a copy of is not kept here any more: {RETRY_HINT}"));
+        let kept = kept.ok_or_else(gone)?;
+        let sealed = self.check(fork, &dir, &kept);
+        sealed.map_err(|problem| {
+            permanent(format!("what it is a copy of cannot be used, {problem}: {RETRY_HINT}"))
+        })?;
+        if driver.snapshot_compat_key() != Some(&kept.compat_key) {
+            return Err(permanent(format!(
+                "what it is a copy of was saved under another VMM, kernel or processor, or before \
+                 this host was restarted: {RETRY_HINT}"
+            )));
+        }
+        let secret = kept.secret.try_into().map_err(|_| gone())?;
+        Ok(ForkSnapshot { dir, secret })
+    }
+
+    fn key(&self) -> io::Result<Key> {
+        Key::open(&self.dir.join(KEY))
+    }
+
+    /// Notes the rest beside what was saved, which counts with that only.
+    fn seal(&self, fork: ForkId, dir: &Path, mut kept: Metadata) -> io::Result<()> {
+        kept.seal = Some(self.key()?.seal(dir, &[SAVED, UPPER], &kept.sealed_with(fork))?);
+        fs::write(dir.join(METADATA), kept.encode_to_vec())
+    }
+
+    fn check(&self, fork: ForkId, dir: &Path, kept: &Metadata) -> io::Result<()> {
+        let seal = kept.seal.as_ref().ok_or_else(|| io::Error::other("it has no seal"))?;
+        self.key()?.check(seal, dir, &[SAVED, UPPER], &kept.sealed_with(fork))
+    }
+
+    /// Removes all but these. Blocks.
+    pub fn keep(&self, forks: BTreeSet<ForkId>) {
+        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(forks);
+        self.prune();
+    }
+
+    fn prune(&self) {
+        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(kept) = &*kept else { return };
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            let fork = entry.file_name().to_str().and_then(|name| name.parse::<ForkId>().ok());
+            if fork.is_some_and(|fork| !kept.contains(&fork)) {
+                tracing::debug!(fork = ?entry.file_name(), "what was saved for copies is removed");
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+
+    fn path(&self, fork: ForkId) -> PathBuf {
+        self.dir.join(fork.to_string())
+    }
+
+    async fn make(&self, fork: Fork, source: Source) -> Result<(), Failure> {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.dir)
+            .map_err(|error| save_failure(&error))?;
+        let work = tempfile::Builder::new()
+            .prefix(TEMP_PREFIX)
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir_in(&self.dir)
+            .map_err(|error| save_failure(&error))?;
+        let kept = source.save(fork.id, work.path()).await?;
+        let compacted = source.driver.compact(&work.path().join(SAVED)).await;
+        compacted.map_err(|error| save_failure(&error))?;
+        self.seal(fork.id, work.path(), kept).map_err(|error| save_failure(&error))?;
+        fs::rename(work.path(), self.path(fork.id)).map_err(|error| save_failure(&error))?;
+        // It has another name by now.
+        drop(work);
+        Ok(())
+    }
+}
+
+/// A running sandbox that is to be saved.
+#[derive(Debug)]
+pub struct Source {
+    /// Its guest.
+    pub guest: Arc<Guest>,
+    /// Its driver.
+    pub driver: Arc<dyn Hypervisor>,
+    /// Its folder.
+    pub dir: SandboxDir,
+}
+
+impl Source {
+    /// The sandbox that a fork is of, or why there is none.
+    pub fn find(
+        guest: Option<Arc<Guest>>,
+        driver: Arc<dyn Hypervisor>,
+        store: &Store,
+        fork: Fork,
+    ) -> Result<Self, Failure> {
+        let guest = guest.ok_or_else(|| {
+            permanent(format!("what it should be a copy of does not run any more: {RETRY_HINT}"))
+        })?;
+        Ok(Self { guest, driver, dir: store.sandbox(fork.source) })
+    }
+
+    /// Saves it as it is, and lets it go on whatever happened.
+    async fn save(&self, fork: ForkId, to: &Path) -> Result<Metadata, Failure> {
+        let state = self.dir.state();
+        let secret = state.map(|state| state.resync_marker).unwrap_or_default();
+        let compat_key = self.driver.snapshot_compat_key();
+        let compat_key =
+            compat_key.ok_or_else(|| permanent("its driver cannot save memory".into()))?.to_owned();
+        // Nobody else halts it or lets it go on meanwhile.
+        let paused = self.guest.orders.lock().await;
+        if *paused {
+            // It was paused since the fork was asked for, and stays so.
+            return Err(permanent(format!(
+                "what it should be a copy of is paused: let it go on (`tow resume`), {RETRY_HINT}"
+            )));
+        }
+        let shape = self.dir.record().and_then(|record| record.assignment.spec.shape);
+        let memory_mib = shape.unwrap_or_default().memory_mib;
+        space::check(
+            to,
+            self.driver.snapshot_bytes(&self.guest.vm, memory_mib),
+            &self.dir.upper(),
+        )?;
+        fs::write(self.dir.saving_marker(), "").map_err(|error| save_failure(&error))?;
+        let frozen = self.guest.freeze(fork).await;
+        self.guest.set_saved(true);
+        let saved = match frozen {
+            Ok(()) => {
+                self.save_frozen(to).await.map(|()| Metadata { secret, compat_key, seal: None })
+            }
+            Err(reason) => Err(permanent(format!(
+                "the workload of what it should be a copy of could not be frozen, {reason}: {RETRY_HINT}"
+            ))),
+        };
+        if saved.is_err() {
+            // It may have filled the disk that the source is about to write to again.
+            let partial = to.to_owned();
+            let _ = tokio::task::spawn_blocking(move || fs::remove_dir_all(partial)).await;
+        }
+        self.resume().await;
+        saved
+    }
+
+    /// Resumes and thaws the source. Tries for as long as its VM lives: Cloud Hypervisor cannot cancel a
+    /// snapshot and answers nothing until it is written. `tow stop` and `tow rm` end the wait.
+    async fn resume(&self) {
+        let (sandbox, vm) = (self.guest.sandbox, &self.guest.vm);
+        loop {
+            let resumed = timeout(RESUME_TIMEOUT, vm.resume()).await;
+            // From now on a guest that does not answer is reported as `unknown`.
+            self.guest.set_saved(false);
+            if matches!(resumed, Ok(Ok(_))) || !vm.is_running() {
+                break;
+            }
+            tracing::warn!(%sandbox, ?resumed, "vm not resumed after a fork, trying again");
+            sleep(RESUME_RETRY_INTERVAL).await;
+        }
+        let _ = fs::remove_file(self.dir.saving_marker());
+        let clock = Command::SetClock(SetClock { unix_ns: unix_ns() });
+        for command in [clock, Command::Thaw(Thaw {})] {
+            let command = GuestCommand { command: Some(command) };
+            if !self.guest.command_within(command, RESUME_TIMEOUT).await {
+                // Its next guest link thaws it.
+                tracing::warn!(%sandbox, "guest takes no commands after a fork");
+            }
+        }
+    }
+
+    async fn save_frozen(&self, to: &Path) -> Result<(), Failure> {
+        let bounded = |what: &str| {
+            let problem = format!("{what} took too long");
+            move |_| save_failure(&io::Error::other(problem))
+        };
+        let vm = &self.guest.vm;
+        let paused = timeout(PAUSE_TIMEOUT, vm.pause()).await.map_err(bounded("halting its VM"))?;
+        paused.map_err(|error| save_failure(&error))?;
+        let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &to.join(SAVED))).await;
+        let saved = saved.map_err(bounded("saving its memory"))?;
+        saved.map_err(|error| save_failure(&error))?;
+        let (from, to) = (self.dir.clone(), to.to_owned());
+        let copied = tokio::task::spawn_blocking(move || {
+            disks::replace(&from.upper(), &to.join(UPPER)).map_err(disk_failure)?;
+            let manifest = from.local_manifest();
+            if manifest.exists() {
+                link_or_copy(&manifest, &to.join(MANIFEST))
+                    .map_err(|error| save_failure(&error))?;
+            }
+            Ok(())
+        });
+        copied.await.unwrap_or_else(|error| Err(save_failure(&io::Error::other(error))))
+    }
+}
+
+fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::hard_link(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(_) => fs::copy(from, to).map(drop),
+        Ok(()) => Ok(()),
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "as `map_err` gives it")]
+fn disk_failure(error: DiskError) -> Failure {
+    permanent(format!("{}: {RETRY_HINT}", chain(&error)))
+}
+
+fn save_failure(error: &io::Error) -> Failure {
+    if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        let reason = "no space left on the node to save what it is a copy of: free some, or remove \
+                      sandboxes (`tow rm`)";
+        return permanent(reason.into());
+    }
+    let problem = chain(error);
+    permanent(format!("what it is a copy of could not be saved, {problem}: {RETRY_HINT}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(n: u8) -> ForkId {
+        ForkId::from_bytes([n; 16])
+    }
+
+    #[test]
+    fn only_what_is_wanted_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let forks = Forks::new(dir.path());
+        for n in 1..=3 {
+            fs::create_dir_all(forks.path(id(n)).join("saved")).unwrap();
+        }
+        fs::create_dir(forks.dir.join(".new-abc")).unwrap();
+        forks.prune();
+        assert!(forks.path(id(1)).exists(), "nothing was said yet");
+        forks.keep([id(2)].into());
+        let left = |n: u8| forks.path(id(n)).exists();
+        assert_eq!([left(1), left(2), left(3)], [false, true, false]);
+        assert!(forks.dir.join(".new-abc").exists(), "one that is being made");
+        forks.keep(BTreeSet::new());
+        assert!(!left(2));
+    }
+
+    #[test]
+    fn a_moment_is_good_for_its_own_fork_and_as_it_was_saved_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let forks = Forks::new(dir.path());
+        let saved = |n: u8| {
+            let dir = forks.path(id(n));
+            fs::create_dir_all(&dir).unwrap();
+            for name in [SAVED, UPPER] {
+                fs::write(dir.join(name), format!("{name} of {n}")).unwrap();
+            }
+            let kept = Metadata { secret: vec![n; 32], compat_key: "this".into(), seal: None };
+            forks.seal(id(n), &dir, kept).unwrap();
+            let kept = Metadata::decode(&*fs::read(dir.join(METADATA)).unwrap()).unwrap();
+            (dir, kept)
+        };
+        let ((one, kept), (other, others)) = (saved(1), saved(2));
+        forks.check(id(1), &one, &kept).unwrap();
+        forks.check(id(2), &one, &kept).unwrap_err();
+        forks.check(id(1), &other, &others).unwrap_err();
+        for changed in [
+            Metadata { secret: vec![7; 32], ..kept.clone() },
+            Metadata { compat_key: "that".into(), ..kept.clone() },
+            Metadata { seal: others.seal, ..kept.clone() },
+            Metadata { seal: None, ..kept.clone() },
+        ] {
+            forks.check(id(1), &one, &changed).unwrap_err();
+        }
+        fs::copy(other.join(SAVED), one.join(SAVED)).unwrap();
+        let error = forks.check(id(1), &one, &kept).unwrap_err();
+        assert_eq!(error.to_string(), "`saved` was changed since");
+    }
+}

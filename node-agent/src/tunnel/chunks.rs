@@ -1,0 +1,196 @@
+//! The chunk store: what laptops have sent of their folders, so that a second sandbox, a renamed directory
+//! or a long file that changed in one place costs few bytes (decision 0039).
+//!
+//! The node stands in a files stream and puts frames together (`towline_filesync::chunks`). The guest has no
+//! part in it: it can neither ask the store nor fill it, nor answer in the node's place.
+
+mod store;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
+use towline_filesync::chunks::Assembler;
+use towline_filesync::wire::WireError;
+use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{StreamError, StreamErrorCode};
+use towline_streams::{FrameReader, FrameWriter};
+
+use store::{Scope, Segments};
+
+/// The store's folder in the data directory.
+pub const FOLDER: &str = "chunks";
+
+/// Streams of one sandbox that may use it at once, each with up to 24 MiB of the node's memory. More are
+/// only copied.
+const STREAMS_MAX: usize = 2;
+
+/// How often a laptop hears that its frames arrive. On a slow link that goes on for minutes after the last
+/// answer.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Frames of the node's own that wait for the link.
+const QUEUE: usize = 16;
+
+/// The store of a node.
+#[derive(Debug)]
+pub struct Chunks {
+    segments: Arc<Segments>,
+    streams: Mutex<BTreeMap<SandboxId, Weak<Semaphore>>>,
+}
+
+/// What one files stream has of it.
+#[derive(Debug)]
+pub struct Access {
+    scope: Scope,
+    assembler: Assembler,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Chunks {
+    /// Opens the one in a data directory, which takes at most so many MiB from now on. With 0 there is none,
+    /// and what there was is removed.
+    pub fn open(data: &Path, mib: u64) -> Option<Self> {
+        let segments = Arc::new(Segments::open(data.join(FOLDER), mib.saturating_mul(1 << 20)));
+        (mib > 0).then(|| Self { segments, streams: Mutex::default() })
+    }
+
+    /// For a stream of this person to a sandbox of this project: nobody finds what another has sent, nor what
+    /// was sent for another project. `None` where the sandbox has too many.
+    pub fn access(&self, sandbox: SandboxId, project: &str, user: &str) -> Option<Access> {
+        let mut all = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, slots| slots.strong_count() > 0);
+        let slots = all.get(&sandbox).and_then(Weak::upgrade);
+        let slots = slots.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_MAX)));
+        all.insert(sandbox, Arc::downgrade(&slots));
+        Some(Access {
+            scope: Scope::new(Arc::clone(&self.segments), project, user),
+            assembler: Assembler::default(),
+            _slot: slots.try_acquire_owned().ok()?,
+        })
+    }
+}
+
+impl Access {
+    /// Carries a files stream whose OPEN the guest has been sent, each way until its own end, as
+    /// [`towline_streams::splice`] does.
+    pub async fn carry(
+        self,
+        from_laptop: FrameReader<impl AsyncRead + Unpin>,
+        to_laptop: FrameWriter<impl AsyncWrite + Unpin>,
+        from_guest: FrameReader<impl AsyncRead + Unpin>,
+        to_guest: FrameWriter<impl AsyncWrite + Unpin>,
+    ) -> io::Result<()> {
+        let (replies, queued) = mpsc::channel(QUEUE);
+        let (up, down) = tokio::join!(
+            self.up(from_laptop, to_guest, replies),
+            down(from_guest, to_laptop, queued)
+        );
+        up.and(down)
+    }
+
+    async fn up(
+        mut self,
+        mut from_laptop: FrameReader<impl AsyncRead + Unpin>,
+        mut to_guest: FrameWriter<impl AsyncWrite + Unpin>,
+        replies: mpsc::Sender<Frame>,
+    ) -> io::Result<()> {
+        let mut last_keepalive = Instant::now();
+        while let Some(frame) = from_laptop.next().await? {
+            let is_offer = frame.is(FrameKind::ChunksOffer);
+            if !is_offer && !frame.is(FrameKind::ChunksRest) {
+                to_guest.send(&frame).await?;
+                continue;
+            }
+            let taken;
+            (taken, self) = tokio::task::spawn_blocking(move || (self.take(&frame), self)).await?;
+            match taken {
+                Ok(Some(answer)) if is_offer => {
+                    replies.send(answer).await.map_err(io::Error::other)?;
+                }
+                Ok(Some(whole)) => to_guest.send(&whole).await?,
+                Ok(None) => {}
+                Err(error) => {
+                    let code = StreamErrorCode::Invalid.into();
+                    let refusal = StreamError { code, message: error.to_string() };
+                    // Whoever is gone cannot be told.
+                    let _ = replies.send(Frame::message(FrameKind::Error, &refusal)).await;
+                    return Err(io::Error::other(error));
+                }
+            }
+            if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL && replies.try_send(ready()).is_ok() {
+                last_keepalive = Instant::now();
+            }
+        }
+        to_guest.finish().await
+    }
+
+    /// Reads or writes the disk.
+    fn take(&mut self, frame: &Frame) -> Result<Option<Frame>, WireError> {
+        let mut store = self.scope.reader();
+        match frame.is(FrameKind::ChunksOffer) {
+            true => self.assembler.answer(frame, &mut store).map(Some),
+            false => self.assembler.assemble(frame, &mut store),
+        }
+    }
+}
+
+async fn down(
+    mut from_guest: FrameReader<impl AsyncRead + Unpin>,
+    mut to_laptop: FrameWriter<impl AsyncWrite + Unpin>,
+    mut queued: mpsc::Receiver<Frame>,
+) -> io::Result<()> {
+    to_laptop.send(&ready()).await?;
+    loop {
+        // Both branches are cancel-safe.
+        let frame = tokio::select! {
+            biased;
+            Some(frame) = queued.recv() => frame,
+            frame = from_guest.next() => match frame? {
+                Some(frame) if frame.is(FrameKind::ChunksHave) => {
+                    return Err(io::Error::other("the guest answers for the chunk store"));
+                }
+                Some(frame) => frame,
+                None => return to_laptop.finish().await,
+            },
+        };
+        to_laptop.send(&frame).await?;
+    }
+}
+
+fn ready() -> Frame {
+    Frame::raw(FrameKind::ChunksReady, Bytes::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_has_few_streams_that_take_the_nodes_memory() {
+        let data = tempfile::tempdir().unwrap();
+        let chunks = Chunks::open(data.path(), 1).unwrap();
+        let access = |id| chunks.access(SandboxId::from_bytes([id; 16]), "shop", "ann");
+        let mut open: Vec<_> = (0..STREAMS_MAX).map(|_| access(1).unwrap()).collect();
+        assert!(access(1).is_none() && access(2).is_some());
+        open.pop();
+        assert!(access(1).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_guest_cannot_answer_for_the_store() {
+        let forged = Frame::raw(FrameKind::ChunksHave, Bytes::new()).to_bytes();
+        let (mut received, (_say, queued)) = (Vec::new(), mpsc::channel(1));
+        let ended =
+            down(FrameReader::new(&forged[..]), FrameWriter::new(&mut received), queued).await;
+        assert!(ended.is_err());
+        assert_eq!(received, ready().to_bytes());
+    }
+}

@@ -1,0 +1,323 @@
+//! Chunks on the disk: appended to numbered segments, of which the oldest goes when there is too much.
+//! `N.data` holds them, `N.index` says where each one is.
+//!
+//! A chunk is sealed with a key that is made of its digest (convergent encryption: Douceur et al., ICDCS
+//! 2002), and digests are not kept: what outlives a sandbox here can be read only by whoever has it already.
+//! The seal also tells a damaged chunk, which is then one that is not there. So nothing is ever synced, and
+//! any file may be removed at any time.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use blake3::Hash;
+use bytes::Bytes;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use towline_filesync::chunks::ChunkStore;
+
+/// What is forgotten at once is one of so many parts of the store, and at most so many bytes.
+const SEGMENTS: u64 = 16;
+const SEGMENT_MAX: u64 = 256 << 20;
+
+/// Bytes that a chunk counts for at least. That bounds the index in memory: some 1 % of the store's size.
+const WEIGHT_MIN: u64 = 4 << 10;
+
+/// A record of an index: a name, and an offset (u32, little endian).
+const NAME_LEN: usize = 16;
+const RECORD_LEN: usize = NAME_LEN + 4;
+
+const DATA: &str = "data";
+const INDEX: &str = "index";
+
+type Name = [u8; NAME_LEN];
+
+/// Everybody's sealed chunks.
+#[derive(Debug)]
+pub(super) struct Segments {
+    folder: PathBuf,
+    bytes_max: u64,
+    index: Mutex<Index>,
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    locations: HashMap<Name, Location>,
+    /// By number; the last one is appended to.
+    segments: BTreeMap<u32, Segment>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Location {
+    segment: u32,
+    offset: u32,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Segment {
+    bytes: u64,
+    chunks: u64,
+}
+
+impl Segment {
+    fn weight(&self) -> u64 {
+        (self.bytes + self.chunks * RECORD_LEN as u64).max(self.chunks * WEIGHT_MIN)
+    }
+}
+
+impl Segments {
+    /// What cannot be read is not there.
+    pub(super) fn open(folder: PathBuf, bytes_max: u64) -> Self {
+        let files = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let number = |file: fs::DirEntry| file.path().file_stem()?.to_str()?.parse().ok();
+        let numbers: BTreeSet<u32> = files.filter_map(number).collect();
+        let all = Self { folder, bytes_max, index: Mutex::default() };
+        let mut index = all.lock();
+        for segment in numbers {
+            let records = fs::read(all.path(segment, INDEX)).unwrap_or_default();
+            let (records, _torn) = records.as_chunks::<RECORD_LEN>();
+            for &[name @ .., a, b, c, d] in records {
+                let offset = u32::from_le_bytes([a, b, c, d]);
+                index.locations.insert(name, Location { segment, offset });
+            }
+            let bytes = all.path(segment, DATA).metadata().map_or(0, |data| data.len());
+            index.segments.insert(segment, Segment { bytes, chunks: records.len() as u64 });
+        }
+        index.begin_segment();
+        all.make_room(&mut index);
+        drop(index);
+        all
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Index> {
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, segment: u32, what: &str) -> PathBuf {
+        self.folder.join(format!("{segment}.{what}"))
+    }
+
+    fn segment_max(&self) -> u64 {
+        (self.bytes_max / SEGMENTS).min(SEGMENT_MAX)
+    }
+
+    /// Keeps sealed chunks, each of which begins at its offset in `data`.
+    fn append(&self, names: &[(Name, u64)], data: &[u8]) -> io::Result<()> {
+        let mut index = self.lock();
+        let Some((&segment, &before)) = index.segments.last_key_value() else { return Ok(()) };
+        let mut records = Vec::with_capacity(names.len() * RECORD_LEN);
+        let mut locations = Vec::with_capacity(names.len());
+        for (name, at) in names {
+            let offset = u32::try_from(before.bytes + at).map_err(io::Error::other)?;
+            records.extend(name.iter().chain(&offset.to_le_bytes()));
+            locations.push((*name, Location { segment, offset }));
+        }
+        let (bytes, chunks) =
+            (before.bytes + data.len() as u64, before.chunks + names.len() as u64);
+        let after = Segment { bytes, chunks };
+        // It counts even if it fails: some of it may be there.
+        index.segments.insert(segment, after);
+        let written = self.write(segment, before.bytes, data, &records);
+        if written.is_ok() {
+            index.locations.extend(locations);
+        }
+        if after.weight() >= self.segment_max() {
+            index.begin_segment();
+        }
+        self.make_room(&mut index);
+        written
+    }
+
+    fn write(&self, segment: u32, offset: u64, data: &[u8], records: &[u8]) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false);
+        options.open(self.path(segment, DATA))?.write_all_at(data, offset)?;
+        options.append(true).open(self.path(segment, INDEX))?.write_all(records)
+    }
+
+    fn make_room(&self, index: &mut Index) {
+        while index.segments.values().map(Segment::weight).sum::<u64>() > self.bytes_max
+            && let Some((oldest, _)) = index.segments.pop_first()
+        {
+            index.locations.retain(|_, location| location.segment != oldest);
+            for what in [DATA, INDEX] {
+                // Somebody may have done that.
+                let _ = fs::remove_file(self.path(oldest, what));
+            }
+        }
+    }
+}
+
+impl Index {
+    fn begin_segment(&mut self) {
+        let last = self.segments.keys().next_back();
+        self.segments.insert(last.map_or(0, |last| last.saturating_add(1)), Segment::default());
+    }
+}
+
+/// The chunks of one person in one project.
+#[derive(Debug)]
+pub(super) struct Scope {
+    segments: Arc<Segments>,
+    key: [u8; 32],
+}
+
+/// The same for one frame: a segment that stayed open would keep its room when it is removed.
+pub(super) struct Reader<'a> {
+    scope: &'a Scope,
+    open: Option<(u32, File)>,
+}
+
+impl Scope {
+    pub(super) fn new(segments: Arc<Segments>, project: &str, user: &str) -> Self {
+        let context = format!("{}:{project}{user}", project.len());
+        Self { segments, key: blake3::derive_key("towline chunk store 1", context.as_bytes()) }
+    }
+
+    pub(super) fn reader(&self) -> Reader<'_> {
+        Reader { scope: self, open: None }
+    }
+
+    /// What a chunk is found by, and sealed with; neither follows from the other.
+    fn secrets(&self, digest: &Hash) -> Option<(Name, LessSafeKey)> {
+        let mut both =
+            blake3::Hasher::new_keyed(&self.key).update(digest.as_bytes()).finalize_xof();
+        let (mut name, mut key) = ([0; NAME_LEN], [0; 32]);
+        both.fill(&mut key);
+        both.fill(&mut name);
+        Some((name, LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).ok()?)))
+    }
+}
+
+/// A key only ever seals the bytes of whose digest it is made.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; NONCE_LEN])
+}
+
+impl Reader<'_> {
+    fn read(&mut self, location: Location, key: &LessSafeKey, size: usize) -> Option<Bytes> {
+        if self.open.as_ref().is_none_or(|(segment, _)| *segment != location.segment) {
+            let file = File::open(self.scope.segments.path(location.segment, DATA)).ok()?;
+            self.open = Some((location.segment, file));
+        }
+        let mut bytes = vec![0; size + AES_256_GCM.tag_len()];
+        self.open.as_ref()?.1.read_exact_at(&mut bytes, location.offset.into()).ok()?;
+        key.open_in_place(nonce(), Aad::empty(), &mut bytes).ok()?;
+        bytes.truncate(size);
+        Some(bytes.into())
+    }
+}
+
+impl ChunkStore for Reader<'_> {
+    fn get(&mut self, digest: &Hash, size: usize) -> Option<Bytes> {
+        let (name, key) = self.scope.secrets(digest)?;
+        let location = *self.scope.segments.lock().locations.get(&name)?;
+        self.read(location, &key, size)
+    }
+
+    fn put(&mut self, chunks: &[(Hash, &[u8])]) {
+        let size = chunks.iter().map(|(_, bytes)| bytes.len() + AES_256_GCM.tag_len()).sum();
+        let (mut names, mut data) = (Vec::new(), Vec::with_capacity(size));
+        for (digest, bytes) in chunks {
+            let Some((name, key)) = self.scope.secrets(digest) else { return };
+            let at = data.len();
+            data.extend_from_slice(bytes);
+            let sealed = key.seal_in_place_separate_tag(nonce(), Aad::empty(), &mut data[at..]);
+            let Ok(tag) = sealed else { return };
+            data.extend_from_slice(tag.as_ref());
+            names.push((name, at as u64));
+        }
+        if !names.is_empty()
+            && let Err(error) = self.scope.segments.append(&names, &data)
+        {
+            tracing::debug!(%error, "chunks not kept");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn scope(folder: &Path, bytes_max: u64) -> Scope {
+        Scope::new(Arc::new(Segments::open(folder.to_owned(), bytes_max)), "shop", "ann")
+    }
+
+    fn put(scope: &Scope, bytes: &[u8]) {
+        scope.reader().put(&[(blake3::hash(bytes), bytes)]);
+    }
+
+    fn has(scope: &Scope, bytes: &[u8]) -> bool {
+        let found = scope.reader().get(&blake3::hash(bytes), bytes.len());
+        found.inspect(|found| assert_eq!(found, bytes)).is_some()
+    }
+
+    fn on_disk(folder: &Path) -> Vec<u8> {
+        let files = fs::read_dir(folder).unwrap();
+        files.flat_map(|file| fs::read(file.unwrap().path()).unwrap()).collect()
+    }
+
+    #[test]
+    fn a_chunk_outlives_the_node_agent_and_is_nobody_elses() {
+        let (folder, secret) = (tempfile::tempdir().unwrap(), b"the recipe of the sauce");
+        put(&scope(folder.path(), MIB), secret);
+        let again = scope(folder.path(), MIB);
+        assert!(has(&again, secret));
+        for (project, user) in [("shop", "bob"), ("bank", "ann"), ("shopa", "nn")] {
+            assert!(!has(&Scope::new(Arc::clone(&again.segments), project, user), secret));
+        }
+        let shown = [&secret[..8], &blake3::hash(secret).as_bytes()[..8]].map(<[u8]>::to_vec);
+        assert!(!on_disk(folder.path()).windows(8).any(|bytes| shown.contains(&bytes.to_vec())));
+    }
+
+    #[test]
+    fn what_is_damaged_anywhere_is_not_there_and_can_be_kept_again() {
+        let damages: [fn(&mut Vec<u8>, usize); 2] = [Vec::truncate, |bytes, at| bytes[at] ^= 1];
+        for (file, damage) in ["0.data", "0.index"].iter().flat_map(|it| damages.map(|d| (it, d))) {
+            for at in 0..RECORD_LEN {
+                let folder = tempfile::tempdir().unwrap();
+                put(&scope(folder.path(), MIB), b"four");
+                let mut bytes = fs::read(folder.path().join(file)).unwrap();
+                damage(&mut bytes, at);
+                fs::write(folder.path().join(file), bytes).unwrap();
+                let damaged = scope(folder.path(), MIB);
+                assert!(!has(&damaged, b"four"), "{file} at {at}");
+                put(&damaged, b"four");
+                assert!(has(&damaged, b"four") && has(&scope(folder.path(), MIB), b"four"));
+            }
+        }
+    }
+
+    #[test]
+    fn the_oldest_go_and_disk_and_memory_stay_bounded() {
+        let folder = tempfile::tempdir().unwrap();
+        let ours = scope(folder.path(), MIB);
+        for times in [1, 2500] {
+            let chunk = |number: u32| number.to_le_bytes().repeat(times);
+            (0..500).for_each(|number| put(&ours, &chunk(number)));
+            assert!(!has(&ours, &chunk(0)) && (420..500).all(|number| has(&ours, &chunk(number))));
+            assert!(on_disk(folder.path()).len() as u64 <= MIB);
+            assert!(ours.segments.lock().locations.len() as u64 <= MIB / WEIGHT_MIN);
+        }
+        scope(folder.path(), 0);
+        assert!(on_disk(folder.path()).is_empty());
+    }
+
+    #[test]
+    fn a_disk_that_takes_nothing_is_a_store_that_has_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let ours = scope(folder.path(), MIB);
+        std::os::unix::fs::symlink("/dev/full", folder.path().join("0.data")).unwrap();
+        put(&ours, b"one");
+        fs::remove_dir_all(folder.path()).unwrap();
+        put(&ours, b"two");
+        assert!(!has(&ours, b"one") && has(&ours, b"two"));
+    }
+}

@@ -1,0 +1,67 @@
+//! How much links have carried, those that have ended among them. QUIC counts; here it is only added up.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use towline_link::endpoint::LinkConnection;
+
+/// Bytes each way, with all that packets need around them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Bytes {
+    /// From laptops and other nodes.
+    pub received: u64,
+    /// To them.
+    pub sent: u64,
+}
+
+/// All links of this node.
+#[derive(Debug, Default)]
+pub(super) struct Traffic(Mutex<Links>);
+
+#[derive(Debug, Default)]
+struct Links {
+    ended: Bytes,
+    open: BTreeMap<u64, LinkConnection>,
+    numbers: u64,
+}
+
+/// Has a link counted until this is dropped, and what it has carried ever after.
+#[derive(Debug)]
+pub(super) struct TrackedLink<'a> {
+    all: &'a Traffic,
+    number: u64,
+}
+
+impl Traffic {
+    pub(super) fn count(&self, link: LinkConnection) -> TrackedLink<'_> {
+        let mut links = self.lock();
+        links.numbers += 1;
+        let number = links.numbers;
+        links.open.insert(number, link);
+        TrackedLink { all: self, number }
+    }
+
+    /// Until now.
+    pub(super) fn bytes(&self) -> Bytes {
+        let links = self.lock();
+        links.open.values().fold(links.ended, add)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Links> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for TrackedLink<'_> {
+    fn drop(&mut self) {
+        let mut links = self.all.lock();
+        if let Some(link) = links.open.remove(&self.number) {
+            links.ended = add(links.ended, &link);
+        }
+    }
+}
+
+fn add(sum: Bytes, link: &LinkConnection) -> Bytes {
+    let stats = link.stats();
+    Bytes { received: sum.received + stats.udp_rx.bytes, sent: sum.sent + stats.udp_tx.bytes }
+}

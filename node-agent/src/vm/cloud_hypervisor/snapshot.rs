@@ -1,0 +1,204 @@
+//! Saves a guest to a folder, and says how such a folder is restored.
+//!
+//! A snapshot has the VM's configuration, its devices' state and its memory: all of it, so the zeros
+//! are given back to the file system.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, symlink};
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::FallocateFlags;
+use serde::Serialize;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+
+use super::api::Api;
+use super::config::Disk;
+use crate::vm::handle::read_untrusted;
+use crate::vm::{HypervisorError, Vm, utf8};
+
+pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// A snapshot cannot be cancelled, so there is little to gain from giving up early. Callers do so sooner.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Part of the refusal to save a VM whose on-demand restore has not finished (`VmError::VmRestoring`).
+/// Only VMs that an older node agent started are restored that way.
+const STILL_RESTORING: &str = "memory restore is still in progress";
+const RESTORING_TIMEOUT: Duration = Duration::from_secs(120);
+const RESTORING_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The file of its configuration.
+const CONFIG: &str = "config.json";
+/// The file of the guest's memory.
+const MEMORY: &str = "memory-ranges";
+/// What is looked at at once for being zero.
+const PIECE: usize = 64 << 10;
+
+#[derive(Debug, Serialize)]
+struct Destination {
+    destination_url: String,
+}
+
+/// What `vm.restore` takes.
+#[derive(Debug, Serialize)]
+pub(super) struct Source {
+    source_url: String,
+    memory_restore_mode: &'static str,
+}
+
+impl Source {
+    /// Of a snapshot's folder. `Copy` skips the holes of the memory file; `OnDemand` would fill every page
+    /// in the background, so that the guest soon held all of its memory.
+    pub(super) fn new(folder: &Path) -> Result<Self, HypervisorError> {
+        Ok(Self { source_url: url(folder)?, memory_restore_mode: "Copy" })
+    }
+}
+
+/// Halts the guest and writes it to a new folder. The VM is of no further use.
+pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
+    let api = Api(vm.dir());
+    api.order::<()>("vm.pause", None, PAUSE_TIMEOUT).await.map_err(io::Error::other)?;
+    write(vm, to).await?;
+    compact(to).await?;
+    let to = to.to_owned();
+    let settled = tokio::task::spawn_blocking(move || {
+        for entry in fs::read_dir(&to)? {
+            File::open(entry?.path())?.sync_all()?;
+        }
+        File::open(&to)?.sync_all()
+    });
+    settled.await?
+}
+
+/// Writes a halted guest to a new folder.
+pub(super) async fn write(vm: &Vm, to: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(to)?;
+    let destination = Destination { destination_url: url(to).map_err(io::Error::other)? };
+    let until = Instant::now() + RESTORING_TIMEOUT;
+    loop {
+        match Api(vm.dir()).order("vm.snapshot", Some(&destination), SNAPSHOT_TIMEOUT).await {
+            Err(HypervisorError::Refused { problem, .. })
+                if problem.contains(STILL_RESTORING) && Instant::now() < until => {}
+            saved => return saved.map_err(io::Error::other),
+        }
+        sleep(RESTORING_RETRY_INTERVAL).await;
+    }
+}
+
+/// Turns the zeros of a snapshot's memory into holes, which take no disk and are not restored.
+pub(super) async fn compact(saved: &Path) -> io::Result<()> {
+    let memory = saved.join(MEMORY);
+    tokio::task::spawn_blocking(move || punch_holes(&memory)).await?
+}
+
+/// Makes the folder that a copy is restored from: what was saved, with the copy's own disks. It is
+/// needed only until the VM runs.
+pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<TempDir> {
+    let own = tempfile::Builder::new().prefix(".new-").tempdir_in(dir)?;
+    let saved = fs::canonicalize(saved)?;
+    for entry in fs::read_dir(&saved)? {
+        let name = entry?.file_name();
+        if name != CONFIG {
+            symlink(saved.join(&name), own.path().join(&name))?;
+        }
+    }
+    let mut config: Value = serde_json::from_slice(&read_untrusted(&saved.join(CONFIG))?)?;
+    with_disks(&mut config, disks)?;
+    fs::write(own.path().join(CONFIG), config.to_string())?;
+    Ok(own)
+}
+
+/// Gives a saved configuration other files for its disks; it must have these and no others.
+fn with_disks(config: &mut Value, disks: &[Disk]) -> io::Result<()> {
+    let wrong = |what: String| Err(io::Error::other(format!("its configuration {what}")));
+    let Some(saved) = config.get_mut("disks").and_then(Value::as_array_mut) else {
+        return wrong("has no disks".into());
+    };
+    if saved.len() != disks.len() {
+        return wrong(format!("has {} disks, not {}", saved.len(), disks.len()));
+    }
+    for disk in disks {
+        let Some(one) = saved.iter_mut().find(|one| one["id"] == disk.id()) else {
+            return wrong(format!("has no disk `{}`", disk.id()));
+        };
+        one["path"] = disk.path().into();
+    }
+    Ok(())
+}
+
+fn url(folder: &Path) -> Result<String, HypervisorError> {
+    Ok(format!("file://{}", utf8(folder)?))
+}
+
+/// Gives pieces of a file that are zero back: a guest that has just booted used little.
+fn punch_holes(path: &Path) -> io::Result<()> {
+    let file =
+        OpenOptions::new().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
+    let punch = |from: u64, to: u64| {
+        if from == to {
+            return Ok(());
+        }
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        match rustix::fs::fallocate(&file, flags, from, to - from) {
+            // A file system without holes holds it whole.
+            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            Err(error) => Err(io::Error::from(error)),
+        }
+    };
+    let len = file.metadata()?.len();
+    let (mut piece, zeros) = (vec![0; PIECE], vec![0_u8; PIECE]);
+    let (mut at, mut zeros_from) = (0, 0);
+    while at < len {
+        let part = usize::try_from(len - at).unwrap_or(PIECE).min(PIECE);
+        file.read_exact_at(&mut piece[..part], at)?;
+        if piece[..part] != zeros[..part] {
+            punch(zeros_from, at)?;
+            zeros_from = at + part as u64;
+        }
+        at += part as u64;
+    }
+    punch(zeros_from, len)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_has_disks_of_its_own_and_no_others() {
+        let saved = || {
+            serde_json::json!({"disks": [
+                {"id": "modules", "path": "/m"}, {"id": "upper", "path": "/theirs", "readonly": false}
+            ], "memory": 7})
+        };
+        let disks = [Disk::new("upper", "/ours"), Disk::new("modules", "/m")];
+        let mut config = saved();
+        with_disks(&mut config, &disks).unwrap();
+        assert_eq!(config["disks"][1]["path"], "/ours");
+        assert_eq!((&config["disks"][0]["path"], &config["memory"]), (&"/m".into(), &7.into()));
+        for wrong in [&disks[..1], &[Disk::new("upper", "/o"), Disk::new("layer0", "/m")]] {
+            assert!(with_disks(&mut saved(), wrong).is_err());
+        }
+        for mut other in [serde_json::json!({}), serde_json::json!([]), serde_json::json!("x")] {
+            assert!(with_disks(&mut other, &disks).is_err());
+        }
+    }
+
+    #[test]
+    fn zeros_take_no_room_and_all_else_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(MEMORY);
+        let mut bytes = vec![0u8; 3 * PIECE + 100];
+        bytes[PIECE + 5] = 7;
+        bytes[3 * PIECE + 99] = 9;
+        fs::write(&path, &bytes).unwrap();
+        let before = fs::metadata(&path).unwrap().blocks();
+        punch_holes(&path).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), bytes);
+        let after = fs::metadata(&path).unwrap().blocks();
+        assert!(after <= before, "{after} {before}");
+    }
+}

@@ -1,0 +1,371 @@
+//! Templates: guests that were saved right after their hello, one per shape, so that a start need not
+//! boot. They know nothing of a sandbox: no disk, no network, no secret; see `guest/src/boot.rs`.
+//!
+//! A template counts for one machine (kernel, initramfs, QEMU, processor) and one boot of the host,
+//! is tried before it is kept, sealed, and can always be thrown away. What lies under its name is
+//! complete; without its seal it is none.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::BoxFuture;
+use prost::Message as _;
+use rustix::fs::{FlockOperation, flock};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+use super::{Hypervisor, HypervisorError, Vm, VmShape, VmSpec};
+use crate::error::chain;
+use crate::host::boot_id;
+use crate::vm::guest_link::{GuestLink, GuestLinkError};
+use crate::vm::kernel::{Kernel, digest};
+use crate::vm::seal::{Key, Seal};
+
+/// Larger guests are booted: what a kernel notes about each page makes their files large too.
+const MEMORY_MAX_MIB: u64 = 16 << 10;
+/// Templates that are kept, of all machines that share the cache: the last used.
+const TEMPLATES_MAX: usize = 4;
+/// How often a shape is tried again after its template did not work.
+const DROPS_MAX: u32 = 3;
+/// A boot at the lowest priority, on a machine that has other things to do.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
+/// For what the guest's kernel still does after the hello.
+const SETTLE_DELAY: Duration = Duration::from_millis(300);
+/// Writing it: QEMU some 100 MB, Cloud Hypervisor all of the memory; at the lowest priority, on a busy
+/// disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
+const SAVE_MIB_S_MIN: u64 = 8;
+const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
+const SUFFIX: &str = "template";
+const TEMP_PREFIX: &str = "making-";
+
+/// The reason why a template could not be built.
+#[derive(Debug, thiserror::Error)]
+enum TemplateError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Hypervisor(#[from] HypervisorError),
+    #[error(transparent)]
+    Link(#[from] GuestLinkError),
+    #[error("could not create its working directory")]
+    WorkDir(#[source] io::Error),
+    #[error("could not save the guest")]
+    Save(#[source] io::Error),
+    #[error("saving the guest timed out after {} s", .0.as_secs())]
+    SaveTimedOut(Duration),
+    #[error("the test restore failed")]
+    Verify(#[source] Box<TemplateError>),
+    #[error("could not store it")]
+    Store(#[source] io::Error),
+    #[error("the guest reports that it is already configured")]
+    AlreadyConfigured,
+}
+
+/// What makes templates of itself.
+pub(super) trait TemplateSource: Hypervisor {
+    /// Starts a guest that is to be saved, in the background.
+    fn boot_for_template<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
+
+    /// Halts the guest and writes all of it to `to`, which is not there yet.
+    fn save_template<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>>;
+
+    /// Starts a guest from what was saved.
+    fn restore_template<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+        saved: &'a Path,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
+}
+
+/// The templates of one cache.
+#[derive(Debug, Default)]
+pub(super) struct Templates {
+    /// False for a driver that cannot take snapshots: there are no templates then.
+    enabled: bool,
+    dir: PathBuf,
+    /// What they are templates of.
+    key: String,
+    drops: Mutex<BTreeMap<VmShape, u32>>,
+}
+
+/// Everything that a saved guest must find again, but its shape.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CompatKey<'a> {
+    pub(super) program: &'a Path,
+    pub(super) version: &'a str,
+    pub(super) kernel: &'a Kernel,
+    pub(super) initramfs: &'a Path,
+    /// What the driver makes of a shape.
+    pub(super) machine: &'a [&'a str],
+}
+
+impl CompatKey<'_> {
+    fn key(&self) -> String {
+        let processor = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        let processor: Vec<&str> = processor
+            .split("\n\n")
+            .next()
+            .unwrap_or_default()
+            .lines()
+            .filter(|line| line.starts_with("model name") || line.starts_with("flags"))
+            .collect();
+        let program = fs::metadata(self.program).map(|meta| (meta.len(), meta.mtime())).ok();
+        let parts: Value = json!([
+            self.machine,
+            self.kernel.digest,
+            self.initramfs.file_name().map(|name| name.to_string_lossy()),
+            self.version,
+            program,
+            processor,
+            boot_id(),
+        ]);
+        digest(parts.to_string().as_bytes())[..24].to_owned()
+    }
+}
+
+impl Templates {
+    pub(super) fn new(cache_dir: &Path, fits: &CompatKey<'_>) -> Self {
+        Self {
+            enabled: true,
+            dir: cache_dir.join("templates"),
+            key: fits.key(),
+            drops: Mutex::default(),
+        }
+    }
+
+    /// What they are templates of.
+    pub(super) fn key(&self) -> Option<&str> {
+        self.enabled.then_some(&self.key)
+    }
+
+    /// The template of a shape: its path, and what keeps it until it is read.
+    pub(super) fn open(&self, spec: &VmSpec) -> Option<(PathBuf, File)> {
+        // A console is a device that the saved guest does not have.
+        if !self.enabled || spec.console {
+            return None;
+        }
+        let path = self.path(spec.shape());
+        let file = File::open(&path).ok()?;
+        let seal = seal_of(&path);
+        if let Err(problem) = self.check(&path, &seal) {
+            // It may just be made.
+            if problem.kind() == io::ErrorKind::NotFound {
+                return None;
+            }
+            tracing::warn!(path = %path.display(), %problem, "template is removed");
+            remove(&path);
+            return None;
+        }
+        // The last used are kept.
+        let _ = File::open(&seal).and_then(|file| file.set_modified(SystemTime::now()));
+        Some((path, file))
+    }
+
+    /// Notes what it was when it was made.
+    fn seal(&self, path: &Path) -> io::Result<()> {
+        let name = file_name(path);
+        let seal = self.seals()?.seal(&self.dir, &[&name], name.as_bytes())?;
+        let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
+        file.write_all(&seal.encode_to_vec())?;
+        file.persist(seal_of(path))?;
+        Ok(())
+    }
+
+    fn check(&self, path: &Path, seal: &Path) -> io::Result<()> {
+        let name = file_name(path);
+        let seal = Seal::decode(&*fs::read(seal)?).map_err(io::Error::other)?;
+        self.seals()?.check(&seal, &self.dir, &[&name], name.as_bytes())
+    }
+
+    fn seals(&self) -> io::Result<Key> {
+        Key::open(&self.dir.join("key"))
+    }
+
+    /// Forgets a template that did not work. After a few times there will be no other.
+    pub(super) fn drop(&self, shape: VmShape) {
+        if !self.enabled {
+            return;
+        }
+        let mut drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
+        *drops.entry(shape).or_default() += 1;
+        remove(&self.path(shape));
+    }
+
+    /// Makes the template of a shape, unless it is there or another process makes one now.
+    pub(super) async fn make(
+        &self,
+        vmm: &dyn TemplateSource,
+        shape: VmShape,
+    ) -> Result<(), HypervisorError> {
+        if !self.enabled {
+            return Ok(());
+        }
+        let made = self.build(vmm, shape).await;
+        made.map_err(|error| HypervisorError::Template { shape, problem: chain(&error) })
+    }
+
+    async fn build(&self, vmm: &dyn TemplateSource, shape: VmShape) -> Result<(), TemplateError> {
+        let dropped =
+            self.drops.lock().unwrap_or_else(PoisonError::into_inner).get(&shape).copied();
+        let hopeless =
+            shape.memory_mib > MEMORY_MAX_MIB || dropped.is_some_and(|drops| drops >= DROPS_MAX);
+        if hopeless || seal_of(&self.path(shape)).exists() {
+            return Ok(());
+        }
+        let Some(_lock) = self.lock()? else { return Ok(()) };
+        self.clean(vmm);
+        let work = tempfile::Builder::new()
+            .prefix(TEMP_PREFIX)
+            .tempdir_in(&self.dir)
+            .map_err(TemplateError::WorkDir)?;
+        let saved = save(vmm, shape, &work).await?;
+        verify(vmm, shape, &work, &saved).await?;
+        let path = self.path(shape);
+        remove(&path);
+        let kept = fs::rename(&saved, &path).and_then(|()| self.seal(&path));
+        kept.map_err(TemplateError::Store)?;
+        self.evict();
+        Ok(())
+    }
+
+    fn path(&self, shape: VmShape) -> PathBuf {
+        let VmShape { cpus, memory_mib } = shape;
+        self.dir.join(format!("{}-{cpus}x{memory_mib}.{SUFFIX}", self.key))
+    }
+
+    /// Only one is made at a time; `None` while another process makes one.
+    fn lock(&self) -> io::Result<Option<File>> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(self.dir.join("lock"))?;
+        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => Ok(Some(lock)),
+            Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Ends and removes what a killed process has left; the lock is ours, so nobody is at it.
+    fn clean(&self, vmm: &dyn TemplateSource) {
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX) {
+                for place in [SAVE_DIR, VERIFY_DIR] {
+                    if let Ok(Some(vm)) = vmm.adopt(&entry.path().join(place)) {
+                        let _ = vm.kill();
+                    }
+                }
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+
+    /// Removes all but the last used, whoever made them. VMs that were restored need none.
+    fn evict(&self) {
+        let mut templates: Vec<_> = fs::read_dir(&self.dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .filter(|path| path.extension().is_some_and(|ext| ext == SUFFIX))
+            .map(|path| (fs::metadata(seal_of(&path)).and_then(|seal| seal.modified()).ok(), path))
+            .collect();
+        templates.sort();
+        let many = templates.len().saturating_sub(TEMPLATES_MAX);
+        for (_, path) in &templates[..many] {
+            remove(path);
+        }
+    }
+}
+
+/// The file that seals a template.
+fn seal_of(path: &Path) -> PathBuf {
+    path.with_extension("seal")
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// A template is a file or a folder.
+fn remove(path: &Path) {
+    let _ = fs::remove_file(seal_of(path));
+    let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+}
+
+const SAVE_DIR: &str = "save";
+const VERIFY_DIR: &str = "try";
+
+/// A VM that ends with its holder.
+struct KillOnDrop(Vm);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+    }
+}
+
+fn spec(shape: VmShape, work: &TempDir, place: &str) -> Result<VmSpec, TemplateError> {
+    let dir = work.path().join(place);
+    DirBuilder::new().mode(0o700).create(&dir)?;
+    let VmShape { cpus, memory_mib } = shape;
+    let (layers, processes_max) = (Vec::new(), 0);
+    Ok(VmSpec { cpus, memory_mib, processes_max, layers, upper: None, dir, console: false })
+}
+
+async fn save(
+    vmm: &dyn TemplateSource,
+    shape: VmShape,
+    work: &TempDir,
+) -> Result<PathBuf, TemplateError> {
+    let spec = spec(shape, work, SAVE_DIR)?;
+    let vm = vmm.boot_for_template(&spec).await?;
+    let vm = KillOnDrop(vm);
+    let link = hello(&vm.0).await?;
+    sleep(SETTLE_DELAY).await;
+    let to = work.path().join("template");
+    let bound = SAVE_TIMEOUT + Duration::from_secs(shape.memory_mib / SAVE_MIB_S_MIN);
+    timeout(bound, vmm.save_template(&vm.0, &to))
+        .await
+        .map_err(|_| TemplateError::SaveTimedOut(bound))?
+        .map_err(TemplateError::Save)?;
+    drop(link);
+    vm.0.quit(QUIT_TIMEOUT).await?;
+    Ok(to)
+}
+
+/// Restores it once, as a start would: a template that does not answer is none.
+async fn verify(
+    vmm: &dyn TemplateSource,
+    shape: VmShape,
+    work: &TempDir,
+    saved: &Path,
+) -> Result<(), TemplateError> {
+    let spec = spec(shape, work, VERIFY_DIR)?;
+    let vm = vmm.restore_template(&spec, saved).await?;
+    let vm = KillOnDrop(vm);
+    hello(&vm.0).await.map_err(|error| TemplateError::Verify(Box::new(error)))?;
+    vm.0.quit(QUIT_TIMEOUT).await?;
+    Ok(())
+}
+
+async fn hello(vm: &Vm) -> Result<GuestLink, TemplateError> {
+    let link = GuestLink::connect(vm, [0; 32], BOOT_TIMEOUT).await?;
+    if link.hello.configured {
+        return Err(TemplateError::AlreadyConfigured);
+    }
+    Ok(link)
+}
