@@ -1,6 +1,6 @@
-//! Builds the local image of this machine twice and says what it cost: `cargo run --example
+//! Builds this machine's local image twice and prints the time taken. Run with `cargo run --example
 //! local_image -p towline-images`.
-#![expect(clippy::print_stdout, reason = "its output is what it is for")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             std::fs::metadata(&built.path)?.len()
         );
         if round == 1 {
-            println!("kept out: {:#?}", built.denied);
+            println!("denied: {:#?}", built.denied);
         }
     }
     Ok(())

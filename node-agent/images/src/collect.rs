@@ -1,10 +1,10 @@
-//! Removes what no image needs: records of images that nobody keeps, then layer disks and blobs that
-//! no remaining image names.
+//! Garbage collection: removes unwanted image records, then the layer disks and blobs that no
+//! remaining image references.
 //!
-//! Which images are kept is the caller's to say; what is younger than the grace age stays in any
-//! case, because its image may be on its way to a name. It runs alone: whoever adds to the store
-//! holds the shared lock of [`Store::scratch`]. The invariant: a file that a recorded image names is
-//! never removed, and nothing is removed when one of those images cannot be read.
+//! The caller chooses the images to retain. Files younger than the grace period are always
+//! retained, because their image may be about to be named. Collection is exclusive: writers hold
+//! the shared lock of [`Store::scratch`]. A file that a recorded image references is never removed,
+//! and nothing is removed if a retained image cannot be read.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,37 +18,37 @@ use crate::error::ImageError;
 use crate::prepare::disks_of;
 use crate::store::{Store, read_document};
 
-/// What was removed.
+/// Result of a garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// Images.
+    /// Number of images removed.
     pub images: u64,
-    /// Layer disks and blobs of which nothing is left.
+    /// Number of layer disks and blobs removed.
     pub files: u64,
-    /// What they took on the disk: blocks that are free now, unless a running VM holds one still.
+    /// Disk space freed, unless a running VM still has a removed file open.
     pub bytes: u64,
 }
 
-/// Files that a kept image needs.
+/// Files that retained images reference.
 #[derive(Default)]
 struct Needed {
     blobs: BTreeSet<Digest>,
     layers: BTreeSet<Digest>,
 }
 
-/// Removes all images but those in `keep` and those recorded within `grace`, and what only they
-/// needed.
+/// Removes all images except those in `keep` and those recorded within `grace`, and the files that
+/// only the removed images referenced.
 pub fn collect(
     store: &Store,
     keep: &BTreeSet<Digest>,
     grace: Duration,
 ) -> Result<Collected, ImageError> {
-    let _alone = store.alone()?;
+    let _lock = store.lock_for_gc()?;
     let mut needed = Needed::default();
     let mut unwanted = Vec::new();
     for image in store.list()? {
         let path = store.image(&image.digest);
-        if keep.contains(&image.digest) || is_young(&path, grace) {
+        if keep.contains(&image.digest) || is_recent(&path, grace) {
             needed.add(store, &image.digest)?;
         } else {
             unwanted.push(path);
@@ -59,19 +59,19 @@ pub fn collect(
         collected.images += u64::from(remove(&path)?.is_some());
     }
     let layer_of = |name: &str| Digest::from_hex(name.split('.').next().unwrap_or("")).ok();
-    sweep(&store.layers_folder(), grace, &mut collected, |name| {
+    sweep(&store.layers_dir(), grace, &mut collected, |name| {
         layer_of(name).is_some_and(|key| !needed.layers.contains(&key))
     })?;
-    sweep(&store.blobs_folder(), grace, &mut collected, |name| {
+    sweep(&store.blobs_dir(), grace, &mut collected, |name| {
         Digest::from_hex(name).is_ok_and(|blob| !needed.blobs.contains(&blob))
     })?;
-    if store.proofs_folder().exists() {
-        // Empty files, which are not worth reporting.
-        sweep(&store.proofs_folder(), grace, &mut Collected::default(), |name| {
+    if store.proofs_dir().exists() {
+        // Proofs are empty files, so they are not counted.
+        sweep(&store.proofs_dir(), grace, &mut Collected::default(), |name| {
             layer_of(name).is_some_and(|blob| !needed.blobs.contains(&blob))
         })?;
     }
-    // Nobody goes on with them; those that come right now are held.
+    // Remove abandoned downloads. Active ones are locked and are skipped.
     for bytes in store.remove_partials(grace) {
         collected.files += 1;
         collected.bytes += bytes;
@@ -93,19 +93,19 @@ impl Needed {
     }
 }
 
-/// Removes the files of a folder whose names are unwanted and that are old enough.
+/// Removes the files in a directory that are unwanted and older than `grace`.
 fn sweep(
-    folder: &Path,
+    dir: &Path,
     grace: Duration,
     collected: &mut Collected,
     unwanted: impl Fn(&str) -> bool,
 ) -> Result<(), ImageError> {
-    let entries = fs::read_dir(folder).map_err(|e| ImageError::io("read", folder, e))?;
+    let entries = fs::read_dir(dir).map_err(|e| ImageError::io("read", dir, e))?;
     for entry in entries.flatten() {
-        // What has another kind of name is not ours to judge.
+        // Files with unrecognised names are left alone.
         let name = entry.file_name();
         let ours = name.to_str().is_some_and(&unwanted);
-        if !ours || is_young(&entry.path(), grace) {
+        if !ours || is_recent(&entry.path(), grace) {
             continue;
         }
         if let Some(bytes) = remove(&entry.path())? {
@@ -116,7 +116,7 @@ fn sweep(
     Ok(())
 }
 
-/// Removes a file; returns what that frees, or nothing when it was gone already.
+/// Removes a file and returns the bytes freed, or `None` if it did not exist.
 fn remove(path: &Path) -> Result<Option<u64>, ImageError> {
     let Ok(meta) = fs::symlink_metadata(path) else { return Ok(None) };
     match fs::remove_file(path) {
@@ -126,8 +126,8 @@ fn remove(path: &Path) -> Result<Option<u64>, ImageError> {
     }
 }
 
-/// Whether it was written within the grace age, or its age cannot be told.
-fn is_young(path: &Path, grace: Duration) -> bool {
+/// Returns whether a file was modified within `grace`, or its age is unknown.
+fn is_recent(path: &Path, grace: Duration) -> bool {
     let age = fs::symlink_metadata(path).ok().and_then(|meta| meta.modified().ok()?.elapsed().ok());
     age.is_none_or(|age| age < grace)
 }

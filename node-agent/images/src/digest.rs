@@ -1,4 +1,4 @@
-//! SHA-256 digests as OCI writes them (`sha256:<64 hex digits>`), parsed once at the border.
+//! SHA-256 digests in OCI syntax (`sha256:<64 hex digits>`), validated once on input.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
 
-/// A SHA-256 digest. Prints as `sha256:…`; as a file name it is [`Digest::hex`].
+/// A SHA-256 digest. It displays as `sha256:…`; file names use [`Digest::hex`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u8; 32]);
 
@@ -21,7 +21,7 @@ impl Digest {
         Digest(Sha256::digest(bytes).into())
     }
 
-    /// Returns the 64 hexadecimal digits alone.
+    /// Returns the 64 hexadecimal digits without the prefix.
     pub fn hex(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -62,7 +62,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Passes bytes through and digests and counts them on the way, in either direction.
+/// Wraps a reader or writer, and hashes and counts the bytes that pass through.
 pub(crate) struct Hashing<T> {
     inner: T,
     hasher: Sha256,
@@ -74,22 +74,22 @@ impl<T> Hashing<T> {
         Hashing { inner, hasher: Sha256::new(), bytes: 0 }
     }
 
-    /// What passes through.
+    /// Returns the wrapped reader or writer.
     pub(crate) fn inner(&self) -> &T {
         &self.inner
     }
 
-    /// How much has passed.
+    /// Returns the number of bytes so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the digest of what passed so far.
+    /// Returns the digest of the bytes so far.
     pub(crate) fn digest(&self) -> Digest {
         Digest(self.hasher.clone().finalize().into())
     }
 
-    /// Returns what was wrapped, the digest of all that passed and its size.
+    /// Returns the wrapped reader or writer, the digest and the byte count.
     pub(crate) fn finish(self) -> (T, Digest, u64) {
         (self.inner, Digest(self.hasher.finalize().into()), self.bytes)
     }
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prints_as_it_parses() {
+    fn display_and_parse_round_trip() {
         let digest = Digest::of(b"");
         let text = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(digest.to_string(), text);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_could_be_another_path() {
+    fn rejects_malformed_digests() {
         for bad in ["", "sha256:", "sha512:00", "sha256:../../etc/passwd", "e3b0c442"] {
             assert!(bad.parse::<Digest>().is_err(), "{bad}");
         }

@@ -1,65 +1,64 @@
-//! The JSON documents of an image, from a stranger's bytes to checked types: index, manifest,
-//! config.
+//! Parses an image's untrusted JSON documents (index, manifest and config) into validated types.
 
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::Digest;
-use crate::error::{ImageError, wanted_architecture};
+use crate::error::{ImageError, host_architecture};
 use crate::limits;
 
-/// What an image says about how its programs are started.
+/// An image's settings for starting processes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ImageConfig {
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     pub env: Vec<Vec<u8>>,
     /// `user[:group]`, by name or number; empty means root.
     pub user: String,
     /// Working directory; empty means `/`.
     pub workdir: Vec<u8>,
-    /// What is always started.
+    /// The entrypoint.
     pub entrypoint: Vec<Vec<u8>>,
-    /// Its arguments, or the command where there is no entrypoint.
+    /// Arguments of the entrypoint, or the command if there is no entrypoint.
     pub cmd: Vec<Vec<u8>>,
 }
 
-/// The two ways of writing one image's manifest.
+/// The two media types of an image manifest.
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
-/// A blob as a manifest names it.
+/// A manifest's descriptor of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Blob {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
 }
 
-/// A checked manifest.
+/// A validated manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) config: Blob,
     pub(crate) layers: Vec<Blob>,
 }
 
-/// A checked config.
+/// A validated config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Config {
     pub(crate) diff_ids: Vec<Digest>,
     pub(crate) config: ImageConfig,
 }
 
-/// What a registry's document is.
+/// Type of a document from a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// One image.
     Manifest,
-    /// A choice of images.
+    /// A list of images.
     Index,
 }
 
-/// Says what a document is by its fields alone. One that could be read either way is refused: two
-/// readers would see two images under one digest.
+/// Determines a document's type from its fields alone. An ambiguous document is rejected, because
+/// two readers could see different images under one digest.
 pub(crate) fn kind(bytes: &[u8]) -> Result<Kind, ImageError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -75,25 +74,25 @@ pub(crate) fn kind(bytes: &[u8]) -> Result<Kind, ImageError> {
     let bad = |why: &str| Err(ImageError::document("manifest", why));
     let has_image = fields.config.is_some() || fields.layers.is_some();
     match (fields.schema_version, fields.manifests.is_some(), has_image) {
-        (Some(1), ..) => bad(
-            "it is in docker's schema 1, which is out of use since 2017 and proves nothing of its \
-             content: push the image again with a newer docker",
-        ),
-        _ if fields.fs_layers.is_some() => bad("it mixes docker's schema 1 with another"),
-        (_, true, true) => bad("it is an index and an image at once"),
+        (Some(1), ..) => {
+            bad("it uses Docker schema 1, which is obsolete since 2017 and cannot be verified: \
+             push the image again with a newer Docker")
+        }
+        _ if fields.fs_layers.is_some() => bad("it mixes Docker schema 1 with another schema"),
+        (_, true, true) => bad("it is both an index and an image"),
         (_, true, false) => Ok(Kind::Index),
         (_, false, true) => Ok(Kind::Manifest),
         (_, false, false) => bad("it is neither an image nor an index"),
     }
 }
 
-/// What an index leads to: manifests that may be for this machine, and further indexes.
+/// The entries of an index: manifests that match this platform, and nested indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Index {
-    /// The best first: for this very platform, then for a variant of it, then for any.
+    /// Best match first: the exact platform, then a variant of it, then no platform.
     pub(crate) manifests: Vec<Digest>,
     pub(crate) indexes: Vec<Digest>,
-    /// Platforms that it has instead, for the error.
+    /// The other platforms in the index, for the error message.
     pub(crate) others: Vec<String>,
 }
 
@@ -110,11 +109,11 @@ pub(crate) fn index(bytes: &[u8]) -> Result<Index, ImageError> {
                 found.indexes.push(digest);
             }
             _ => match descriptor.platform() {
-                // Attestations of buildkit call themselves unknown/unknown.
+                // BuildKit's attestations have the platform unknown/unknown.
                 Some(platform) if platform.os().to_string() == "unknown" => {}
                 Some(platform)
                     if platform.os().to_string() != "linux"
-                        || platform.architecture().to_string() != wanted_architecture() =>
+                        || platform.architecture().to_string() != host_architecture() =>
                 {
                     found.others.push(format!("{}/{}", platform.os(), platform.architecture()));
                 }
@@ -138,7 +137,7 @@ pub(crate) fn manifest(bytes: &[u8]) -> Result<Manifest, ImageError> {
         MediaType::ImageConfig => {}
         MediaType::Other(other) if other == "application/vnd.docker.container.image.v1+json" => {}
         other => {
-            let why = format!("it is no container image but `{other}`");
+            let why = format!("it is not a container image: its config type is `{other}`");
             return Err(ImageError::document("manifest", why));
         }
     }
@@ -160,15 +159,16 @@ pub(crate) fn manifest(bytes: &[u8]) -> Result<Manifest, ImageError> {
     })
 }
 
-/// Returns what a manifest is called by where it is handed on: its own word, else by what it holds.
+/// Returns a manifest's media type for a push or export: its `mediaType` field, or else the type
+/// implied by its config.
 pub(crate) fn media_type(bytes: &[u8]) -> Result<String, ImageError> {
     let manifest: ImageManifest =
         serde_json::from_slice(bytes).map_err(|e| ImageError::document("manifest", e))?;
     let is_docker = matches!(manifest.config().media_type(), MediaType::Other(_));
     match manifest.media_type().as_ref().map(ToString::to_string) {
-        Some(said) if said == OCI_MANIFEST || said == DOCKER_MANIFEST => Ok(said),
-        Some(said) => {
-            let why = format!("its mediaType is `{}`", said.escape_debug());
+        Some(declared) if declared == OCI_MANIFEST || declared == DOCKER_MANIFEST => Ok(declared),
+        Some(declared) => {
+            let why = format!("its mediaType is `{}`", declared.escape_debug());
             Err(ImageError::document("manifest", why))
         }
         None if is_docker => Ok(DOCKER_MANIFEST.into()),
@@ -180,7 +180,7 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
     let config: ImageConfiguration =
         serde_json::from_slice(bytes).map_err(|e| ImageError::document("config", e))?;
     let (os, architecture) = (config.os().to_string(), config.architecture().to_string());
-    if os != "linux" || architecture != wanted_architecture() {
+    if os != "linux" || architecture != host_architecture() {
         return Err(ImageError::OtherPlatform { found: format!("{os}/{architecture}") });
     }
     if config.rootfs().diff_ids().len() > limits::LAYERS_MAX {
@@ -190,22 +190,25 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
         id.parse().map_err(|e: crate::digest::BadDigest| ImageError::document("config", e))
     });
     let diff_ids = diff_ids.collect::<Result<_, _>>()?;
-    let said = config.config().as_ref();
+    let declared = config.config().as_ref();
     let bytes = |list: Option<&Vec<String>>| -> Vec<Vec<u8>> {
         list.into_iter().flatten().map(|text| text.as_bytes().to_vec()).collect()
     };
-    let mut env = bytes(said.and_then(|said| said.env().as_ref()));
+    let mut env = bytes(declared.and_then(|declared| declared.env().as_ref()));
     env.retain(|pair| pair.iter().position(|b| *b == b'=').is_some_and(|at| at > 0));
     let found = ImageConfig {
         env,
-        user: said.and_then(|said| said.user().clone()).unwrap_or_default(),
-        workdir: said.and_then(|said| said.working_dir().clone()).unwrap_or_default().into(),
-        entrypoint: bytes(said.and_then(|said| said.entrypoint().as_ref())),
-        cmd: bytes(said.and_then(|said| said.cmd().as_ref())),
+        user: declared.and_then(|declared| declared.user().clone()).unwrap_or_default(),
+        workdir: declared
+            .and_then(|declared| declared.working_dir().clone())
+            .unwrap_or_default()
+            .into(),
+        entrypoint: bytes(declared.and_then(|declared| declared.entrypoint().as_ref())),
+        cmd: bytes(declared.and_then(|declared| declared.cmd().as_ref())),
     };
     let texts = [&found.workdir].into_iter().chain(&found.env).chain(&found.entrypoint);
     if texts.chain(&found.cmd).any(|text| text.contains(&0)) || found.user.contains('\0') {
-        return Err(ImageError::document("config", "a NUL in what is started"));
+        return Err(ImageError::document("config", "its process settings contain a NUL byte"));
     }
     if !found.workdir.is_empty() && !found.workdir.starts_with(b"/") {
         return Err(ImageError::document("config", "its WorkingDir is not absolute"));

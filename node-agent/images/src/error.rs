@@ -1,4 +1,4 @@
-//! What can go wrong with an OCI image, in words that say where and what to do next.
+//! Errors of OCI images. Each message names the location and, where possible, the next step.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,139 +8,137 @@ use crate::Digest;
 /// An image could not be imported or prepared.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The archive or folder is not an image.
-    #[error("neither an OCI image layout nor an archive of docker save: {0}")]
+    /// The archive or directory is not an image.
+    #[error("not an OCI image layout or `docker save` archive: {0}")]
     NotALayout(String),
-    /// A document of the image is not what the OCI specification says.
+    /// A document of the image violates the OCI specification.
     #[error("the image's {what} cannot be used: {why}")]
     BadDocument {
-        /// Which document.
+        /// The document.
         what: String,
-        /// What is wrong with it.
+        /// The violation.
         why: String,
     },
-    /// No image in the layout is for this machine.
-    #[error("the image is for {found}; this node runs linux/{}", wanted_architecture())]
+    /// No image in the layout matches this platform.
+    #[error("the image is for {found}; this node runs linux/{}", host_architecture())]
     OtherPlatform {
-        /// What it is for.
+        /// The platforms that are available.
         found: String,
     },
-    /// Content is not what its digest says.
-    #[error(
-        "{what} does not have the content that its digest names: expected {expected}, found {found}"
-    )]
+    /// Content does not match its digest.
+    #[error("{what} does not match its digest: expected {expected}, found {found}")]
     WrongDigest {
-        /// Which content.
+        /// Description of the content.
         what: String,
-        /// The digest that it was named by.
+        /// The expected digest.
         expected: Digest,
-        /// The digest that it has.
+        /// The actual digest.
         found: Digest,
     },
-    /// A blob that the image names is not in the archive.
+    /// A blob that the image references is not in the archive.
     #[error("the archive lacks {what} {digest}")]
     MissingBlob {
-        /// What it would be.
+        /// The blob's role in the image.
         what: &'static str,
-        /// Its name.
+        /// The blob's digest.
         digest: Digest,
     },
-    /// A blob of an image in the store is gone.
+    /// A blob of a stored image is missing.
     #[error(
-        "{what} ({digest}) of the image is missing on this node: `tow image pull` or `tow image \
-         import` brings it in again"
+        "{what} ({digest}) of the image is missing on this node: restore it with `tow image pull` \
+         or `tow image import`"
     )]
     LostBlob {
-        /// Which part.
+        /// The blob's role in the image.
         what: String,
-        /// Its name.
+        /// The blob's digest.
         digest: Digest,
     },
-    /// A blob of an image in the store is not what its name says.
+    /// A blob of a stored image does not match its digest.
     #[error(
-        "{what} of the image is damaged on this node: remove `{path}` there, then pull or import \
-         the image again"
+        "{what} of the image is damaged on this node: remove `{path}` on the node, then pull or \
+         import the image again"
     )]
     DamagedBlob {
-        /// Which part.
+        /// The blob's role in the image.
         what: String,
-        /// Where it is.
+        /// The blob's file.
         path: PathBuf,
     },
-    /// An archive entry that no honest image has.
+    /// An archive entry is invalid or unsafe.
     #[error("{archive}, entry {entry}: {why}")]
     BadEntry {
-        /// Which archive.
+        /// The archive.
         archive: String,
         /// The entry's number and name.
         entry: String,
-        /// What is wrong with it.
+        /// The reason for rejecting the entry.
         why: String,
     },
-    /// An archive that is damaged or no tar archive.
+    /// An archive is corrupt or is not a tar archive.
     #[error("{archive} is damaged: {why}")]
     BadArchive {
-        /// Which archive.
+        /// The archive.
         archive: String,
-        /// What is wrong with it.
+        /// The reason for rejecting the archive.
         why: String,
     },
-    /// More than an image may have.
-    #[error("{what}: more than the limit of {limit}")]
+    /// The image exceeds a limit.
+    #[error("{what}: exceeds the limit of {limit}")]
     Limit {
-        /// What there is too much of.
+        /// The quantity that exceeds the limit.
         what: String,
-        /// How much would be accepted.
+        /// The limit.
         limit: String,
     },
-    /// The disk is full, or would be.
+    /// The disk is full, or the image would fill it.
     #[error("no space for the image at `{at}`: {need_mib} MiB are needed, {free_mib} MiB are free")]
     NoSpace {
-        /// Where.
+        /// A path on the full file system.
         at: PathBuf,
-        /// What the image still needs.
+        /// Space required.
         need_mib: u64,
-        /// What there is.
+        /// Space available.
         free_mib: u64,
     },
-    /// The image was never imported here.
-    #[error("no image {0} on this node: `tow image pull` or `tow image import` brings it in")]
+    /// The image is not in the store.
+    #[error("no image {0} on this node: add it with `tow image pull` or `tow image import`")]
     Unknown(Digest),
-    /// The program that makes layer disks is missing.
+    /// `mksquashfs` could not be started.
     #[error("`mksquashfs` could not be started: install the package squashfs-tools")]
     NoImager(#[source] io::Error),
-    /// The program that makes layer disks failed.
+    /// `mksquashfs` failed.
     #[error("mksquashfs failed ({status}): {output}")]
     Imager {
-        /// How it ended.
+        /// Its exit status.
         status: String,
-        /// What it said.
+        /// Its output.
         output: String,
     },
-    /// Somebody adds to the store, and has been at it for a while.
-    #[error("images come to or leave this node just now: try again when that is done")]
+    /// Garbage collection timed out waiting for imports, pulls, pushes or exports to finish.
+    #[error("an image transfer is in progress on this node: try again when it has finished")]
     Busy,
-    /// The machine's own error.
+    /// A file system operation failed.
     #[error("could not {what} `{path}`")]
     Io {
-        /// What was attempted.
+        /// The operation.
         what: &'static str,
-        /// On what.
+        /// The path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Whoever takes the archive does not any more.
-    #[error("the archive could not be sent on")]
+    /// Writing the archive to its destination failed.
+    #[error("could not send the archive")]
     Output(#[source] io::Error),
-    /// The stream that the archive comes from broke.
+    /// Reading the archive from its source failed.
     #[error("the archive ended early")]
     Input(#[source] io::Error),
 }
 
 impl ImageError {
-    /// Makes an error of the machine; one about space gets its own words.
+    /// Wraps an I/O error. A full disk or exceeded quota becomes [`ImageError::NoSpace`].
     pub(crate) fn io(what: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         let path = path.into();
         if source.kind() == io::ErrorKind::StorageFull
@@ -156,14 +154,14 @@ impl ImageError {
     }
 }
 
-/// Returns the free space of the file system that a path is on, for those without privilege.
+/// Returns the space available to unprivileged users on a path's file system.
 pub(crate) fn free_mib(path: &std::path::Path) -> u64 {
     let there = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     there.map_or(0, |vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize) >> 20)
 }
 
-/// The architecture of this machine, in OCI's words.
-pub(crate) fn wanted_architecture() -> &'static str {
+/// Returns this machine's architecture by its OCI name.
+pub(crate) fn host_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

@@ -1,9 +1,9 @@
-//! Writes an image out of the store as one tar archive that is an OCI image layout and what `docker
-//! load` reads at once: both name the same files under `blobs/sha256`.
+//! Exports an image as a tar archive that is both an OCI image layout and valid input for `docker
+//! load`. The two formats share the files under `blobs/sha256`.
 //!
-//! The same image under the same name gives the same bytes. Blobs are checked while they are
-//! written, and the end of one is held back until all of it is known to be right: an archive with
-//! damage in it ends in the middle of a file, so that no reader takes it for a whole one.
+//! The output is deterministic for a given image and name. Blobs are verified as they are written,
+//! and a blob's last bytes are withheld until its digest matches. A corrupt blob therefore
+//! truncates the archive in the middle of a file, so no reader accepts it as complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,17 +19,17 @@ use crate::registry;
 use crate::store::{OnProgress, Progress, Store, read_document};
 use crate::tar::{Header, Type, Writer};
 
-/// Bytes written between two reports of progress.
+/// Number of bytes between progress reports.
 const REPORT_EVERY: u64 = 4 << 20;
 
-/// What the config is called in errors.
+/// Description of the config blob in error messages.
 pub(crate) const CONFIG: &str = "the config";
 
-/// An image of the store that is to go somewhere else.
+/// A stored image, opened for an export or push.
 #[derive(Debug)]
 pub(crate) struct Stored {
     pub(crate) digest: Digest,
-    /// The manifest as it is, and what it is called by.
+    /// The raw manifest and its media type.
     pub(crate) bytes: Vec<u8>,
     pub(crate) media_type: String,
     pub(crate) manifest: Manifest,
@@ -55,7 +55,7 @@ impl Stored {
         Ok(Stored { digest: *digest, bytes, media_type, manifest })
     }
 
-    /// Returns the layers' blobs, each once, with what they are in words.
+    /// Returns the distinct layer blobs, each with a description for error messages.
     pub(crate) fn layers(&self) -> Vec<(Blob, String)> {
         let count = self.manifest.layers.len();
         let layers = self.manifest.layers.iter().enumerate();
@@ -67,7 +67,7 @@ impl Stored {
     }
 }
 
-/// Opens a blob's file, which must be as long as the manifest says.
+/// Opens a blob's file and checks its size against the manifest.
 pub(crate) fn open_blob(store: &Store, blob: Blob, what: &str) -> Result<File, ImageError> {
     let path = store.blob(&blob.digest);
     let file = match File::open(&path) {
@@ -84,13 +84,13 @@ pub(crate) fn open_blob(store: &Store, blob: Blob, what: &str) -> Result<File, I
     Ok(file)
 }
 
-/// Says that a blob's file is not what its name says.
+/// Returns the error for a blob that does not match its digest.
 pub(crate) fn damaged(store: &Store, what: String, digest: &Digest) -> ImageError {
     ImageError::DamagedBlob { what, path: store.blob(digest) }
 }
 
-/// Writes an image as an archive; `name` is what `docker load` and others will call it, if it can be
-/// a name there. Returns the archive's bytes.
+/// Writes an image as an archive and returns the archive's size. `name` becomes the image's name in
+/// `docker load` and similar tools, if it is a valid reference.
 pub fn export(
     store: &Store,
     digest: &Digest,
@@ -98,8 +98,8 @@ pub fn export(
     out: impl Write,
     progress: OnProgress<'_>,
 ) -> Result<u64, ImageError> {
-    // While it is held nothing is collected: what is here now stays until it is sent.
-    let _adding = store.scratch()?;
+    // The guard blocks garbage collection until the export ends.
+    let _gc_guard = store.scratch()?;
     let image = Stored::open(store, digest)?;
     let of_manifest = Blob { digest: *digest, size: image.bytes.len() as u64 };
     let mut blobs = image.layers();
@@ -107,7 +107,7 @@ pub fn export(
     blobs.push((of_manifest, "the manifest".into()));
     blobs.sort_by_key(|(blob, _)| blob.digest);
     blobs.dedup_by_key(|(blob, _)| blob.digest);
-    // Before the first byte goes out: what is missing altogether is said at once.
+    // Report missing blobs before writing any output.
     for (blob, what) in &blobs {
         open_blob(store, *blob, what)?;
     }
@@ -119,10 +119,10 @@ pub fn export(
     }
     let mut done = 0;
     for (blob, what) in blobs {
-        let mut told = 0;
+        let mut reported = 0;
         let mut on_read = |read: u64| {
-            if read - told >= REPORT_EVERY {
-                told = read;
+            if read - reported >= REPORT_EVERY {
+                reported = read;
                 progress(Progress { stage: "sending".into(), done: done + read, total });
             }
         };
@@ -131,8 +131,10 @@ pub fn export(
         let path = format!("blobs/sha256/{}", blob.digest.hex());
         let wrote = entry(&mut tar, &path, blob.size, &mut checked);
         wrote.map_err(|error| match checked.fault.take() {
-            Some(Fault::Damaged) => damaged(store, what, &blob.digest),
-            Some(Fault::Read(error)) => ImageError::io("read", store.blob(&blob.digest), error),
+            Some(ReadFailure::Damaged) => damaged(store, what, &blob.digest),
+            Some(ReadFailure::Read(error)) => {
+                ImageError::io("read", store.blob(&blob.digest), error)
+            }
             None => ImageError::Output(error),
         })?;
         done += blob.size;
@@ -163,18 +165,18 @@ fn entry<W: Write>(
     tar.data(size, content)
 }
 
-/// The layout's own files and docker's, by path.
+/// Returns the metadata files of the OCI layout and of Docker's format, with their paths.
 fn documents(image: &Stored, name: &str) -> [(&'static str, Vec<u8>); 3] {
     let blob = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());
     let mut descriptor = json!({
         "mediaType": image.media_type,
         "digest": image.digest.to_string(),
         "size": image.bytes.len(),
-        "platform": { "os": "linux", "architecture": crate::error::wanted_architecture() },
+        "platform": { "os": "linux", "architecture": crate::error::host_architecture() },
     });
     let names = registry::names(name);
     if let Some((short, whole)) = &names {
-        // The second is where podman and containerd look first.
+        // Podman and containerd prefer the second annotation.
         descriptor["annotations"] = BTreeMap::from([
             ("org.opencontainers.image.ref.name", short),
             ("io.containerd.image.name", whole),
@@ -200,20 +202,20 @@ fn documents(image: &Stored, name: &str) -> [(&'static str, Vec<u8>); 3] {
     ]
 }
 
-/// Why a blob could not be read to its end.
+/// Reason why a blob could not be read to its end.
 #[derive(Debug)]
-enum Fault {
+enum ReadFailure {
     Damaged,
     Read(io::Error),
 }
 
-/// Reads a blob and gives its last bytes only when its digest is right.
+/// Reads a blob and withholds its last bytes unless its digest matches.
 struct Checked<'p> {
     inner: Hashing<File>,
     blob: Blob,
     read: u64,
     found: Option<Digest>,
-    fault: Option<Fault>,
+    fault: Option<ReadFailure>,
     on_read: &'p mut dyn FnMut(u64),
 }
 
@@ -230,7 +232,7 @@ impl Read for Checked<'_> {
             Ok(n) => n,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Err(error),
             Err(error) => {
-                self.fault = Some(Fault::Read(error));
+                self.fault = Some(ReadFailure::Read(error));
                 return Err(io::ErrorKind::Other.into());
             }
         };
@@ -240,7 +242,7 @@ impl Read for Checked<'_> {
             self.found = Some(self.inner.digest());
         }
         if self.found.is_some_and(|found| found != self.blob.digest) {
-            self.fault = Some(Fault::Damaged);
+            self.fault = Some(ReadFailure::Damaged);
             return Err(io::ErrorKind::InvalidData.into());
         }
         (self.on_read)(self.read);

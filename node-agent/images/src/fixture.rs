@@ -1,16 +1,17 @@
-//! Small OCI image layouts for tests: of this crate, of the node agent, end to end.
+//! Builders of small OCI image layouts, for this crate's tests, the node agent's and the end-to-end
+//! tests.
 //!
-//! Only what a test cannot do without: layers are built entry by entry, also wrong ones.
+//! Layers are built entry by entry, so tests can also build invalid ones.
 
 use std::io::Write;
 
 use crate::Digest;
 use crate::tar::{Header, Type, Writer};
 
-/// How a layer is compressed.
+/// Compression of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// As it is.
+    /// No compression.
     Plain,
     /// gzip.
     Gzip,
@@ -18,7 +19,7 @@ pub enum Compression {
     Zstd,
 }
 
-/// A layer's tar archive, in the making.
+/// Builder of a layer's tar archive.
 #[derive(Debug)]
 pub struct Layer {
     tar: Writer<Vec<u8>>,
@@ -31,7 +32,7 @@ impl Default for Layer {
 }
 
 impl Layer {
-    /// Begins an empty layer.
+    /// Creates an empty layer.
     pub fn new() -> Layer {
         Layer { tar: Writer::new(Vec::new()) }
     }
@@ -55,7 +56,7 @@ impl Layer {
         self.entry(Header { size: content.len() as u64, xattrs, ..header }, content)
     }
 
-    /// Adds a folder.
+    /// Adds a directory.
     pub fn folder(self, path: impl AsRef<[u8]>, mode: u32) -> Layer {
         self.entry(header(Type::Directory, path.as_ref(), mode), b"")
     }
@@ -111,12 +112,12 @@ fn header(kind: Type, path: &[u8], mode: u32) -> Header {
     }
 }
 
-/// An OCI image layout, in the making.
+/// Builder of an OCI image layout.
 #[derive(Debug, Clone)]
 pub struct Layout {
-    /// Layer archives, unpacked, the lowest first.
+    /// Uncompressed layer archives, lowest first.
     pub layers: Vec<Vec<u8>>,
-    /// How they are stored.
+    /// Compression of the layer blobs.
     pub compression: Compression,
     /// The config's `config` object, in JSON.
     pub config: String,
@@ -125,13 +126,13 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Begins a layout of some layers for this machine.
+    /// Creates a layout of `layers` for this platform.
     pub fn new(layers: Vec<Vec<u8>>) -> Layout {
         Layout {
             layers,
             compression: Compression::Gzip,
             config: "{}".into(),
-            platform: format!("linux/{}", crate::error::wanted_architecture()),
+            platform: format!("linux/{}", crate::error::host_architecture()),
         }
     }
 
@@ -188,7 +189,7 @@ impl Layout {
     }
 }
 
-/// Makes a tar archive of some files.
+/// Returns a tar archive of `files`.
 pub fn archive_of(files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let layer =
         files.iter().fold(Layer::new(), |layer, (path, bytes)| layer.file(path, 0o644, bytes));

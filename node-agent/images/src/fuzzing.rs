@@ -1,5 +1,5 @@
-//! Entry points for fuzzing: each takes any bytes, must end, and must neither panic nor use
-//! memory beyond what the bytes explain.
+//! Entry points for fuzzing. Each accepts arbitrary bytes, and must terminate, not panic, and use
+//! memory in proportion to its input.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,41 +11,44 @@ use towline_proto::v1::LayerPart;
 
 use crate::document;
 use crate::layer::listing::Listing;
-use crate::layer::normal::{self, Archive, Budget};
+use crate::layer::normalize::{self, Archive, Budget};
 use crate::local::manifest::{Identity, Kind, NewEntry, Writer};
 use crate::local::{Manifest, Server};
 use crate::save;
 
-/// Bounds of one fuzzing step, far below the real ones so that it stays quick.
+/// Limits for one fuzzing iteration, far below the real ones to keep it fast.
 const BUDGET: Budget = Budget { bytes: 8 << 20, entries: 10_000 };
 
-/// Reads bytes as an index, as a manifest and as a config.
+/// Parses the input as an index, a manifest and a config.
 pub fn oci_document(bytes: &[u8]) {
     let _ = document::index(bytes);
     let _ = document::manifest(bytes);
     let _ = document::config(bytes);
     if document::kind(bytes).is_ok_and(|kind| kind == document::Kind::Index) {
-        assert!(document::manifest(bytes).is_err(), "no document is an index and an image");
+        assert!(document::manifest(bytes).is_err(), "an index is never a valid manifest");
     }
 }
 
-/// Reads bytes as the `manifest.json` of a `docker save` archive.
+/// Parses the input as the `manifest.json` of a `docker save` archive.
 pub fn docker_manifest(bytes: &[u8]) {
     crate::import::docker::fuzz(bytes);
 }
 
-/// Reads bytes as what a registry says besides documents: how to log in, and why it refuses.
+/// Parses the input as a registry's response headers and error body, and as an image reference.
 pub fn registry_answer(bytes: &[u8]) {
     if let Ok(header) = std::str::from_utf8(bytes) {
         assert!(crate::registry::challenges(header).len() <= 8, "challenges are bounded");
         let _ = crate::registry::begins_at(header, 5, 10);
-        let _ = crate::registry::bytes_of(header);
-        let _ = crate::registry::parses(header);
+        let _ = crate::registry::parse_upload_range(header);
+        let _ = crate::registry::is_valid_reference(header);
     }
-    assert!(crate::registry::words(bytes).len() <= 4 * 200 + 3, "repeated words are bounded");
+    assert!(
+        crate::registry::error_message(bytes).len() <= 4 * 200 + 3,
+        "the quoted message is bounded"
+    );
 }
 
-/// Reads bytes as frames of a guest that tells what changed.
+/// Parses the input as the frames in which a guest reports changed files.
 pub fn layer_stream(bytes: &[u8]) {
     let mut buffer = BytesMut::from(bytes);
     let mut entries = Vec::new();
@@ -55,8 +58,7 @@ pub fn layer_stream(bytes: &[u8]) {
     save::entry::fuzz(&entries);
 }
 
-/// Reads bytes as a layer's archive and writes what it means to nowhere; what was written is then
-/// read again and must mean the same.
+/// Normalises the input as a layer archive, and checks that parsing the output gives the same tree.
 pub fn layer_archive(bytes: &[u8]) {
     let archive = |bytes: Vec<u8>| Archive {
         name: "layer".into(),
@@ -65,18 +67,17 @@ pub fn layer_archive(bytes: &[u8]) {
     };
     let archives = [archive(bytes.to_vec())];
     let empty = Listing::default();
-    let Ok(outcome) = normal::scan(&archives, &empty, &mut BUDGET.clone()) else { return };
-    let Ok(written) = normal::write(&archives, &outcome, Vec::new()) else { return };
+    let Ok(outcome) = normalize::scan(&archives, &empty, &mut BUDGET.clone()) else { return };
+    let Ok(written) = normalize::write(&archives, &outcome, Vec::new()) else { return };
     let again = [archive(written)];
-    let again = normal::scan(&again, &empty, &mut Budget::default());
-    let again = again.expect("what we write can be read");
-    assert_eq!(again.folders.len(), outcome.folders.len(), "folders");
+    let again = normalize::scan(&again, &empty, &mut Budget::default());
+    let again = again.expect("our own output is valid");
+    assert_eq!(again.dirs.len(), outcome.dirs.len(), "folders");
     assert_eq!(again.inodes.len(), outcome.inodes.len(), "files");
     assert_eq!(again.merged.children(b""), outcome.merged.children(b""), "names");
 }
 
-/// Lets a server of a small image answer bytes as a FUSE request; the answer's own length must be
-/// right.
+/// Passes the input as a FUSE request to a server of a small image, and checks the reply's length.
 pub fn fuse_request(bytes: &[u8]) {
     let Ok(root) = rustix::fs::open(
         c"/proc/self",
@@ -86,14 +87,14 @@ pub fn fuse_request(bytes: &[u8]) {
         return;
     };
     let server = small_server(root);
-    if let Some(answer) = server.handle(bytes) {
-        let len = u32::from_le_bytes([answer[0], answer[1], answer[2], answer[3]]);
-        assert_eq!(len as usize, answer.len(), "an answer says its length");
-        assert!(answer.len() <= crate::local::READ_MAX + 16, "an answer is bounded");
+    if let Some(reply) = server.handle(bytes) {
+        let len = u32::from_le_bytes([reply[0], reply[1], reply[2], reply[3]]);
+        assert_eq!(len as usize, reply.len(), "the reply's length field is correct");
+        assert!(reply.len() <= crate::local::READ_MAX + 16, "the reply's size is bounded");
     }
 }
 
-/// Reads bytes as a manifest of a local image, and if it is one, asks about each entry.
+/// Parses the input as a local image's manifest and, if it is valid, looks up its entries.
 pub fn local_manifest(bytes: &[u8]) {
     let Ok(manifest) = Manifest::parse(bytes) else { return };
     for index in 0..manifest.count().min(1000) {
@@ -126,6 +127,6 @@ fn small_server(root: OwnedFd) -> Server {
     push(Kind::Symlink, 0, 0, 1, b"c", b"a/d", 0);
     push(Kind::File, 1, 4, 1, b"d", b"", u64::MAX);
     let bytes = writer.finish().expect("a small image fits");
-    let manifest = Manifest::parse(bytes).expect("what we write can be read");
+    let manifest = Manifest::parse(bytes).expect("our own output is valid");
     Server::new(Arc::new(manifest), root)
 }

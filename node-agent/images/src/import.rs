@@ -1,6 +1,5 @@
-//! Takes an image in, from an OCI image layout (a tar stream or a folder) or an archive of `docker
-//! save`: blobs are checked as they are copied, and the image is recorded only when its layer disks
-//! are made.
+//! Imports an OCI image layout (a tar stream or a directory) or a `docker save` archive. Blobs are
+//! verified as they are copied, and the image is recorded only after its layer disks are built.
 
 pub(crate) mod docker;
 
@@ -13,29 +12,29 @@ use self::docker::Docker;
 use crate::Digest;
 use crate::document::{self, Blob};
 use crate::error::ImageError;
-use crate::layer::compression::{self, BoundMet};
-use crate::layer::normal::shown;
+use crate::layer::compression::{self, LimitExceeded};
+use crate::layer::normalize::describe_entry;
 use crate::limits;
-use crate::prepare::make_layers;
+use crate::prepare::build_disks;
 use crate::store::{OnProgress, Progress, Scratch, Store, StoredImage, copy_blob, read_document};
 use crate::tar::{Reader, TarError, Type};
 
-/// Indexes within indexes that are followed.
-const NESTED_MAX: usize = 4;
+/// Maximum depth of nested indexes.
+const INDEX_DEPTH_MAX: usize = 4;
 
-/// An image that is now in the store, its layer disks made.
+/// An image that has been added to the store, with its layer disks built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Imported {
-    /// Digest of its manifest: the image's name for [`crate::prepare()`].
+    /// Digest of the manifest, which identifies the image in [`crate::prepare()`].
     pub digest: Digest,
-    /// Compressed bytes of its layers.
+    /// Compressed size of the layers.
     pub bytes: u64,
-    /// How many layers it has.
+    /// Number of layers.
     pub layers: u32,
 }
 
-/// Imports an OCI image layout or an archive of `docker save` from a tar archive (plain, gzip or
-/// zstd), read as it comes. One that is both is read as the layout.
+/// Imports an OCI image layout or a `docker save` archive from a tar stream (plain, gzip or zstd).
+/// An archive in both formats is read as an OCI layout.
 pub fn import(
     store: &Store,
     archive: impl Read,
@@ -47,26 +46,26 @@ pub fn import(
     staged.finish(progress)
 }
 
-/// Imports an OCI image layout from a folder.
+/// Imports an OCI image layout from a directory.
 pub fn import_layout(
     store: &Store,
-    folder: &Path,
+    dir: &Path,
     progress: OnProgress<'_>,
 ) -> Result<Imported, ImageError> {
     let mut staged = Staged::new(store)?;
     for name in ["oci-layout", "index.json"] {
-        let path = folder.join(name);
+        let path = dir.join(name);
         match File::open(&path) {
             Ok(file) => staged.document(name, file)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(ImageError::io("open", path, error)),
         }
     }
-    staged.folder = Some(folder.join("blobs/sha256"));
+    staged.dir = Some(dir.join("blobs/sha256"));
     staged.finish(progress)
 }
 
-/// Blobs on their way into the store.
+/// Blobs staged in a scratch directory until the image is complete.
 struct Staged<'s> {
     store: &'s Store,
     scratch: Scratch,
@@ -74,8 +73,8 @@ struct Staged<'s> {
     index: Option<Vec<u8>>,
     layout: Option<Vec<u8>>,
     docker: Docker,
-    /// Where blobs are fetched from on demand.
-    folder: Option<PathBuf>,
+    /// Directory from which blobs are copied on demand.
+    dir: Option<PathBuf>,
 }
 
 impl<'s> Staged<'s> {
@@ -87,7 +86,7 @@ impl<'s> Staged<'s> {
             index: None,
             layout: None,
             docker: Docker::default(),
-            folder: None,
+            dir: None,
         })
     }
 
@@ -100,7 +99,7 @@ impl<'s> Staged<'s> {
         let mut read = 0u64;
         let mut entries = 0u64;
         while let Some(header) = reader.next().map_err(damaged)? {
-            let entry = shown(entries, &header.path);
+            let entry = describe_entry(entries, &header.path);
             entries += 1;
             if entries > limits::BLOBS_MAX as u64 {
                 return Err(ImageError::Limit {
@@ -125,7 +124,7 @@ impl<'s> Staged<'s> {
                     match name.and_then(|name| std::str::from_utf8(name).ok()) {
                         Some(name) => {
                             let Ok(digest) = Digest::from_hex(name) else {
-                                let why = "a blob that is not named by its SHA-256".into();
+                                let why = "blob's file name is not a SHA-256 digest".into();
                                 let archive = ARCHIVE.into();
                                 return Err(ImageError::BadEntry { archive, entry, why });
                             };
@@ -136,7 +135,7 @@ impl<'s> Staged<'s> {
                             let size = header.size;
                             self.part(path, (number, size), &mut reader, &mut copied)?;
                         }
-                        // Anything else is not ours to read: docker adds files of its own.
+                        // Ignore other files: Docker adds some of its own.
                         None => {}
                     }
                 }
@@ -145,7 +144,7 @@ impl<'s> Staged<'s> {
                 }
                 (Type::Directory, _) => {}
                 _ => {
-                    let why = "an image layout has only files and folders".into();
+                    let why = "an image layout may contain only files and directories".into();
                     return Err(ImageError::BadEntry { archive: ARCHIVE.into(), entry, why });
                 }
             }
@@ -168,7 +167,7 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
-    /// Copies one blob to the scratch folder, unless the store has it, and checks its digest.
+    /// Copies a blob to the scratch directory and verifies its digest, unless the store has it.
     fn blob(
         &mut self,
         digest: Digest,
@@ -193,7 +192,8 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
-    /// Copies a file that may be a part of docker's image: nobody has said its digest yet.
+    /// Copies a file that may be a config or layer of a Docker archive. Its digest is not known in
+    /// advance.
     fn part(
         &mut self,
         path: &[u8],
@@ -218,7 +218,7 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
-    /// Writes the manifest that docker's archive amounts to.
+    /// Stages the OCI manifest that is equivalent to the Docker archive's.
     fn docker_manifest(&mut self) -> Result<Digest, ImageError> {
         let find = |digest: &Digest| {
             let size = fs::metadata(self.path_of(digest)).ok()?.len();
@@ -230,7 +230,8 @@ impl<'s> Staged<'s> {
         Ok(digest)
     }
 
-    /// Where a blob is: in the store, or still in the scratch folder. Another tenant's is in neither.
+    /// Returns a blob's path in the store or in the scratch directory. Another tenant's blob is in
+    /// neither.
     fn path_of(&self, digest: &Digest) -> PathBuf {
         if self.blobs.contains_key(digest) || !self.store.has_blob(digest) {
             return self.scratch.path(&digest.hex());
@@ -242,13 +243,13 @@ impl<'s> Staged<'s> {
         read_document(&self.path_of(digest), digest, what)
     }
 
-    /// Makes sure that a blob is here.
-    fn want(&mut self, digest: Digest, what: &'static str) -> Result<(), ImageError> {
+    /// Ensures that a blob is staged or stored.
+    fn require(&mut self, digest: Digest, what: &'static str) -> Result<(), ImageError> {
         if self.path_of(&digest).exists() {
             return Ok(());
         }
-        if let Some(folder) = self.folder.clone() {
-            let path = folder.join(digest.hex());
+        if let Some(dir) = self.dir.clone() {
+            let path = dir.join(digest.hex());
             let mut file = match File::open(&path) {
                 Ok(file) => file,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -265,8 +266,8 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
-    /// Gives a blob its name in the store; only of an image that is whole and good.
-    fn keep(&mut self, digest: Digest) -> Result<(), ImageError> {
+    /// Moves a staged blob into the store. Called only once the whole image is verified.
+    fn publish(&mut self, digest: Digest) -> Result<(), ImageError> {
         if self.blobs.remove(&digest).is_some() {
             let from = self.scratch.path(&digest.hex());
             self.store.publish_blob(&from, &digest)?;
@@ -274,8 +275,8 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
-    fn want_sized(&mut self, blob: Blob, what: &'static str) -> Result<(), ImageError> {
-        self.want(blob.digest, what)?;
+    fn require_sized(&mut self, blob: Blob, what: &'static str) -> Result<(), ImageError> {
+        self.require(blob.digest, what)?;
         let path = self.path_of(&blob.digest);
         let size = fs::metadata(&path).map_err(|e| ImageError::io("read", path, e))?.len();
         if size != blob.size {
@@ -285,34 +286,34 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
-    /// Chooses the image, takes in its blobs, makes its layers and records it.
+    /// Selects the image, stages its blobs, builds its layer disks and records it.
     fn finish(mut self, progress: OnProgress<'_>) -> Result<Imported, ImageError> {
         let digest = self.choose()?;
         let manifest = document::manifest(&self.read(&digest, "manifest")?)?;
-        self.want_sized(manifest.config, "config")?;
+        self.require_sized(manifest.config, "config")?;
         let config = document::config(&self.read(&manifest.config.digest, "config")?)?;
         for layer in &manifest.layers {
-            self.want_sized(*layer, "layer")?;
+            self.require_sized(*layer, "layer")?;
         }
         let mut path_of = |blob: &Digest| self.path_of(blob);
-        make_layers(self.store, &manifest, &config, &mut path_of, progress)?;
+        build_disks(self.store, &manifest, &config, &mut path_of, progress)?;
         for blob in [&manifest.config].into_iter().chain(&manifest.layers) {
-            self.keep(blob.digest)?;
+            self.publish(blob.digest)?;
         }
-        self.keep(digest)?;
+        self.publish(digest)?;
         let bytes = manifest.layers.iter().map(|layer| layer.size).sum();
         let layers = u32::try_from(manifest.layers.len()).unwrap_or(u32::MAX);
         self.store.record(&StoredImage { digest, bytes, layers })?;
         Ok(Imported { digest, bytes, layers })
     }
 
-    /// Follows the index to the one image for this machine.
+    /// Follows the index to the single image for this platform.
     fn choose(&mut self) -> Result<Digest, ImageError> {
         let Some(index) = self.index.take() else {
-            if self.docker.is_there() {
+            if self.docker.has_manifest() {
                 return self.docker_manifest();
             }
-            let why = "there is neither index.json nor docker's manifest.json";
+            let why = "found neither index.json nor manifest.json";
             return Err(ImageError::NotALayout(why.into()));
         };
         self.check_layout()?;
@@ -323,10 +324,10 @@ impl<'s> Staged<'s> {
             manifests.extend(index.manifests);
             others.extend(index.others);
             for digest in index.indexes {
-                if depth >= NESTED_MAX || indexes.len() >= limits::BLOBS_MAX {
-                    return Err(ImageError::document("index", "indexes within indexes"));
+                if depth >= INDEX_DEPTH_MAX || indexes.len() >= limits::BLOBS_MAX {
+                    return Err(ImageError::document("index", "indexes are nested too deeply"));
                 }
-                self.want(digest, "index")?;
+                self.require(digest, "index")?;
                 let bytes = self.read(&digest, "index")?;
                 indexes.push((document::index(&bytes)?, depth + 1));
             }
@@ -335,17 +336,17 @@ impl<'s> Staged<'s> {
         manifests.dedup();
         match &manifests[..] {
             [digest] => {
-                self.want(*digest, "manifest")?;
+                self.require(*digest, "manifest")?;
                 Ok(*digest)
             }
-            [] if others.is_empty() => Err(ImageError::document("index", "it names no image")),
+            [] if others.is_empty() => Err(ImageError::document("index", "it lists no image")),
             [] => {
                 others.dedup();
                 Err(ImageError::OtherPlatform { found: others.join(", ") })
             }
             several => Err(ImageError::document(
                 "index",
-                format!("it names {} images: export one alone", several.len()),
+                format!("it lists {} images: export a single image", several.len()),
             )),
         }
     }
@@ -357,7 +358,7 @@ impl<'s> Staged<'s> {
             version: String,
         }
         let Some(bytes) = &self.layout else {
-            return Err(ImageError::NotALayout("there is no file oci-layout".into()));
+            return Err(ImageError::NotALayout("the file oci-layout is missing".into()));
         };
         let layout: Layout =
             serde_json::from_slice(bytes).map_err(|e| ImageError::document("oci-layout", e))?;
@@ -379,11 +380,11 @@ fn damaged(error: TarError) -> ImageError {
 
 fn input_error(error: io::Error) -> ImageError {
     let archive = ARCHIVE.into();
-    if let Some(bound) = error.get_ref().and_then(|e| e.downcast_ref::<BoundMet>()) {
+    if let Some(bound) = error.get_ref().and_then(|e| e.downcast_ref::<LimitExceeded>()) {
         return ImageError::BadArchive { archive, why: bound.0.clone() };
     }
     match error.kind() {
-        // The decompressors and the tar reader say so of what a stranger wrote.
+        // The decompressors and the tar reader use these kinds for malformed input.
         io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::Other => {
             ImageError::BadArchive { archive, why: error.to_string() }
         }

@@ -1,15 +1,17 @@
-//! Images as a node keeps them: OCI images made into read-only layer disks, and the laptop's own
+//! Image storage for a node: OCI images converted to read-only layer disks, and the client's host
 //! system served as an image.
 //!
-//! In reading order: [`Store`] is the content-addressed folder that everything is kept in,
-//! [`import()`] takes an OCI image layout in, [`registry`] pulls and pushes images, [`prepare()`]
-//! makes their layers into squashfs disks, [`export()`] writes an image out as an archive,
-//! [`collect()`] removes what no image needs, and [`local`] builds and serves the image of the
-//! machine itself. All but [`registry`] is synchronous: async callers run it
-//! on blocking threads. What strangers wrote (archives, documents, a registry's answers, a guest's
-//! requests) is bounded and checked here, and nothing of it is ever unpacked onto the host.
+//! In reading order: [`Store`] is the content-addressed store, [`import()`] imports an OCI image
+//! layout, [`registry`] pulls and pushes images, [`prepare()`] converts their layers to squashfs
+//! disks, [`export()`] writes an image as an archive, [`collect()`] removes unreferenced files, and
+//! [`local`] builds and serves the image of the host system. Everything except [`registry`] is
+//! synchronous: async callers run it on blocking threads. Untrusted input (archives, documents,
+//! registry responses, guest requests) is bounded and validated, and is never unpacked onto the
+//! host.
 
 mod collect;
+#[doc(hidden)]
+mod compat;
 pub mod digest;
 mod document;
 pub mod error;

@@ -1,32 +1,32 @@
-//! Bounds on what a stranger's image may be; each is far above what real images have.
+//! Limits on untrusted images. Each is far above the needs of real images.
 
-/// Bytes of a manifest, an index or a config.
+/// Maximum size of a manifest, index or config, in bytes.
 pub const DOCUMENT_MAX: u64 = 4 << 20;
-/// Layers of one image.
+/// Maximum number of layers in an image.
 pub const LAYERS_MAX: usize = 128;
-/// Layer disks of one image: a microVM has few disk slots. Later layers are squashed into the
-/// last.
+/// Maximum number of layer disks of an image, because a microVM has few disk slots. Further layers
+/// are squashed into the last disk.
 pub const LAYER_DISKS_MAX: usize = 16;
-/// Blobs in one archive: several platforms and their attestations.
+/// Maximum number of blobs in an archive. Allows for several platforms and their attestations.
 pub const BLOBS_MAX: usize = 4096;
-/// Bytes of one archive, and of one image's layers unpacked.
+/// Maximum size of an archive, and of an image's uncompressed layers, in bytes.
 pub const IMAGE_BYTES_MAX: u64 = 64 << 30;
-/// Entries of one image's layers together.
+/// Maximum number of entries in all layers of an image.
 pub const ENTRIES_MAX: u64 = 2_000_000;
-/// Unpacked bytes of a compressed layer that are accepted whatever the ratio.
+/// Uncompressed size up to which a layer is accepted at any compression ratio.
 pub const RATIO_FLOOR: u64 = 256 << 20;
-/// Beyond the floor, how many times larger than its compressed form a layer may be. System images
-/// are at 2 to 5; an honest layer of zeros has no reason to be sent.
+/// Maximum compression ratio of a layer larger than [`RATIO_FLOOR`]. System images have ratios of 2
+/// to 5, and there is no legitimate reason to send a layer of zeros.
 pub const RATIO_MAX: u64 = 200;
-/// Bytes of one PAX or GNU extension header.
+/// Maximum size of a PAX or GNU extension header, in bytes.
 pub const EXTENSION_MAX: u64 = 1 << 20;
-/// Bytes of a path inside a layer, as Linux bounds it.
+/// Maximum length of a path in a layer, as on Linux.
 pub const PATH_MAX: usize = 4095;
-/// Bytes of one component, as Linux bounds it.
+/// Maximum length of a path component, as on Linux.
 pub const NAME_MAX: usize = 255;
-/// Extended attributes of one entry, and bytes of one.
+/// Maximum number of extended attributes of an entry.
 pub const XATTRS_MAX: usize = 64;
-/// Bytes of one extended attribute's value, as Linux bounds it.
+/// Maximum size of an extended attribute's value, as on Linux.
 pub const XATTR_VALUE_MAX: usize = 64 << 10;
-/// Free space that an import leaves to others.
+/// Free disk space that an import must leave, in MiB.
 pub const SPACE_LEFT_MIB: u64 = 64;

@@ -1,10 +1,10 @@
-//! The laptop's own system as an image (`--image local`).
+//! The client's host system as an image (`--image local`).
 //!
-//! [`build`] walks the allowed folders ([`rules`]) and keeps a [`Manifest`] of metadata; a
-//! [`Server`] answers the guest's FUSE requests from it. On the same machine it reads content
-//! straight from there, and neither copies nor hashes it: a file's identity (device, inode, size,
-//! times) is checked around each read instead. A node elsewhere is lent files in blocks, read in
-//! the same way, and has them [`Kept`] for the next sandbox.
+//! [`build`] walks the allowed directories ([`rules`]) and stores their metadata in a [`Manifest`],
+//! from which a [`Server`] answers the guest's FUSE requests. On the same machine, the server reads
+//! file content in place, without copying or hashing it. Instead, it checks a file's identity
+//! (device, inode, size, times) around each read. A remote node fetches files in blocks, which the
+//! client reads in the same way, and stores them in a [`BlockCache`] for later sandboxes.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -16,78 +16,82 @@ use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags};
 
-mod ahead;
+mod cache;
 mod files;
 mod fuse;
-mod kept;
-mod lent;
 pub mod manifest;
+mod prefetch;
+mod remote;
 pub mod rules;
 mod server;
 mod walk;
 
-pub use ahead::Ahead;
-pub use kept::{Kept, ProjectKept};
-pub use lent::{BLOCK, unpack};
+pub use cache::{BlockCache, ProjectCache};
 pub use manifest::Manifest;
-pub use server::{Part, READ_MAX, Server};
+pub use prefetch::Prefetcher;
+pub use remote::{BLOCK, unpack};
+pub use server::{READ_MAX, ReadRange, Server};
 pub use walk::{Summary, WalkError};
 
 use crate::Digest;
+#[doc(hidden)]
+pub use crate::compat::local::*;
 
-/// Manifests kept in the cache besides those that somebody linked elsewhere.
-const KEPT: usize = 4;
+/// Number of manifests retained in the cache. Hard links to older ones remain valid.
+const MANIFESTS_RETAINED: usize = 4;
 
-/// A local image that was built.
+/// A newly built local image.
 #[derive(Debug)]
 pub struct Built {
     /// The image's id: the digest of its manifest.
     pub id: Digest,
-    /// The manifest's file. The cache forgets old ones: who needs it for longer hard-links it.
+    /// The manifest's file. The cache evicts old manifests, so hard-link it to retain it.
     pub path: PathBuf,
-    /// The manifest itself.
+    /// The parsed manifest.
     pub manifest: Arc<Manifest>,
-    /// What is in it and what was left out.
+    /// Counts of included and excluded entries.
     pub summary: Summary,
-    /// Some of what the deny list kept out, for a user who misses a file.
+    /// A sample of the paths that the deny list excluded, to explain a missing file to the user.
     pub denied: Vec<PathBuf>,
 }
 
 /// A local image could not be built or opened.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
-    /// The home given cannot be part of an image.
-    #[error("the home `{0}` is not an absolute path of a folder below `/`")]
+    /// The home directory's path is invalid.
+    #[error("the home `{0}` is not an absolute path below `/`")]
     Home(String),
     /// The walk failed.
     #[error(transparent)]
     Walk(#[from] WalkError),
-    /// The kept manifest is damaged.
+    /// The stored manifest is corrupt.
     #[error("the local image at `{path}` cannot be used; run again with --new")]
     Damaged {
         /// The manifest's file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: manifest::BadManifest,
     },
-    /// The machine's own error.
+    /// A file system operation failed.
     #[error("could not {what} `{path}`")]
     Io {
-        /// What was attempted.
+        /// The operation.
         what: &'static str,
-        /// On what.
+        /// The path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// Builds the image of the machine under `root` (`/`, but in tests) for the user whose home is
-/// `home`, and keeps its manifest under `<cache>/images/local`. The same machine unchanged gives
-/// the same id and file. Takes about a second for 300,000 entries; where it takes longer, `progress`
-/// is told every few seconds how many entries were seen.
+/// Builds the image of the system under `root` (`/` except in tests) for the user whose home
+/// directory is `home`, and stores its manifest under `<cache>/images/local`.
+///
+/// An unchanged system gives the same id and file. A build takes about a second per 300,000
+/// entries. During a longer one, `progress` is called every few seconds with the number of entries
+/// seen.
 pub fn build(
     cache: &Path,
     root: &Path,
@@ -99,26 +103,26 @@ pub fn build(
     let walk::Walked { manifest: bytes, summary, denied } =
         walk::walk(root.as_fd(), &home, progress)?;
     let denied = denied.into_iter().map(|path| Path::new("/").join(OsStr::from_bytes(&path)));
-    let folder = cache.join("images/local");
-    let keep = |what, source| LocalError::Io { what, path: folder.clone(), source };
-    std::fs::create_dir_all(&folder).map_err(|e| keep("make", e))?;
+    let dir = cache.join("images/local");
+    let keep = |what, source| LocalError::Io { what, path: dir.clone(), source };
+    std::fs::create_dir_all(&dir).map_err(|e| keep("create", e))?;
     let manifest = Manifest::parse(bytes)
-        .map_err(|source| LocalError::Damaged { path: folder.clone(), source })?;
+        .map_err(|source| LocalError::Damaged { path: dir.clone(), source })?;
     let id = manifest.digest();
-    let path = folder.join(format!("{}.manifest", id.hex()));
+    let path = dir.join(format!("{}.manifest", id.hex()));
     if std::fs::metadata(&path).is_ok_and(|found| found.len() == manifest.bytes().len() as u64) {
-        // Used now: the newest are kept.
+        // Update the mtime, because eviction retains the newest manifests.
         let touched = File::options().append(true).open(&path);
         let _ = touched.and_then(|file| file.set_modified(std::time::SystemTime::now()));
     } else {
-        write_whole(&folder, &path, manifest.bytes())
+        write_atomically(&dir, &path, manifest.bytes())
             .map_err(|e| keep("write a manifest in", e))?;
-        forget_old(&folder);
+        evict_old(&dir);
     }
     Ok(Built { id, path, manifest: Arc::new(manifest), summary, denied: denied.collect() })
 }
 
-/// Opens a manifest that [`build`] wrote, for a server of a sandbox that lives on.
+/// Opens a manifest that [`build`] wrote, to resume serving an existing sandbox.
 pub fn open(path: &Path) -> Result<Arc<Manifest>, LocalError> {
     let read = |source| LocalError::Io { what: "read", path: path.to_owned(), source };
     let bytes = std::fs::read(path).map_err(read)?;
@@ -126,7 +130,7 @@ pub fn open(path: &Path) -> Result<Arc<Manifest>, LocalError> {
     Ok(Arc::new(Manifest::parse(bytes).map_err(damaged)?))
 }
 
-/// Makes a server of an image of the machine under `root`.
+/// Creates a server for an image of the system under `root`.
 pub fn serve(manifest: Arc<Manifest>, root: &Path) -> Result<Server, LocalError> {
     Ok(Server::new(manifest, open_root(root)?))
 }
@@ -140,7 +144,7 @@ fn open_root(root: &Path) -> Result<OwnedFd, LocalError> {
     })
 }
 
-/// Returns the home relative to the root, if it can be one.
+/// Validates the home directory's path and returns it relative to the root.
 fn checked_home(home: &Path) -> Result<Vec<u8>, LocalError> {
     let bad = || LocalError::Home(home.display().to_string());
     let path = home.as_os_str().as_bytes().strip_prefix(b"/").ok_or_else(bad)?;
@@ -154,24 +158,24 @@ fn checked_home(home: &Path) -> Result<Vec<u8>, LocalError> {
     Ok(path.to_vec())
 }
 
-fn write_whole(folder: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(folder)?;
+fn write_atomically(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(dir)?;
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(path)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
-/// Removes all but the newest manifests; a failure leaves more than needed, which does no harm.
-fn forget_old(folder: &Path) {
-    let Ok(entries) = std::fs::read_dir(folder) else { return };
+/// Removes all but the newest manifests. Errors are ignored, because extra manifests are harmless.
+fn evict_old(dir: &Path) {
+    let Ok(entries) = std::fs::read_dir(dir) else { return };
     let mut found: Vec<_> = entries
         .flatten()
         .filter(|entry| entry.file_name().as_bytes().ends_with(b".manifest"))
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
     found.sort();
-    for (_, path) in found.iter().rev().skip(KEPT) {
+    for (_, path) in found.iter().rev().skip(MANIFESTS_RETAINED) {
         let _ = std::fs::remove_file(path);
     }
 }

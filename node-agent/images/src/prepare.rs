@@ -1,7 +1,7 @@
-//! From an image in the store to the disks that a microVM mounts.
+//! Builds the layer disks that a microVM mounts for a stored image.
 //!
-//! A disk's name is the digest of the layers up to it and of how disks are made, so images share
-//! the disks of their common lower layers, and a disk is made once however many ask for it.
+//! A disk's key is a digest of its layer chain and of the disk format. Images therefore share the
+//! disks of common lower layers, and each disk is built once, even under concurrent requests.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use crate::Digest;
 use crate::document::{self, Blob, Config, ImageConfig, Manifest};
 use crate::error::ImageError;
-use crate::layer::imager;
 use crate::layer::listing::Listing;
-use crate::layer::normal::{self, Archive, Budget};
+use crate::layer::normalize::{self, Archive, Budget};
+use crate::layer::squashfs;
 use crate::limits;
 use crate::store::{OnProgress, Progress, Store, read_document};
 use tokio::sync::OwnedSemaphorePermit;
@@ -25,11 +25,11 @@ pub struct Prepared {
     /// Squashfs files, the lowest layer first; at least one, at most
     /// [`limits::LAYER_DISKS_MAX`].
     pub layers: Vec<PathBuf>,
-    /// How its programs are started.
+    /// The image's settings for starting processes.
     pub config: ImageConfig,
 }
 
-/// Returns an imported image's disks, making those that are not there.
+/// Returns an imported image's disks, building any that are missing.
 pub fn prepare(
     store: &Store,
     digest: &Digest,
@@ -41,43 +41,43 @@ pub fn prepare(
     let manifest = document::manifest(&read_document(&store.blob(digest), digest, "manifest")?)?;
     let of_config = manifest.config.digest;
     let config = document::config(&read_document(&store.blob(&of_config), &of_config, "config")?)?;
-    let mut here = |blob: &Digest| store.blob(blob);
-    let layers = make_layers(store, &manifest, &config, &mut here, progress)?;
+    let mut stored = |blob: &Digest| store.blob(blob);
+    let layers = build_disks(store, &manifest, &config, &mut stored, progress)?;
     Ok(Prepared { digest: *digest, layers, config: config.config })
 }
 
-/// One disk to be: the layers in it, and its name.
+/// A planned disk: its layers and its key.
 struct Disk {
     layers: Vec<(usize, Blob, Digest)>,
     key: Digest,
     count: usize,
 }
 
-/// The blobs that disks are made of.
+/// Source of the blobs from which disks are built.
 pub(crate) trait Blobs {
-    /// Where a blob's file is, or will be.
+    /// Returns the path that a blob has, or will have once it is downloaded.
     fn path(&self, digest: &Digest) -> PathBuf;
 
-    /// Returns when these blobs are here.
+    /// Blocks until the given blobs are available.
     fn wait(&mut self, _blobs: &[Blob]) -> Result<(), ImageError> {
         Ok(())
     }
 
-    /// Waits for the right to use the machine for one disk; held while it is made.
-    fn turn(&mut self) -> Option<OwnedSemaphorePermit> {
+    /// Blocks until a disk build is allowed to start. The permit is held during the build.
+    fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
         None
     }
 }
 
-/// Blobs that are all here.
+/// A source whose blobs are all available.
 impl<F: Fn(&Digest) -> PathBuf> Blobs for F {
     fn path(&self, digest: &Digest) -> PathBuf {
         self(digest)
     }
 }
 
-/// Makes the disks of an image.
-pub(crate) fn make_layers(
+/// Builds the disks of an image.
+pub(crate) fn build_disks(
     store: &Store,
     manifest: &Manifest,
     config: &Config,
@@ -92,23 +92,24 @@ pub(crate) fn make_layers(
         );
         return Err(ImageError::document("manifest", why));
     }
-    let disks = plan(manifest, config, &imager::version()?);
+    let disks = plan(manifest, config, &squashfs::version()?);
     let mut budget = Budget::default();
     let mut below: Option<&Disk> = None;
     let mut files = Vec::new();
     for disk in &disks {
         let needed: Vec<_> = disk.layers.iter().map(|(_, blob, _)| *blob).collect();
-        let is_empty = match state(store, disk) {
+        let is_empty = match disk_state(store, disk) {
             Some(is_empty) => is_empty,
             None => {
-                // Before the lock, which others wait for: blobs may take long to come.
+                // Wait before taking the lock: downloads can be slow, and other builds wait for the
+                // lock.
                 blobs.wait(&needed)?;
-                // Before the lock, too: whoever holds that must not wait for one who waits for it.
-                let _turn = blobs.turn();
+                // Acquire the permit before the lock too, to avoid a deadlock between the two.
+                let _permit = blobs.acquire_permit();
                 let _lock = store.lock(&disk.key, progress)?;
-                match state(store, disk) {
+                match disk_state(store, disk) {
                     Some(is_empty) => is_empty,
-                    None => make_disk(store, disk, below, blobs, &mut budget, progress)?,
+                    None => build_disk(store, disk, below, blobs, &mut budget, progress)?,
                 }
             }
         };
@@ -126,40 +127,42 @@ pub(crate) fn make_layers(
         below = Some(disk);
     }
     if files.is_empty() {
-        files.push(make_empty_root(store, progress)?);
+        files.push(build_empty_root(store, progress)?);
     }
     Ok(files)
 }
 
-/// The names of an image's disks, of those that may be empty too, as this node would make them.
+/// Returns the keys of all disks that this node would build for an image, including empty ones.
 pub(crate) fn disks_of(manifest: &Manifest, config: &Config) -> Result<Vec<Digest>, ImageError> {
-    let imager = imager::version()?;
+    let format_version = squashfs::version()?;
     let mut names: Vec<_> =
-        plan(manifest, config, &imager).into_iter().map(|disk| disk.key).collect();
-    names.push(empty_root(&imager));
+        plan(manifest, config, &format_version).into_iter().map(|disk| disk.key).collect();
+    names.push(empty_root(&format_version));
     Ok(names)
 }
 
-fn empty_root(imager: &str) -> Digest {
-    Digest::of(format!("{imager}\nempty root\n").as_bytes())
+fn empty_root(format_version: &str) -> Digest {
+    Digest::of(format!("{format_version}\nempty root\n").as_bytes())
 }
 
-/// Makes the one disk of an image without a single file: a root to mount.
-fn make_empty_root(store: &Store, progress: OnProgress<'_>) -> Result<PathBuf, ImageError> {
-    let key = empty_root(&imager::version()?);
+/// Builds the single disk of an image without files, so that there is a root to mount.
+fn build_empty_root(store: &Store, progress: OnProgress<'_>) -> Result<PathBuf, ImageError> {
+    let key = empty_root(&squashfs::version()?);
     let path = store.layer(&key, "squashfs");
     let _lock = store.lock(&key, progress)?;
     if !path.exists() {
         let scratch = store.scratch()?;
         let made = scratch.path("disk");
-        let empty = normal::scan(&[], &Listing::default(), &mut Budget::default())?;
-        imager::make(&made, &empty.root, |mut out| normal::write(&[], &empty, &mut out).map(drop))?;
+        let empty = normalize::scan(&[], &Listing::default(), &mut Budget::default())?;
+        squashfs::make(&made, &empty.root, |mut out| {
+            normalize::write(&[], &empty, &mut out).map(drop)
+        })?;
         store.publish_file(&made, &path)?;
     }
     Ok(path)
 }
 
-fn plan(manifest: &Manifest, config: &Config, imager: &str) -> Vec<Disk> {
+fn plan(manifest: &Manifest, config: &Config, format_version: &str) -> Vec<Disk> {
     let count = manifest.layers.len();
     let layers: Vec<_> = manifest
         .layers
@@ -168,10 +171,11 @@ fn plan(manifest: &Manifest, config: &Config, imager: &str) -> Vec<Disk> {
         .enumerate()
         .map(|(number, (blob, diff_id))| (number, *blob, *diff_id))
         .collect();
-    let alone = if count > limits::LAYER_DISKS_MAX { limits::LAYER_DISKS_MAX - 1 } else { count };
-    let mut groups: Vec<Vec<_>> = layers[..alone].iter().map(|layer| vec![*layer]).collect();
-    if alone < count {
-        groups.push(layers[alone..].to_vec());
+    let unsquashed =
+        if count > limits::LAYER_DISKS_MAX { limits::LAYER_DISKS_MAX - 1 } else { count };
+    let mut groups: Vec<Vec<_>> = layers[..unsquashed].iter().map(|layer| vec![*layer]).collect();
+    if unsquashed < count {
+        groups.push(layers[unsquashed..].to_vec());
     }
     let mut chain = String::new();
     groups
@@ -186,15 +190,16 @@ fn plan(manifest: &Manifest, config: &Config, imager: &str) -> Vec<Disk> {
                 };
             }
             let squashed = layers.len();
-            let name = format!("{imager}\n{chain}\n{squashed} layers\n");
+            let name = format!("{format_version}\n{chain}\n{squashed} layers\n");
             let key = Digest::of(name.as_bytes());
             Disk { layers, key, count }
         })
         .collect()
 }
 
-/// Says whether a disk is made, and then whether it is empty and has no file.
-fn state(store: &Store, disk: &Disk) -> Option<bool> {
+/// Returns `None` if a disk has not been built, and otherwise whether it is empty. An empty disk
+/// has no squashfs file.
+fn disk_state(store: &Store, disk: &Disk) -> Option<bool> {
     let mut flag = [0];
     File::open(store.layer(&disk.key, "listing")).ok()?.read_exact(&mut flag).ok()?;
     match &flag {
@@ -204,7 +209,7 @@ fn state(store: &Store, disk: &Disk) -> Option<bool> {
     }
 }
 
-fn make_disk(
+fn build_disk(
     store: &Store,
     disk: &Disk,
     below: Option<&Disk>,
@@ -225,22 +230,22 @@ fn make_disk(
         None => Listing::default(),
     };
     let archives: Vec<_> = disk.layers.iter().map(|layer| archive(blobs, *layer)).collect();
-    let outcome = normal::scan(&archives, &lower, budget)?;
+    let outcome = normalize::scan(&archives, &lower, budget)?;
     for (_, blob, diff_id) in &disk.layers {
         store.record_diff_id(&blob.digest, diff_id)?;
     }
     let is_empty = outcome.is_empty();
     if !is_empty {
-        // About what the layers took compressed; a full disk in spite of this is noticed too.
+        // Estimate from the compressed size. If the disk fills anyway, the write reports it.
         store.check_space(disk.layers.iter().map(|(_, blob, _)| blob.size * 5 / 4).sum())?;
         let scratch = store.scratch()?;
         let made = scratch.path("disk");
-        imager::make(&made, &outcome.root, |mut out| {
-            normal::write(&archives, &outcome, &mut out).map(drop)
+        squashfs::make(&made, &outcome.root, |mut out| {
+            normalize::write(&archives, &outcome, &mut out).map(drop)
         })?;
         store.publish_file(&made, &store.layer(&disk.key, "squashfs"))?;
     }
-    // Last: with its listing a disk counts as made.
+    // The listing is written last, because it marks the disk as built.
     store.publish(&store.layer(&disk.key, "listing"), |file| {
         file.write_all(if is_empty { b"e" } else { b"d" })?;
         outcome.merged.write(file)
@@ -256,7 +261,7 @@ fn read_listing(store: &Store, key: &Digest) -> Result<Listing, ImageError> {
         Listing::read(file)
     };
     read().map_err(|error| {
-        // Without it the disk counts as not made: the next preparation makes both again.
+        // Remove the listing, so that the next preparation rebuilds it and the disk.
         let _ = fs::remove_file(&path);
         ImageError::io("read", path.clone(), error)
     })

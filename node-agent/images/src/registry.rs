@@ -1,47 +1,52 @@
-//! Pulling an image from a registry and pushing one to it, by the OCI distribution specification and
-//! what docker's registries do besides.
+//! Registry client: pulls and pushes images, following the OCI distribution specification and
+//! Docker's extensions to it.
 //!
-//! In reading order: [`mod@reference`] is what was asked for, [`session`] talks to one registry
-//! (`transport` sends, `reach` says whereto, `challenge` and `token` log in), [`manifest`] chooses
-//! the image, [`blob`] fetches its parts, [`pull`] does all of it; [`upload`] sends a part, read by
-//! [`content`], and [`push`] sends all of them and then the manifest. A registry is a stranger: all
-//! that it says is bounded, checked against digests, and followed only where the registry itself
-//! may be reached. Credentials go to the registry and to the token service that it names, to
-//! nobody else, and are kept nowhere.
+//! In reading order: [`mod@reference`] parses image references, [`session`] talks to one registry
+//! (`transport` sends requests, `address_policy` restricts their destinations, `challenge` and
+//! `token` authenticate), [`manifest`] resolves the image, [`blob`] downloads its blobs and
+//! [`pull`] drives a pull. [`upload`] sends one blob, read by [`content`], and [`push`] sends all
+//! blobs and then the manifest.
+//!
+//! A registry is untrusted: its responses are bounded and verified against digests, and its
+//! redirects are subject to the address policy. Credentials are sent only to the registry and to
+//! the token service that it names, and are never stored.
 
+mod address_policy;
 mod blob;
-mod board;
 mod challenge;
 mod content;
 mod credentials;
 mod error;
 mod manifest;
-mod pace;
+mod progress;
 mod pull;
 mod push;
 mod push_error;
-mod reach;
 mod reference;
+mod retry;
 mod session;
 mod token;
 mod transport;
 mod upload;
 
+pub use address_policy::PrivateRegistries;
 pub use credentials::Credentials;
 pub use error::PullError;
-pub use pace::Pace;
 pub use pull::{PullRequest, Puller};
 pub use push::{PushRequest, Pushed, Pusher};
 pub use push_error::PushError;
-pub use reach::Private;
+pub use retry::RetryPolicy;
+
+#[doc(hidden)]
+pub use crate::compat::registry::*;
 
 pub(crate) use blob::begins_at;
 pub(crate) use challenge::challenges;
 pub(crate) use reference::names;
-pub(crate) use session::words;
-pub(crate) use upload::bytes_of;
+pub(crate) use session::error_message;
+pub(crate) use upload::parse_upload_range;
 
-/// Whether a text is a reference, for fuzzing.
-pub(crate) fn parses(text: &str) -> bool {
+/// Returns whether `text` is a valid image reference. Used by the fuzzer.
+pub(crate) fn is_valid_reference(text: &str) -> bool {
     reference::Reference::parse(text).is_ok()
 }

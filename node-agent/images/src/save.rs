@@ -1,10 +1,10 @@
-//! Makes an image of what a sandbox changed: one layer more on top of the image that it was of, or one
-//! layer of all that it has.
+//! Saves a sandbox's changes as an image: either one new layer on top of the base image, or a
+//! single squashed layer.
 //!
-//! The guest says file by file what changed, and is believed nothing: each entry is checked, and what
-//! it says is bounded. The same state gives the same bytes: the order is the guest's, which is checked
-//! too, the times are clamped, and nothing of this node, of now, or of a name goes in. Nothing of the
-//! image has a name in the store before all of it is there.
+//! The guest reports the changes file by file and is untrusted, so each entry is validated and
+//! bounded. The output is reproducible: entries are in the guest's order, which is validated,
+//! timestamps are clamped, and nothing depends on the node, the current time or the image's name.
+//! No part of the image is published to the store until all of it is complete.
 
 mod document;
 pub(crate) mod entry;
@@ -26,122 +26,124 @@ use entry::Order;
 use layer::Writer;
 use scan::Scan;
 
-/// What kind of image is wanted.
+/// Parameters of a save.
 #[derive(Debug, Clone)]
 pub struct SaveRequest {
-    /// Manifest digest of the image that the sandbox is of.
+    /// Manifest digest of the sandbox's base image.
     pub base: Digest,
-    /// What that image was called.
+    /// Name of the base image.
     pub base_name: String,
-    /// One layer of all that the sandbox has, instead of one more on top of the base's.
+    /// Whether to write the whole root file system as one layer, instead of adding a layer to the
+    /// base.
     pub squash: bool,
-    /// What becomes of files' times.
+    /// Handling of modification times.
     pub times: Times,
-    /// How the layer is packed.
+    /// Compression of the layer.
     pub compression: Compression,
-    /// What the image says otherwise than its base.
+    /// Changes to the base image's config.
     pub settings: Settings,
-    /// Files whose secrets may be in the image.
+    /// Paths that are allowed to contain secrets.
     pub allowed: Vec<Allowed>,
 }
 
-/// A file, or a directory with all beneath it, whose secrets may be in an image.
+/// A file or directory tree that is allowed to contain secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Allowed {
-    /// Relative to the root.
+    /// Path relative to the root.
     pub path: Vec<u8>,
-    /// Why; it is written into the image.
+    /// The justification, which is recorded in the image.
     pub reason: String,
 }
 
-/// What becomes of files' times.
+/// Handling of modification times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Times {
-    /// Later ones become the time at which the base was made.
+    /// Clamp them to the base image's creation time.
     Base,
-    /// Later ones become this, in seconds since 1970.
+    /// Clamp them to this time, in seconds since the Unix epoch.
     Clamp(i64),
-    /// They stay; so the same state at another time may be another image.
+    /// Preserve them. The same content written at another time then gives a different image.
     Keep,
 }
 
-/// How a layer is packed.
+/// Compression of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// Small and quick; docker reads it from version 23 on.
+    /// Smaller and faster. Requires Docker 23 or later.
     Zstd,
-    /// Read by everything.
+    /// Supported by all tools.
     Gzip,
 }
 
-/// Changes of an image's settings.
+/// Changes to an image's config.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Arguments, or the command where there is no entrypoint.
+    /// Arguments of the entrypoint, or the command if there is no entrypoint.
     pub cmd: Option<Vec<String>>,
-    /// What is always started; clears the arguments unless they are given too.
+    /// The entrypoint. Setting it clears `cmd` unless that is also given.
     pub entrypoint: Option<Vec<String>>,
-    /// Name and value.
+    /// Environment variables, as name and value.
     pub env: Vec<(String, String)>,
     /// Working directory.
     pub workdir: Option<String>,
     /// `user[:group]`.
     pub user: Option<String>,
-    /// Name and value.
+    /// Labels, as name and value.
     pub labels: Vec<(String, String)>,
-    /// For the history; empty for none.
+    /// Comment for the history entry. May be empty.
     pub message: String,
 }
 
-/// An image that was saved.
+/// Result of a save.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedImage {
-    /// It is in the store now.
+    /// The image in the store.
     pub image: StoredImage,
-    /// Files of the new layer.
+    /// Number of entries in the new layer.
     pub entries: u64,
-    /// Bytes of the new layer, packed and unpacked; 0 where nothing changed.
+    /// Compressed size of the new layer, or 0 if nothing changed.
     pub layer_bytes: u64,
-    /// See `layer_bytes`.
+    /// Uncompressed size of the new layer, or 0 if nothing changed.
     pub layer_unpacked_bytes: u64,
-    /// Secrets in it that the request let through.
+    /// Secrets in the image that the request allowed.
     pub allowed: Vec<Finding>,
 }
 
-/// Why there is no image.
+/// A save failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
-    /// One file cannot be in the image.
+    /// A file cannot be stored in the image.
     #[error("/{path}: {why}")]
     Entry {
-        /// Which.
+        /// The file's path.
         path: String,
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// The guest does not keep to the protocol.
-    #[error("the sandbox does not say what changed as it should: {0}")]
+    /// The guest violated the protocol.
+    #[error("invalid list of changes from the sandbox: {0}")]
     Guest(String),
-    /// More than an image may have.
-    #[error("the sandbox has {0}: no image may have as much")]
+    /// The image would exceed a limit.
+    #[error("the sandbox has {0}, which exceeds the limit for an image")]
     Limit(String),
-    /// It would give secrets away.
-    #[error("the image would give {} secrets away", found.len())]
+    /// The image would contain secrets.
+    #[error("the image would expose {} secrets", found.len())]
     Secrets {
-        /// Those, up to a bound.
+        /// The findings, up to a limit.
         found: Vec<Finding>,
-        /// There were more.
+        /// Whether further findings were omitted.
         more: bool,
     },
-    /// A layer of the base is not on this node any more.
+    /// The base image, or one of its layers, is missing on this node.
     #[error(
-        "the image {base} is not whole on this node any more: bring it in again with `tow image pull` or `tow image import`"
+        "the image {base} is incomplete on this node: restore it with `tow image pull` or \
+         `tow image import`"
     )]
     NoBase {
-        /// Which image.
+        /// The base image.
         base: Digest,
     },
-    /// The store, or a document of the base.
+    /// An error in the store or in a document of the base image.
     #[error(transparent)]
     Image(#[from] ImageError),
 }
@@ -153,7 +155,7 @@ impl SaveError {
     }
 }
 
-/// An image that is being saved. Takes what the guest says, in its order.
+/// A save in progress. It consumes the guest's entries in order.
 pub struct Save {
     store: Store,
     request: SaveRequest,
@@ -161,10 +163,10 @@ pub struct Save {
     created_s: i64,
     order: Order,
     layer: Option<Writer>,
-    /// The file at hand.
+    /// Path of the current file.
     path: Vec<u8>,
     scan: Scan,
-    /// Until the image is recorded, nothing of the store is collected.
+    /// Scratch directory. It also blocks garbage collection until the image is recorded.
     scratch: Scratch,
 }
 
@@ -175,7 +177,7 @@ impl fmt::Debug for Save {
 }
 
 impl Save {
-    /// Begins one; the base must be on this node, whole.
+    /// Starts a save. The base image must be complete on this node.
     pub fn begin(store: &Store, request: SaveRequest) -> Result<Self, SaveError> {
         let scratch = store.scratch()?;
         let base = &request.base;
@@ -194,7 +196,7 @@ impl Save {
         let base = Documents::parse(&manifest, &config)?;
         let created_s = match request.times {
             Times::Clamp(seconds) => seconds,
-            // A base that says no time was made in 1970: any other would be of now.
+            // Default to the epoch, because using the current time would be irreproducible.
             Times::Base | Times::Keep => base.created_s().unwrap_or(0),
         };
         let store = store.clone();
@@ -203,11 +205,11 @@ impl Save {
         Ok(Self { store, request, base, created_s, order, layer, path, scan, scratch })
     }
 
-    /// Takes one entry. The content of the one before must have come whole.
+    /// Adds an entry. The previous entry's content must be complete.
     pub fn entry(&mut self, entry: &LayerEntry) -> Result<(), SaveError> {
         let mut header = self.order.header(entry)?;
         if self.request.squash && entry.r#type() == FileType::Unspecified {
-            return Err(SaveError::Guest("something was removed from nothing".into()));
+            return Err(SaveError::Guest("whiteout in a squashed layer".into()));
         }
         header.mtime = match self.request.times {
             Times::Keep => header.mtime,
@@ -229,23 +231,23 @@ impl Save {
         }
     }
 
-    /// Takes more of the newest file's content.
+    /// Appends content to the current file.
     pub fn data(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
-        let none = || SaveError::Guest("content of no file".into());
+        let none = || SaveError::Guest("content before the first entry".into());
         self.layer.as_mut().ok_or_else(none)?.data(&self.path, bytes)?;
         self.scan.data(bytes);
         Ok(())
     }
 
-    /// Takes so many zeros of it.
+    /// Appends `zeros` zero bytes to the current file.
     pub fn hole(&mut self, zeros: u64) -> Result<(), SaveError> {
-        let none = || SaveError::Guest("content of no file".into());
+        let none = || SaveError::Guest("content before the first entry".into());
         self.layer.as_mut().ok_or_else(none)?.hole(&self.path, zeros)?;
         self.scan.zeros(zeros);
         Ok(())
     }
 
-    /// Ends the layer and puts the image into the store.
+    /// Finishes the layer and adds the image to the store.
     pub fn finish(mut self) -> Result<SavedImage, SaveError> {
         let layer = self.layer.take().map(Writer::finish).transpose()?;
         let settings = &self.request.settings;
@@ -254,8 +256,8 @@ impl Save {
         let set = documents.set(settings)?;
         let same_layers = match &layer {
             None => !self.request.squash,
-            // It was squashed before.
-            Some(layer) => self.request.squash && documents.is_of(&layer.digest),
+            // The base may already consist of exactly this squashed layer.
+            Some(layer) => self.request.squash && documents.has_only_layer(&layer.digest),
         };
         if same_layers && !set && settings.message.is_empty() {
             return self.unchanged();
@@ -268,7 +270,7 @@ impl Save {
         documents.add(layer.as_ref(), compression, &created, &settings.message)?;
         let (config, manifest) =
             documents.finish(&created, &self.request, &scan::record(&allowed, &self.request))?;
-        // What others would refuse is not made.
+        // Validate the documents as an import would.
         let checked = checked_manifest(&manifest)?;
         checked_config(&config)?;
         let (entries, mut unpacked, mut layer_bytes) = (self.order.entries(), 0, 0);
@@ -286,7 +288,7 @@ impl Save {
         Ok(SavedImage { image, entries, layer_bytes, layer_unpacked_bytes: unpacked, allowed })
     }
 
-    /// The base itself: nothing is to be added.
+    /// Returns the base image as the result of a save that changed nothing.
     fn unchanged(&self) -> Result<SavedImage, SaveError> {
         let digest = self.request.base;
         let image = self.store.list()?.into_iter().find(|image| image.digest == digest);

@@ -1,11 +1,11 @@
-//! Finds secrets in what is about to become an image: files that a sandbox changed, and the texts of
-//! the image's config and history.
+//! Secret scanner for saved images. It scans the files that a sandbox changed and the text of the
+//! image's config and history.
 //!
-//! In reading order: [`scan`] cuts a file that comes in pieces into windows and counts lines,
-//! [`engine`] finds the places worth a closer look, [`formats`] knows secrets that have a form of
-//! their own, [`assignment`] knows `password = ...`, [`names`] knows files by their path, and
-//! [`value`] tells a secret from a placeholder. Nothing here touches a file. The invariant: what is
-//! found is told by place and rule, and the secret itself never leaves this module.
+//! In reading order: [`scan`] splits a streamed file into windows and counts lines, [`engine`]
+//! finds candidate positions by keyword, [`formats`] matches secrets with a recognisable format,
+//! [`assignment`] matches `password = ...`, [`names`] classifies files by path, and [`value`]
+//! distinguishes secrets from placeholders. The scanner does no I/O. A finding has only a location
+//! and a rule: the secret itself never leaves this module.
 
 mod assignment;
 mod engine;
@@ -18,39 +18,38 @@ mod value;
 
 pub use scan::FileScan;
 
-/// Findings that are told of one file or text; a file that is full of secrets needs no longer list
-/// to be refused.
+/// Maximum number of findings per file or text. A longer list is not needed to reject the file.
 pub const FINDINGS_MAX: usize = 20;
 
-/// One kind of secret that is looked for.
+/// A rule that detects one kind of secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
     /// A stable name such as `aws-access-key`.
     pub id: &'static str,
-    /// What it finds, in one sentence.
+    /// One-sentence description of the secret.
     pub finds: &'static str,
 }
 
-/// One secret that was found: where, and by which rule. Never the secret itself.
+/// The location of a secret and the rule that matched. It never contains the secret itself.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// The path as the scan was given it, or the place of a text.
+    /// The path given to the scan, or the label of a text.
     pub path: Vec<u8>,
-    /// Counted from 1; 0 means the whole file, by its name.
+    /// Line number, starting at 1. It is 0 if the whole file matched by its path.
     pub line: u64,
     /// The [`Rule::id`] that found it.
     pub rule: &'static str,
 }
 
-/// Returns all rules: first those on a secret's form, then those on files, then the general one.
+/// Returns all rules: format rules, then path rules, then the generic assignment rule.
 pub fn rules() -> impl Iterator<Item = Rule> {
     let formats = formats::all().map(|format| format.rule);
     let names = names::ALL.iter().map(|named| named.rule);
     formats.chain(names).chain([assignment::RULE])
 }
 
-/// Looks for secrets in a text of an image's config or history. `place` says which, such as
-/// `config: env` or `history 3`, and comes back as the path of what is found.
+/// Scans a text from an image's config or history. `place` is a label such as `config: env` or
+/// `history 3`, and becomes the path of each finding.
 pub fn scan_text(place: &str, text: &str) -> Vec<Finding> {
     let mut scan = FileScan::of_text(place.as_bytes());
     scan.data(text.as_bytes());

@@ -1,10 +1,9 @@
-//! The folder that images are kept in, by content: `<cache>/images/{blobs/sha256,partial,layers,
-//! images,proofs,locks,tmp}`.
+//! The content-addressed image store:
+//! `<cache>/images/{blobs/sha256,partial,layers,images,proofs,locks,tmp}`.
 //!
-//! A file appears under its final name only when it is whole and on disk (written in `tmp`,
-//! synced, renamed), so whoever finds a file may use it, and work that was cut off leaves nothing
-//! but leftovers in `tmp`, which the next [`Store::open`] removes, and in `partial`, which the next
-//! pull goes on from.
+//! Files are published atomically (written in `tmp`, synced and renamed), so any file under its
+//! final name is complete. Interrupted work leaves files only in `tmp`, which the next
+//! [`Store::open`] cleans, and in `partial`, from which the next pull resumes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -19,36 +18,36 @@ use crate::digest::{Digest, Hashing};
 use crate::error::{ImageError, free_mib};
 use crate::limits;
 
-/// How long one import waits for another that makes the same layer.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(1800);
+/// Timeout for waiting on another import that builds the same layer.
+const LAYER_LOCK_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// How long making a folder in `tmp` waits for the removal of leftovers, and the other way round.
-const MAKING_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long half a download is kept for whoever goes on with it.
-const PARTIAL_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Timeout for the store-wide locks, which separate writers from cleanup and garbage collection.
+const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which an abandoned partial download can still be resumed.
+const PARTIAL_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// What an import or a preparation is doing, for whoever waits.
+/// Progress of an image operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// In words: "reading", "layer 2 of 5".
+    /// Description of the stage, such as "reading" or "layer 2 of 5".
     pub stage: String,
     /// Bytes or layers done.
     pub done: u64,
-    /// Of how many; 0 when nobody knows.
+    /// The total, or 0 if it is unknown.
     pub total: u64,
 }
 
-/// Called with each step; must be quick.
+/// Progress callback. It must return quickly.
 pub type OnProgress<'p> = &'p mut dyn FnMut(Progress);
 
-/// An image that is kept.
+/// An image in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredImage {
     /// Digest of its manifest.
     pub digest: Digest,
-    /// Compressed bytes of its layers.
+    /// Compressed size of its layers.
     pub bytes: u64,
-    /// How many layers it has.
+    /// Number of layers.
     pub layers: u32,
 }
 
@@ -58,7 +57,8 @@ struct Record {
     layers: u32,
 }
 
-/// The content-addressed folder. Cheap to open and to clone; any number of processes share one.
+/// The content-addressed store. It is cheap to open and clone, and can be shared by any number of
+/// processes.
 #[derive(Debug, Clone)]
 pub struct Store {
     root: PathBuf,
@@ -67,28 +67,28 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store under a cache folder, making it if needed, and removes what interrupted
-    /// imports left.
+    /// Opens or creates the store in a cache directory, and removes the leftovers of interrupted
+    /// imports.
     pub fn open(cache: &Path) -> Result<Store, ImageError> {
         let root = cache.join("images");
-        for folder in ["blobs/sha256", "partial", "layers", "images", "locks", "tmp"] {
-            let folder = root.join(folder);
+        for dir in ["blobs/sha256", "partial", "layers", "images", "locks", "tmp"] {
+            let dir = root.join(dir);
             fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
-                .create(&folder)
-                .map_err(|e| ImageError::io("make", folder, e))?;
+                .create(&dir)
+                .map_err(|e| ImageError::io("create", dir, e))?;
         }
         let store = Store { root, tenant: None };
         store.remove_leftovers();
-        store.remove_partials(PARTIAL_AGE_MAX);
+        store.remove_partials(PARTIAL_TTL);
         Ok(store)
     }
 
-    /// Returns the images that are kept, by digest.
+    /// Returns the stored images, sorted by digest.
     pub fn list(&self) -> Result<Vec<StoredImage>, ImageError> {
-        let folder = self.root.join("images");
-        let entries = fs::read_dir(&folder).map_err(|e| ImageError::io("read", &folder, e))?;
+        let dir = self.root.join("images");
+        let entries = fs::read_dir(&dir).map_err(|e| ImageError::io("read", &dir, e))?;
         let mut images: Vec<_> = entries
             .flatten()
             .filter_map(|entry| {
@@ -101,28 +101,29 @@ impl Store {
         Ok(images)
     }
 
+    /// Returns whether an image is in the store.
     pub fn has_image(&self, digest: &Digest) -> bool {
         self.image(digest).exists()
     }
 
-    /// The record of an image.
+    /// Returns the path of an image's record.
     pub(crate) fn image(&self, digest: &Digest) -> PathBuf {
         self.root.join("images").join(digest.hex())
     }
 
-    pub(crate) fn blobs_folder(&self) -> PathBuf {
+    pub(crate) fn blobs_dir(&self) -> PathBuf {
         self.root.join("blobs/sha256")
     }
 
-    pub(crate) fn layers_folder(&self) -> PathBuf {
+    pub(crate) fn layers_dir(&self) -> PathBuf {
         self.root.join("layers")
     }
 
-    pub(crate) fn proofs_folder(&self) -> PathBuf {
+    pub(crate) fn proofs_dir(&self) -> PathBuf {
         self.root.join("proofs")
     }
 
-    /// Records an image whose blobs are all here.
+    /// Records an image whose blobs are all in the store.
     pub(crate) fn record(&self, image: &StoredImage) -> Result<(), ImageError> {
         let record = Record { bytes: image.bytes, layers: image.layers };
         let bytes = serde_json::to_vec(&record).map_err(|e| ImageError::document("record", e))?;
@@ -133,37 +134,37 @@ impl Store {
         self.root.join("blobs/sha256").join(digest.hex())
     }
 
-    /// Where a blob is while it is downloaded. No tenant resumes another's download.
+    /// Returns the path of a blob's partial download. No tenant resumes another's download.
     pub(crate) fn partial(&self, digest: &Digest) -> PathBuf {
         let suffix = self.tenant.map_or(String::new(), |tenant| format!(".{}", tenant.hex()));
         self.root.join("partial").join(format!("{}{suffix}", digest.hex()))
     }
 
-    /// The file of a layer disk, or of what belongs to it.
+    /// Returns the path of a layer disk or of its listing.
     pub(crate) fn layer(&self, key: &Digest, suffix: &str) -> PathBuf {
         self.root.join("layers").join(format!("{}.{suffix}", key.hex()))
     }
 
-    /// Makes a temporary folder that a later [`Store::open`] removes if this process dies. While it
-    /// is there, nothing is collected: what its holder found in the store stays.
+    /// Creates a temporary directory, which a later [`Store::open`] removes if this process dies.
+    /// Garbage collection is blocked while it exists.
     pub(crate) fn scratch(&self) -> Result<Scratch, ImageError> {
-        let adding = self.lock_file(".adding", FlockOperation::NonBlockingLockShared)?;
-        // Between making the folder and holding its lock it looks like a dead one's.
-        let _making = self.lock_making(FlockOperation::NonBlockingLockShared)?;
+        let gc_guard = self.lock_file(".adding", FlockOperation::NonBlockingLockShared)?;
+        // Block cleanup, which would treat the directory as abandoned until its lock is held.
+        let _tmp_lock = self.lock_tmp(FlockOperation::NonBlockingLockShared)?;
         let tmp = self.root.join("tmp");
-        let folder = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix("import-")
             .tempdir_in(&tmp)
-            .map_err(|e| ImageError::io("make a folder in", &tmp, e))?;
-        let path = folder.path().join("lock");
-        let lock = File::create(&path).map_err(|e| ImageError::io("make", &path, e))?;
+            .map_err(|e| ImageError::io("create a directory in", &tmp, e))?;
+        let path = dir.path().join("lock");
+        let lock = File::create(&path).map_err(|e| ImageError::io("create", &path, e))?;
         let io = |e: rustix::io::Errno| ImageError::io("lock", &path, e.into());
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(io)?;
-        Ok(Scratch { folder, _lock: lock, _adding: adding })
+        Ok(Scratch { dir, _lock: lock, _gc_guard: gc_guard })
     }
 
-    /// The right to remove what no image needs; fails when somebody adds to the store for long.
-    pub(crate) fn alone(&self) -> Result<File, ImageError> {
+    /// Takes the exclusive lock for garbage collection. Fails with [`ImageError::Busy`] on timeout.
+    pub(crate) fn lock_for_gc(&self) -> Result<File, ImageError> {
         self.lock_file(".adding", FlockOperation::NonBlockingLockExclusive).map_err(|error| {
             match error {
                 ImageError::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock => {
@@ -174,8 +175,8 @@ impl Store {
         })
     }
 
-    /// Shared: a folder in `tmp` is being made. Exclusive: leftovers are being removed.
-    fn lock_making(&self, how: FlockOperation) -> Result<File, ImageError> {
+    /// Locks `tmp`: shared to create a directory in it, exclusive to remove leftovers.
+    fn lock_tmp(&self, how: FlockOperation) -> Result<File, ImageError> {
         self.lock_file(".making", how)
     }
 
@@ -187,8 +188,8 @@ impl Store {
             .write(true)
             .mode(0o600)
             .open(&path)
-            .map_err(|e| ImageError::io("make", &path, e))?;
-        let deadline = Instant::now() + MAKING_WAIT_MAX;
+            .map_err(|e| ImageError::io("create", &path, e))?;
+        let deadline = Instant::now() + STORE_LOCK_TIMEOUT;
         loop {
             match rustix::fs::flock(&file, how) {
                 Ok(()) => return Ok(file),
@@ -200,16 +201,16 @@ impl Store {
         }
     }
 
-    /// Moves a whole file from a scratch folder to its final name.
+    /// Syncs a complete file and renames it from a scratch directory to its final path.
     pub(crate) fn publish_file(&self, from: &Path, to: &Path) -> Result<(), ImageError> {
         File::open(from)
             .and_then(|file| file.sync_all())
             .map_err(|e| ImageError::io("write", from, e))?;
         fs::rename(from, to).map_err(|e| ImageError::io("rename to", to, e))?;
-        self.sync_folder_of(to)
+        self.sync_parent(to)
     }
 
-    /// Writes a file and gives it its name only when it is whole.
+    /// Writes a file atomically.
     pub(crate) fn publish(
         &self,
         to: &Path,
@@ -220,17 +221,15 @@ impl Store {
         let mut file = tempfile::Builder::new().prefix("file-").tempfile_in(tmp).map_err(failed)?;
         write(file.as_file_mut()).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
         file.persist(to).map_err(|e| failed(e.error))?;
-        self.sync_folder_of(to)
+        self.sync_parent(to)
     }
 
-    fn sync_folder_of(&self, path: &Path) -> Result<(), ImageError> {
-        let folder = path.parent().unwrap_or(&self.root);
-        File::open(folder)
-            .and_then(|folder| folder.sync_all())
-            .map_err(|e| ImageError::io("sync", folder, e))
+    fn sync_parent(&self, path: &Path) -> Result<(), ImageError> {
+        let dir = path.parent().unwrap_or(&self.root);
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(|e| ImageError::io("sync", dir, e))
     }
 
-    /// Fails when there is not room for so many more bytes.
+    /// Fails unless there is disk space for `bytes` more bytes.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), ImageError> {
         let free_mib = free_mib(&self.root);
         let need_mib = (bytes >> 20) + limits::SPACE_LEFT_MIB;
@@ -240,11 +239,11 @@ impl Store {
         Ok(())
     }
 
-    /// Holds the right to make one layer; waits for whoever makes it now.
+    /// Takes the lock for building one layer disk, waiting for any current holder.
     pub(crate) fn lock(&self, key: &Digest, progress: OnProgress<'_>) -> Result<Lock, ImageError> {
         let path = self.root.join("locks").join(key.hex());
         let failed = |e: io::Error| ImageError::io("lock", &path, e);
-        let deadline = Instant::now() + LOCK_WAIT_MAX;
+        let deadline = Instant::now() + LAYER_LOCK_TIMEOUT;
         loop {
             let file = OpenOptions::new()
                 .create(true)
@@ -254,8 +253,9 @@ impl Store {
                 .open(&path)
                 .map_err(failed)?;
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                // The last holder removes the file: what was locked must still be the one there.
-                Ok(()) if is_same(&file, &path) => return Ok(Lock { path, _file: file }),
+                // The previous holder unlinks the file, so check that the locked file is still
+                // linked.
+                Ok(()) if is_same_file(&file, &path) => return Ok(Lock { path, _file: file }),
                 Ok(()) => continue,
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {}
                 Err(error) => return Err(failed(error.into())),
@@ -269,7 +269,8 @@ impl Store {
         }
     }
 
-    /// Removes downloads that nobody went on with for so long; returns their bytes.
+    /// Removes partial downloads that have been idle for longer than `older`, and returns their
+    /// sizes.
     pub(crate) fn remove_partials(&self, older: Duration) -> Vec<u64> {
         let mut removed = Vec::new();
         let Ok(entries) = fs::read_dir(self.root.join("partial")) else { return removed };
@@ -288,18 +289,18 @@ impl Store {
         removed
     }
 
-    /// A folder or file in `tmp` that nobody holds is of a process that died.
+    /// Removes the files and unlocked directories that dead processes left in `tmp`.
     fn remove_leftovers(&self) {
-        /// A file is written within this time, or its writer is gone.
-        const FILE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-        // Where that takes long, the next time will do.
-        let Ok(_alone) = self.lock_making(FlockOperation::NonBlockingLockExclusive) else { return };
+        /// Age after which a temporary file is considered abandoned.
+        const TEMP_FILE_TTL: Duration = Duration::from_secs(24 * 3600);
+        // On a lock timeout, leave the cleanup to the next open.
+        let Ok(_lock) = self.lock_tmp(FlockOperation::NonBlockingLockExclusive) else { return };
         let Ok(entries) = fs::read_dir(self.root.join("tmp")) else { return };
         for entry in entries.flatten() {
             let path = entry.path();
             let Ok(meta) = entry.metadata() else { continue };
             let old = meta.modified().ok().and_then(|at| at.elapsed().ok());
-            let old = old.is_some_and(|age| age > FILE_AGE_MAX);
+            let old = old.is_some_and(|age| age > TEMP_FILE_TTL);
             if !meta.is_dir() {
                 if old {
                     let _ = fs::remove_file(&path);
@@ -310,7 +311,7 @@ impl Store {
                 Ok(lock) => {
                     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
                 }
-                // Just being made, or half removed.
+                // Without a lock file, the directory is being created or is partly removed.
                 Err(_) => old,
             };
             if unheld {
@@ -320,21 +321,21 @@ impl Store {
     }
 }
 
-/// A temporary folder of one import, removed when dropped.
+/// An import's temporary directory, removed on drop.
 #[derive(Debug)]
 pub(crate) struct Scratch {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     _lock: File,
-    _adding: File,
+    _gc_guard: File,
 }
 
 impl Scratch {
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 }
 
-/// The right to make one layer.
+/// The lock for building one layer disk.
 #[derive(Debug)]
 pub(crate) struct Lock {
     path: PathBuf,
@@ -343,13 +344,14 @@ pub(crate) struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Before the lock itself goes, so that nobody locks a file without a name for long.
+        // Unlink while still locked. A waiter that then locks the unlinked file detects it and
+        // retries.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Whether an open file is still the one of this name.
-pub(crate) fn is_same(file: &File, path: &Path) -> bool {
+/// Returns whether `path` still refers to the open file.
+pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
     let id = |meta: fs::Metadata| (meta.dev(), meta.ino());
     file.metadata()
         .ok()
@@ -357,7 +359,7 @@ pub(crate) fn is_same(file: &File, path: &Path) -> bool {
         .is_some_and(|locked| fs::metadata(path).ok().map(id) == Some(locked))
 }
 
-/// Copies a blob into a file, leaving holes for zeros, and returns its digest and size.
+/// Copies a blob to a sparse file, and returns its digest and size.
 pub(crate) fn copy_blob(
     input: &mut dyn Read,
     to: &Path,
@@ -388,7 +390,7 @@ pub(crate) fn copy_blob(
     Ok((digest, bytes))
 }
 
-/// Reads a document of a bounded size from a blob's file, checked against its digest.
+/// Reads a document of limited size from a blob's file and verifies its digest.
 pub(crate) fn read_document(
     path: &Path,
     digest: &Digest,

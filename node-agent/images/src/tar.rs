@@ -1,8 +1,8 @@
-//! Reading and writing tar streams: ustar with PAX and GNU long names, and nothing that needs a
-//! file system.
+//! Reader and writer of tar streams: ustar with PAX and GNU long names. Neither accesses a file
+//! system.
 //!
-//! Our own, because the bytes are a stranger's: every header is bounded before it is kept, numbers
-//! are checked, and what we do not know is an error rather than a guess.
+//! The reader is custom because its input is untrusted: header sizes are limited before allocation,
+//! numbers are checked, and unknown entry types are errors.
 
 use std::io::{self, Read, Write};
 
@@ -10,7 +10,7 @@ use crate::limits;
 
 const BLOCK: usize = 512;
 
-/// What kind of thing a tar entry is.
+/// Type of a tar entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Type {
     Regular,
@@ -22,7 +22,7 @@ pub(crate) enum Type {
     Fifo,
 }
 
-/// One entry's header, with everything that extension headers said.
+/// An entry's header, with its extension headers applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) kind: Type,
@@ -34,11 +34,11 @@ pub(crate) struct Header {
     pub(crate) mtime: i64,
     pub(crate) size: u64,
     pub(crate) device: (u32, u32),
-    /// Name and value, as PAX has them under `SCHILY.xattr.`.
+    /// Extended attributes as name and value, from the PAX records `SCHILY.xattr.*`.
     pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Why a tar stream could not be read.
+/// A tar stream could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TarError {
     #[error(transparent)]
@@ -51,8 +51,8 @@ fn bad<T>(why: impl Into<String>) -> Result<T, TarError> {
     Err(TarError::Bad(why.into()))
 }
 
-/// Reads entries one after the other; between two calls of [`Reader::next`] the entry's data is
-/// read from it as from any reader.
+/// Reads entries in sequence. After [`Reader::next`], the entry's data is available through
+/// [`Read`].
 #[derive(Debug)]
 pub(crate) struct Reader<R> {
     input: R,
@@ -134,10 +134,10 @@ impl<R: Read> Reader<R> {
             other => return bad(format!("unknown entry type {:?}", char::from(other))),
         };
         let size = extensions.size.unwrap_or(size);
-        // A hard link may repeat its file's size and has no data in any archive that we know.
+        // A hard link may repeat its target's size, but has no data in any known archive.
         let data = if kind == Type::Regular { size } else { 0 };
         if kind != Type::Regular && kind != Type::HardLink && size != 0 {
-            return bad("data in an entry that cannot have any");
+            return bad("data in an entry that is not a regular file");
         }
         self.left = data;
         self.padding = data.next_multiple_of(BLOCK as u64) - data;
@@ -161,7 +161,8 @@ impl<R: Read> Reader<R> {
         })
     }
 
-    /// Reads one header block; `None` at the end marker, or where the stream ends between entries.
+    /// Reads one header block. Returns `None` at the end marker, or if the stream ends between
+    /// entries.
     fn header_block(&mut self) -> Result<Option<[u8; BLOCK]>, TarError> {
         if self.ended {
             return Ok(None);
@@ -173,7 +174,7 @@ impl<R: Read> Reader<R> {
             return Ok(None);
         }
         if got < BLOCK {
-            return bad("it ends within a header");
+            return bad("truncated header");
         }
         let expected = number(&block[148..156])?;
         let sum = |block: &[u8; BLOCK], signed: bool| -> i64 {
@@ -186,18 +187,18 @@ impl<R: Read> Reader<R> {
         };
         let fits = |signed| u64::try_from(sum(&block, signed)).is_ok_and(|sum| sum == expected);
         if !fits(false) && !fits(true) {
-            return bad("a header's checksum is wrong: not a tar archive, or damaged");
+            return bad("header checksum mismatch: not a tar archive, or damaged");
         }
         Ok(Some(block))
     }
 
     fn extension(&mut self, size: u64) -> Result<Vec<u8>, TarError> {
         if size > limits::EXTENSION_MAX {
-            return bad(format!("an extension header of {size} bytes"));
+            return bad(format!("extension header of {size} bytes is too large"));
         }
         let mut content = vec![0; usize::try_from(size).unwrap_or(0)];
         if read_full(&mut self.input, &mut content)? < content.len() {
-            return bad("it ends within an extension header");
+            return bad("truncated extension header");
         }
         self.padding = size.next_multiple_of(BLOCK as u64) - size;
         Ok(content)
@@ -206,15 +207,15 @@ impl<R: Read> Reader<R> {
     fn skip_data(&mut self) -> Result<(), TarError> {
         let rest = self.left + self.padding;
         let skipped = io::copy(&mut (&mut self.input).take(rest), &mut io::sink())?;
-        // A last entry's padding may be missing; its data may not.
+        // Tolerate missing padding after the last entry, but not missing data.
         if skipped < self.left {
-            return bad("it ends within a file");
+            return bad("truncated file data");
         }
         (self.left, self.padding) = (0, 0);
         Ok(())
     }
 
-    /// Returns what the archive was read from, at the end of what was read.
+    /// Returns the underlying reader at its current position.
     pub(crate) fn into_inner(self) -> R {
         self.input
     }
@@ -225,15 +226,15 @@ impl<R: Read> Read for Reader<R> {
         let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
         let n = self.input.read(&mut buffer[..most])?;
         if n == 0 && most > 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it ends within a file"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "truncated file data"));
         }
         self.left -= n as u64;
         Ok(n)
     }
 }
 
-const SPARSE: &str = "sparse files of GNU tar are not part of OCI layers: make the layer without \
-                      --sparse";
+const SPARSE: &str = "GNU sparse files are not allowed in OCI layers: create the layer \
+ without --sparse";
 
 impl Extensions {
     fn read_pax(&mut self, mut content: &[u8]) -> Result<(), TarError> {
@@ -242,14 +243,14 @@ impl Extensions {
             let len = space.and_then(|at| std::str::from_utf8(&content[..at]).ok()?.parse().ok());
             let record = len.and_then(|len: usize| content.split_at_checked(len));
             let (Some(space), Some((record, rest))) = (space, record) else {
-                return bad("a damaged PAX record");
+                return bad("malformed PAX record");
             };
             let body = record.get(space + 1..).and_then(|body| body.strip_suffix(b"\n"));
             let Some((key, value)) = body.and_then(|body| {
                 let at = body.iter().position(|b| *b == b'=')?;
                 Some((&body[..at], &body[at + 1..]))
             }) else {
-                return bad("a damaged PAX record");
+                return bad("malformed PAX record");
             };
             self.set(key, value)?;
             content = rest;
@@ -288,21 +289,21 @@ impl Extensions {
     }
 }
 
-const BAD_NUMBER: &str = "a number that cannot be read";
+const BAD_NUMBER: &str = "invalid number";
 
 fn id(value: u64) -> Result<u32, TarError> {
-    u32::try_from(value).map_err(|_| TarError::Bad("an owner beyond 32 bits".into()))
+    u32::try_from(value).map_err(|_| TarError::Bad("uid or gid exceeds 32 bits".into()))
 }
 
 fn pax_seconds(text: &str) -> Result<i64, TarError> {
     let whole = text.split('.').next().unwrap_or(text);
     let seconds: i64 = whole.parse().map_err(|_| TarError::Bad(BAD_NUMBER.into()))?;
     let fraction = text.len() > whole.len() && !text[whole.len() + 1..].bytes().all(|b| b == b'0');
-    // Whole seconds, rounded down also before 1970.
+    // Round down to whole seconds, also for negative times.
     Ok(if fraction && text.starts_with('-') { seconds.saturating_sub(1) } else { seconds })
 }
 
-/// Octal, or GNU's base 256 where the first bit is set.
+/// Parses a number in octal, or in GNU base 256 if the top bit is set.
 fn number(field: &[u8]) -> Result<u64, TarError> {
     if field[0] & 0x80 != 0 {
         let negative = field[0] & 0x40 != 0;
@@ -328,7 +329,7 @@ fn number_u32(field: &[u8]) -> Result<u32, TarError> {
     u32::try_from(number(field)?).map_err(|_| TarError::Bad(BAD_NUMBER.into()))
 }
 
-/// Times before 1970 are written in base 256; they become 1970.
+/// Parses a time. Negative base-256 times become 0.
 fn time(field: &[u8]) -> Result<i64, TarError> {
     if field[0] & 0xc0 == 0xc0 {
         return Ok(0);
@@ -362,7 +363,7 @@ fn read_full(input: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(got)
 }
 
-/// Writes entries as ustar, with a PAX header before those that do not fit into it.
+/// Writes entries as ustar, with a PAX header for values that do not fit.
 #[derive(Debug)]
 pub(crate) struct Writer<W> {
     output: W,
@@ -404,33 +405,33 @@ impl<W: Write> Writer<W> {
         ))
     }
 
-    /// Copies an entry's data, exactly as much as its header said.
+    /// Copies exactly `size` bytes of an entry's data, and pads it.
     pub(crate) fn data(&mut self, size: u64, input: &mut impl Read) -> io::Result<()> {
         let copied = io::copy(&mut input.take(size), &mut self.output)?;
         if copied < size {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it ends within a file"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "truncated file data"));
         }
         self.pad(size)
     }
 
-    /// Writes a piece of an entry's data; all of them together are as long as its header said.
+    /// Writes a chunk of an entry's data. The chunks must add up to the size in the header.
     pub(crate) fn piece(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.output.write_all(bytes)
     }
 
-    /// What is written to.
+    /// Returns the underlying writer.
     pub(crate) fn output(&self) -> &W {
         &self.output
     }
 
-    /// Writes the end marker and returns what was written to.
+    /// Writes the end marker and returns the underlying writer.
     pub(crate) fn finish(mut self) -> io::Result<W> {
         self.output.write_all(&[0; 2 * BLOCK])?;
         self.output.flush()?;
         Ok(self.output)
     }
 
-    /// Ends an entry's data of this size.
+    /// Writes the padding after `size` bytes of data.
     pub(crate) fn pad(&mut self, size: u64) -> io::Result<()> {
         let padding = size.next_multiple_of(BLOCK as u64) - size;
         self.output.write_all(&[0; BLOCK][..usize::try_from(padding).unwrap_or(0)])
@@ -443,7 +444,7 @@ const OCTAL_11: u64 = 0o777_7777_7777;
 fn pax_records(header: &Header) -> Vec<u8> {
     let mut out = Vec::new();
     let mut record = |key: &[u8], value: &[u8]| {
-        // The length counts its own digits.
+        // The length includes its own digits.
         let rest = key.len() + value.len() + 3;
         let mut len = rest + 1;
         while len != rest + len.to_string().len() {
@@ -535,14 +536,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_back_what_it_writes() {
+    fn round_trips() {
         let long = [b"d/".repeat(120), vec![0xff, b'\n', b'x']].concat();
         let file = header(Type::Regular, &long, 700);
-        let folder = header(Type::Directory, b"d", 0);
+        let dir = header(Type::Directory, b"d", 0);
         let old = Header { mtime: -315_619_200, ..header(Type::Fifo, b"old", 0) };
         let late = Header { mtime: 1 << 40, ..header(Type::Fifo, b"late", 0) };
         let mut writer = Writer::new(Vec::new());
-        for empty in [&folder, &old, &late] {
+        for empty in [&dir, &old, &late] {
             writer.header(empty).unwrap();
         }
         writer.header(&file).unwrap();
@@ -550,7 +551,7 @@ mod tests {
         let bytes = writer.finish().unwrap();
 
         let mut reader = Reader::new(&bytes[..]);
-        for written in [folder, old, late, file] {
+        for written in [dir, old, late, file] {
             assert_eq!(reader.next().unwrap().unwrap(), written);
         }
         let mut content = Vec::new();
@@ -560,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_an_error_and_never_a_guess() {
+    fn truncation_and_corruption_are_errors() {
         let mut writer = Writer::new(Vec::new());
         writer.header(&header(Type::Regular, b"a", 600)).unwrap();
         writer.data(600, &mut &[7u8; 600][..]).unwrap();

@@ -1,20 +1,23 @@
-//! Keeps one tenant's content from another, although the store holds each blob and layer disk once.
+//! Isolates tenants' content from each other, although the store holds each blob and layer disk
+//! once.
 //!
-//! Knowing a digest is not having the content. A tenant's import or pull reuses a blob only if the same
-//! tenant has supplied its bytes before, and a layer disk only if the tenant's blob unpacks to the diff id
-//! that names the disk. Both facts are cached as empty files in `proofs/`, named `<blob>.<fact>`. Losing one
-//! costs a download or a hash, so they are not synced to disk.
+//! Knowing a digest must not grant access to the content. A tenant's import or pull reuses a blob
+//! only if the same tenant has supplied its bytes before, and a layer disk only if the tenant's
+//! blob unpacks to the diff id that names the disk. Both facts are cached as empty files in
+//! `proofs/`, named `<blob>.<fact>`. Losing one costs a download or a hash, so they are not synced
+//! to disk.
 
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::ImageError;
-use crate::layer::normal::{Archive, Budget};
+use crate::layer::normalize::{Archive, Budget};
 use crate::{Digest, Store};
 
 impl Store {
-    /// Returns a handle for the imports and pulls of a caller who may not read every image in the store.
+    /// Returns a handle for the imports and pulls of a caller that is not authorised to read every
+    /// image in the store.
     #[must_use]
     pub fn for_tenant(&self, name: &str) -> Store {
         let mut store = self.clone();
@@ -22,13 +25,13 @@ impl Store {
         store
     }
 
-    /// Whether a blob is in the store and this handle may reuse it.
+    /// Returns whether a blob is in the store and this handle is allowed to reuse it.
     pub(crate) fn has_blob(&self, blob: &Digest) -> bool {
         self.blob(blob).exists()
             && self.tenant.is_none_or(|tenant| self.proof(blob, &tenant).exists())
     }
 
-    /// Moves a file whose digest was checked into the store, and records who supplied it.
+    /// Moves a verified file into the store, and records which tenant supplied it.
     pub(crate) fn publish_blob(&self, from: &Path, blob: &Digest) -> Result<(), ImageError> {
         self.publish_file(from, &self.blob(blob))?;
         self.record_supplied(blob)
@@ -59,7 +62,7 @@ impl Store {
     }
 
     fn proof(&self, blob: &Digest, fact: &Digest) -> PathBuf {
-        self.proofs_folder().join(format!("{}.{}", blob.hex(), fact.hex()))
+        self.proofs_dir().join(format!("{}.{}", blob.hex(), fact.hex()))
     }
 
     fn record_proof(&self, blob: &Digest, fact: &Digest) -> Result<(), ImageError> {
@@ -67,7 +70,7 @@ impl Store {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(self.proofs_folder())
+            .create(self.proofs_dir())
             .and_then(|()| File::create(&path).map(drop))
             .map_err(|error| ImageError::io("write", &path, error))
     }

@@ -1,9 +1,8 @@
-//! Archives of `docker save` (and of podman and skopeo in that format): which of their files are
-//! parts of the image, and the OCI manifest that they amount to.
+//! Converts a `docker save` archive (also written by Podman and skopeo) to an OCI manifest.
 //!
-//! `manifest.json` names the config and the layers by path, and often comes last, so every file
-//! that could be a part is kept until then. Older dockers link one layer's file to another's.
-//! Paths are only names here: nothing is looked up in a file system.
+//! `manifest.json` refers to the config and the layers by path and often comes last, so every
+//! candidate file is staged until then. Older Docker versions link one layer's file to another's.
+//! Paths are only map keys and are never resolved in a file system.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +13,15 @@ use crate::document::Blob;
 use crate::error::ImageError;
 use crate::limits;
 
-/// Links that lead to links.
+/// Maximum length of a chain of links.
 const LINKS_MAX: usize = 8;
 
-/// What an archive holds besides an OCI layout.
+/// The Docker-format contents of an archive.
 #[derive(Debug, Default)]
 pub(super) struct Docker {
     manifest: Option<Vec<u8>>,
     parts: BTreeMap<Vec<u8>, Blob>,
-    /// From a path to the path that it stands for.
+    /// Link targets by link path.
     links: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -34,7 +33,7 @@ struct Entry {
     layers: Option<Vec<String>>,
 }
 
-/// Whether a file could be a config or a layer.
+/// Returns whether a file could be a config or a layer.
 pub(super) fn is_part(path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     name.ends_with(b".tar") || (name.ends_with(b".json") && name.len() == path.len())
@@ -45,7 +44,7 @@ impl Docker {
         self.manifest = Some(bytes);
     }
 
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn has_manifest(&self) -> bool {
         self.manifest.is_some()
     }
 
@@ -53,7 +52,8 @@ impl Docker {
         self.parts.insert(path.to_vec(), blob);
     }
 
-    /// `target` is as a symlink has it; a hard link's is from the archive's root.
+    /// Records a link. `target` is relative to the link's directory for a symlink, and to the
+    /// archive's root for a hard link.
     pub(super) fn add_link(&mut self, path: &[u8], target: &[u8], is_hard: bool) {
         let from: &[u8] = if is_hard { b"" } else { parent(path) };
         if let Some(target) = joined(from, target) {
@@ -61,8 +61,8 @@ impl Docker {
         }
     }
 
-    /// Returns the OCI manifest of the one image in the archive. `blob` finds what lies under
-    /// `blobs/sha256` there.
+    /// Returns the OCI manifest of the archive's single image. `blob` looks up the archive's files
+    /// under `blobs/sha256`.
     pub(super) fn to_manifest(
         &self,
         blob: &dyn Fn(&Digest) -> Option<Blob>,
@@ -72,7 +72,7 @@ impl Docker {
         let entries: Vec<Entry> =
             serde_json::from_slice(bytes).map_err(|e| ImageError::document("manifest.json", e))?;
         let [entry] = &entries[..] else {
-            return Err(bad(format!("it names {} images: save one alone", entries.len())));
+            return Err(bad(format!("it lists {} images: save a single image", entries.len())));
         };
         let layers = entry.layers.as_deref().unwrap_or_default();
         if layers.len() > limits::LAYERS_MAX {
@@ -121,7 +121,7 @@ fn parent(path: &[u8]) -> &[u8] {
     path.iter().rposition(|byte| *byte == b'/').map_or(b"", |at| &path[..at])
 }
 
-/// Follows a relative path by its words alone; `None` if it leaves the archive.
+/// Resolves a relative path lexically. Returns `None` if it escapes the archive.
 fn joined(from: &[u8], path: &[u8]) -> Option<Vec<u8>> {
     if path.starts_with(b"/") {
         return None;
@@ -137,7 +137,7 @@ fn joined(from: &[u8], path: &[u8]) -> Option<Vec<u8>> {
     Some(parts.join(&b'/'))
 }
 
-/// Reads bytes as a `manifest.json` whose every path is there, for fuzzing.
+/// Parses the input as the `manifest.json` of an archive that has every blob. Used by the fuzzer.
 pub(crate) fn fuzz(bytes: &[u8]) {
     let any = Blob { digest: Digest::of(b""), size: 0 };
     let mut docker = Docker::default();
@@ -148,7 +148,7 @@ pub(crate) fn fuzz(bytes: &[u8]) {
     docker.add_link(b"d/layer.tar", b"../c.json", false);
     if let Ok(manifest) = docker.to_manifest(&|_| Some(any)) {
         let read = crate::document::manifest(manifest.as_bytes());
-        read.expect("what we write can be read");
+        read.expect("our own output is valid");
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_too_much_is_named() {
+    fn errors_report_missing_files_and_image_counts() {
         let error = |manifest: &str| {
             let mut docker = Docker::default();
             docker.set_manifest(manifest.as_bytes().to_vec());
@@ -196,7 +196,7 @@ mod tests {
         };
         let one = r#"{"Config":"c.json","Layers":[]}"#;
         assert!(error(&format!("[{one}]")).contains("lacks `c.json`"));
-        assert!(error(&format!("[{one},{one}]")).contains("2 images: save one alone"));
+        assert!(error(&format!("[{one},{one}]")).contains("2 images: save a single image"));
         assert!(error("[]").contains("0 images"));
         assert!(error("{").contains("manifest.json"));
     }

@@ -1,4 +1,4 @@
-//! Unpacks gzip and zstd as it reads, with a bound on how much comes out of how little.
+//! Streaming gzip and zstd decompression, with limits on the output size and the compression ratio.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Read};
@@ -6,16 +6,16 @@ use std::rc::Rc;
 
 use crate::limits;
 
-/// Largest window of a zstd frame: 128 MiB, what `zstd --long` makes.
+/// Maximum window of a zstd frame: 128 MiB, as `zstd --long` produces.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
-/// An error that says that a bound was met, inside an [`io::Error`].
+/// A decompression limit was exceeded. Carried inside an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct BoundMet(pub(crate) String);
+pub(crate) struct LimitExceeded(pub(crate) String);
 
-/// Reads a stream, unpacked if it begins as gzip or zstd do. What comes out is at most `most`
-/// bytes, and not absurdly more than went in.
+/// Wraps a stream, decompressing it if it starts with the gzip or zstd magic. Reads fail beyond
+/// `most` bytes of output or an excessive compression ratio.
 pub(crate) fn unpack<'r>(input: impl Read + 'r, most: u64) -> io::Result<Box<dyn Read + 'r>> {
     let packed = Rc::new(Cell::new(0));
     let counted = Counted { inner: input, bytes: Rc::clone(&packed) };
@@ -59,16 +59,16 @@ impl Read for Bounded<'_> {
         self.unpacked += n as u64;
         if self.unpacked > self.most {
             let why = format!("it unpacks to more than {} MiB", self.most >> 20);
-            return Err(io::Error::other(BoundMet(why)));
+            return Err(io::Error::other(LimitExceeded(why)));
         }
-        let fair = self.packed.get().saturating_mul(limits::RATIO_MAX);
-        if self.unpacked > limits::RATIO_FLOOR && self.unpacked > fair {
+        let ratio_limit = self.packed.get().saturating_mul(limits::RATIO_MAX);
+        if self.unpacked > limits::RATIO_FLOOR && self.unpacked > ratio_limit {
             let why = format!(
                 "it unpacks to more than {} times its size: a decompression bomb, or one huge \
                  empty file",
                 limits::RATIO_MAX
             );
-            return Err(io::Error::other(BoundMet(why)));
+            return Err(io::Error::other(LimitExceeded(why)));
         }
         Ok(n)
     }

@@ -1,5 +1,6 @@
-//! What an image is made of after some of its layers: every path, its kind, and what a folder made
-//! in passing by a higher layer must repeat. Kept beside each layer disk, sorted and compressed.
+//! The merged file tree of an image's lower layers: every path, its type, and the directory
+//! metadata that a higher layer must repeat when it creates a parent implicitly. Stored beside each
+//! layer disk, sorted and compressed.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -16,13 +17,13 @@ pub(crate) struct Meta {
 }
 
 impl Default for Meta {
-    /// What a folder has that nobody described.
+    /// Returns the metadata of a directory that has no entry in any archive.
     fn default() -> Meta {
         Meta { mode: 0o755, uid: 0, gid: 0, mtime: 0, xattrs: Vec::new() }
     }
 }
 
-/// A path's kind, as far as higher layers care.
+/// Type of a path, in the detail that higher layers need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Lower {
     Folder(Meta),
@@ -30,8 +31,8 @@ pub(crate) enum Lower {
     Other,
 }
 
-/// The merged view of some layers. Paths are relative, without slashes at the ends; the root is
-/// the empty path and always a folder.
+/// The merged view of some layers. Paths have no leading or trailing slash. The root is the empty
+/// path and is always a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Listing {
     entries: BTreeMap<Vec<u8>, Lower>,
@@ -48,24 +49,24 @@ impl Listing {
         self.entries.insert(path.to_vec(), lower);
     }
 
-    /// Forgets a path and everything in it.
+    /// Removes a path and its descendants.
     pub(crate) fn remove(&mut self, path: &[u8]) {
         self.entries.remove(path);
         self.clear(path);
     }
 
-    /// Forgets everything in a folder.
-    pub(crate) fn clear(&mut self, folder: &[u8]) {
-        let inside: Vec<_> = subtree(&self.entries, folder).map(|(path, _)| path.clone()).collect();
+    /// Removes the descendants of a directory.
+    pub(crate) fn clear(&mut self, dir: &[u8]) {
+        let inside: Vec<_> = subtree(&self.entries, dir).map(|(path, _)| path.clone()).collect();
         for path in inside {
             self.entries.remove(&path);
         }
     }
 
-    /// Returns the paths directly in a folder.
-    pub(crate) fn children(&self, folder: &[u8]) -> Vec<&[u8]> {
-        let skip = if folder.is_empty() { 0 } else { folder.len() + 1 };
-        subtree(&self.entries, folder)
+    /// Returns the direct children of a directory.
+    pub(crate) fn children(&self, dir: &[u8]) -> Vec<&[u8]> {
+        let skip = if dir.is_empty() { 0 } else { dir.len() + 1 };
+        subtree(&self.entries, dir)
             .map(|(path, _)| path.as_slice())
             .filter(|path| !path[skip..].contains(&b'/'))
             .collect()
@@ -102,9 +103,9 @@ impl Listing {
         Ok(())
     }
 
-    /// Reads a listing back; damage is an error, and the layer is then made again.
+    /// Reads a listing. Corruption is an error, after which the layer is rebuilt.
     pub(crate) fn read(input: impl Read) -> io::Result<Listing> {
-        let damaged = || io::Error::new(io::ErrorKind::InvalidData, "a damaged layer listing");
+        let damaged = || io::Error::new(io::ErrorKind::InvalidData, "corrupt layer listing");
         let mut input = io::BufReader::new(zstd::stream::read::Decoder::new(input)?);
         if take::<8>(&mut input)? != *MAGIC {
             return Err(damaged());
@@ -137,17 +138,17 @@ impl Listing {
     }
 }
 
-/// Everything strictly beneath a folder, in order.
+/// Returns the descendants of a directory, in order.
 pub(crate) fn subtree<'m, V>(
     map: &'m BTreeMap<Vec<u8>, V>,
-    folder: &[u8],
+    dir: &[u8],
 ) -> impl Iterator<Item = (&'m Vec<u8>, &'m V)> {
-    let (from, to) = if folder.is_empty() {
+    let (from, to) = if dir.is_empty() {
         (Bound::Excluded(Vec::new()), Bound::Unbounded)
     } else {
         // `0` follows `/` in ASCII.
-        let from = [folder, b"/"].concat();
-        (Bound::Excluded(from), Bound::Excluded([folder, b"0"].concat()))
+        let from = [dir, b"/"].concat();
+        (Bound::Excluded(from), Bound::Excluded([dir, b"0"].concat()))
     };
     map.range((from, to))
 }
@@ -177,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_holds_what_is_under_it_and_not_its_neighbours() {
+    fn children_exclude_siblings_with_a_common_prefix() {
         let mut listing = Listing::default();
         for path in ["a", "a-b", "a/b", "a/b/c", "a/b-c", "a0", "ab"] {
             listing.set(path.as_bytes(), Lower::Other);
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_back_what_it_writes() {
+    fn round_trips() {
         let mut listing = Listing::default();
         let meta =
             Meta { mtime: -5, xattrs: vec![(b"user.x".to_vec(), vec![0])], ..Meta::default() };

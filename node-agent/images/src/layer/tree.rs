@@ -1,9 +1,9 @@
-//! What one or more layers' archives mean, entry by entry, on top of the layers below.
+//! Applies the entries of one or more layer archives on top of the lower layers.
 //!
-//! Entries are applied in order to a tree of names; contents stay in the archives and are referred
-//! to by (archive, entry number). Parents are resolved through symlinks within the image, as a
-//! runtime that unpacks would; nothing can name a place outside of it. Whiteouts, also opaque ones,
-//! become a list of names to hide that is exact for these lower layers.
+//! Entries are applied in order to an in-memory tree. File contents stay in the archives and are
+//! referenced by archive and entry number. As in a container runtime, parent directories are
+//! resolved through symlinks within the image, so no entry can escape it. Whiteouts, including
+//! opaque ones, are expanded to the exact paths to hide in these lower layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,23 +12,24 @@ use crate::tar::{Header, Type};
 
 use super::listing::{Listing, Lower, Meta, subtree};
 
-/// Symlinks followed while one parent is looked up, as Linux bounds it.
-const HOPS_MAX: usize = 40;
+/// Maximum number of symlinks followed in one lookup, as on Linux.
+const SYMLINKS_MAX: usize = 40;
 
-/// Bytes of all names that archives make: some bytes of an archive can name thousands of folders.
-const NAMES_BYTES_MAX: usize = 256 << 20;
+/// Maximum total length of all created paths. A short entry can imply thousands of parent
+/// directories.
+const PATH_BYTES_MAX: usize = 256 << 20;
 
-/// Where a regular file's content lies: archive and entry number.
+/// Location of a regular file's content: archive and entry number.
 pub(crate) type Source = (usize, u64);
 
-/// A file, symlink, FIFO or device, however many names it has.
+/// A file, symlink, FIFO or device, shared by all its hard links.
 #[derive(Debug, Clone)]
 pub(crate) struct Inode {
     pub(crate) meta: Meta,
     pub(crate) body: Body,
 }
 
-/// What an inode is.
+/// Type and content of an inode.
 #[derive(Debug, Clone)]
 pub(crate) enum Body {
     Regular { source: Source, size: u64 },
@@ -39,19 +40,19 @@ pub(crate) enum Body {
 }
 
 #[derive(Debug, Clone)]
-enum What {
+enum NodeKind {
     Folder(Meta),
     Inode(usize),
 }
 
 #[derive(Debug, Clone)]
 struct Node {
-    /// Which archive made it: a whiteout hides what earlier ones made.
+    /// The archive that created the node. A whiteout hides only the nodes of earlier archives.
     archive: usize,
-    what: What,
+    kind: NodeKind,
 }
 
-/// The tree of names that some archives make on top of a listing.
+/// The tree that some archives create on top of a listing.
 #[derive(Debug)]
 pub(crate) struct Tree<'l> {
     lower: &'l Listing,
@@ -59,29 +60,29 @@ pub(crate) struct Tree<'l> {
     inodes: Vec<Inode>,
     hidden: BTreeSet<Vec<u8>>,
     opaque: BTreeSet<Vec<u8>>,
-    /// Bytes of the names that were made.
-    made: usize,
-    /// Limit on `made`. Tests lower it.
+    /// Total length of the paths created so far.
+    path_bytes: usize,
+    /// Limit on `path_bytes`. Tests lower it.
     path_bytes_limit: usize,
 }
 
-/// The tree as it is written: what a layer disk holds.
+/// The finished tree: the contents of a layer disk.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) root: Meta,
-    /// Sorted: a folder comes before what is in it.
-    pub(crate) folders: Vec<(Vec<u8>, Meta)>,
+    /// Directories, sorted so that parents precede their children.
+    pub(crate) dirs: Vec<(Vec<u8>, Meta)>,
     pub(crate) whiteouts: Vec<Vec<u8>>,
-    /// Each with its names, sorted; never without one.
+    /// Inodes, each with a sorted, non-empty list of paths.
     pub(crate) inodes: Vec<(Inode, Vec<Vec<u8>>)>,
-    /// What there is with the lower layers.
+    /// The listing of this tree merged with the lower layers.
     pub(crate) merged: Listing,
 }
 
 impl Outcome {
-    /// Says whether a disk of it would change nothing.
+    /// Returns whether the tree changes nothing.
     pub(crate) fn is_empty(&self) -> bool {
-        self.folders.is_empty() && self.whiteouts.is_empty() && self.inodes.is_empty()
+        self.dirs.is_empty() && self.whiteouts.is_empty() && self.inodes.is_empty()
     }
 }
 
@@ -93,70 +94,70 @@ impl<'l> Tree<'l> {
             inodes: Vec::new(),
             hidden: BTreeSet::new(),
             opaque: BTreeSet::new(),
-            made: 0,
-            path_bytes_limit: NAMES_BYTES_MAX,
+            path_bytes: 0,
+            path_bytes_limit: PATH_BYTES_MAX,
         }
     }
 
     fn charge(&mut self, path: &[u8]) -> Result<(), String> {
-        self.made += path.len();
-        if self.made > self.path_bytes_limit {
+        self.path_bytes += path.len();
+        if self.path_bytes > self.path_bytes_limit {
             let limit = self.path_bytes_limit;
-            return Err(format!("the names so far have more than {limit} bytes"));
+            return Err(format!("total length of paths exceeds {limit} bytes"));
         }
         Ok(())
     }
 
-    /// Applies one entry, given where its content lies.
+    /// Applies one entry, whose content is at `source`.
     pub(crate) fn apply(&mut self, header: Header, source: Source) -> Result<(), String> {
         let archive = source.0;
         let path = clean(&header.path, false)?;
         let Some((parent, name)) = split(&path) else {
             if header.kind != Type::Directory {
-                return Err("the image's root is no folder".into());
+                return Err("the root entry is not a directory".into());
             }
-            self.set_folder(Vec::new(), meta_of(header), archive);
+            self.set_dir(Vec::new(), meta_of(header), archive);
             return Ok(());
         };
         if components(parent).any(|name| name.starts_with(b".wh..wh.")) {
-            // Bookkeeping of aufs, a folder of it.
+            // Skip the contents of an aufs metadata directory.
             return Ok(());
         }
         if name == b".wh..wh..opq" {
-            let folder = self.resolve(parent, Some(archive))?;
-            self.make_opaque(&folder, archive);
+            let dir = self.resolve(parent, Some(archive))?;
+            self.make_opaque(&dir, archive);
             return Ok(());
         }
         if name.starts_with(b".wh..wh.") {
-            // Bookkeeping of aufs.
+            // Skip aufs metadata.
             return Ok(());
         }
         if let Some(name) = name.strip_prefix(b".wh.") {
-            let why = "a whiteout of nothing";
+            let why = "whiteout without a valid target name";
             if name.is_empty() || matches!(name, b"." | b"..") {
                 return Err(why.into());
             }
-            let folder = self.resolve(parent, Some(archive))?;
-            self.hide(&join(&folder, name), archive);
+            let dir = self.resolve(parent, Some(archive))?;
+            self.hide(&join(&dir, name), archive);
             return Ok(());
         }
-        let folder = self.resolve(parent, Some(archive))?;
-        let path = join(&folder, name);
+        let dir = self.resolve(parent, Some(archive))?;
+        let path = join(&dir, name);
         if path.len() > limits::PATH_MAX {
-            return Err("a path longer than 4095 bytes".into());
+            return Err("path longer than 4095 bytes".into());
         }
         self.charge(&path)?;
         if header.kind == Type::Directory {
-            self.set_folder(path, meta_of(header), archive);
+            self.set_dir(path, meta_of(header), archive);
             return Ok(());
         }
         let inode = self.inode_of(header, source)?;
         self.remove_subtree(&path);
         if matches!(self.lower.get(&path), Some(Lower::Folder(_))) {
-            // Even if a later archive makes it a folder again, what was in it is gone.
+            // The lower contents stay hidden even if a later archive recreates the directory.
             self.hidden.insert(path.clone());
         }
-        self.names.insert(path, Node { archive, what: What::Inode(inode) });
+        self.names.insert(path, Node { archive, kind: NodeKind::Inode(inode) });
         Ok(())
     }
 
@@ -166,53 +167,53 @@ impl<'l> Tree<'l> {
             Type::Regular => Body::Regular { source, size: header.size },
             Type::Symlink => {
                 if header.link.is_empty() || header.link.len() > limits::PATH_MAX {
-                    return Err("a symlink that is empty or too long".into());
+                    return Err("symlink target is empty or too long".into());
                 }
                 Body::Symlink(header.link.clone())
             }
             Type::Character if header.device == (0, 0) => {
-                return Err("a character device 0:0, which overlayfs takes for a whiteout".into());
+                return Err("character device 0:0, which overlayfs treats as a whiteout".into());
             }
             Type::Character => Body::Character(header.device),
             Type::Block => Body::Block(header.device),
             Type::Fifo => Body::Fifo,
-            Type::Directory => return Err("a folder is no file".into()),
+            Type::Directory => return Err("unexpected directory".into()),
         };
         self.inodes.push(Inode { meta: meta_of(header), body });
         Ok(self.inodes.len() - 1)
     }
 
-    /// Finds the inode that a hard link means.
+    /// Returns the inode of a hard link's target.
     fn linked(&mut self, target: &[u8]) -> Result<usize, String> {
         let path = clean(target, true)?;
         let shown = String::from_utf8_lossy(target).into_owned();
         let Some((parent, name)) = split(&path) else {
-            return Err("a hard link to the root".into());
+            return Err("hard link to the root directory".into());
         };
         let path = join(&self.resolve(parent, None)?, name);
-        match self.names.get(&path).map(|node| &node.what) {
-            Some(What::Inode(inode)) => Ok(*inode),
-            Some(What::Folder(_)) => Err(format!("a hard link to the folder `{shown}`")),
+        match self.names.get(&path).map(|node| &node.kind) {
+            Some(NodeKind::Inode(inode)) => Ok(*inode),
+            Some(NodeKind::Folder(_)) => Err(format!("hard link to the directory `{shown}`")),
             None if self.lower.get(&path).is_some() => Err(format!(
-                "a hard link to `{shown}` of a lower layer: layers of common tools repeat the \
-                 file instead; build the image again with one of them"
+                "hard link to `{shown}` in a lower layer: rebuild the image with a standard tool, \
+                 which copies the file instead"
             )),
-            None => Err(format!("a hard link to `{shown}`, which is not in the layer")),
+            None => Err(format!("hard link to `{shown}`, which is not in the layer")),
         }
     }
 
-    fn set_folder(&mut self, path: Vec<u8>, meta: Meta, archive: usize) {
+    fn set_dir(&mut self, path: Vec<u8>, meta: Meta, archive: usize) {
         if let Some(node) = self.names.get_mut(&path)
-            && let What::Folder(old) = &mut node.what
+            && let NodeKind::Folder(old) = &mut node.kind
         {
             *old = meta;
             return;
         }
-        self.names.insert(path, Node { archive, what: What::Folder(meta) });
+        self.names.insert(path, Node { archive, kind: NodeKind::Folder(meta) });
     }
 
-    /// Follows a path of folders through symlinks within the image. With an archive, what is
-    /// missing on the way is made; without, it is passed over.
+    /// Resolves a directory path through symlinks within the image. Missing directories are created
+    /// for the archive `make_for`, if it is given.
     fn resolve(&mut self, path: &[u8], make_for: Option<usize>) -> Result<Vec<u8>, String> {
         let mut at = Vec::new();
         let mut hops = 0;
@@ -227,34 +228,34 @@ impl<'l> Tree<'l> {
                 _ => {}
             }
             let next = join(&at, &name);
-            let target = match self.look(&next) {
-                Seen::Folder(lower) => {
+            let target = match self.lookup(&next) {
+                Lookup::Folder(lower) => {
                     if let (Some(archive), Some(meta)) = (make_for, lower) {
-                        self.set_folder(next.clone(), meta, archive);
+                        self.set_dir(next.clone(), meta, archive);
                     }
                     at = next;
                     continue;
                 }
-                Seen::Nothing => {
+                Lookup::Missing => {
                     if let Some(archive) = make_for {
                         if name.starts_with(b".wh.") {
-                            return Err("a folder that has the name of a whiteout".into());
+                            return Err("directory with a whiteout name".into());
                         }
                         self.charge(&next)?;
-                        self.set_folder(next.clone(), Meta::default(), archive);
+                        self.set_dir(next.clone(), Meta::default(), archive);
                     }
                     at = next;
                     continue;
                 }
-                Seen::File => {
+                Lookup::File => {
                     let shown = String::from_utf8_lossy(&next).into_owned();
-                    return Err(format!("`{shown}` is a file and no folder"));
+                    return Err(format!("`{shown}` is not a directory"));
                 }
-                Seen::Symlink(target) => target,
+                Lookup::Symlink(target) => target,
             };
             hops += 1;
-            if hops > HOPS_MAX || waiting.len() > limits::PATH_MAX {
-                return Err("symlinks in a circle".into());
+            if hops > SYMLINKS_MAX || waiting.len() > limits::PATH_MAX {
+                return Err("symlink loop".into());
             }
             if target.starts_with(b"/") {
                 at.clear();
@@ -264,39 +265,39 @@ impl<'l> Tree<'l> {
         Ok(at)
     }
 
-    /// Looks at a path whose parent is resolved.
-    fn look(&self, path: &[u8]) -> Seen {
+    /// Looks up a path whose parent is resolved.
+    fn lookup(&self, path: &[u8]) -> Lookup {
         if let Some(node) = self.names.get(path) {
-            return match &node.what {
-                What::Folder(_) => Seen::Folder(None),
-                What::Inode(inode) => match &self.inodes[*inode].body {
-                    Body::Symlink(target) => Seen::Symlink(target.clone()),
-                    _ => Seen::File,
+            return match &node.kind {
+                NodeKind::Folder(_) => Lookup::Folder(None),
+                NodeKind::Inode(inode) => match &self.inodes[*inode].body {
+                    Body::Symlink(target) => Lookup::Symlink(target.clone()),
+                    _ => Lookup::File,
                 },
             };
         }
-        if !self.lower_shows(path) {
-            return Seen::Nothing;
+        if !self.is_lower_visible(path) {
+            return Lookup::Missing;
         }
         match self.lower.get(path) {
-            Some(Lower::Folder(meta)) => Seen::Folder(Some(meta.clone())),
-            Some(Lower::Symlink(target)) => Seen::Symlink(target.clone()),
-            Some(Lower::Other) => Seen::File,
-            None => Seen::Nothing,
+            Some(Lower::Folder(meta)) => Lookup::Folder(Some(meta.clone())),
+            Some(Lower::Symlink(target)) => Lookup::Symlink(target.clone()),
+            Some(Lower::Other) => Lookup::File,
+            None => Lookup::Missing,
         }
     }
 
-    /// Says whether whiteouts so far let a lower path through.
-    fn lower_shows(&self, path: &[u8]) -> bool {
+    /// Returns whether a lower path is still visible, given the whiteouts so far.
+    fn is_lower_visible(&self, path: &[u8]) -> bool {
         !self.hidden.contains(path)
             && !parents(path)
                 .any(|above| self.hidden.contains(above) || self.opaque.contains(above))
     }
 
-    /// A whiteout: hides what lower layers and earlier archives have at a path.
+    /// Applies a whiteout, which hides a path of the lower layers and earlier archives.
     fn hide(&mut self, path: &[u8], archive: usize) {
         self.hidden.insert(path.to_vec());
-        self.forget_earlier(path, archive);
+        self.remove_earlier(path, archive);
         if self.names.get(path).is_some_and(|node| node.archive < archive)
             && subtree(&self.names, path).next().is_none()
         {
@@ -304,14 +305,15 @@ impl<'l> Tree<'l> {
         }
     }
 
-    fn make_opaque(&mut self, folder: &[u8], archive: usize) {
-        self.opaque.insert(folder.to_vec());
-        self.forget_earlier(folder, archive);
+    fn make_opaque(&mut self, dir: &[u8], archive: usize) {
+        self.opaque.insert(dir.to_vec());
+        self.remove_earlier(dir, archive);
     }
 
-    /// Removes what earlier archives put into a folder, but not the way to what this one did.
-    fn forget_earlier(&mut self, folder: &[u8], archive: usize) {
-        let inside: Vec<_> = subtree(&self.names, folder)
+    /// Removes the entries of earlier archives from a directory, except for ancestors of this
+    /// archive's entries.
+    fn remove_earlier(&mut self, dir: &[u8], archive: usize) {
+        let inside: Vec<_> = subtree(&self.names, dir)
             .filter(|(_, node)| node.archive < archive)
             .map(|(path, _)| path.clone())
             .collect();
@@ -330,10 +332,10 @@ impl<'l> Tree<'l> {
         self.names.remove(path);
     }
 
-    /// Works out what is to be written and what the image then consists of.
+    /// Returns the entries to write and the merged listing.
     pub(crate) fn finish(mut self) -> Outcome {
-        let root = match self.names.remove(&Vec::new()).map(|node| node.what) {
-            Some(What::Folder(meta)) => meta,
+        let root = match self.names.remove(&Vec::new()).map(|node| node.kind) {
+            Some(NodeKind::Folder(meta)) => meta,
             _ => match self.lower.get(b"") {
                 Some(Lower::Folder(meta)) => meta.clone(),
                 _ => Meta::default(),
@@ -345,15 +347,15 @@ impl<'l> Tree<'l> {
             merged.remove(path);
         }
         merged.set(b"", Lower::Folder(root.clone()));
-        let mut folders = Vec::new();
+        let mut dirs = Vec::new();
         let mut names: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
         for (path, node) in self.names {
-            match node.what {
-                What::Folder(meta) => {
+            match node.kind {
+                NodeKind::Folder(meta) => {
                     merged.set(&path, Lower::Folder(meta.clone()));
-                    folders.push((path, meta));
+                    dirs.push((path, meta));
                 }
-                What::Inode(inode) => {
+                NodeKind::Inode(inode) => {
                     merged.remove(&path);
                     merged.set(
                         &path,
@@ -368,60 +370,61 @@ impl<'l> Tree<'l> {
         }
         let inodes =
             names.into_iter().map(|(inode, names)| (self.inodes[inode].clone(), names)).collect();
-        Outcome { root, folders, whiteouts: whiteouts.into_iter().collect(), inodes, merged }
+        Outcome { root, dirs, whiteouts: whiteouts.into_iter().collect(), inodes, merged }
     }
 
-    /// Returns every lower name that must be hidden by name: whiteouts of what is there, and
-    /// opaque folders expanded.
+    /// Returns the lower paths that need a whiteout: hidden paths that exist, and the children of
+    /// opaque directories.
     fn whiteouts(&self) -> BTreeSet<Vec<u8>> {
         let mut found = BTreeSet::new();
         for path in &self.hidden {
             self.hide_lower(path, &mut found);
         }
-        for folder in self.opaque.iter().filter(|folder| self.is_folder(folder)) {
-            self.hide_lower_children(folder, &mut found);
+        for dir in self.opaque.iter().filter(|dir| self.is_dir(dir)) {
+            self.hide_lower_children(dir, &mut found);
         }
-        // A whiteout stands in a folder of this disk; where that is gone, so is all it hid.
-        found.retain(|path| split(path).is_some_and(|(parent, _)| self.is_folder(parent)));
+        // A whiteout needs its parent on this disk. If the parent is gone, the path is already
+        // hidden.
+        found.retain(|path| split(path).is_some_and(|(parent, _)| self.is_dir(parent)));
         found
     }
 
-    fn is_folder(&self, path: &[u8]) -> bool {
+    fn is_dir(&self, path: &[u8]) -> bool {
         path.is_empty()
-            || self.names.get(path).is_some_and(|node| matches!(node.what, What::Folder(_)))
+            || self.names.get(path).is_some_and(|node| matches!(node.kind, NodeKind::Folder(_)))
     }
 
     fn hide_lower(&self, path: &[u8], found: &mut BTreeSet<Vec<u8>>) {
         let Some(lower) = self.lower.get(path) else { return };
-        match self.names.get(path).map(|node| &node.what) {
+        match self.names.get(path).map(|node| &node.kind) {
             None => {
                 found.insert(path.to_vec());
             }
-            Some(What::Folder(_)) if matches!(lower, Lower::Folder(_)) => {
+            Some(NodeKind::Folder(_)) if matches!(lower, Lower::Folder(_)) => {
                 self.hide_lower_children(path, found);
             }
-            // Whatever else is there covers it.
+            // Any other entry replaces the lower one.
             Some(_) => {}
         }
     }
 
-    fn hide_lower_children(&self, folder: &[u8], found: &mut BTreeSet<Vec<u8>>) {
-        if !folder.is_empty() && !matches!(self.lower.get(folder), Some(Lower::Folder(_))) {
+    fn hide_lower_children(&self, dir: &[u8], found: &mut BTreeSet<Vec<u8>>) {
+        if !dir.is_empty() && !matches!(self.lower.get(dir), Some(Lower::Folder(_))) {
             return;
         }
         // Depth is bounded by the longest path.
-        for child in self.lower.children(folder) {
+        for child in self.lower.children(dir) {
             self.hide_lower(child, found);
         }
     }
 }
 
-enum Seen {
-    /// With the lower folder's marks when this tree does not have it yet.
+enum Lookup {
+    /// A directory, with the lower layer's metadata if this tree does not have it yet.
     Folder(Option<Meta>),
     Symlink(Vec<u8>),
     File,
-    Nothing,
+    Missing,
 }
 
 fn meta_of(header: Header) -> Meta {
@@ -433,26 +436,26 @@ fn meta_of(header: Header) -> Meta {
     Meta { mode: header.mode, uid: header.uid, gid: header.gid, mtime: header.mtime, xattrs }
 }
 
-/// Checks a stranger's path and returns it without empty and `.` components.
+/// Validates an untrusted path and removes its empty and `.` components.
 fn clean(path: &[u8], may_begin_with_slash: bool) -> Result<Vec<u8>, String> {
     if path.starts_with(b"/") && !may_begin_with_slash {
-        return Err("an absolute path".into());
+        return Err("absolute path".into());
     }
     if path.is_empty() || path.contains(&0) {
-        return Err("an empty path, or one with a NUL in it".into());
+        return Err("path is empty or contains a NUL byte".into());
     }
     if path.len() > limits::PATH_MAX + 1 {
-        return Err("a path longer than 4095 bytes".into());
+        return Err("path longer than 4095 bytes".into());
     }
     let names: Vec<&[u8]> = components(path).filter(|name| *name != b".").collect();
     for name in &names {
         if *name == b".." {
-            return Err("a path with `..` in it".into());
+            return Err("path contains `..`".into());
         }
-        // The mark of what is removed is in front of a name as long as any.
+        // The whiteout prefix does not count towards the length limit.
         let name = name.strip_prefix(b".wh.").unwrap_or(name);
         if name.len() > limits::NAME_MAX {
-            return Err("a name longer than 255 bytes".into());
+            return Err("name longer than 255 bytes".into());
         }
     }
     Ok(names.join(&b'/'))
@@ -462,11 +465,11 @@ fn components(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     path.split(|b| *b == b'/').filter(|name| !name.is_empty())
 }
 
-fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
 }
 
-/// Splits a path into its folder and its name; the root has none.
+/// Splits a path into its parent and file name. Returns `None` for the root.
 fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
     if path.is_empty() {
         return None;
@@ -477,7 +480,7 @@ fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
     })
 }
 
-/// Returns every folder above a path, the nearest first, the root last.
+/// Returns a path's ancestors, from its parent to the root.
 fn parents(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::successors(split(path).map(|(parent, _)| parent), |above| {
         split(above).map(|(parent, _)| parent)
@@ -507,7 +510,7 @@ mod tests {
         entry(Type::Regular, path, "")
     }
 
-    fn folder(path: &str) -> Header {
+    fn dir(path: &str) -> Header {
         entry(Type::Directory, path, "")
     }
 
@@ -538,10 +541,10 @@ mod tests {
         paths.into_iter().map(|p| String::from_utf8_lossy(p.as_ref()).into_owned()).collect()
     }
 
-    /// Lower `d/{a,b,s/{x,y}}`, `f`, `l -> d`.
+    /// Returns a lower layer with `d/{a,b,s/{x,y}}`, `f` and `l -> d`.
     fn lower() -> Listing {
         let base = [
-            folder("d"),
+            dir("d"),
             file("d/a"),
             file("d/b"),
             file("d/s/x"),
@@ -552,15 +555,15 @@ mod tests {
         build(&Listing::default(), &[base.to_vec()]).unwrap().merged
     }
 
-    fn check(entries: &[Header], folders: &[&str], whiteouts: &[&str], files: &[&str]) {
+    fn check(entries: &[Header], dirs: &[&str], whiteouts: &[&str], files: &[&str]) {
         let out = build(&lower(), &[entries.to_vec()]).unwrap();
-        assert_eq!(text(out.folders.iter().map(|(path, _)| path)), folders, "folders");
+        assert_eq!(text(out.dirs.iter().map(|(path, _)| path)), dirs, "folders");
         assert_eq!(text(&out.whiteouts), whiteouts, "whiteouts");
         assert_eq!(text(out.inodes.iter().flat_map(|(_, names)| names)), files, "files");
     }
 
     #[test]
-    fn whiteouts_hide_what_is_there_and_nothing_else() {
+    fn whiteouts_hide_only_existing_paths() {
         check(&[file("d/.wh.a")], &["d"], &["d/a"], &[]);
         check(&[file("d/.wh.no")], &["d"], &[], &[]);
         check(&[file(".wh.d")], &[], &["d"], &[]);
@@ -569,41 +572,41 @@ mod tests {
     }
 
     #[test]
-    fn an_opaque_folder_hides_every_lower_entry_by_name() {
-        check(&[folder("d"), file("d/.wh..wh..opq")], &["d"], &["d/a", "d/b", "d/s"], &[]);
+    fn opaque_directories_expand_to_whiteouts() {
+        check(&[dir("d"), file("d/.wh..wh..opq")], &["d"], &["d/a", "d/b", "d/s"], &[]);
         check(
-            &[folder("d"), file("d/a"), file("d/.wh..wh..opq"), file("d/s/x")],
+            &[dir("d"), file("d/a"), file("d/.wh..wh..opq"), file("d/s/x")],
             &["d", "d/s"],
             &["d/b", "d/s/y"],
             &["d/a", "d/s/x"],
         );
-        // A folder that was removed and made anew.
-        check(&[file(".wh.d"), folder("d"), file("d/n")], &["d"], &["d/a", "d/b", "d/s"], &["d/n"]);
-        // What aufs kept for itself.
-        check(&[folder(".wh..wh.plnk"), file(".wh..wh.plnk/9.1"), file("n")], &[], &[], &["n"]);
+        // A directory that was removed and recreated.
+        check(&[file(".wh.d"), dir("d"), file("d/n")], &["d"], &["d/a", "d/b", "d/s"], &["d/n"]);
+        // aufs metadata.
+        check(&[dir(".wh..wh.plnk"), file(".wh..wh.plnk/9.1"), file("n")], &[], &[], &["n"]);
     }
 
     #[test]
-    fn a_folder_in_passing_keeps_the_lower_ones_marks() {
+    fn implicit_parents_inherit_lower_metadata() {
         let mut lower = lower();
         let meta = Meta { mode: 0o1777, uid: 7, ..Meta::default() };
         lower.set(b"d", Lower::Folder(meta.clone()));
         let out = build(&lower, &[vec![file("d/n")]]).unwrap();
-        assert_eq!(out.folders, [(b"d".to_vec(), meta)]);
+        assert_eq!(out.dirs, [(b"d".to_vec(), meta)]);
     }
 
     #[test]
     fn parents_are_followed_through_symlinks_inside_the_image() {
         check(&[file("l/n")], &["d"], &[], &["d/n"]);
         check(&[entry(Type::Symlink, "e", "/../../l"), file("e/n")], &["d"], &[], &["e", "d/n"]);
-        // A folder in the archive replaces the symlink.
-        check(&[folder("l"), file("l/n")], &["l"], &[], &["l/n"]);
+        // A directory in the archive replaces the symlink.
+        check(&[dir("l"), file("l/n")], &["l"], &[], &["l/n"]);
     }
 
     #[test]
-    fn the_last_of_several_entries_counts_and_links_keep_their_file() {
+    fn last_entry_wins_and_hard_links_retain_their_inode() {
         let entries =
-            vec![file("x"), entry(Type::HardLink, "y", "x"), file("x"), folder("z"), file("z")];
+            vec![file("x"), entry(Type::HardLink, "y", "x"), file("x"), dir("z"), file("z")];
         let out = build(&Listing::default(), &[entries]).unwrap();
         let names: Vec<_> = out.inodes.iter().map(|(_, names)| text(names)).collect();
         assert_eq!(names, [["y"], ["x"], ["z"]]);
@@ -612,15 +615,15 @@ mod tests {
     }
 
     #[test]
-    fn squashed_layers_are_what_they_are_one_after_the_other() {
+    fn squashing_equals_applying_layers_in_order() {
         let first = vec![file("d/n"), file("d/o"), file("k")];
         let second = vec![file("d/.wh.n"), file("d/.wh.a"), file(".wh.k")];
         let out = build(&lower(), &[first.clone(), second]).unwrap();
         assert_eq!(text(&out.whiteouts), ["d/a"]);
         assert_eq!(text(out.inodes.iter().flat_map(|(_, n)| n)), ["d/o"]);
 
-        // d becomes a file, then a folder again: the lower d must not shine through.
-        let out = build(&lower(), &[vec![file("d")], vec![folder("d"), file("d/q")]]).unwrap();
+        // `d` becomes a file and then a directory again: the lower `d` must stay hidden.
+        let out = build(&lower(), &[vec![file("d")], vec![dir("d"), file("d/q")]]).unwrap();
         assert_eq!(text(&out.whiteouts), ["d/a", "d/b", "d/s"]);
 
         let out = build(&lower(), &[first, vec![file("d/.wh..wh..opq"), file("d/p")]]).unwrap();
@@ -639,7 +642,7 @@ mod tests {
             (file(""), "empty"),
             (file(&long), "255"),
             (file(&deep), "4095"),
-            (file("f/x"), "no folder"),
+            (file("f/x"), "not a directory"),
             (entry(Type::HardLink, "h", "../../etc/shadow"), ".."),
             (entry(Type::HardLink, "h", "/etc/shadow"), "not in the layer"),
             (entry(Type::HardLink, "h", "d"), "lower"),
@@ -657,6 +660,6 @@ mod tests {
         assert!(build(&lower(), &[link]).unwrap_err().contains("whiteout"));
         let circle =
             vec![entry(Type::Symlink, "p", "q"), entry(Type::Symlink, "q", "p"), file("p/x")];
-        assert!(build(&lower(), &[circle]).unwrap_err().contains("circle"));
+        assert!(build(&lower(), &[circle]).unwrap_err().contains("loop"));
     }
 }

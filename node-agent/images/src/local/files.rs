@@ -1,9 +1,10 @@
-//! Reads files of the machine, and only as they were when the image was made.
+//! Reads host files, provided they have not changed since the image was built.
 //!
-//! A file is opened beneath the root by its path in the manifest, no symlink followed, and must
-//! have the device, inode, size and times that the manifest has, when it is opened and before and
-//! after each read. A file replaced by rename goes on being served from the old inode while its
-//! descriptor is kept; otherwise a changed file is an error, never a mix of old and new.
+//! A file is opened beneath the root by its path in the manifest, without following symlinks. Its
+//! device, inode, size and times must match the manifest when it is opened, and before and after
+//! each read. A file replaced by rename is still served from the old inode while its descriptor is
+//! cached. Otherwise a changed file is an error, so a guest never sees a mix of old and new
+//! content.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -15,34 +16,34 @@ use rustix::io::Errno;
 use super::manifest::{Identity, Manifest};
 use super::walk::{BENEATH, identity};
 
-/// Descriptors kept open per server: a compile touches fewer files than this at a time, and it is
-/// far below the usual limit of 1,024.
+/// Maximum number of cached descriptors per server. It exceeds the working set of a compilation and
+/// is far below the usual limit of 1,024.
 const OPEN_MAX: usize = 256;
 
-/// Opens and reads files of a manifest, remembering descriptors.
+/// Opens and reads the files of a manifest, with an LRU cache of descriptors.
 #[derive(Debug)]
 pub(crate) struct Files {
     root: OwnedFd,
-    open: Mutex<Open>,
+    open: Mutex<DescriptorCache>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct DescriptorCache {
     by_index: HashMap<u32, (Arc<OwnedFd>, u64)>,
     clock: u64,
 }
 
-/// Why a file could not be read: said after its name.
+/// A file could not be read. The message follows the file's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// It is not any more what it was when the image was made.
+    /// The file has changed since the image was built.
     #[error(
         "changed on the laptop since the sandbox started: run again with --new to use the new one"
     )]
     Changed,
-    /// The machine's own error.
+    /// A system call failed.
     #[error("could not be read on the laptop: {0}")]
-    Machine(Errno),
+    Os(Errno),
 }
 
 impl Files {
@@ -50,7 +51,7 @@ impl Files {
         Files { root, open: Mutex::default() }
     }
 
-    /// Reads at an offset into `buffer` and returns how much there was.
+    /// Reads at `offset` into `buffer` and returns the number of bytes read.
     pub(crate) fn read(
         &self,
         manifest: &Manifest,
@@ -67,7 +68,7 @@ impl Files {
                 Ok(0) => break,
                 Ok(n) => done += n,
                 Err(Errno::INTR) => {}
-                Err(error) => return Err(ReadError::Machine(error)),
+                Err(error) => return Err(ReadError::Os(error)),
             }
         }
         unchanged(&file, expected)?;
@@ -88,8 +89,7 @@ impl Files {
             OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = match rustix::fs::openat2(&self.root, &*path, flags, Mode::empty(), BENEATH) {
             Ok(file) => Arc::new(file),
-            // It is gone, or something on the way is now a symlink or no folder, or it was made
-            // private: not what was seen.
+            // The file was removed or made private, or a parent is no longer a real directory.
             Err(
                 Errno::NOENT
                 | Errno::NOTDIR
@@ -99,19 +99,19 @@ impl Files {
                 | Errno::PERM
                 | Errno::NXIO,
             ) => return Err(ReadError::Changed),
-            Err(error) => return Err(ReadError::Machine(error)),
+            Err(error) => return Err(ReadError::Os(error)),
         };
         unchanged(&file, expected)?;
-        self.lock().keep(index, &file);
+        self.lock().insert(index, &file);
         Ok(file)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Open> {
+    fn lock(&self) -> MutexGuard<'_, DescriptorCache> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Open {
+impl DescriptorCache {
     fn get(&mut self, index: u32) -> Option<Arc<OwnedFd>> {
         self.clock += 1;
         let (file, used) = self.by_index.get_mut(&index)?;
@@ -119,9 +119,9 @@ impl Open {
         Some(Arc::clone(file))
     }
 
-    fn keep(&mut self, index: u32, file: &Arc<OwnedFd>) {
+    fn insert(&mut self, index: u32, file: &Arc<OwnedFd>) {
         if self.by_index.len() >= OPEN_MAX {
-            // A scan of 256 when a new file is opened costs less than keeping an order would.
+            // Scanning 256 entries on each open is cheaper than maintaining an LRU order.
             let oldest = self.by_index.iter().min_by_key(|(_, (_, used))| *used);
             if let Some(index) = oldest.map(|(index, _)| *index) {
                 self.by_index.remove(&index);
@@ -132,12 +132,12 @@ impl Open {
     }
 }
 
-/// Checks that an open file is the one that the manifest means, with the same content.
+/// Checks that an open file is the one in the manifest and has the same content.
 ///
-/// A rename over a file, and a hard link made or removed, change the link count and with it the
-/// change time, but not the content: then the other marks decide.
+/// Renaming over a file, or adding or removing a hard link, changes its link count and ctime but
+/// not its content. The ctime is therefore ignored if the link count differs.
 fn unchanged(file: &OwnedFd, expected: &Identity) -> Result<(), ReadError> {
-    let stat = rustix::fs::fstat(file).map_err(ReadError::Machine)?;
+    let stat = rustix::fs::fstat(file).map_err(ReadError::Os)?;
     let now = identity(&stat);
     let same = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
         && stat.st_mode & 0o004 != 0

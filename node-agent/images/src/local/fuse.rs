@@ -1,10 +1,10 @@
-//! The few structures of the FUSE kernel protocol that a read-only server needs, from
-//! `<linux/fuse.h>` (7.31 and later). The bytes come from a guest: every read is bounded, and
-//! nothing here allocates by a number that the guest chose.
+//! The subset of the FUSE kernel protocol that a read-only server needs, from `<linux/fuse.h>`
+//! (7.31 and later). Requests come from an untrusted guest: every read is bounds-checked, and no
+//! allocation is sized by an unchecked number from the guest.
 
 use super::manifest::Kind;
 
-/// Operations by number; those that change something are only needed to be refused.
+/// Opcodes. Those that modify the file system are listed only so that they can be rejected.
 pub(crate) mod op {
     pub(crate) const LOOKUP: u32 = 1;
     pub(crate) const FORGET: u32 = 2;
@@ -22,12 +22,12 @@ pub(crate) mod op {
         [4, 6, 8, 9, 10, 11, 12, 13, 16, 21, 24, 35, 43, 45, 47, 51];
 }
 
-/// Bytes before every request.
+/// Size of the request header.
 pub(crate) const IN_HEADER: usize = 40;
-/// Bytes before every answer.
+/// Size of the reply header.
 pub(crate) const OUT_HEADER: usize = 16;
 
-/// A request's header and what follows it.
+/// A request's header fields and body.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Request<'a> {
     pub(crate) opcode: u32,
@@ -37,7 +37,7 @@ pub(crate) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Reads a request; `None` when there is not even a header to answer to.
+    /// Parses a request. Returns `None` if the header is incomplete.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Request<'a>> {
         Some(Request {
             opcode: u32_at(bytes, 4)?,
@@ -48,7 +48,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// What READ, READDIR and READDIRPLUS ask for.
+/// Arguments of READ, READDIR and READDIRPLUS.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadIn {
     pub(crate) offset: u64,
@@ -61,7 +61,7 @@ impl ReadIn {
     }
 }
 
-/// Attributes of a node, as every answer about one carries them.
+/// Attributes of a node, as sent in replies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attributes {
     pub(crate) node: u64,
@@ -75,30 +75,30 @@ pub(crate) struct Attributes {
     pub(crate) gid: u32,
 }
 
-/// An answer being written; its length is set at the end.
+/// Builder of a reply. The length field is set by [`Reply::finish`].
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     bytes: Vec<u8>,
 }
 
-impl Answer {
-    /// Begins a good answer with room for a payload.
-    pub(crate) fn new(unique: u64, room: usize) -> Answer {
+impl Reply {
+    /// Starts a success reply with capacity for a payload of `room` bytes.
+    pub(crate) fn new(unique: u64, room: usize) -> Reply {
         let mut bytes = Vec::with_capacity(OUT_HEADER + room);
         bytes.extend([0; 8]);
         bytes.extend(unique.to_le_bytes());
-        Answer { bytes }
+        Reply { bytes }
     }
 
-    /// Makes a whole answer that says an error.
+    /// Returns a complete error reply.
     pub(crate) fn error(unique: u64, error: rustix::io::Errno) -> Vec<u8> {
-        let mut answer = Answer::new(unique, 0);
-        answer.bytes[4..8].copy_from_slice(&(-error.raw_os_error()).to_le_bytes());
-        answer.finish()
+        let mut reply = Reply::new(unique, 0);
+        reply.bytes[4..8].copy_from_slice(&(-error.raw_os_error()).to_le_bytes());
+        reply.finish()
     }
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
-        // An answer is at most a mebibyte and a header.
+        // A reply is at most 1 MiB plus the header.
         let len = u32::try_from(self.bytes.len()).unwrap_or(u32::MAX);
         self.bytes[..4].copy_from_slice(&len.to_le_bytes());
         self.bytes
@@ -112,7 +112,7 @@ impl Answer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns `len` zero bytes at the end, to read a file into.
+    /// Appends `len` zero bytes and returns them as a buffer for file content.
     pub(crate) fn space(&mut self, len: usize) -> &mut [u8] {
         let at = self.bytes.len();
         self.bytes.resize(at + len, 0);
@@ -127,7 +127,8 @@ impl Answer {
         self.bytes.extend(value.to_le_bytes());
     }
 
-    /// `fuse_entry_out`. Node 0 with a validity is a negative entry that the kernel remembers.
+    /// Appends a `fuse_entry_out`. Node 0 with a timeout is a negative entry, which the kernel
+    /// caches.
     pub(crate) fn entry(&mut self, attributes: Option<&Attributes>, valid_s: u64) {
         self.u64(attributes.map_or(0, |attributes| attributes.node));
         self.u64(0); // generation
@@ -141,7 +142,7 @@ impl Answer {
         }
     }
 
-    /// `fuse_attr_out`.
+    /// Appends a `fuse_attr_out`.
     pub(crate) fn attr(&mut self, attributes: &Attributes, valid_s: u64) {
         self.u64(valid_s);
         self.u32(0);
@@ -155,7 +156,7 @@ impl Answer {
         self.u64(a.node);
         self.u64(a.size);
         self.u64(a.size.div_ceil(512));
-        self.u64(seconds(a.mtime_ns)); // access time: never told
+        self.u64(seconds(a.mtime_ns)); // atime: the real one is not exposed
         self.u64(seconds(a.mtime_ns));
         self.u64(seconds(a.ctime_ns));
         self.u32(nanos(a.mtime_ns));
@@ -170,7 +171,7 @@ impl Answer {
         self.u32(0); // flags
     }
 
-    /// `fuse_dirent`, padded; `next` is the offset that continues after it.
+    /// Appends a padded `fuse_dirent`. `next` is the offset of the following entry.
     pub(crate) fn dirent(&mut self, node: u64, next: u64, kind: Kind, name: &[u8]) {
         self.u64(node);
         self.u64(next);
@@ -181,7 +182,7 @@ impl Answer {
         self.bytes(&[0; 8][..padding]);
     }
 
-    /// `fuse_kstatfs` of a full, read-only file system.
+    /// Appends the `fuse_kstatfs` of a full, read-only file system.
     pub(crate) fn statfs(&mut self, files: u64) {
         for value in [0, 0, 0, files, 0] {
             self.u64(value);
@@ -192,15 +193,15 @@ impl Answer {
     }
 }
 
-/// Bytes of `fuse_attr`.
+/// Size of `fuse_attr`.
 const ATTRIBUTES: usize = 88;
 
-/// Bytes that a directory entry takes; with `plus`, with its attributes.
+/// Returns the size of a directory entry, including its attributes if `plus` is set.
 pub(crate) fn dirent_len(name: &[u8], plus: bool) -> usize {
     24 + name.len().next_multiple_of(8) + if plus { 40 + ATTRIBUTES } else { 0 }
 }
 
-/// `S_IFMT >> 12`, which is also `d_type`.
+/// Returns `S_IFMT >> 12`, which equals `d_type`.
 fn file_type(kind: Kind) -> u32 {
     match kind {
         Kind::Folder => 4,

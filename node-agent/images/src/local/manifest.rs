@@ -1,9 +1,10 @@
-//! The local image as one compact file: every entry's metadata, no content.
+//! The manifest of a local image: one compact file with the metadata of every entry and no content.
 //!
-//! Records of a fixed size in breadth-first order, so that the children of a folder stand side by
-//! side, sorted by name, and an entry's index is its FUSE node id less one: ids mean the same after
-//! the node agent was restarted. The file's SHA-256 is the image's id. Reading checks everything
-//! once ([`Manifest::parse`]); after that no index or offset can be out of range.
+//! Records have a fixed size and are in breadth-first order, so a directory's children are
+//! contiguous and sorted by name. An entry's FUSE node id is its index plus one, which keeps ids
+//! stable across restarts of the node agent. The file's SHA-256 is the image's id.
+//! [`Manifest::parse`] validates everything once, after which no index or offset can be out of
+//! range.
 
 use crate::Digest;
 
@@ -11,15 +12,15 @@ const MAGIC: &[u8; 8] = b"TOWLOCL1";
 const HEADER: usize = 8 + 4 * 4;
 const RECORD: usize = 68;
 
-/// Most entries in one local image; beyond it the walk is refused.
+/// Maximum number of entries in a local image. The walk fails beyond it.
 pub const ENTRIES_MAX: usize = 8_000_000;
-/// Deepest nesting of folders.
+/// Maximum directory depth.
 pub const DEPTH_MAX: usize = 200;
 
-/// What kind of thing an entry is: nothing else is ever served.
+/// Type of an entry. Other file types are never served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A folder of the machine, or one made up for the guest to mount on.
+    /// A host directory, or a synthetic one that the guest uses as a mount point.
     Folder,
     /// A regular file.
     File,
@@ -27,27 +28,27 @@ pub enum Kind {
     Symlink,
 }
 
-/// What tells whether a file is still the one that was seen.
+/// The metadata that is compared to detect a change to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Identity {
     /// Device number.
     pub device: u64,
-    /// Inode number; 0 for an entry that the machine does not have.
+    /// Inode number, or 0 for a synthetic entry.
     pub inode: u64,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Last change of content, nanoseconds since 1970.
+    /// Modification time, in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,
-    /// Last change of metadata, nanoseconds since 1970.
+    /// Status change time, in nanoseconds since the Unix epoch.
     pub ctime_ns: i64,
-    /// Names that the inode had.
+    /// Link count.
     pub links: u32,
 }
 
-/// One entry, as the walk saw it and as the server reads it back.
+/// One entry of a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
-    /// What it is.
+    /// File type.
     pub kind: Kind,
     /// Permission bits, without the type.
     pub permissions: u16,
@@ -55,50 +56,51 @@ pub struct Entry {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// What it must still be when it is read.
+    /// The identity that the file must still have when it is read.
     pub identity: Identity,
-    /// Index of the folder it is in; the root is its own.
+    /// Index of the parent directory. The root is its own parent.
     pub parent: u32,
-    /// Folders: index of the first child.
+    /// For a directory, the index of its first child.
     pub first_child: u32,
-    /// Folders: how many children.
+    /// For a directory, the number of children.
     pub children: u32,
-    /// Files: index of the first entry with the same inode (hard links), else its own.
+    /// For a file, the index of the first entry with the same inode. That is its own index unless
+    /// it is hard-linked.
     pub canonical: u32,
-    /// How many entries share this one's inode.
+    /// Number of entries that share the inode.
     pub names: u32,
     name: (u32, u8),
     target: (u32, u16),
 }
 
-/// The manifest was damaged or is not one.
+/// The manifest is corrupt or is not a manifest.
 #[derive(Debug, thiserror::Error)]
 #[error("damaged manifest of a local image: {0}")]
 pub struct BadManifest(&'static str);
 
-/// A checked manifest, held in memory.
+/// A validated manifest in memory.
 #[derive(Debug)]
 pub struct Manifest {
     digest: Digest,
     devices: Vec<u64>,
     count: u32,
-    /// The file as it is: tens of megabytes, so held once.
+    /// The raw file. It can be tens of megabytes, so entries are decoded on demand.
     bytes: Vec<u8>,
     records_at: usize,
     strings_at: usize,
 }
 
 impl Manifest {
-    /// Checks a manifest's bytes.
+    /// Parses and validates a manifest.
     pub fn parse(bytes: impl Into<Vec<u8>>) -> Result<Manifest, BadManifest> {
         let bytes = bytes.into();
         let digest = Digest::of(&bytes);
-        let mut rest = bytes.strip_prefix(MAGIC).ok_or(BadManifest("wrong beginning"))?;
+        let mut rest = bytes.strip_prefix(MAGIC).ok_or(BadManifest("bad magic number"))?;
         let count = take_u32(&mut rest)?;
         let strings_len = take_u32(&mut rest)? as usize;
         let devices_len = take_u32(&mut rest)? as usize;
         if take_u32(&mut rest)? as usize != RECORD {
-            return Err(BadManifest("another version's records"));
+            return Err(BadManifest("unsupported record size"));
         }
         if count == 0 || count as usize > ENTRIES_MAX || devices_len > 256 {
             return Err(BadManifest("counts out of range"));
@@ -120,38 +122,38 @@ impl Manifest {
         for index in 0..self.count {
             let raw = self.record(index);
             if raw[1] as usize >= self.devices.len().max(1) || raw[0] > 2 {
-                return Err(BadManifest("an entry's kind or device"));
+                return Err(BadManifest("invalid entry type or device"));
             }
             let entry = self.decode(raw);
             if self.string(entry.name.0, entry.name.1 as usize).is_none()
                 || self.string(entry.target.0, entry.target.1 as usize).is_none()
             {
-                return Err(BadManifest("a name lies outside"));
+                return Err(BadManifest("name offset out of range"));
             }
             let name = self.name(&entry);
             if index > 0 && (name.is_empty() || name.iter().any(|b| matches!(b, 0 | b'/'))) {
-                return Err(BadManifest("a name"));
+                return Err(BadManifest("invalid name"));
             }
             if matches!(name, b"." | b"..") {
-                return Err(BadManifest("a name"));
+                return Err(BadManifest("invalid name"));
             }
-            // Breadth first: a parent comes before its children, so climbing always ends.
+            // A parent precedes its children, so walking up the tree always terminates.
             if (index > 0 && entry.parent >= index) || entry.canonical > index {
-                return Err(BadManifest("an entry's place"));
+                return Err(BadManifest("entry out of order"));
             }
             if entry.kind == Kind::Folder {
                 if entry.children > 0 && entry.first_child != next_child {
-                    return Err(BadManifest("a folder's children"));
+                    return Err(BadManifest("invalid child range"));
                 }
                 next_child = entry
                     .children
                     .checked_add(next_child)
-                    .ok_or(BadManifest("a folder's children"))?;
+                    .ok_or(BadManifest("invalid child range"))?;
                 if next_child > self.count {
-                    return Err(BadManifest("a folder's children"));
+                    return Err(BadManifest("invalid child range"));
                 }
             } else if entry.children != 0 {
-                return Err(BadManifest("children of what is no folder"));
+                return Err(BadManifest("non-directory with children"));
             }
         }
         Ok(())
@@ -162,17 +164,17 @@ impl Manifest {
         self.digest
     }
 
-    /// Returns the manifest as it is written to a file.
+    /// Returns the serialised manifest.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Returns how many entries there are.
+    /// Returns the number of entries.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// Returns an entry; `None` for an index that no entry has.
+    /// Returns an entry, or `None` if the index is out of range.
     pub fn entry(&self, index: u32) -> Option<Entry> {
         (index < self.count).then(|| self.decode(self.record(index)))
     }
@@ -182,14 +184,14 @@ impl Manifest {
         self.string(entry.name.0, entry.name.1 as usize).unwrap_or_default()
     }
 
-    /// Returns where a symlink leads; empty for anything else.
+    /// Returns a symlink's target. It is empty for other entries.
     pub fn target(&self, entry: &Entry) -> &[u8] {
         self.string(entry.target.0, entry.target.1 as usize).unwrap_or_default()
     }
 
     /// Finds a child by name.
-    pub fn child(&self, folder: &Entry, name: &[u8]) -> Option<u32> {
-        let (mut low, mut high) = (folder.first_child, folder.first_child + folder.children);
+    pub fn child(&self, dir: &Entry, name: &[u8]) -> Option<u32> {
+        let (mut low, mut high) = (dir.first_child, dir.first_child + dir.children);
         while low < high {
             let middle = low + (high - low) / 2;
             let entry = self.entry(middle)?;
@@ -217,11 +219,11 @@ impl Manifest {
         components.join(&b'/')
     }
 
-    /// Finds an entry by path, following no symlink.
+    /// Finds an entry by path, without following symlinks.
     pub fn find(&self, path: &[u8]) -> Option<u32> {
         path.split(|b| *b == b'/').filter(|name| !name.is_empty()).try_fold(0, |at, name| {
-            let folder = self.entry(at)?;
-            self.child(&folder, name)
+            let dir = self.entry(at)?;
+            self.child(&dir, name)
         })
     }
 
@@ -244,7 +246,7 @@ impl Manifest {
         let (a, b, c) = (word(44), word(48), word(52));
         let name_len = raw[56];
         let target_len = u16::from_le_bytes([raw[57], raw[58]]);
-        let folder = kind == Kind::Folder;
+        let dir = kind == Kind::Folder;
         Entry {
             kind,
             permissions: u16::from_le_bytes([raw[2], raw[3]]),
@@ -259,8 +261,8 @@ impl Manifest {
                 links: word(60),
             },
             parent: a,
-            first_child: if folder { b } else { 0 },
-            children: if folder { c } else { 0 },
+            first_child: if dir { b } else { 0 },
+            children: if dir { c } else { 0 },
             canonical: if kind == Kind::File { b } else { 0 },
             names: if kind == Kind::File { c } else { 1 },
             name: (word(64), name_len),
@@ -269,7 +271,7 @@ impl Manifest {
     }
 }
 
-/// An entry on its way into a manifest.
+/// An entry to be written to a manifest.
 #[derive(Debug)]
 pub(crate) struct NewEntry<'a> {
     pub(crate) kind: Kind,
@@ -278,15 +280,15 @@ pub(crate) struct NewEntry<'a> {
     pub(crate) gid: u32,
     pub(crate) identity: Identity,
     pub(crate) parent: u32,
-    /// Folder: first child; file: canonical index.
+    /// Index of a directory's first child, or a file's canonical index.
     pub(crate) first: u32,
-    /// Folder: children; file: names.
+    /// Number of a directory's children, or of a file's hard links.
     pub(crate) number: u32,
     pub(crate) name: &'a [u8],
     pub(crate) target: &'a [u8],
 }
 
-/// Writes a manifest's bytes; entries are pushed in breadth-first order.
+/// Serialises a manifest. Entries must be pushed in breadth-first order.
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
     devices: Vec<u64>,
@@ -296,7 +298,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Adds one entry. Fails when there are more devices or longer names than Linux has.
+    /// Adds an entry. Fails if there are too many devices, or a name is longer than Linux allows.
     pub(crate) fn push(&mut self, entry: &NewEntry<'_>) -> Result<(), BadManifest> {
         let device = match self.devices.iter().position(|d| *d == entry.identity.device) {
             Some(at) => at,
@@ -310,8 +312,8 @@ impl Writer {
             u8::try_from(entry.name.len()).map_err(|_| BadManifest("a name is too long"))?;
         let target_len =
             u16::try_from(entry.target.len()).map_err(|_| BadManifest("a symlink is too long"))?;
-        let name_at = self.keep(entry.name)?;
-        let target_at = self.keep(entry.target)?;
+        let name_at = self.push_string(entry.name)?;
+        let target_at = self.push_string(entry.target)?;
         let first = if entry.kind == Kind::Symlink { target_at } else { entry.first };
         let kind = match entry.kind {
             Kind::Folder => 0,
@@ -339,7 +341,7 @@ impl Writer {
         Ok(())
     }
 
-    fn keep(&mut self, bytes: &[u8]) -> Result<u32, BadManifest> {
+    fn push_string(&mut self, bytes: &[u8]) -> Result<u32, BadManifest> {
         let at = u32::try_from(self.strings.len()).map_err(|_| BadManifest("too many names"))?;
         self.strings.extend_from_slice(bytes);
         Ok(at)

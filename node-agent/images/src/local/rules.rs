@@ -1,18 +1,19 @@
-//! What of the laptop's own system is served, and what never is: two lists, as data.
+//! The allow list and the deny list that select the host files in a local image.
 //!
-//! The allow list names folders; inside them only what every user may read is considered (files
-//! o+r, folders o+rx), and of that the deny list takes away what holds secrets by habit. A secret
-//! outside of the allow list needs no rule: it is not in the image. The invariant: a rule may only
-//! ever take away.
+//! The allow list names directories. Within them, only world-readable entries are considered (files
+//! o+r, directories o+rx), and the deny list then excludes those that commonly hold secrets. A
+//! secret outside the allow list needs no rule, because it is not in the image. A deny rule can
+//! only ever remove entries.
 
 use std::collections::BTreeMap;
 
-/// A folder (or file, or symlink) that is part of the image, relative to `/` or to the home.
+/// A directory, file or symlink that is included in the image, relative to `/` or to the home
+/// directory.
 #[derive(Debug, Clone, Copy)]
 pub struct Allowed {
     /// Path without a leading slash.
     pub path: &'static str,
-    /// Why it is in.
+    /// The reason for including it.
     pub why: &'static str,
 }
 
@@ -20,7 +21,7 @@ const fn allow(path: &'static str, why: &'static str) -> Allowed {
     Allowed { path, why }
 }
 
-/// System folders that are served.
+/// System directories that are served.
 pub const SYSTEM: &[Allowed] = &[
     allow("usr", "programs, libraries, headers, their data; /usr/local too"),
     allow("bin", "often a symlink into usr"),
@@ -34,10 +35,10 @@ pub const SYSTEM: &[Allowed] = &[
     allow("nix/store", "programs on NixOS, or of Nix beside another system"),
     allow("gnu/store", "programs on Guix"),
     allow("home/linuxbrew/.linuxbrew", "Homebrew on Linux"),
-    allow("var/lib/dpkg", "so that dpkg -s and -L and what asks them know what is installed"),
+    allow("var/lib/dpkg", "package database for dpkg -s, dpkg -L and tools that call them"),
 ];
 
-/// Toolchain folders in the user's home that are served.
+/// Toolchain directories in the user's home that are served.
 pub const HOME: &[Allowed] = &[
     allow(".cargo/bin", "rustup's proxies, cargo install"),
     allow(".cargo/env", "PATH for shells"),
@@ -96,7 +97,7 @@ pub const HOME: &[Allowed] = &[
     allow("micromamba", "Conda"),
 ];
 
-/// Empty folders that the guest needs to mount on or to write in, with their modes.
+/// Empty directories that the guest mounts on or writes to, with their modes.
 pub const EMPTY_FOLDERS: &[(&str, u16)] = &[
     ("proc", 0o555),
     ("sys", 0o555),
@@ -119,45 +120,45 @@ pub const EMPTY_FOLDERS: &[(&str, u16)] = &[
     ("var/local", 0o755),
 ];
 
-/// Empty files that stand for what the sandbox has of its own, so that it can be mounted over.
+/// Empty placeholder files, over which the sandbox mounts its own versions.
 pub const EMPTY_FILES: &[&str] =
     &["etc/hostname", "etc/hosts", "etc/machine-id", "etc/resolv.conf"];
 
-/// Symlinks that every system has under /var.
+/// Standard symlinks under `/var`.
 pub const SYMLINKS: &[(&str, &str)] = &[("var/run", "/run"), ("var/lock", "/run/lock")];
 
-/// What a deny rule is about.
+/// The pattern of a deny rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denied {
-    /// A path relative to `/`, and all that is in it.
+    /// A path relative to `/`, with its descendants.
     Path(&'static str),
-    /// A path relative to the home, and all that is in it.
+    /// A path relative to the home directory, with its descendants.
     HomePath(&'static str),
-    /// Any entry of this name, wherever it is. Compared without regard to ASCII case.
+    /// Any entry with this name, in any directory. The comparison ignores ASCII case.
     Name(&'static str),
-    /// A regular file or symlink of this name; a folder of that name (source code of a client
-    /// library has such) stays.
+    /// A regular file or symlink with this name. Directories are not matched, because the source
+    /// code of client libraries uses such names.
     FileName(&'static str),
-    /// Any entry whose name begins so.
+    /// Any entry whose name has this prefix.
     Prefix(&'static str),
-    /// Any entry whose name ends so.
+    /// Any entry whose name has this suffix.
     Suffix(&'static str),
-    /// Any entry of this name in a home folder, but not under `.cargo/git`.
+    /// Any entry with this name under the home directory, except under `.cargo/git`.
     HomeName(&'static str),
-    /// Any entry under `/etc` whose name begins so.
+    /// Any entry under `/etc` whose name has this prefix.
     EtcPrefix(&'static str),
-    /// Any entry under `/etc` whose name ends so.
+    /// Any entry under `/etc` whose name has this suffix.
     EtcSuffix(&'static str),
 }
 
-/// What is never served even if every user may read it.
+/// Entries that are never served, even if they are world-readable, each with the reason.
 pub const DENY: &[(Denied, &str)] = {
     use Denied::{EtcPrefix, EtcSuffix, FileName, HomeName, HomePath, Name, Path, Prefix, Suffix};
     &[
-        // Accounts and privileges of the machine.
+        // Accounts and privileges.
         (EtcPrefix("shadow"), "password hashes"),
         (EtcPrefix("gshadow"), "group password hashes"),
-        (EtcPrefix("sudoers"), "who may become root"),
+        (EtcPrefix("sudoers"), "root privileges"),
         (Path("etc/security/opasswd"), "old password hashes"),
         (Path("etc/.pwd.lock"), "lock of the account files"),
         (EtcPrefix("krb5.keytab"), "Kerberos host keys"),
@@ -206,7 +207,7 @@ pub const DENY: &[(Denied, &str)] = {
         (Path("etc/gitlab-runner"), "runner token"),
         (Path("etc/salt/pki"), "private keys"),
         (Path("etc/puppetlabs"), "private keys"),
-        (Path("etc/polkit-1"), "who may do what on the machine"),
+        (Path("etc/polkit-1"), "authorisation rules"),
         (Path("usr/local/etc/ssl/private"), "private keys"),
         // Keys anywhere.
         (Prefix("id_rsa"), "ssh private key"),
@@ -225,8 +226,8 @@ pub const DENY: &[(Denied, &str)] = {
         (Suffix(".agekey"), "private key of age"),
         (Name("secring.gpg"), "private keys of gpg"),
         (Name("private-keys-v1.d"), "private keys of gpg"),
-        (Name("wallet.dat"), "money"),
-        // Folders of secrets, should one lie inside an allowed folder.
+        (Name("wallet.dat"), "cryptocurrency wallet"),
+        // Directories of secrets, in case one is inside an allowed directory.
         (Name(".ssh"), "keys, known hosts"),
         (Name(".gnupg"), "keys"),
         (Name(".password-store"), "passwords"),
@@ -243,7 +244,7 @@ pub const DENY: &[(Denied, &str)] = {
         (Name("kwalletd"), "desktop key ring"),
         (Name(".terraform.d"), "cloud credentials"),
         (HomeName(".config"), "settings of programs: many hold tokens"),
-        // Files of credentials anywhere.
+        // Credential files anywhere.
         (Name(".netrc"), "passwords by host"),
         (Name("_netrc"), "passwords by host"),
         (Name(".git-credentials"), "passwords by host"),
@@ -261,8 +262,8 @@ pub const DENY: &[(Denied, &str)] = {
         (Name(".dockercfg"), "registry credentials"),
         (Name(".dockerconfigjson"), "registry credentials"),
         (Name(".htpasswd"), "password hashes"),
-        (Name(".env"), "settings with secrets by habit"),
-        (Prefix(".env."), "settings with secrets by habit"),
+        (Name(".env"), "settings that often hold secrets"),
+        (Prefix(".env."), "settings that often hold secrets"),
         (FileName("credentials"), "credentials of cargo, AWS and others"),
         (FileName("credentials.toml"), "credentials of cargo"),
         (FileName("credentials.json"), "credentials of Google and others"),
@@ -278,14 +279,14 @@ pub const DENY: &[(Denied, &str)] = {
         (FileName("hosts.yml"), "token of gh"),
         (FileName("settings-security.xml"), "passwords of Maven"),
         (FileName("fetch_head"), "may hold a URL with a token"),
-        // Browser data bases.
+        // Browser databases.
         (FileName("logins.json"), "browser passwords"),
         (FileName("key4.db"), "browser keys"),
         (FileName("key3.db"), "browser keys"),
         (FileName("cookies.sqlite"), "browser sessions"),
         (FileName("cookies"), "browser sessions"),
         (FileName("login data"), "browser passwords"),
-        // What was typed.
+        // Command and editor history.
         (FileName(".bash_history"), "typed commands"),
         (FileName(".zsh_history"), "typed commands"),
         (FileName(".sh_history"), "typed commands"),
@@ -301,7 +302,7 @@ pub const DENY: &[(Denied, &str)] = {
         (Name(".histfile"), "typed commands"),
         (Name(".viminfo"), "typed text"),
         (Name(".lesshst"), "typed text"),
-        // The home's own.
+        // Paths in the home directory.
         (HomeName(".git"), "remote URLs may hold tokens; tools run without it"),
         (HomePath(".m2/settings.xml"), "passwords of Maven"),
         (HomePath(".rustup/downloads"), "not needed"),
@@ -310,8 +311,8 @@ pub const DENY: &[(Denied, &str)] = {
     ]
 };
 
-/// Where file content is looked at before a file is served: such files hold a secret only
-/// sometimes, and tools need them.
+/// Files whose content is scanned before they are served. Tools need these files, and they only
+/// sometimes hold a secret.
 pub const CONTENT_CHECKED: &[Denied] = &[
     Denied::Path("etc"),
     Denied::HomePath(".cargo/config"),
@@ -323,10 +324,10 @@ pub const CONTENT_CHECKED: &[Denied] = &[
     Denied::FileName("settings.xml"),
 ];
 
-/// Largest file that is looked at; a larger one in those places is not served.
+/// Maximum size of a scanned file. A larger file in those locations is not served.
 pub const CONTENT_CHECKED_MAX: u64 = 4 << 20;
 
-/// The deny list, compiled for a home and quick enough for a million names.
+/// The deny list, compiled for one home directory and fast enough for a million paths.
 #[derive(Debug)]
 pub(crate) struct Rules {
     home: Vec<u8>,
@@ -344,7 +345,7 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    /// Compiles the lists for a home, given relative to the root and without a leading slash.
+    /// Compiles the lists. `home` is relative to the root, without a leading slash.
     pub(crate) fn new(home: &[u8]) -> Rules {
         let mut rules = Rules {
             home: home.to_vec(),
@@ -395,13 +396,13 @@ impl Rules {
         }
     }
 
-    /// Says whether an entry is kept out by name. `path` is relative to the root and ends with the
-    /// entry's name; a denied folder is never entered, so its inside needs no rule.
-    pub(crate) fn denies(&self, path: &[u8], is_folder: bool) -> bool {
+    /// Returns whether the deny list matches an entry. `path` is relative to the root. A denied
+    /// directory is never entered, so its contents need no rule.
+    pub(crate) fn denies(&self, path: &[u8], is_dir: bool) -> bool {
         let mut buffer = [0u8; 256];
         let name = lower_name(path, &mut buffer);
         self.names.contains_key(name)
-            || (!is_folder && self.file_names.contains_key(name))
+            || (!is_dir && self.file_names.contains_key(name))
             || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
             || self.suffixes.iter().any(|suffix| name.ends_with(suffix))
             || (is_under(path, b"etc")
@@ -413,8 +414,8 @@ impl Rules {
             || self.paths.contains_key(path)
     }
 
-    /// Says whether a regular file's content must be looked at before it is served.
-    pub(crate) fn wants_look(&self, path: &[u8]) -> bool {
+    /// Returns whether a regular file's content must be scanned before it is served.
+    pub(crate) fn needs_scan(&self, path: &[u8]) -> bool {
         let mut buffer = [0u8; 256];
         let name = lower_name(path, &mut buffer);
         self.checked_paths.iter().any(|checked| path == &**checked || is_under(path, checked))
@@ -422,8 +423,8 @@ impl Rules {
     }
 }
 
-/// Says whether text holds what is a secret wherever it stands: a private key, a token, or a URL
-/// with a password. `in_home` files are tools' settings, where more words mean a secret.
+/// Returns whether content has a private key, a token or a URL with a password. Files that are
+/// `in_home` are tool settings, for which further keywords count as secrets.
 pub(crate) fn holds_secret(content: &[u8], in_home: bool) -> bool {
     let lower = content.to_ascii_lowercase();
     let has = |needle: &[u8]| lower.windows(needle.len()).any(|window| window == needle);
@@ -438,7 +439,7 @@ pub(crate) fn holds_secret(content: &[u8], in_home: bool) -> bool {
                 .any(has))
 }
 
-/// `scheme://user:password@host`, or `scheme://token@host` for https.
+/// Matches `scheme://user:password@host`, and `scheme://token@host` for HTTP and HTTPS.
 fn holds_url_with_password(text: &[u8]) -> bool {
     let mut rest = text;
     while let Some(at) = rest.windows(3).position(|window| window == b"://") {
@@ -460,17 +461,16 @@ fn holds_url_with_password(text: &[u8]) -> bool {
 }
 
 /// Joins two relative paths.
-pub(crate) fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    if folder.is_empty() {
+pub(crate) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    if dir.is_empty() {
         return name.to_vec();
     }
-    [folder, b"/", name].concat()
+    [dir, b"/", name].concat()
 }
 
-/// Says whether a path lies strictly beneath a folder.
-pub(crate) fn is_under(path: &[u8], folder: &[u8]) -> bool {
-    folder.is_empty()
-        || (path.len() > folder.len() && path[folder.len()] == b'/' && path.starts_with(folder))
+/// Returns whether a path is a strict descendant of a directory.
+pub(crate) fn is_under(path: &[u8], dir: &[u8]) -> bool {
+    dir.is_empty() || (path.len() > dir.len() && path[dir.len()] == b'/' && path.starts_with(dir))
 }
 
 fn lower_name<'a>(path: &[u8], buffer: &'a mut [u8; 256]) -> &'a [u8] {
@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn content_tells_secrets_from_settings() {
+    fn content_scan_distinguishes_secrets_from_settings() {
         assert!(holds_secret(b"-----BEGIN OPENSSH PRIVATE KEY-----", false));
         assert!(holds_secret(b"deb https://user:pa55@packages.example/ x main", false));
         assert!(holds_secret(b"url = https://ghp_abc@github.com/x", false));

@@ -1,8 +1,8 @@
-//! Walks the machine's allowed folders and makes the manifest of them.
+//! Walks the host's allowed directories and builds the manifest.
 //!
-//! Two threads read folders by descriptors beneath the root, following no symlink, and keep what
-//! the rules let through; the result is then laid out breadth first, so that it does not depend on
-//! which thread came first. What is left out is counted, so that a user can be told.
+//! Two threads read directories through descriptors beneath the root, without following symlinks,
+//! and collect the entries that the rules allow. The result is then laid out breadth first, so it
+//! does not depend on thread scheduling. Excluded entries are counted for the user.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,68 +18,68 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, ResolveFlags, Sta
 use super::manifest::{BadManifest, DEPTH_MAX, ENTRIES_MAX, Identity, Kind, NewEntry, Writer};
 use super::rules::{self, Rules};
 
-/// Threads that read folders: more do not help on the machines this is for, and the laptop is in
-/// use.
+/// Number of threads that read directories. More do not help on a laptop, which is also in
+/// interactive use.
 const THREADS: usize = 2;
 
-/// Between two reports of how far the walk is.
-const NEWS: Duration = Duration::from_secs(2);
+/// Interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Descriptor-relative opening that cannot leave the root or follow a symlink.
+/// `openat2` flags that forbid leaving the root and following symlinks.
 pub(crate) const BENEATH: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
-/// The walk could not be done.
+/// The walk failed.
 #[derive(Debug, thiserror::Error)]
 pub enum WalkError {
-    /// A folder that should be there could not be opened.
+    /// A required directory could not be opened.
     #[error("could not read `{path}` for the local image")]
     Open {
-        /// What was read.
+        /// The directory.
         path: String,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// More entries than a manifest takes.
+    /// There are more entries than a manifest can hold.
     #[error("the local image has more than {ENTRIES_MAX} entries: use an OCI image instead")]
     TooMany,
-    /// Something that no manifest can hold.
+    /// An entry cannot be represented in a manifest.
     #[error(transparent)]
     Manifest(#[from] BadManifest),
 }
 
-/// How much of the machine is in the image, and what was left out.
+/// Counts of the entries included in and excluded from an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Summary {
     /// Entries served.
     pub entries: u64,
-    /// Bytes of the regular files served.
+    /// Total size of the regular files served.
     pub bytes: u64,
-    /// Entries of allowed folders that only some users may read.
+    /// Entries in allowed directories that are not world-readable.
     pub not_world_readable: u64,
-    /// Entries that the deny list keeps out.
+    /// Entries that the deny list excludes.
     pub denied: u64,
-    /// Sockets, devices and the like, and folders of other file systems.
+    /// Sockets, devices and other special files, and directories on unsupported file systems.
     pub other: u64,
 }
 
-/// What the walk does at one path: the allow list as a tree.
+/// The allow list as a tree. Each node gives the action for one path.
 #[derive(Debug, Default)]
 struct Plan {
-    /// Take what the machine has here, by the rules.
+    /// Whether to include the host's entry, subject to the rules.
     walk: bool,
-    /// Take this instead of what the machine has.
-    made: Option<Made>,
+    /// A synthetic entry that replaces the host's.
+    synthetic: Option<Synthetic>,
     children: BTreeMap<Vec<u8>, Plan>,
 }
 
 #[derive(Debug, Clone)]
-enum Made {
+enum Synthetic {
     Folder(u16),
     EmptyFile,
     Symlink(Vec<u8>),
-    /// With the real one's owner and mode.
+    /// An empty directory with the owner and mode of the host's.
     FolderLike,
 }
 
@@ -90,24 +90,26 @@ impl Plan {
             .fold(self, |plan, name| plan.children.entry(name.to_vec()).or_default())
     }
 
-    /// Plans for a home, given without symlinks; `links` is the way to it that people type.
+    /// Builds the plan. `home` has its symlinks resolved, and `links` are the symlinks on its
+    /// original path.
     fn new(root: BorrowedFd<'_>, home: &[u8], links: &[Link]) -> Plan {
         let mut plan = Plan::default();
         for (path, mode) in rules::EMPTY_FOLDERS {
-            plan.at(path.as_bytes()).made = Some(Made::Folder(*mode));
+            plan.at(path.as_bytes()).synthetic = Some(Synthetic::Folder(*mode));
         }
         for path in rules::EMPTY_FILES {
-            plan.at(path.as_bytes()).made = Some(Made::EmptyFile);
+            plan.at(path.as_bytes()).synthetic = Some(Synthetic::EmptyFile);
         }
         for (path, target) in rules::SYMLINKS {
-            plan.at(path.as_bytes()).made = Some(Made::Symlink(target.as_bytes().to_vec()));
+            plan.at(path.as_bytes()).synthetic =
+                Some(Synthetic::Symlink(target.as_bytes().to_vec()));
         }
-        // Homes may lie inside an allowed folder: nothing of them is served by that.
+        // Home directories are excluded even if they are inside an allowed directory.
         for other in login_homes(root) {
             let (other, _) = follow(root, &other);
-            plan.at(&other).made.get_or_insert(Made::Folder(0o755));
+            plan.at(&other).synthetic.get_or_insert(Synthetic::Folder(0o755));
         }
-        plan.at(home).made = Some(Made::FolderLike);
+        plan.at(home).synthetic = Some(Synthetic::FolderLike);
         plan.keep_links(links);
         for allowed in rules::SYSTEM {
             plan.allow(root, allowed.path.as_bytes(), home);
@@ -118,8 +120,8 @@ impl Plan {
         plan
     }
 
-    /// Takes a folder in, and where it is a symlink, what it leads to: a toolchain may live on
-    /// another disk. A link to the home or what holds it takes nothing in.
+    /// Allows a path and, if it is a symlink, its target, because a toolchain may be on another
+    /// disk. A link to the home directory or one of its ancestors is not followed.
     fn allow(&mut self, root: BorrowedFd<'_>, path: &[u8], home: &[u8]) {
         let (real, links) = follow(root, path);
         self.at(path).walk = true;
@@ -128,27 +130,26 @@ impl Plan {
         }
         self.keep_links(&links);
         let at = self.at(&real);
-        at.walk = at.made.is_none();
+        at.walk = at.synthetic.is_none();
     }
 
     fn keep_links(&mut self, links: &[Link]) {
         for (path, target) in links {
             let at = self.at(path);
             if !at.walk {
-                at.made = Some(Made::Symlink(target.clone()));
+                at.synthetic = Some(Synthetic::Symlink(target.clone()));
             }
         }
     }
 }
 
-/// A symlink on the way to something: where it is, and where it leads.
+/// A symlink's path and target.
 type Link = (Vec<u8>, Vec<u8>);
 
-/// Follows a path through the machine's symlinks, beneath the root. What does not exist is taken
-/// as it is written.
+/// Resolves a path's symlinks beneath the root. Components that do not exist are taken literally.
 fn follow(root: BorrowedFd<'_>, path: &[u8]) -> (Vec<u8>, Vec<Link>) {
-    /// As Linux bounds it.
-    const HOPS_MAX: usize = 40;
+    /// The same limit as in Linux.
+    const SYMLINKS_MAX: usize = 40;
     let split = |path: &[u8]| -> Vec<Vec<u8>> {
         path.rsplit(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
     };
@@ -166,7 +167,7 @@ fn follow(root: BorrowedFd<'_>, path: &[u8]) -> (Vec<u8>, Vec<Link>) {
         }
         let next = rules::join(&at, &name);
         match rustix::fs::readlinkat(root, &*next, Vec::new()) {
-            Ok(target) if links.len() < HOPS_MAX => {
+            Ok(target) if links.len() < SYMLINKS_MAX => {
                 let target = target.into_bytes();
                 if target.starts_with(b"/") {
                     at.clear();
@@ -189,10 +190,10 @@ struct Job<'p> {
     walk: bool,
 }
 
-/// What is served of one folder, and which of its entries are folders to read next.
-type Listed<'p> = (Vec<Found>, Vec<(usize, Job<'p>)>);
+/// The served entries of one directory, and the subdirectories to read next.
+type Listed<'p> = (Vec<WalkEntry>, Vec<(usize, Job<'p>)>);
 
-struct Found {
+struct WalkEntry {
     name: Vec<u8>,
     kind: Kind,
     permissions: u16,
@@ -200,7 +201,7 @@ struct Found {
     gid: u32,
     identity: Identity,
     target: Vec<u8>,
-    /// Folders: which listing holds the children.
+    /// For a directory, the index of the listing of its children.
     listing: usize,
 }
 
@@ -218,7 +219,7 @@ struct Walk<'a> {
     home: &'a [u8],
     secret_inodes: BTreeSet<(u64, u64)>,
     denied_inodes: Mutex<BTreeSet<(u64, u64)>>,
-    /// Seen so far, whether served or not.
+    /// Number of entries seen so far, including excluded ones.
     seen: AtomicU64,
     entries: AtomicUsize,
     not_world_readable: AtomicU64,
@@ -227,19 +228,19 @@ struct Walk<'a> {
     other: AtomicU64,
 }
 
-/// Paths that the deny list kept out and that are remembered for the user.
-const DENIED_NAMED_MAX: usize = 200;
+/// Maximum number of denied paths that are reported to the user.
+const DENIED_PATHS_MAX: usize = 200;
 
-/// What a walk found.
+/// Result of a walk.
 pub(crate) struct Walked {
     pub(crate) manifest: Vec<u8>,
     pub(crate) summary: Summary,
-    /// Some of what the deny list kept out, sorted.
+    /// A sorted sample of the denied paths.
     pub(crate) denied: Vec<Vec<u8>>,
 }
 
-/// Walks the machine under `root`. `home` is relative to the root. `progress` is told every few
-/// seconds how many entries were seen.
+/// Walks the system under `root`. `home` is relative to the root. `progress` is called every few
+/// seconds with the number of entries seen.
 pub(crate) fn walk(
     root: BorrowedFd<'_>,
     home: &[u8],
@@ -290,10 +291,10 @@ impl Walk<'_> {
         &self,
         first: Job<'_>,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<Vec<Vec<Found>>, WalkError> {
+    ) -> Result<Vec<Vec<WalkEntry>>, WalkError> {
         let queue = Mutex::new(Queue { jobs: vec![first], next: 1, ..Queue::default() });
         let more = Condvar::new();
-        let mut all: Vec<(usize, Vec<Found>)> = std::thread::scope(|scope| {
+        let mut all: Vec<(usize, Vec<WalkEntry>)> = std::thread::scope(|scope| {
             let (working, ended) = mpsc::channel::<()>();
             let (queue, more) = (&queue, &more);
             let threads: Vec<_> = (0..THREADS)
@@ -306,7 +307,7 @@ impl Walk<'_> {
                 })
                 .collect();
             drop(working);
-            while ended.recv_timeout(NEWS) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 progress(self.seen.load(Ordering::Relaxed));
             }
             threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
@@ -319,7 +320,7 @@ impl Walk<'_> {
         Ok(all.into_iter().map(|(_, listing)| listing).collect())
     }
 
-    fn work<'p>(&self, queue: &Mutex<Queue<'p>>, more: &Condvar) -> Vec<(usize, Vec<Found>)> {
+    fn work<'p>(&self, queue: &Mutex<Queue<'p>>, more: &Condvar) -> Vec<(usize, Vec<WalkEntry>)> {
         let mut mine = Vec::new();
         let mut buffer = Vec::with_capacity(64 << 10);
         loop {
@@ -329,8 +330,8 @@ impl Walk<'_> {
             let mut queue = lock(queue);
             queue.running -= 1;
             match listed {
-                Ok((mut listing, folders)) => {
-                    for (at, mut job) in folders {
+                Ok((mut listing, dirs)) => {
+                    for (at, mut job) in dirs {
                         job.number = queue.next;
                         listing[at].listing = queue.next;
                         queue.next += 1;
@@ -344,45 +345,45 @@ impl Walk<'_> {
         }
     }
 
-    /// Reads one folder: what is served of it, and the folders to read next.
+    /// Reads one directory, and returns its served entries and the subdirectories to read next.
     fn list<'p>(&self, job: &Job<'p>, buffer: &mut Vec<u8>) -> Result<Listed<'p>, WalkError> {
         let mut listing = Vec::new();
-        let mut folders = Vec::new();
-        let folder = self.open_folder(&job.path)?;
-        if let Some(folder) = folder.as_ref().filter(|_| job.walk) {
-            self.read_entries(folder.as_fd(), job, buffer, &mut listing, &mut folders);
+        let mut dirs = Vec::new();
+        let dir = self.open_dir(&job.path)?;
+        if let Some(dir) = dir.as_ref().filter(|_| job.walk) {
+            self.read_entries(dir.as_fd(), job, buffer, &mut listing, &mut dirs);
         }
         if let Some(plan) = job.plan {
             for (name, plan) in &plan.children {
                 let path = rules::join(&job.path, name);
-                let found = self.planned(folder.as_ref(), job.walk, &path, name, plan);
-                listing.retain(|other: &Found| other.name != *name);
-                folders.retain(|(_, other): &(usize, Job<'_>)| other.path != path);
+                let found = self.planned(dir.as_ref(), job.walk, &path, name, plan);
+                listing.retain(|other: &WalkEntry| other.name != *name);
+                dirs.retain(|(_, other): &(usize, Job<'_>)| other.path != path);
                 let Some((found, walk)) = found else { continue };
                 if found.kind == Kind::Folder {
-                    folders.push((usize::MAX, self.job(job, path, &found, Some(plan), walk)));
+                    dirs.push((usize::MAX, self.job(job, path, &found, Some(plan), walk)));
                 }
                 listing.push(found);
             }
         }
         listing.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        for (at, job) in &mut folders {
+        for (at, job) in &mut dirs {
             let name = job.path.rsplit(|b| *b == b'/').next().unwrap_or_default();
             *at = listing
                 .binary_search_by(|found| found.name.as_slice().cmp(name))
-                .expect("a folder to read next is an entry of this listing");
+                .expect("every subdirectory is in its parent's listing");
         }
         if self.entries.fetch_add(listing.len(), Ordering::Relaxed) > ENTRIES_MAX {
             return Err(WalkError::TooMany);
         }
-        Ok((listing, folders))
+        Ok((listing, dirs))
     }
 
     fn job<'p>(
         &self,
         parent: &Job<'p>,
         path: Vec<u8>,
-        found: &Found,
+        found: &WalkEntry,
         plan: Option<&'p Plan>,
         walk: bool,
     ) -> Job<'p> {
@@ -390,8 +391,9 @@ impl Walk<'_> {
         Job { number: 0, path, depth: parent.depth + 1, device, plan, walk }
     }
 
-    /// A folder that is not there, or not ours to read, is listed as an empty one.
-    fn open_folder(&self, path: &[u8]) -> Result<Option<OwnedFd>, WalkError> {
+    /// Opens a directory. Returns `None` if it is missing or unreadable, in which case it is listed
+    /// as empty.
+    fn open_dir(&self, path: &[u8]) -> Result<Option<OwnedFd>, WalkError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         if path.is_empty() {
             let fd = rustix::fs::openat(self.root, c".", flags, Mode::empty());
@@ -402,14 +404,14 @@ impl Walk<'_> {
 
     fn read_entries<'p>(
         &self,
-        folder: BorrowedFd<'_>,
+        dir: BorrowedFd<'_>,
         job: &Job<'p>,
         buffer: &mut Vec<u8>,
-        listing: &mut Vec<Found>,
-        folders: &mut Vec<(usize, Job<'p>)>,
+        listing: &mut Vec<WalkEntry>,
+        dirs: &mut Vec<(usize, Job<'p>)>,
     ) {
-        let mut entries = RawDir::new(folder, buffer.spare_capacity_mut());
-        // A folder that vanishes while it is read ends here, with what was read.
+        let mut entries = RawDir::new(dir, buffer.spare_capacity_mut());
+        // If the directory is removed during the read, the entries so far are used.
         while let Some(Ok(entry)) = entries.next() {
             let name = entry.file_name().to_bytes();
             if matches!(name, b"." | b"..") {
@@ -419,17 +421,17 @@ impl Walk<'_> {
             if job.plan.is_some_and(|plan| plan.children.contains_key(name)) {
                 continue;
             }
-            let Ok(stat) = rustix::fs::statat(folder, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+            let Ok(stat) = rustix::fs::statat(dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
             else {
                 continue;
             };
             let path = rules::join(&job.path, name);
-            let Some(found) = self.real(folder, &path, name, &stat) else { continue };
+            let Some(found) = self.real(dir, &path, name, &stat) else { continue };
             if found.kind == Kind::Folder {
-                if job.depth >= DEPTH_MAX || !self.enters(&path, job.device, stat.st_dev) {
+                if job.depth >= DEPTH_MAX || !self.should_enter(&path, job.device, stat.st_dev) {
                     count(&self.other);
                 } else {
-                    folders.push((0, self.job(job, path, &found, None, true)));
+                    dirs.push((0, self.job(job, path, &found, None, true)));
                     listing.push(found);
                 }
                 continue;
@@ -438,8 +440,14 @@ impl Walk<'_> {
         }
     }
 
-    /// Applies the rules to one entry that the machine has.
-    fn real(&self, folder: BorrowedFd<'_>, path: &[u8], name: &[u8], stat: &Stat) -> Option<Found> {
+    /// Applies the rules to one host entry.
+    fn real(
+        &self,
+        dir: BorrowedFd<'_>,
+        path: &[u8],
+        name: &[u8],
+        stat: &Stat,
+    ) -> Option<WalkEntry> {
         let kind = match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => Kind::Folder,
             FileType::RegularFile => Kind::File,
@@ -469,14 +477,14 @@ impl Walk<'_> {
             self.deny(path);
             return None;
         }
-        if kind == Kind::File && self.rules.wants_look(path) && !self.looks_clean(path, &found) {
+        if kind == Kind::File && self.rules.needs_scan(path) && !self.is_clean(path, &found) {
             self.deny(path);
             self.remember_denied(&found);
             return None;
         }
         if kind == Kind::Symlink {
-            let target = rustix::fs::readlinkat(folder, name, Vec::new()).ok()?;
-            return Some(Found { target: target.into_bytes(), ..found });
+            let target = rustix::fs::readlinkat(dir, name, Vec::new()).ok()?;
+            return Some(WalkEntry { target: target.into_bytes(), ..found });
         }
         Some(found)
     }
@@ -484,21 +492,21 @@ impl Walk<'_> {
     fn deny(&self, path: &[u8]) {
         count(&self.denied);
         let mut paths = lock(&self.denied_paths);
-        if paths.len() < DENIED_NAMED_MAX {
+        if paths.len() < DENIED_PATHS_MAX {
             paths.push(path.to_vec());
         }
     }
 
-    /// A denied file may have another name that no rule knows: its inode is kept out everywhere.
-    fn remember_denied(&self, found: &Found) {
+    /// Records the inode of a denied file, so that its other hard links are excluded too.
+    fn remember_denied(&self, found: &WalkEntry) {
         if found.kind == Kind::File && found.identity.links > 1 {
             let id = (found.identity.device, found.identity.inode);
             lock(&self.denied_inodes).insert(id);
         }
     }
 
-    /// Reads a small file and says whether it is still the one that was seen and holds no secret.
-    fn looks_clean(&self, path: &[u8], found: &Found) -> bool {
+    /// Reads a small file, and returns whether it is unchanged and holds no secret.
+    fn is_clean(&self, path: &[u8], found: &WalkEntry) -> bool {
         if found.identity.size > rules::CONTENT_CHECKED_MAX {
             return false;
         }
@@ -515,8 +523,9 @@ impl Walk<'_> {
         same && !rules::holds_secret(&content, rules::is_under(path, self.home))
     }
 
-    /// Other file systems are entered only where reading them is local and their names are files.
-    fn enters(&self, path: &[u8], from: u64, to: u64) -> bool {
+    /// Returns whether to descend into a directory. Mount points are crossed only into local file
+    /// systems of ordinary files.
+    fn should_enter(&self, path: &[u8], from: u64, to: u64) -> bool {
         // From <linux/magic.h>: ext, xfs, btrfs, f2fs, tmpfs, overlay, squashfs, erofs, zfs,
         // bcachefs.
         const LOCAL: [u64; 10] = [
@@ -534,63 +543,61 @@ impl Walk<'_> {
         if from == to {
             return true;
         }
-        let Ok(Some(folder)) = self.open_folder(path) else { return false };
-        rustix::fs::fstatfs(&folder)
+        let Ok(Some(dir)) = self.open_dir(path) else { return false };
+        rustix::fs::fstatfs(&dir)
             .is_ok_and(|statfs| LOCAL.contains(&(statfs.f_type.cast_unsigned() & 0xffff_ffff)))
     }
 
-    /// Makes the entry at a path of the plan; the flag says whether the machine's own folder is
-    /// read there.
+    /// Returns the entry for a planned path, and whether to read the host's directory at that path.
     fn planned(
         &self,
-        folder: Option<&OwnedFd>,
+        dir: Option<&OwnedFd>,
         walked: bool,
         path: &[u8],
         name: &[u8],
         plan: &Plan,
-    ) -> Option<(Found, bool)> {
-        let stat =
-            folder.and_then(|fd| rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok());
-        let wanted = plan.walk || (walked && plan.made.is_none());
-        let real = stat.filter(|_| wanted).zip(folder);
+    ) -> Option<(WalkEntry, bool)> {
+        let stat = dir.and_then(|fd| rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok());
+        let wanted = plan.walk || (walked && plan.synthetic.is_none());
+        let real = stat.filter(|_| wanted).zip(dir);
         if let Some(found) = real.and_then(|(stat, fd)| self.real(fd.as_fd(), path, name, &stat)) {
             let walk = found.kind == Kind::Folder;
             return Some((found, walk));
         }
-        match &plan.made {
-            Some(Made::Folder(mode)) => Some((made(name, Kind::Folder, *mode), false)),
-            Some(Made::EmptyFile) => Some((made(name, Kind::File, 0o644), false)),
-            Some(Made::Symlink(target)) => {
-                let link = made(name, Kind::Symlink, 0o777);
-                Some((Found { target: target.clone(), ..link }, false))
+        match &plan.synthetic {
+            Some(Synthetic::Folder(mode)) => Some((synthetic(name, Kind::Folder, *mode), false)),
+            Some(Synthetic::EmptyFile) => Some((synthetic(name, Kind::File, 0o644), false)),
+            Some(Synthetic::Symlink(target)) => {
+                let link = synthetic(name, Kind::Symlink, 0o777);
+                Some((WalkEntry { target: target.clone(), ..link }, false))
             }
-            Some(Made::FolderLike) => Some((self.like(stat, name), false)),
-            None if plan.children.values().any(|child| child.made.is_some()) => {
-                Some((self.like(stat, name), false))
+            Some(Synthetic::FolderLike) => Some((self.synthetic_dir_like(stat, name), false)),
+            None if plan.children.values().any(|child| child.synthetic.is_some()) => {
+                Some((self.synthetic_dir_like(stat, name), false))
             }
-            // The way to something allowed: there only when the machine has it.
-            None if !plan.children.is_empty() && stat.is_some_and(is_folder) => {
-                Some((self.like(stat, name), false))
+            // An ancestor of an allowed path is included only if it exists on the host.
+            None if !plan.children.is_empty() && stat.is_some_and(is_dir) => {
+                Some((self.synthetic_dir_like(stat, name), false))
             }
             None => None,
         }
     }
 
-    /// A made folder with the owner and mode of the machine's own, if it has one.
-    fn like(&self, stat: Option<Stat>, name: &[u8]) -> Found {
-        match stat.filter(|stat| is_folder(*stat)) {
+    /// Returns a synthetic directory with the owner and mode of the host's, if that exists.
+    fn synthetic_dir_like(&self, stat: Option<Stat>, name: &[u8]) -> WalkEntry {
+        match stat.filter(|stat| is_dir(*stat)) {
             Some(stat) => found(name, Kind::Folder, &stat),
-            None => made(name, Kind::Folder, 0o755),
+            None => synthetic(name, Kind::Folder, 0o755),
         }
     }
 }
 
-fn is_folder(stat: Stat) -> bool {
+fn is_dir(stat: Stat) -> bool {
     FileType::from_raw_mode(stat.st_mode) == FileType::Directory
 }
 
-fn found(name: &[u8], kind: Kind, stat: &Stat) -> Found {
-    Found {
+fn found(name: &[u8], kind: Kind, stat: &Stat) -> WalkEntry {
+    WalkEntry {
         name: name.to_vec(),
         kind,
         permissions: u16::try_from(stat.st_mode & 0o7777).unwrap_or_default(),
@@ -602,8 +609,8 @@ fn found(name: &[u8], kind: Kind, stat: &Stat) -> Found {
     }
 }
 
-fn made(name: &[u8], kind: Kind, permissions: u16) -> Found {
-    Found {
+fn synthetic(name: &[u8], kind: Kind, permissions: u16) -> WalkEntry {
+    WalkEntry {
         name: name.to_vec(),
         kind,
         permissions,
@@ -615,7 +622,7 @@ fn made(name: &[u8], kind: Kind, permissions: u16) -> Found {
     }
 }
 
-/// Returns what a file must still be when it is read.
+/// Returns the identity that a file must still have when it is read.
 pub(crate) fn identity(stat: &Stat) -> Identity {
     let nanoseconds = |seconds: i64, nanos: u64| {
         seconds.saturating_mul(1_000_000_000).saturating_add_unsigned(nanos)
@@ -632,11 +639,11 @@ pub(crate) fn identity(stat: &Stat) -> Identity {
 
 /// Lays listings out breadth first and writes the manifest.
 fn lay_out(
-    mut listings: Vec<Vec<Found>>,
+    mut listings: Vec<Vec<WalkEntry>>,
     denied_inodes: &BTreeSet<(u64, u64)>,
     summary: &mut Summary,
 ) -> Result<Vec<u8>, WalkError> {
-    let hard_linked = |found: &Found| {
+    let hard_linked = |found: &WalkEntry| {
         (found.kind == Kind::File && found.identity.links > 1 && found.identity.inode != 0)
             .then_some((found.identity.device, found.identity.inode))
     };
@@ -651,10 +658,11 @@ fn lay_out(
     }
     let index = |at: usize| u32::try_from(at).map_err(|_| WalkError::TooMany);
     let mut writer = Writer::default();
-    let root = made(b"", Kind::Folder, 0o755);
+    let root = synthetic(b"", Kind::Folder, 0o755);
     let root_children = index(listings.first().map_or(0, Vec::len))?;
     writer.push(&new_entry(&root, 0, 1, root_children))?;
-    // (listing, its folder's index), in the order in which the folders were written.
+    // Pairs of a listing and its directory's index, in the order in which the directories were
+    // written.
     let mut queue = std::collections::VecDeque::from([(0, 0)]);
     let mut written = 1;
     let mut next_child = 1 + root_children;
@@ -688,7 +696,7 @@ fn lay_out(
     Ok(writer.finish()?)
 }
 
-fn new_entry(found: &Found, parent: u32, first: u32, number: u32) -> NewEntry<'_> {
+fn new_entry(found: &WalkEntry, parent: u32, first: u32, number: u32) -> NewEntry<'_> {
     NewEntry {
         kind: found.kind,
         permissions: found.permissions,
@@ -703,8 +711,8 @@ fn new_entry(found: &Found, parent: u32, first: u32, number: u32) -> NewEntry<'_
     }
 }
 
-/// Homes of people by the machine's own list, relative to the root. They are never walked as part
-/// of a system folder.
+/// Returns the home directories of login users in `/etc/passwd`, relative to the root. They are
+/// never walked as part of a system directory.
 fn login_homes(root: BorrowedFd<'_>) -> Vec<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let Ok(fd) = rustix::fs::openat2(root, c"etc/passwd", flags, Mode::empty(), BENEATH) else {
@@ -725,11 +733,11 @@ fn login_homes(root: BorrowedFd<'_>) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Inodes of the home's secrets that have more than one name: the other name may lie in an allowed
-/// folder.
+/// Returns the inodes of hard-linked files in the home's secret locations. Another link to one of
+/// them may be in an allowed directory.
 fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64, u64)> {
-    /// Bound on the look around; a folder of secrets is small.
-    const LOOKED_AT_MAX: usize = 20_000;
+    /// Maximum number of entries examined. Directories of secrets are small.
+    const EXAMINED_MAX: usize = 20_000;
     let places = [
         ".ssh",
         ".gnupg",
@@ -752,10 +760,10 @@ fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64, u64)> {
         "",
     ];
     let mut secret = BTreeSet::new();
-    let mut left = LOOKED_AT_MAX;
+    let mut left = EXAMINED_MAX;
     let mut waiting: Vec<(Vec<u8>, u32)> = places
         .iter()
-        // The home and toolchain folders' own files only: what lies deeper is not a secret place.
+        // In the home and toolchain directories, only direct children count as secrets.
         .map(|place| {
             let deep = if matches!(*place, "" | ".cargo" | ".m2" | ".gradle") { 0 } else { 6 };
             (rules::join(home, place.as_bytes()), deep)
@@ -767,8 +775,8 @@ fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64, u64)> {
         let Ok(fd) = rustix::fs::openat2(root, &*path, flags, Mode::empty(), BENEATH) else {
             continue;
         };
-        let Ok(folder) = Dir::read_from(&fd) else { continue };
-        for entry in folder.flatten() {
+        let Ok(dir) = Dir::read_from(&fd) else { continue };
+        for entry in dir.flatten() {
             let name = entry.file_name();
             if left == 0 || matches!(name.to_bytes(), b"." | b"..") {
                 continue;
@@ -777,9 +785,9 @@ fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64, u64)> {
             let Ok(stat) = rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) else {
                 continue;
             };
-            if is_folder(stat) && deep > 0 {
+            if is_dir(stat) && deep > 0 {
                 waiting.push((rules::join(&path, name.to_bytes()), deep - 1));
-            } else if stat.st_nlink > 1 && !is_folder(stat) {
+            } else if stat.st_nlink > 1 && !is_dir(stat) {
                 secret.insert((stat.st_dev, stat.st_ino));
             }
         }
@@ -800,7 +808,7 @@ fn next_job<'p>(queue: &Mutex<Queue<'p>>, more: &Condvar) -> Option<Job<'p>> {
         if queue.running == 0 {
             return None;
         }
-        // Woken by the other thread when it has listed its folder, which always ends.
+        // The other thread notifies after listing its directory, which always terminates.
         queue = more.wait(queue).unwrap_or_else(PoisonError::into_inner);
     }
 }

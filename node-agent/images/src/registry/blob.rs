@@ -1,9 +1,9 @@
-//! One blob of an image, from the registry into the store.
+//! Downloads one blob from a registry into the store.
 //!
-//! What came so far is in a file of its own, `partial/<digest>`, which outlives the pull: the next
-//! one goes on from there. Whoever holds the file's lock downloads, everybody else waits and takes
-//! over if the holder fails; so a blob is fetched once per tenant, in whatever process. A blob
-//! gets its name in the store only when its bytes are what its digest says.
+//! Data is written to `partial/<digest>`, which outlives the pull so that the next pull can resume.
+//! The holder of the file's lock downloads; other pulls wait, and take over if the holder fails. A
+//! blob is therefore fetched once per tenant, across processes. It is moved into the store only
+//! after its digest has been verified.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -16,49 +16,49 @@ use rustix::fs::FlockOperation;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::board::Line;
 use super::error::PullError;
-use super::pace::{PROGRESS, SLOWEST};
+use super::progress::LayerProgress;
+use super::retry::{MIN_BYTES_PER_WINDOW, PROGRESS_THRESHOLD};
 use super::session::{Get, Session};
-use super::transport::piece;
+use super::transport::chunk;
 use crate::digest::Hashing;
 use crate::document::Blob;
 use crate::error::ImageError;
-use crate::store::is_same;
+use crate::store::is_same_file;
 use crate::{Digest, Store};
 
-/// Pieces (of some 10 KiB) that wait to be written.
+/// Number of buffers (about 10 KiB each) queued for the writer.
 const QUEUE: usize = 64;
-/// Between two looks at another pull's download.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
-/// How long another pull's download may show no progress.
-const LOOK_MAX: Duration = Duration::from_secs(600);
+/// Interval for polling another pull's download of the same blob.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time for which another pull's download may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Makes sure that a blob is in the store.
+/// Downloads a blob unless the store already has it.
 pub(crate) async fn fetch(
     session: &Session,
     store: &Store,
     blob: Blob,
     what: &str,
-    line: &Line,
+    layer_progress: &LayerProgress,
 ) -> Result<(), PullError> {
-    let Some(file) = claim(store, blob, what, line).await? else {
-        line.finish();
+    let Some(file) = claim(store, blob, what, layer_progress).await? else {
+        layer_progress.finish();
         return Ok(());
     };
     let begun = file.metadata().map_or(0, |meta| meta.len()).min(blob.size);
     store.check_space(blob.size - begun)?;
     let mut sink = Sink::open(file, begun);
     let resumed = begun > 0;
-    line.set(begun);
-    line.say("");
-    download(session, blob, what, line, &mut sink).await?;
+    layer_progress.set(begun);
+    layer_progress.set_note("");
+    download(session, blob, what, layer_progress, &mut sink).await?;
     let (mut file, mut found) = sink.close().await?;
     if found != blob.digest && resumed {
-        // What lay here was not the beginning of it: a disk that lost its last writes, perhaps.
-        tracing::info!(digest = %blob.digest, "a partial download was damaged, fetching it anew");
+        // The resumed prefix was corrupt, for example because the disk lost its last writes.
+        tracing::info!(digest = %blob.digest, "partial download was corrupt, restarting it");
         let mut sink = Sink::open(file, 0);
-        download(session, blob, what, line, &mut sink).await?;
+        download(session, blob, what, layer_progress, &mut sink).await?;
         (file, found) = sink.close().await?;
     }
     let (store, what) = (store.clone(), what.to_owned());
@@ -69,12 +69,12 @@ pub(crate) async fn fetch(
             return Err(ImageError::WrongDigest { what, expected: blob.digest, found });
         }
         store.publish_blob(&partial, &blob.digest)?;
-        // Only now: whoever waits for the lock must find the blob.
+        // Unlock only after publishing, so that a waiting pull finds the blob.
         drop(file);
         Ok(())
     })
     .await?;
-    line.finish();
+    layer_progress.finish();
     Ok(())
 }
 
@@ -84,43 +84,43 @@ async fn blocking<T: Send + 'static>(
     Ok(spawn_blocking(work).await.map_err(|_| PullError::Interrupted)??)
 }
 
-/// Returns the blob's locked partial file, or `None` when the blob is in the store.
+/// Returns the blob's locked partial file, or `None` if the blob is in the store.
 async fn claim(
     store: &Store,
     blob: Blob,
     what: &str,
-    line: &Line,
+    layer_progress: &LayerProgress,
 ) -> Result<Option<File>, PullError> {
     let (mut seen, mut since) = (0, Instant::now());
     loop {
         let (of, name) = (store.clone(), what.to_owned());
         match blocking(move || try_claim(&of, blob, &name)).await? {
-            Claim::There => return Ok(None),
-            Claim::Ours(file) => return Ok(Some(file)),
-            Claim::Anothers(got) => {
-                line.set(got);
-                line.say("coming by another pull");
+            Claim::Stored => return Ok(None),
+            Claim::Locked(file) => return Ok(Some(file)),
+            Claim::Busy(got) => {
+                layer_progress.set(got);
+                layer_progress.set_note("downloading in another pull");
                 if got != seen {
                     (seen, since) = (got, Instant::now());
                 }
             }
         }
-        if since.elapsed() > LOOK_MAX {
+        if since.elapsed() > STALL_TIMEOUT {
             return Err(PullError::Waited { what: what.to_owned() });
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 enum Claim {
-    There,
-    Ours(File),
-    /// How many bytes it has by now.
-    Anothers(u64),
+    Stored,
+    Locked(File),
+    /// Another pull holds the lock and has downloaded this many bytes.
+    Busy(u64),
 }
 
 fn try_claim(store: &Store, blob: Blob, what: &str) -> Result<Claim, ImageError> {
-    let there = || -> Result<bool, ImageError> {
+    let is_stored = || -> Result<bool, ImageError> {
         if !store.has_blob(&blob.digest) {
             return Ok(false);
         }
@@ -131,8 +131,8 @@ fn try_claim(store: &Store, blob: Blob, what: &str) -> Result<Claim, ImageError>
         }
         Ok(true)
     };
-    if there()? {
-        return Ok(Claim::There);
+    if is_stored()? {
+        return Ok(Claim::Stored);
     }
     let path = store.partial(&blob.digest);
     let failed = |e| ImageError::io("open", &path, e);
@@ -141,62 +141,63 @@ fn try_claim(store: &Store, blob: Blob, what: &str) -> Result<Claim, ImageError>
         options.create(true).truncate(false).read(true).write(true).open(&path).map_err(failed)?;
     let got = file.metadata().map_err(failed)?.len();
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        // The last holder may have given the file its final name meanwhile.
-        Ok(()) if !is_same(&file, &path) => Ok(Claim::Anothers(got)),
-        Ok(()) if there()? => {
+        // The previous holder may have renamed the file between our open and our lock.
+        Ok(()) if !is_same_file(&file, &path) => Ok(Claim::Busy(got)),
+        Ok(()) if is_stored()? => {
             let _ = fs::remove_file(&path);
-            Ok(Claim::There)
+            Ok(Claim::Stored)
         }
         Ok(()) => {
             if got > blob.size {
                 file.set_len(0).map_err(failed)?;
             }
-            Ok(Claim::Ours(file))
+            Ok(Claim::Locked(file))
         }
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(Claim::Anothers(got)),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(Claim::Busy(got)),
         Err(error) => Err(failed(error.into())),
     }
 }
 
-/// Downloads what is missing, over as many connections as it takes.
+/// Downloads the rest of the blob, reconnecting as needed.
 async fn download(
     session: &Session,
     blob: Blob,
     what: &str,
-    line: &Line,
+    layer_progress: &LayerProgress,
     sink: &mut Sink,
 ) -> Result<(), PullError> {
     let mut failed = 0;
-    // A transfer that begins anew gains nothing before it is past where an earlier one came to.
+    // A restarted transfer counts as progress only beyond the furthest offset reached before.
     let mut furthest = sink.got;
     while sink.got < blob.size {
-        let error = match attempt(session, blob, what, line, sink).await {
+        let error = match attempt(session, blob, what, layer_progress, sink).await {
             Ok(()) => continue,
             Err(error) => error,
         };
-        if sink.got.saturating_sub(furthest) >= PROGRESS {
+        if sink.got.saturating_sub(furthest) >= PROGRESS_THRESHOLD {
             failed = 0;
         }
         furthest = furthest.max(sink.got);
         failed += 1;
-        let Some(pause) = error.passing().and_then(|asked| session.pace.pause(failed, asked))
+        let Some(backoff) =
+            error.transient().and_then(|requested| session.retry.backoff(failed, requested))
         else {
             return Err(error);
         };
-        tracing::info!(%error, failed, got = sink.got, "a blob's transfer failed, going on");
-        line.say(format!("trying again ({error})"));
-        tokio::time::sleep(pause).await;
-        line.say("");
+        tracing::info!(%error, failed, got = sink.got, "blob download failed, retrying");
+        layer_progress.set_note(format!("retrying ({error})"));
+        tokio::time::sleep(backoff).await;
+        layer_progress.set_note("");
     }
     Ok(())
 }
 
-/// One connection's worth.
+/// Downloads as much as one connection delivers.
 async fn attempt(
     session: &Session,
     blob: Blob,
     what: &str,
-    line: &Line,
+    layer_progress: &LayerProgress,
     sink: &mut Sink,
 ) -> Result<(), PullError> {
     let path = format!("blobs/{}", blob.digest);
@@ -208,7 +209,7 @@ async fn attempt(
         response => response?,
     };
     if sink.got > 0 && !continues(&response, sink.got, blob.size) {
-        // The whole blob again: it cannot go on in the middle.
+        // The registry cannot resume at this offset, so start again.
         sink.restart().await?;
         if response.status() == StatusCode::PARTIAL_CONTENT {
             return Ok(());
@@ -219,7 +220,7 @@ async fn attempt(
     let cut =
         |got| PullError::Cut { host: host.clone(), what: what.to_owned(), got, size: blob.size };
     loop {
-        let bytes = match piece(&mut response).await {
+        let bytes = match chunk(&mut response).await {
             Ok(Some(bytes)) => bytes,
             Ok(None) => break,
             Err(PullError::Unreachable { .. }) => return Err(cut(sink.got)),
@@ -227,15 +228,15 @@ async fn attempt(
         };
         let len = bytes.len() as u64;
         if sink.got + len > blob.size {
-            let why = format!("{what} has more than the {} bytes that were said", blob.size);
+            let why = format!("{what} exceeds its declared size of {} bytes", blob.size);
             return Err(PullError::Protocol { host, why });
         }
         sink.write(bytes).await?;
-        line.set(sink.got);
+        layer_progress.set(sink.got);
         window_got += len;
-        if window.elapsed() > session.pace.window {
-            if window_got < SLOWEST {
-                return Err(PullError::Slow { host, what: "a few bytes a second" });
+        if window.elapsed() > session.retry.window {
+            if window_got < MIN_BYTES_PER_WINDOW {
+                return Err(PullError::Slow { host, what: "transfer stalled" });
             }
             (window, window_got) = (Instant::now(), 0);
         }
@@ -246,14 +247,14 @@ async fn attempt(
     Ok(())
 }
 
-/// Whether an answer begins at this byte of a blob of this size.
+/// Returns whether a response starts at offset `from` of a blob of `size` bytes.
 fn continues(response: &Response, from: u64, size: u64) -> bool {
     let range = response.headers().get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
     response.status() == StatusCode::PARTIAL_CONTENT
         && range.is_some_and(|range| begins_at(range, from, size))
 }
 
-/// Reads `bytes FIRST-LAST/SIZE`.
+/// Returns whether a `Content-Range` of the form `bytes FIRST-LAST/SIZE` matches `from` and `size`.
 pub(crate) fn begins_at(range: &str, from: u64, size: u64) -> bool {
     let parse = || {
         let (span, of) = range.strip_prefix("bytes ")?.split_once('/')?;
@@ -264,47 +265,47 @@ pub(crate) fn begins_at(range: &str, from: u64, size: u64) -> bool {
     parse().unwrap_or(false)
 }
 
-/// Writes and digests on a blocking thread, a few pieces behind.
+/// Writes and hashes downloaded data on a blocking thread, behind a short queue.
 struct Sink {
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<Command>,
     writer: JoinHandle<Result<(File, Digest), ImageError>>,
     got: u64,
 }
 
-enum Order {
+enum Command {
     Write(Bytes),
     Restart,
 }
 
 impl Sink {
     fn open(file: File, keep: u64) -> Sink {
-        let (orders, taken) = mpsc::channel(QUEUE);
-        Sink { orders, writer: spawn_blocking(move || write(file, keep, taken)), got: keep }
+        let (commands, receiver) = mpsc::channel(QUEUE);
+        Sink { commands, writer: spawn_blocking(move || write(file, keep, receiver)), got: keep }
     }
 
     async fn write(&mut self, bytes: Bytes) -> Result<(), PullError> {
         self.got += bytes.len() as u64;
-        self.order(Order::Write(bytes)).await
+        self.command(Command::Write(bytes)).await
     }
 
-    /// Forgets all that came.
+    /// Discards all data written so far.
     async fn restart(&mut self) -> Result<(), PullError> {
         self.got = 0;
-        self.order(Order::Restart).await
+        self.command(Command::Restart).await
     }
 
-    async fn order(&mut self, order: Order) -> Result<(), PullError> {
-        if self.orders.send(order).await.is_ok() {
+    async fn command(&mut self, command: Command) -> Result<(), PullError> {
+        if self.commands.send(command).await.is_ok() {
             return Ok(());
         }
-        // The writer ended early, with its reason.
+        // The writer exited early: return its error.
         let ended = (&mut self.writer).await.map_err(|_| PullError::Interrupted)?;
         Err(ended.map_or_else(PullError::Image, |_| PullError::Interrupted))
     }
 
-    /// Waits until all is written; returns the file and the digest of it all.
+    /// Waits for pending writes, and returns the file and its digest.
     async fn close(self) -> Result<(File, Digest), PullError> {
-        drop(self.orders);
+        drop(self.commands);
         Ok(self.writer.await.map_err(|_| PullError::Interrupted)??)
     }
 }
@@ -312,7 +313,7 @@ impl Sink {
 fn write(
     file: File,
     keep: u64,
-    mut orders: mpsc::Receiver<Order>,
+    mut commands: mpsc::Receiver<Command>,
 ) -> Result<(File, Digest), ImageError> {
     let failed = |e| ImageError::io("write", "the download", e);
     let from_start = |length| {
@@ -323,12 +324,12 @@ fn write(
     };
     let mut hashing = from_start(keep).map_err(failed)?;
     let mut buffer = vec![0; 128 << 10];
-    // What was here already.
+    // Hash the resumed prefix.
     while hashing.read(&mut buffer).map_err(failed)? > 0 {}
-    while let Some(order) = orders.blocking_recv() {
-        match order {
-            Order::Write(bytes) => hashing.write_all(&bytes).map_err(failed)?,
-            Order::Restart => hashing = from_start(0).map_err(failed)?,
+    while let Some(command) = commands.blocking_recv() {
+        match command {
+            Command::Write(bytes) => hashing.write_all(&bytes).map_err(failed)?,
+            Command::Restart => hashing = from_start(0).map_err(failed)?,
         }
     }
     let (_, digest, _) = hashing.finish();
@@ -340,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_must_begin_where_we_stopped() {
+    fn content_range_must_start_at_the_resume_offset() {
         assert!(begins_at("bytes 5-9/10", 5, 10));
         assert!(begins_at("bytes 5-9/*", 5, 10));
         for bad in ["bytes 4-9/10", "bytes 5-9/11", "bytes */10", "5-9/10", "", "bytes x-9/10"] {

@@ -1,31 +1,30 @@
-//! What a registry's `WWW-Authenticate` asks for.
+//! Parser for a registry's `WWW-Authenticate` header.
 
 use http_auth::ChallengeRef;
 use http_auth::parser::ChallengeParser;
 
-/// Bytes of the header that are looked at.
+/// Maximum length of a header that is parsed.
 const HEADER_MAX: usize = 8 << 10;
-/// Challenges in one header that are looked at.
+/// Maximum number of challenges parsed from one header.
 const CHALLENGES_MAX: usize = 8;
 
-/// One way to log in that a registry offers, of those that we know.
+/// A supported authentication scheme that a registry offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Challenge {
-    /// A name and a password with each request.
+    /// Username and password with each request.
     Basic,
     /// A token from a token service.
     Bearer {
         /// The token service's URL.
         realm: String,
-        /// What the token is for, in the service's words.
+        /// The `service` parameter for the token request.
         service: Option<String>,
-        /// The right that is needed.
+        /// The required scope.
         scope: Option<String>,
     },
 }
 
-/// Returns the challenges of a header that we know how to answer, a token first. What cannot be
-/// read is as if it were not there.
+/// Returns the supported challenges in a header, Bearer first. Malformed ones are ignored.
 pub(crate) fn challenges(header: &str) -> Vec<Challenge> {
     if header.len() > HEADER_MAX {
         return Vec::new();
@@ -56,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_preferred() {
+    fn bearer_is_preferred_over_basic() {
         let header = r#"Basic realm="x", Bearer realm="https://auth/token",service="r",scope="repository:a/b:pull,push""#;
         let found = challenges(header);
         let bearer = Challenge::Bearer {
@@ -68,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_or_broken_is_left_out() {
+    fn unknown_and_malformed_challenges_are_ignored() {
         assert_eq!(challenges("Basic realm=\"Registry Realm\""), [Challenge::Basic]);
         for header in ["", "Digest realm=\"x\"", "Bearer service=\"x\"", "Bearer realm=", "\u{0}"] {
             assert_eq!(challenges(header), [], "{header:?}");

@@ -1,7 +1,8 @@
-//! A blob of the store on its way to a registry, in parts that may have to be sent again.
+//! Streams a stored blob to a registry, in chunks that may have to be resent.
 //!
-//! It is read once or more, but digested once, in order; its last bytes go out only when that digest
-//! is right. So no registry ever has a damaged blob whole, even one that does not look itself.
+//! A range may be read several times, but each byte is hashed once, in order. The last bytes are
+//! sent only if the digest matches, so a registry never receives a complete corrupt blob, even if
+//! it does not verify digests itself.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -24,44 +25,44 @@ use crate::document::Blob;
 use crate::error::ImageError;
 use crate::export::{damaged, open_blob};
 
-/// Bytes that are read at once, and how many such pieces wait to be sent.
-const PIECE: usize = 128 << 10;
+/// Size of one read, and the number of read buffers queued for sending.
+const READ_SIZE: usize = 128 << 10;
 const QUEUE: usize = 4;
 
-/// A blob to be sent.
+/// A blob that is being uploaded.
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) blob: Blob,
     what: String,
     store: Store,
-    reading: Arc<Reading>,
-    /// Bytes of the part that is sent now which went out.
-    taken: Arc<AtomicU64>,
+    reader: Arc<BlobReader>,
+    /// Bytes of the current chunk that have been sent.
+    bytes_sent: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
-struct Reading {
+struct BlobReader {
     file: File,
     blob: Blob,
-    checked: Mutex<Checked>,
+    verifier: Mutex<Verifier>,
 }
 
-struct Checked {
-    /// Digests the file's beginning.
-    beginning: Hashing<io::Sink>,
+struct Verifier {
+    /// Hash of the prefix of the file that has been read.
+    prefix: Hashing<io::Sink>,
     bytes: u64,
-    fault: Option<Fault>,
+    fault: Option<ReadFailure>,
 }
 
 #[derive(Debug)]
-enum Fault {
+enum ReadFailure {
     Damaged,
     Read(io::Error),
 }
 
-impl std::fmt::Debug for Checked {
+impl std::fmt::Debug for Verifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Checked").field("bytes", &self.bytes).finish_non_exhaustive()
+        f.debug_struct("Verifier").field("bytes", &self.bytes).finish_non_exhaustive()
     }
 }
 
@@ -69,35 +70,36 @@ impl Content {
     /// Opens a blob's file.
     pub(crate) fn open(store: &Store, blob: Blob, what: &str) -> Result<Content, ImageError> {
         let file = open_blob(store, blob, what)?;
-        let beginning = Hashing::new(io::sink());
-        let checked = Mutex::new(Checked { beginning, bytes: 0, fault: None });
-        let reading = Arc::new(Reading { file, blob, checked });
-        let (what, store, taken) = (what.to_owned(), store.clone(), Arc::default());
-        Ok(Content { blob, what, store, reading, taken })
+        let prefix = Hashing::new(io::sink());
+        let verifier = Mutex::new(Verifier { prefix, bytes: 0, fault: None });
+        let reader = Arc::new(BlobReader { file, blob, verifier });
+        let (what, store, bytes_sent) = (what.to_owned(), store.clone(), Arc::default());
+        Ok(Content { blob, what, store, reader, bytes_sent })
     }
 
-    /// How many bytes of the last part that was asked for went out.
-    pub(crate) fn taken(&self) -> &AtomicU64 {
-        &self.taken
+    /// Returns the number of bytes of the most recent chunk that have been sent.
+    pub(crate) fn bytes_sent(&self) -> &AtomicU64 {
+        &self.bytes_sent
     }
 
-    /// Returns a part as what a request brings along.
+    /// Returns a byte range of the blob as a request body.
     pub(crate) fn body(&self, part: Range<u64>) -> reqwest::Body {
-        self.taken.store(0, Ordering::Relaxed);
-        let (pieces, coming) = mpsc::channel(QUEUE);
+        self.bytes_sent.store(0, Ordering::Relaxed);
+        let (chunks, receiver) = mpsc::channel(QUEUE);
         let left = part.end - part.start;
-        let reading = Arc::clone(&self.reading);
-        // Ends with the request, which drops the other end.
-        spawn_blocking(move || reading.read(part, &pieces));
-        reqwest::Body::wrap(Part { coming, left, taken: Arc::clone(&self.taken) })
+        let reader = Arc::clone(&self.reader);
+        // The task ends with the request, which drops the receiver.
+        spawn_blocking(move || reader.read(part, &chunks));
+        reqwest::Body::wrap(Part { receiver, left, bytes_sent: Arc::clone(&self.bytes_sent) })
     }
 
-    /// Says what a failed request means: our own fault, or that it ended in the middle.
-    pub(crate) fn cut(&self, error: PullError, from: u64) -> PullError {
+    /// Classifies a failed request as a local read failure or an interrupted transfer, if it is
+    /// either.
+    pub(crate) fn classify_error(&self, error: PullError, from: u64) -> PullError {
         if let Err(fault) = self.fault() {
             return fault.into();
         }
-        match (error, self.taken.load(Ordering::Relaxed)) {
+        match (error, self.bytes_sent.load(Ordering::Relaxed)) {
             (PullError::Unreachable { host, .. }, sent) if sent > 0 => {
                 let (what, size) = (self.what.clone(), self.blob.size);
                 PullError::Cut { host, what, got: from + sent, size }
@@ -106,21 +108,21 @@ impl Content {
         }
     }
 
-    /// Whether all of it was read and is what its digest says.
-    pub(crate) fn whole(&self) -> Result<(), ImageError> {
+    /// Checks that the whole blob has been read and matches its digest.
+    pub(crate) fn verify(&self) -> Result<(), ImageError> {
         self.fault()?;
-        let checked = self.reading.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let verifier = self.reader.verifier.lock().unwrap_or_else(PoisonError::into_inner);
         let right =
-            checked.bytes == self.blob.size && checked.beginning.digest() == self.blob.digest;
+            verifier.bytes == self.blob.size && verifier.prefix.digest() == self.blob.digest;
         right.then_some(()).ok_or_else(|| self.damaged())
     }
 
     fn fault(&self) -> Result<(), ImageError> {
-        let mut checked = self.reading.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        match checked.fault.take() {
+        let mut verifier = self.reader.verifier.lock().unwrap_or_else(PoisonError::into_inner);
+        match verifier.fault.take() {
             None => Ok(()),
-            Some(Fault::Damaged) => Err(self.damaged()),
-            Some(Fault::Read(error)) => {
+            Some(ReadFailure::Damaged) => Err(self.damaged()),
+            Some(ReadFailure::Read(error)) => {
                 Err(ImageError::io("read", self.store.blob(&self.blob.digest), error))
             }
         }
@@ -131,47 +133,48 @@ impl Content {
     }
 }
 
-impl Reading {
-    fn read(&self, part: Range<u64>, pieces: &mpsc::Sender<io::Result<Bytes>>) {
+impl BlobReader {
+    fn read(&self, part: Range<u64>, chunks: &mpsc::Sender<io::Result<Bytes>>) {
         let mut at = part.start;
         while at < part.end {
-            let most = usize::try_from(part.end - at).unwrap_or(PIECE).min(PIECE);
-            let mut piece = vec![0; most];
-            let read = self.file.read_exact_at(&mut piece, at).map_err(Fault::Read);
-            if let Err(fault) = read.and_then(|()| self.check(at, &piece)) {
-                self.checked.lock().unwrap_or_else(PoisonError::into_inner).fault = Some(fault);
-                let _ = pieces.blocking_send(Err(io::ErrorKind::InvalidData.into()));
+            let most = usize::try_from(part.end - at).unwrap_or(READ_SIZE).min(READ_SIZE);
+            let mut chunk = vec![0; most];
+            let read = self.file.read_exact_at(&mut chunk, at).map_err(ReadFailure::Read);
+            if let Err(fault) = read.and_then(|()| self.check(at, &chunk)) {
+                self.verifier.lock().unwrap_or_else(PoisonError::into_inner).fault = Some(fault);
+                let _ = chunks.blocking_send(Err(io::ErrorKind::InvalidData.into()));
                 return;
             }
             at += most as u64;
-            if pieces.blocking_send(Ok(piece.into())).is_err() {
+            if chunks.blocking_send(Ok(chunk.into())).is_err() {
                 return;
             }
         }
     }
 
-    /// Digests what of a piece was not read before.
-    fn check(&self, at: u64, piece: &[u8]) -> Result<(), Fault> {
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = checked.bytes.saturating_sub(at);
-        let fresh = usize::try_from(known).ok().and_then(|known| piece.get(known..));
-        if let Some(fresh) = fresh.filter(|_| at <= checked.bytes) {
-            checked.beginning.write_all(fresh).map_err(Fault::Read)?;
-            checked.bytes += fresh.len() as u64;
+    /// Hashes the part of a buffer that has not been hashed yet, and verifies the digest at the end
+    /// of the blob.
+    fn check(&self, at: u64, chunk: &[u8]) -> Result<(), ReadFailure> {
+        let mut verifier = self.verifier.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = verifier.bytes.saturating_sub(at);
+        let fresh = usize::try_from(known).ok().and_then(|known| chunk.get(known..));
+        if let Some(fresh) = fresh.filter(|_| at <= verifier.bytes) {
+            verifier.prefix.write_all(fresh).map_err(ReadFailure::Read)?;
+            verifier.bytes += fresh.len() as u64;
         }
-        let last = at + piece.len() as u64 == self.blob.size;
-        if !last || checked.beginning.digest() == self.blob.digest {
+        let last = at + chunk.len() as u64 == self.blob.size;
+        if !last || verifier.prefix.digest() == self.blob.digest {
             return Ok(());
         }
-        Err(Fault::Damaged)
+        Err(ReadFailure::Damaged)
     }
 }
 
-/// A part of a blob as it goes out.
+/// Request body for one chunk of a blob.
 struct Part {
-    coming: mpsc::Receiver<io::Result<Bytes>>,
+    receiver: mpsc::Receiver<io::Result<Bytes>>,
     left: u64,
-    taken: Arc<AtomicU64>,
+    bytes_sent: Arc<AtomicU64>,
 }
 
 impl http_body::Body for Part {
@@ -182,12 +185,12 @@ impl http_body::Body for Part {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        self.coming.poll_recv(context).map(|piece| {
-            let piece = piece?.inspect(|bytes| {
+        self.receiver.poll_recv(context).map(|chunk| {
+            let chunk = chunk?.inspect(|bytes| {
                 self.left -= bytes.len() as u64;
-                self.taken.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                self.bytes_sent.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             });
-            Some(piece.map(Frame::data))
+            Some(chunk.map(Frame::data))
         })
     }
 

@@ -1,18 +1,18 @@
-//! What a user logs in to a registry with. Never printed, never written anywhere.
+//! Registry credentials. They are never printed or stored.
 
 use std::fmt;
 
-/// A password or an identity token, for one pull.
+/// A password or an identity token, for one pull or push.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credentials {
-    /// A name and a password, or what a registry takes for one.
+    /// A username with a password, or with an access token in its place.
     Basic {
-        /// Who.
+        /// The username.
         username: String,
-        /// The secret.
+        /// The password.
         password: String,
     },
-    /// An OAuth2 refresh token, good for a token service only.
+    /// An OAuth2 refresh token, accepted only by a token service.
     Identity(String),
 }
 
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_of_them_is_printed() {
+    fn debug_output_is_redacted() {
         let basic = Credentials::Basic { username: "alice".into(), password: "s3cret".into() };
         let shown = format!("{basic:?} {:?}", Credentials::Identity("s3cret".into()));
         assert!(!shown.contains("s3cret") && !shown.contains("alice"), "{shown}");

@@ -1,181 +1,181 @@
-//! Why a pull failed, in words that say what was asked of whom and what to do next.
+//! Errors of a pull. Each message names the registry, the cause and, where possible, the next step.
 
 use std::time::Duration;
 
-use super::reach::Class;
+use super::address_policy::Class;
 use crate::{Digest, ImageError};
 
 /// An image could not be pulled.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// What was asked for is no image reference.
+    /// The image reference is invalid.
     #[error("`{reference}` is not an image reference: {why}")]
     BadReference {
-        /// What was typed.
+        /// The reference as given.
         reference: String,
-        /// What is wrong with it.
+        /// The reason why it is invalid.
         why: String,
     },
-    /// The host has no address, or only such as may not be connected to.
-    #[error("{host} is not asked: its address is {what}{hint}")]
+    /// The host has no address that the address policy allows.
+    #[error("refusing to connect to {host}: its address is {what}{hint}")]
     Blocked {
-        /// Which host.
+        /// The host.
         host: String,
-        /// What kind of address.
+        /// The class of its address.
         what: String,
-        /// What would allow it.
+        /// Advice on how to allow the host, or empty.
         hint: &'static str,
     },
-    /// No connection, or it broke.
+    /// The connection failed or was lost.
     #[error("could not reach the registry {host}")]
     Unreachable {
-        /// Which host.
+        /// The host.
         host: String,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The host's name is unknown.
-    #[error("could not find the address of the registry {host}")]
+    /// The host name could not be resolved.
+    #[error("could not resolve the registry {host}")]
     UnknownHost {
-        /// Which host.
+        /// The host.
         host: String,
-        /// Why not.
+        /// The resolver's error.
         #[source]
         source: std::io::Error,
     },
     /// The registry's certificate is not trusted.
     #[error(
-        "the certificate of {host} is not trusted by this node; install its authority's \
-         certificate there (update-ca-certificates)"
+        "the certificate of {host} is not trusted by this node; install its CA certificate on the node (update-ca-certificates)"
     )]
     Certificate {
-        /// Which host.
+        /// The host.
         host: String,
-        /// Why not.
+        /// The TLS error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// No certificate authorities are installed.
     #[error("this node trusts no certificate authority: install the package ca-certificates")]
     NoRoots,
-    /// It took too long.
+    /// The request timed out.
     #[error("{host} is too slow: {what}")]
     Slow {
-        /// Which host.
+        /// The host.
         host: String,
-        /// What was waited for.
+        /// The operation that timed out.
         what: &'static str,
     },
-    /// The registry wants a login, or another one.
+    /// The registry requires credentials, or rejected the given ones.
     #[error("{}", unauthorized(.registry, *.with_credentials, .said))]
     Unauthorized {
-        /// Which registry, as docker login names it.
+        /// The registry, as named in `docker login`.
         registry: String,
-        /// Credentials were shown.
+        /// Whether credentials were sent.
         with_credentials: bool,
-        /// The registry's own words.
+        /// The registry's error message.
         said: String,
     },
-    /// The image is not there.
+    /// The manifest or blob does not exist.
     #[error("{registry} has no {what}{said}")]
     NotFound {
-        /// Which registry.
+        /// The registry.
         registry: String,
-        /// What.
+        /// The missing object.
         what: String,
-        /// The registry's own words.
+        /// The registry's error message.
         said: String,
     },
-    /// The registry wants fewer requests.
+    /// The registry's rate limit was exceeded.
     #[error(
-        "{host} wants fewer requests{}{said}; being logged in (`docker login`) may raise its limit",
+        "rate limited by {host}{}{said}; logging in with `docker login` may raise the limit",
         again(.retry_after)
     )]
     TooMany {
-        /// Which host.
+        /// The host.
         host: String,
-        /// How long to wait.
+        /// The delay from the `Retry-After` header.
         retry_after: Option<Duration>,
-        /// The registry's own words.
+        /// The registry's error message.
         said: String,
     },
-    /// Another answer than was hoped for.
-    #[error("{host} answered {status} to the request for {what}{said}")]
+    /// The response has an unexpected status.
+    #[error("{host} returned HTTP {status} for {what}{said}")]
     Status {
-        /// Which host.
+        /// The host.
         host: String,
         /// The HTTP status.
         status: u16,
-        /// What was asked for.
+        /// The requested object.
         what: String,
-        /// The registry's own words.
+        /// The registry's error message.
         said: String,
     },
-    /// An answer that the protocol does not know.
-    #[error("{host} does not answer as a registry does: {why}")]
+    /// The response violates the protocol.
+    #[error("invalid response from the registry {host}: {why}")]
     Protocol {
-        /// Which host.
+        /// The host.
         host: String,
-        /// What is wrong.
+        /// The violation.
         why: String,
     },
-    /// The connection ended in the middle of a blob.
+    /// The connection closed in the middle of a blob.
     #[error("{host} ended the transfer of {what} after {got} of {size} bytes")]
     Cut {
-        /// Which host.
+        /// The host.
         host: String,
-        /// What was transferred.
+        /// The blob.
         what: String,
-        /// Bytes that came.
+        /// Bytes transferred.
         got: u64,
-        /// Bytes that should.
+        /// Size of the blob.
         size: u64,
     },
-    /// A manifest is not what it was named by.
-    #[error("{host} sent something else than {expected}: it is {found}")]
+    /// A manifest does not match its digest.
+    #[error("digest mismatch in a manifest from {host}: expected {expected}, found {found}")]
     WrongDigest {
-        /// Which host.
+        /// The host.
         host: String,
-        /// The digest that was promised.
+        /// The expected digest.
         expected: Digest,
-        /// The digest of what came.
+        /// The digest of the received bytes.
         found: Digest,
     },
-    /// Another pull has the same blob and neither ends nor gets anywhere.
-    #[error("another pull of {what} makes no progress; try again when it has ended")]
+    /// Another pull holds the lock of the same blob and has stalled.
+    #[error("another pull of {what} has stalled; try again after it ends")]
     Waited {
-        /// Which blob.
+        /// The blob.
         what: String,
     },
-    /// The image itself, or the node's disk.
+    /// An error in the image or on the node's disk.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// A task of ours ended early.
-    #[error("it was interrupted")]
+    /// An internal task exited early.
+    #[error("the transfer was interrupted")]
     Interrupted,
 }
 
 fn unauthorized(registry: &str, with_credentials: bool, said: &str) -> String {
     if with_credentials {
         return format!(
-            "{registry} does not accept the credentials of this user's docker configuration{said}: \
+            "{registry} rejected the credentials in your Docker configuration{said}: \
              renew them with `docker login {registry}`"
         );
     }
     format!(
-        "{registry} wants a login, or has no such image{said}: `docker login {registry}` or \
-         `podman login {registry}` stores one"
+        "{registry} requires a login, or has no such image{said}: run `docker login {registry}` or \
+         `podman login {registry}`"
     )
 }
 
 fn again(after: &Option<Duration>) -> String {
-    after.map_or_else(String::new, |after| format!(" (again in {} s)", after.as_secs()))
+    after.map_or_else(String::new, |after| format!(" (retry in {} s)", after.as_secs()))
 }
 
 impl PullError {
-    /// Whether trying again may help, and how long the registry wants waited.
-    pub(crate) fn passing(&self) -> Option<Option<Duration>> {
+    /// Returns `Some` if the error is transient, with the delay that the registry requested, if
+    /// any.
+    pub(crate) fn transient(&self) -> Option<Option<Duration>> {
         match self {
             PullError::TooMany { retry_after, .. } => Some(*retry_after),
             PullError::Status { status: 408 | 500..=599, .. }
@@ -200,8 +200,8 @@ impl PullError {
 
     pub(crate) fn blocked(host: &str, class: Option<Class>, hint: &'static str) -> PullError {
         let what = match class {
-            Some(class) => format!("{class}, and the registry is not"),
-            None => "one that no registry has (link-local, metadata, multicast, reserved)".into(),
+            Some(class) => format!("{class}, but the registry's is not"),
+            None => "in a blocked range (link-local, metadata, multicast, reserved)".into(),
         };
         PullError::Blocked { host: host.to_owned(), what, hint }
     }

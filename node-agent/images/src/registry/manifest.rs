@@ -1,7 +1,7 @@
-//! From a tag or digest to the one manifest for this machine.
+//! Resolves a tag or digest to the manifest for this platform.
 //!
-//! A document is only ever what its bytes say, and its bytes are checked against every digest that
-//! named them.
+//! A document's type is determined from its content alone, and the content is verified against
+//! every digest that refers to it.
 
 use std::io::Write as _;
 
@@ -15,10 +15,10 @@ use crate::document::{self, Kind, Manifest};
 use crate::error::ImageError;
 use crate::{Digest, Store, limits};
 
-/// Indexes within indexes that are followed.
-const NESTED_MAX: usize = 4;
+/// Maximum depth of nested indexes.
+const INDEX_DEPTH_MAX: usize = 4;
 
-/// Every kind of manifest that we understand.
+/// All supported manifest media types.
 const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, \
     application/vnd.oci.image.manifest.v1+json, \
@@ -26,33 +26,33 @@ const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, \
 
 pub(crate) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// A manifest with what it is called by.
+/// A resolved manifest with its digest.
 #[derive(Debug)]
-pub(crate) struct Chosen {
+pub(crate) struct Resolved {
     pub(crate) digest: Digest,
     pub(crate) bytes: Vec<u8>,
     pub(crate) manifest: Manifest,
 }
 
-/// Asks for what was named, and follows indexes to this machine's image.
-pub(crate) async fn choose(
+/// Fetches the referenced document and follows indexes to the manifest for this platform.
+pub(crate) async fn resolve(
     session: &Session,
     store: &Store,
     reference: &Reference,
-) -> Result<Chosen, PullError> {
+) -> Result<Resolved, PullError> {
     let (mut name, mut expected) = match &reference.version {
         Version::Tag(tag) => (tag.clone(), None),
         Version::Digest(digest) => (digest.to_string(), Some(*digest)),
     };
-    for _ in 0..=NESTED_MAX {
-        let bytes = match expected.and_then(|digest| kept(store, &digest)) {
+    for _ in 0..=INDEX_DEPTH_MAX {
+        let bytes = match expected.and_then(|digest| stored(store, &digest)) {
             Some(bytes) => bytes,
             None => session.retrying(|| fetch(session, reference, &name, expected)).await?,
         };
         match document::kind(&bytes)? {
             Kind::Manifest => {
                 let manifest = document::manifest(&bytes)?;
-                return Ok(Chosen { digest: Digest::of(&bytes), bytes, manifest });
+                return Ok(Resolved { digest: Digest::of(&bytes), bytes, manifest });
             }
             Kind::Index => {
                 let next = next(&bytes)?;
@@ -60,25 +60,25 @@ pub(crate) async fn choose(
             }
         }
     }
-    Err(ImageError::document("index", "indexes within indexes").into())
+    Err(ImageError::document("index", "indexes are nested too deeply").into())
 }
 
-/// What an index leads to: the best manifest for this machine, else a further index.
+/// Returns the index's best manifest for this platform, or else a nested index.
 fn next(index: &[u8]) -> Result<Digest, ImageError> {
     let mut index = document::index(index)?;
     if let Some(found) = index.manifests.first().or(index.indexes.first()) {
         return Ok(*found);
     }
     if index.others.is_empty() {
-        return Err(ImageError::document("index", "it names no image"));
+        return Err(ImageError::document("index", "it lists no image"));
     }
     index.others.sort();
     index.others.dedup();
     Err(ImageError::OtherPlatform { found: index.others.join(", ") })
 }
 
-/// A manifest that was pulled before and is named by its digest need not be asked for.
-fn kept(store: &Store, digest: &Digest) -> Option<Vec<u8>> {
+/// Returns a manifest from the store, so that a pull by digest need not fetch it again.
+fn stored(store: &Store, digest: &Digest) -> Option<Vec<u8>> {
     if !store.has_blob(digest) {
         return None;
     }
@@ -95,10 +95,10 @@ async fn fetch(
     let what = format!("manifest {name} of {}", reference.repository);
     let get = Get { path: &path, accept: Some(ACCEPT), from: 0, what: &what };
     let response = session.get(get).await?;
-    // A proxy that answers with something else is noticed even where a tag promises nothing.
+    // The digest header detects a proxy that alters the response, even in a pull by tag.
     let said = response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok());
     let said: Option<Digest> = said.and_then(|text| text.parse().ok());
-    let bytes = read(response, limits::DOCUMENT_MAX, session.pace.document, "manifest").await?;
+    let bytes = read(response, limits::DOCUMENT_MAX, session.retry.document, "manifest").await?;
     let found = Digest::of(&bytes);
     for expected in expected.into_iter().chain(said) {
         if found != expected {
@@ -108,13 +108,13 @@ async fn fetch(
     Ok(bytes)
 }
 
-/// Puts a manifest into the store under its digest.
-pub(crate) fn keep(store: &Store, chosen: &Chosen) -> Result<(), ImageError> {
-    let path = store.blob(&chosen.digest);
+/// Writes a manifest to the store under its digest.
+pub(crate) fn publish(store: &Store, resolved: &Resolved) -> Result<(), ImageError> {
+    let path = store.blob(&resolved.digest);
     if !path.exists() {
-        store.publish(&path, |file| file.write_all(&chosen.bytes))?;
+        store.publish(&path, |file| file.write_all(&resolved.bytes))?;
     }
-    store.record_supplied(&chosen.digest)
+    store.record_supplied(&resolved.digest)
 }
 
 #[cfg(test)]
@@ -135,8 +135,8 @@ mod tests {
     }
 
     #[test]
-    fn this_machines_plainest_image_is_chosen() {
-        let ours = crate::error::wanted_architecture();
+    fn exact_platform_match_is_preferred() {
+        let ours = crate::error::host_architecture();
         let platform = |os: &str, architecture: &str, more: &str| {
             format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"{more}}}"#)
         };

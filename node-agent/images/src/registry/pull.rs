@@ -1,8 +1,9 @@
-//! A whole pull: manifest, config, layers; layers become disks while later ones are downloaded.
+//! Pulls an image: manifest, config and layers. Layers are converted to disks while later ones
+//! download.
 //!
-//! An image is recorded last, when all its blobs are checked and its disks are made. A pull that
-//! is dropped in the middle leaves whole blobs, whole disks and partial downloads, all of which
-//! the next pull uses.
+//! The image is recorded last, after all blobs are verified and all disks are built. A cancelled
+//! pull leaves complete blobs, complete disks and partial downloads, all of which the next pull
+//! reuses.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,98 +17,100 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 
+use super::address_policy::PrivateRegistries;
 use super::blob;
-use super::board::Board;
 use super::credentials::Credentials;
 use super::error::PullError;
-use super::manifest::{self, Chosen};
-use super::pace::Pace;
-use super::reach::Private;
+use super::manifest::{self, Resolved};
+use super::progress::TransferProgress;
 use super::reference::Reference;
+use super::retry::RetryPolicy;
 use super::session::{Options, Session};
 use crate::document::{self, Blob, Config};
 use crate::error::ImageError;
-use crate::prepare::{Blobs, make_layers};
+use crate::prepare::{Blobs, build_disks};
 use crate::store::read_document;
 use crate::{Digest, Imported, Progress, Store, StoredImage, limits};
 
-/// Layers of one image that are downloaded at once.
+/// Maximum number of concurrent layer downloads per image.
 const DOWNLOADS_MAX: usize = 3;
-/// Between two reports of progress.
-const REPORT_PAUSE: Duration = Duration::from_millis(100);
+/// Interval between progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is to be pulled.
+/// Parameters of a pull.
 #[derive(Debug)]
 pub struct PullRequest {
-    /// As it was typed.
+    /// The image reference, as given by the user.
     pub reference: String,
-    /// For this pull only.
+    /// Credentials, used for this pull only.
     pub credentials: Option<Credentials>,
-    /// Plain HTTP is allowed.
+    /// Whether plain HTTP is allowed.
     pub insecure: bool,
 }
 
 /// Pulls images into a store.
 #[derive(Debug, Clone)]
 pub struct Puller {
-    /// Where images go.
+    /// The destination store.
     pub store: Store,
-    /// Held while a layer is made into a disk, which uses all CPUs.
+    /// Limits concurrent disk builds, each of which uses all CPUs.
     pub turns: Arc<Semaphore>,
-    /// Which registries may be on private addresses.
-    pub private: Private,
-    /// How patient it is.
-    pub pace: Pace,
+    /// The registries that are allowed to have private addresses.
+    pub private: PrivateRegistries,
+    /// Retry limits and timeouts.
+    pub pace: RetryPolicy,
 }
 
 impl Puller {
-    /// Pulls an image. `progress` is told what it does; dropping the future stops it.
+    /// Pulls an image, reporting to `progress`. Dropping the future cancels the pull.
     pub async fn pull(
         &self,
         request: PullRequest,
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<Imported, PullError> {
         let reference = Reference::parse(&request.reference)?;
-        let say =
+        let set_stage =
             |stage: String| progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
-        say(format!("asking {}", reference.registry));
-        // While it is held nothing is collected: what this pull finds in the store stays there.
+        set_stage(format!("connecting to {}", reference.registry));
+        // The guard blocks garbage collection, so blobs that this pull finds in the store remain.
         let store = self.store.clone();
-        let adding = spawn_blocking(move || store.scratch());
-        let _adding = adding.await.map_err(|_| PullError::Interrupted)??;
+        let gc_guard = spawn_blocking(move || store.scratch());
+        let _gc_guard = gc_guard.await.map_err(|_| PullError::Interrupted)??;
         let options = Options {
             credentials: request.credentials,
             insecure: request.insecure,
             private: &self.private,
-            pace: self.pace.clone(),
+            retry: self.pace.clone(),
             scopes: vec![format!("repository:{}:pull", reference.repository)],
         };
         let session = Session::open(&reference, options).await?;
-        let chosen = manifest::choose(&session, &self.store, &reference).await?;
-        self.check(&chosen)?;
-        let of_config = chosen.manifest.config;
-        let nobody = Board::new([of_config.size]);
-        blob::fetch(&session, &self.store, of_config, "the config", nobody.line(0)).await?;
+        let resolved = manifest::resolve(&session, &self.store, &reference).await?;
+        self.check(&resolved)?;
+        let of_config = resolved.manifest.config;
+        let unreported = TransferProgress::new([of_config.size]);
+        blob::fetch(&session, &self.store, of_config, "the config", unreported.layer(0)).await?;
         let config =
             read_document(&self.store.blob(&of_config.digest), &of_config.digest, "config")?;
         let config = document::config(&config)?;
-        let board = Arc::new(Board::new(chosen.manifest.layers.iter().map(|layer| layer.size)));
-        let work = self.layers(&session, &chosen, config, &board);
+        let transfer = Arc::new(TransferProgress::new(
+            resolved.manifest.layers.iter().map(|layer| layer.size),
+        ));
+        let work = self.layers(&session, &resolved, config, &transfer);
         let report = async {
             loop {
-                progress.send_replace(Some(board.progress()));
-                tokio::time::sleep(REPORT_PAUSE).await;
+                progress.send_replace(Some(transfer.progress()));
+                tokio::time::sleep(REPORT_INTERVAL).await;
             }
         };
         tokio::select! {
             done = work => done?,
             () = report => {}
         }
-        self.record(chosen).await
+        self.record(resolved).await
     }
 
-    fn check(&self, chosen: &Chosen) -> Result<(), ImageError> {
-        let manifest = &chosen.manifest;
+    fn check(&self, resolved: &Resolved) -> Result<(), ImageError> {
+        let manifest = &resolved.manifest;
         if manifest.config.size > limits::DOCUMENT_MAX {
             let limit = format!("{} MiB", limits::DOCUMENT_MAX >> 20);
             return Err(ImageError::Limit { what: "size of the config".into(), limit });
@@ -120,65 +123,67 @@ impl Puller {
         Ok(())
     }
 
-    /// Downloads the layers and makes their disks beside.
+    /// Downloads the layers and builds their disks concurrently.
     async fn layers(
         &self,
         session: &Session,
-        chosen: &Chosen,
+        resolved: &Resolved,
         config: Config,
-        board: &Arc<Board>,
+        transfer: &Arc<TransferProgress>,
     ) -> Result<(), PullError> {
-        let (came, coming) = mpsc::channel();
-        let cut = Arc::new(AtomicBool::new(false));
-        let arriving = Arriving {
+        let (downloaded, downloads) = mpsc::channel();
+        let aborted = Arc::new(AtomicBool::new(false));
+        let pending = PendingBlobs {
             store: self.store.clone(),
-            coming,
-            cut: Arc::clone(&cut),
-            here: BTreeSet::new(),
+            downloads,
+            aborted: Arc::clone(&aborted),
+            available: BTreeSet::new(),
             turns: Arc::clone(&self.turns),
             runtime: Handle::current(),
         };
-        let (store, manifest) = (self.store.clone(), chosen.manifest.clone());
-        let shown = Arc::clone(board);
-        let making = spawn_blocking(move || {
-            let mut arriving = arriving;
-            let mut told =
+        let (store, manifest) = (self.store.clone(), resolved.manifest.clone());
+        let shown = Arc::clone(transfer);
+        let building = spawn_blocking(move || {
+            let mut pending = pending;
+            let mut on_progress =
                 |step: Progress| shown.set_unpacking(format!("unpacking {}", step.stage));
-            make_layers(&store, &manifest, &config, &mut arriving, &mut told)
+            build_disks(&store, &manifest, &config, &mut pending, &mut on_progress)
         });
-        let making = async {
-            match making.await {
+        let building = async {
+            match building.await {
                 Ok(Ok(_disks)) => Ok(()),
-                // The downloads ended before it did: their error is the reason, and ends this too.
-                Ok(Err(_)) if cut.load(Ordering::Relaxed) => std::future::pending().await,
+                // The build failed because a download did. Wait, so that the download's error is
+                // returned.
+                Ok(Err(_)) if aborted.load(Ordering::Relaxed) => std::future::pending().await,
                 Ok(Err(error)) => Err(error.into()),
                 Err(_) => Err(PullError::Interrupted),
             }
         };
-        let count = chosen.manifest.layers.len();
+        let count = resolved.manifest.layers.len();
         let mut fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = Vec::with_capacity(count);
-        for (number, layer) in chosen.manifest.layers.iter().enumerate() {
-            let (came, what) = (came.clone(), format!("layer {} of {count}", number + 1));
+        for (number, layer) in resolved.manifest.layers.iter().enumerate() {
+            let (downloaded, what) =
+                (downloaded.clone(), format!("layer {} of {count}", number + 1));
             fetches.push(Box::pin(async move {
-                blob::fetch(session, &self.store, *layer, &what, board.line(number)).await?;
-                // A maker that has ended already needs to know nothing.
-                let _ = came.send(layer.digest);
+                blob::fetch(session, &self.store, *layer, &what, transfer.layer(number)).await?;
+                // The send fails only if the builder has already exited.
+                let _ = downloaded.send(layer.digest);
                 Ok(())
             }));
         }
-        // Each fetch has its own: with the last one the maker knows that no more will come.
-        drop(came);
+        // Each download holds a sender. The channel closes when the last download ends.
+        drop(downloaded);
         let downloading = stream::iter(fetches).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>();
-        tokio::try_join!(downloading, making).map(|((), ())| ())
+        tokio::try_join!(downloading, building).map(|((), ())| ())
     }
 
-    async fn record(&self, chosen: Chosen) -> Result<Imported, PullError> {
+    async fn record(&self, resolved: Resolved) -> Result<Imported, PullError> {
         let store = self.store.clone();
         let record = move || {
-            manifest::keep(&store, &chosen)?;
-            let digest = chosen.digest;
-            let bytes = chosen.manifest.layers.iter().map(|layer| layer.size).sum();
-            let layers = u32::try_from(chosen.manifest.layers.len()).unwrap_or(u32::MAX);
+            manifest::publish(&store, &resolved)?;
+            let digest = resolved.digest;
+            let bytes = resolved.manifest.layers.iter().map(|layer| layer.size).sum();
+            let layers = u32::try_from(resolved.manifest.layers.len()).unwrap_or(u32::MAX);
             store.record(&StoredImage { digest, bytes, layers })?;
             Ok::<_, ImageError>(Imported { digest, bytes, layers })
         };
@@ -186,35 +191,35 @@ impl Puller {
     }
 }
 
-/// Blobs on their way into the store.
-struct Arriving {
+/// Source of blobs that are still being downloaded.
+struct PendingBlobs {
     store: Store,
-    coming: mpsc::Receiver<Digest>,
-    /// No more will come, though not all came.
-    cut: Arc<AtomicBool>,
-    here: BTreeSet<Digest>,
+    downloads: mpsc::Receiver<Digest>,
+    /// Set if the channel closed before all blobs arrived.
+    aborted: Arc<AtomicBool>,
+    available: BTreeSet<Digest>,
     turns: Arc<Semaphore>,
     runtime: Handle,
 }
 
-impl Blobs for Arriving {
+impl Blobs for PendingBlobs {
     fn path(&self, digest: &Digest) -> PathBuf {
         self.store.blob(digest)
     }
 
     fn wait(&mut self, blobs: &[Blob]) -> Result<(), ImageError> {
-        while !blobs.iter().all(|blob| self.here.contains(&blob.digest)) {
-            let came = self.coming.recv().map_err(|_| {
-                self.cut.store(true, Ordering::Relaxed);
+        while !blobs.iter().all(|blob| self.available.contains(&blob.digest)) {
+            let downloaded = self.downloads.recv().map_err(|_| {
+                self.aborted.store(true, Ordering::Relaxed);
                 ImageError::Input(std::io::ErrorKind::ConnectionAborted.into())
             })?;
-            self.here.insert(came);
+            self.available.insert(downloaded);
         }
         Ok(())
     }
 
-    fn turn(&mut self) -> Option<OwnedSemaphorePermit> {
-        // Never closed, and whoever holds one makes one disk.
+    fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        // The semaphore is never closed, and a permit is held for one disk only.
         self.runtime.block_on(Arc::clone(&self.turns).acquire_owned()).ok()
     }
 }

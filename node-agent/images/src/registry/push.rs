@@ -1,7 +1,7 @@
-//! A whole push: layers, config, and the manifest last.
+//! Pushes an image: layers, config, and finally the manifest.
 //!
-//! So a tag never names what is not all there, and a push that is dropped in the middle leaves whole
-//! blobs, which the next one finds. A few layers go out at once, as they come in at once.
+//! A tag therefore never refers to an incomplete image. A cancelled push leaves complete blobs,
+//! which the next push reuses. A few layers are uploaded concurrently, as in a pull.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -14,72 +14,73 @@ use reqwest::header::CONTENT_TYPE;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::board::Board;
+use super::address_policy::PrivateRegistries;
 use super::credentials::Credentials;
 use super::error::PullError;
 use super::manifest::CONTENT_DIGEST;
-use super::pace::Pace;
+use super::progress::TransferProgress;
 use super::push_error::PushError;
-use super::reach::Private;
 use super::reference::{Reference, Version};
-use super::session::{Ask, Body, Options, Session};
-use super::upload::{CHUNK_SIZE, How, Mounts, upload};
+use super::retry::RetryPolicy;
+use super::session::{Body, Options, RegistryRequest, Session};
+use super::upload::{CHUNK_SIZE, Mounts, Outcome, upload};
 use crate::document::Blob;
 use crate::export::{CONFIG, Stored, open_blob};
 use crate::{Digest, ImageError, Progress, Store};
 
-/// Layers of one image that are sent at once.
+/// Maximum number of concurrent layer uploads per image.
 const UPLOADS_MAX: usize = 3;
-/// Repositories that are looked at for what they may have.
-const FROM_MAX: usize = 8;
-/// Between two reports of progress.
-const REPORT_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of repositories considered as mount sources.
+const MOUNT_SOURCES_MAX: usize = 8;
+/// Interval between progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is to be pushed, and where to.
+/// Parameters of a push.
 #[derive(Debug)]
 pub struct PushRequest {
-    /// Of the image's manifest.
+    /// Digest of the image's manifest.
     pub digest: Digest,
-    /// As it was typed.
+    /// The target reference, as given by the user.
     pub reference: String,
-    /// For this push only.
+    /// Credentials, used for this push only.
     pub credentials: Option<Credentials>,
-    /// Plain HTTP is allowed.
+    /// Whether plain HTTP is allowed.
     pub insecure: bool,
-    /// Names of images that may share layers with it; those of other registries are of no use.
+    /// References of images that may share layers with this one. Those in other registries are
+    /// ignored.
     pub mount_from: Vec<String>,
 }
 
-/// What a push did.
+/// Result of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pushed {
-    /// Of the manifest.
+    /// Digest of the manifest.
     pub digest: Digest,
-    /// Its name in full.
+    /// The fully qualified reference.
     pub reference: String,
-    /// Bytes of the blobs that were sent.
+    /// Total size of the uploaded blobs.
     pub bytes_sent: u64,
-    /// Blobs that were sent: layers, and the config.
+    /// Number of uploaded blobs, including the config.
     pub blobs_sent: u32,
-    /// Blobs that were there already.
+    /// Number of blobs that the repository already had.
     pub blobs_there: u32,
-    /// Blobs that the registry took over from another repository.
+    /// Number of blobs mounted from another repository.
     pub blobs_mounted: u32,
 }
 
-/// Pushes images out of a store.
+/// Pushes images from a store.
 #[derive(Debug, Clone)]
 pub struct Pusher {
-    /// Where images are.
+    /// The source store.
     pub store: Store,
-    /// Which registries may be on private addresses.
-    pub private: Private,
-    /// How patient it is.
-    pub pace: Pace,
+    /// The registries that are allowed to have private addresses.
+    pub private: PrivateRegistries,
+    /// Retry limits and timeouts.
+    pub pace: RetryPolicy,
 }
 
 impl Pusher {
-    /// Pushes an image. `progress` is told what it does; dropping the future stops it.
+    /// Pushes an image, reporting to `progress`. Dropping the future cancels the push.
     pub async fn push(
         &self,
         request: PushRequest,
@@ -103,42 +104,46 @@ impl Pusher {
                 return Err(PushError::NamedByDigest { named: *named, digest: request.digest });
             }
         };
-        let say =
+        let set_stage =
             |stage: String| progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
-        say(format!("asking {}", to.registry));
+        set_stage(format!("connecting to {}", to.registry));
         let (store, digest) = (self.store.clone(), request.digest);
         let opening = spawn_blocking(move || {
-            // While it is held nothing is collected: what is here now stays until it is sent.
-            let adding = store.scratch()?;
+            // The guard blocks garbage collection until the push ends.
+            let gc_guard = store.scratch()?;
             let image = Stored::open(&store, &digest)?;
-            // What is missing altogether is said before anything is sent.
+            // Report missing blobs before sending anything.
             for (blob, what) in parts(&image) {
                 open_blob(&store, blob, &what)?;
             }
-            Ok::<_, ImageError>((image, adding))
+            Ok::<_, ImageError>((image, gc_guard))
         });
-        let (image, _adding) = opening.await.map_err(|_| PullError::Interrupted)??;
+        let (image, _gc_guard) = opening.await.map_err(|_| PullError::Interrupted)??;
         let from = repositories(&to, &request.mount_from);
         let scopes = std::iter::once(format!("repository:{}:pull,push", to.repository));
         let options = Options {
             credentials: request.credentials,
             insecure: request.insecure,
             private: &self.private,
-            pace: self.pace.clone(),
+            retry: self.pace.clone(),
             scopes: scopes.chain(from.iter().map(|f| format!("repository:{f}:pull"))).collect(),
         };
         let session = Session::open(&to, options).await.map_err(|e| PushError::of(&to, e))?;
-        let pushing =
-            Pushing { session: &session, store: &self.store, chunk_size, tally: Tally::default() };
-        let sent = pushing.blobs(&image, &Mounts::new(from), progress).await;
+        let push = Push {
+            session: &session,
+            store: &self.store,
+            chunk_size,
+            counters: Counters::default(),
+        };
+        let sent = push.blobs(&image, &Mounts::new(from), progress).await;
         sent.map_err(|error| PushError::of(&to, error))?;
-        say("naming it".into());
-        pushing.manifest(&image, &version, &to).await?;
-        Ok(pushing.tally.pushed(digest, to.to_string()))
+        set_stage("uploading the manifest".into());
+        push.manifest(&image, &version, &to).await?;
+        Ok(push.counters.pushed(digest, to.to_string()))
     }
 }
 
-/// The blobs of an image: its layers, then its config.
+/// Returns an image's blobs: its layers, then its config.
 fn parts(image: &Stored) -> Vec<(Blob, String)> {
     let mut parts = image.layers();
     let config = image.manifest.config;
@@ -147,36 +152,36 @@ fn parts(image: &Stored) -> Vec<(Blob, String)> {
     parts
 }
 
-/// Other repositories of the registry, of images by their names.
+/// Returns the other repositories of the target registry that `names` refer to.
 fn repositories(to: &Reference, names: &[String]) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for name in names {
         let Ok(other) = Reference::parse(name) else { continue };
         let is_new = other.repository != to.repository && !found.contains(&other.repository);
-        if other.registry == to.registry && is_new && found.len() < FROM_MAX {
+        if other.registry == to.registry && is_new && found.len() < MOUNT_SOURCES_MAX {
             found.push(other.repository);
         }
     }
     found
 }
 
-/// A push under way.
-struct Pushing<'a> {
+/// A push in progress.
+struct Push<'a> {
     session: &'a Session,
     store: &'a Store,
     chunk_size: NonZeroU64,
-    tally: Tally,
+    counters: Counters,
 }
 
 #[derive(Default)]
-struct Tally {
+struct Counters {
     bytes: AtomicU64,
     sent: AtomicU32,
-    there: AtomicU32,
+    existing: AtomicU32,
     mounted: AtomicU32,
 }
 
-impl Pushing<'_> {
+impl Push<'_> {
     async fn blobs(
         &self,
         image: &Stored,
@@ -185,24 +190,31 @@ impl Pushing<'_> {
     ) -> Result<(), PullError> {
         let mut layers = parts(image);
         let config = layers.pop();
-        let board = Board::sending(layers.iter().map(|(blob, _)| blob.size));
+        let transfer = TransferProgress::for_push(layers.iter().map(|(blob, _)| blob.size));
         let mut uploads: Vec<BoxFuture<'_, Result<(), PullError>>> =
             Vec::with_capacity(layers.len());
         for (number, (blob, what)) in layers.iter().enumerate() {
-            let line = board.line(number);
+            let layer_progress = transfer.layer(number);
             uploads.push(Box::pin(async move {
-                let how =
-                    upload(self.session, self.store, *blob, what, mounts, line, self.chunk_size)
-                        .await?;
-                self.tally.add(*blob, how);
+                let outcome = upload(
+                    self.session,
+                    self.store,
+                    *blob,
+                    what,
+                    mounts,
+                    layer_progress,
+                    self.chunk_size,
+                )
+                .await?;
+                self.counters.add(*blob, outcome);
                 Ok(())
             }));
         }
         let sending = stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();
         let report = async {
             loop {
-                progress.send_replace(Some(board.progress()));
-                tokio::time::sleep(REPORT_PAUSE).await;
+                progress.send_replace(Some(transfer.progress()));
+                tokio::time::sleep(REPORT_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -210,16 +222,24 @@ impl Pushing<'_> {
             () = report => {}
         }
         if let Some((blob, what)) = config {
-            let nobody = Board::sending([blob.size]);
-            let line = nobody.line(0);
-            let how = upload(self.session, self.store, blob, &what, mounts, line, self.chunk_size)
-                .await?;
-            self.tally.add(blob, how);
+            let unreported = TransferProgress::for_push([blob.size]);
+            let layer_progress = unreported.layer(0);
+            let outcome = upload(
+                self.session,
+                self.store,
+                blob,
+                &what,
+                mounts,
+                layer_progress,
+                self.chunk_size,
+            )
+            .await?;
+            self.counters.add(blob, outcome);
         }
         Ok(())
     }
 
-    /// Gives the image its name.
+    /// Uploads the manifest, which tags the image.
     async fn manifest(
         &self,
         image: &Stored,
@@ -228,17 +248,19 @@ impl Pushing<'_> {
     ) -> Result<(), PushError> {
         let wrong = |error| PushError::of(to, error);
         let what = format!("manifest {version} of {}", to.repository);
-        let ask = Ask {
+        let request = RegistryRequest {
             method: Method::PUT,
             url: self.session.url(&format!("manifests/{version}")).map_err(wrong)?,
             headers: vec![(CONTENT_TYPE, image.media_type.clone())],
             body: Body::Bytes(image.bytes.clone().into()),
             what: &what,
         };
-        let response = self.session.retrying(|| self.session.ask(&ask)).await.map_err(wrong)?;
-        // Some say nothing; a registry that changed what it was sent says another one.
-        let Some(said) = response.headers().get(CONTENT_DIGEST) else { return Ok(()) };
-        let found = said.to_str().unwrap_or("something unreadable");
+        let response =
+            self.session.retrying(|| self.session.send_request(&request)).await.map_err(wrong)?;
+        // The digest header is optional. A different digest means that the registry altered the
+        // manifest.
+        let Some(reported) = response.headers().get(CONTENT_DIGEST) else { return Ok(()) };
+        let found = reported.to_str().unwrap_or("an unreadable digest");
         if found == image.digest.to_string() {
             return Ok(());
         }
@@ -251,12 +273,12 @@ impl Pushing<'_> {
     }
 }
 
-impl Tally {
-    fn add(&self, blob: Blob, how: How) {
-        let count = match how {
-            How::There => &self.there,
-            How::Mounted => &self.mounted,
-            How::Sent => {
+impl Counters {
+    fn add(&self, blob: Blob, outcome: Outcome) {
+        let count = match outcome {
+            Outcome::Existed => &self.existing,
+            Outcome::Mounted => &self.mounted,
+            Outcome::Sent => {
                 self.bytes.fetch_add(blob.size, Ordering::Relaxed);
                 &self.sent
             }
@@ -270,7 +292,7 @@ impl Tally {
             reference,
             bytes_sent: self.bytes.into_inner(),
             blobs_sent: self.sent.into_inner(),
-            blobs_there: self.there.into_inner(),
+            blobs_there: self.existing.into_inner(),
             blobs_mounted: self.mounted.into_inner(),
         }
     }
@@ -281,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_other_repositories_of_the_same_registry_are_asked() {
+    fn mount_sources_are_other_repositories_of_the_same_registry() {
         let to = Reference::parse("reg:5000/mine:1").unwrap();
         let names = ["reg:5000/base:1", "reg:5000/base:2", "other/base", "reg:5000/mine", "A B"];
         assert_eq!(repositories(&to, &names.map(str::to_owned)), ["base"]);

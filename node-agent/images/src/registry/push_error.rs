@@ -1,4 +1,4 @@
-//! Why a push failed, where that is something else than for a pull.
+//! Errors of a push. Those that a pull can also have are wrapped.
 
 use super::error::PullError;
 use super::reference::Reference;
@@ -7,50 +7,48 @@ use crate::{Digest, ImageError};
 /// An image could not be pushed.
 #[derive(Debug, thiserror::Error)]
 pub enum PushError {
-    /// What a pull may meet as well: the reference, the way there, the image here.
+    /// An error that pulls share: in the reference, the connection or the local image.
     #[error(transparent)]
     Registry(#[from] PullError),
-    /// The registry wants a login, or another one.
+    /// The registry requires credentials, or rejected the given ones.
     #[error("{}", unauthorized(.registry, .repository, *.with_credentials, .said))]
     Unauthorized {
-        /// Which registry, as docker login names it.
+        /// The registry, as named in `docker login`.
         registry: String,
-        /// Where the image should go.
+        /// The target repository.
         repository: String,
-        /// Credentials were shown.
+        /// Whether credentials were sent.
         with_credentials: bool,
-        /// The registry's own words.
+        /// The registry's error message.
         said: String,
     },
-    /// There is nothing to write to.
+    /// The target repository does not exist or is not writable.
     #[error(
-        "{registry} has no repository {repository} that this login may write{said}: make it there, \
-         or push under another name"
+        "{registry} has no writable repository {repository}{said}: create it, or push under \
+         another name"
     )]
     NoRepository {
-        /// Which registry.
+        /// The registry.
         registry: String,
-        /// Where the image should go.
+        /// The target repository.
         repository: String,
-        /// The registry's own words.
+        /// The registry's error message.
         said: String,
     },
-    /// The registry names the image by something else than its digest.
-    #[error(
-        "{host} keeps something else than it was sent: it names the image {found}, not {expected}"
-    )]
+    /// The registry reported a different digest for the uploaded manifest.
+    #[error("{host} altered the manifest: it reports the digest {found}, expected {expected}")]
     OtherDigest {
-        /// Which host.
+        /// The registry's host.
         host: String,
         /// The image's digest.
         expected: Digest,
-        /// What the registry says.
+        /// The digest that the registry reported.
         found: String,
     },
-    /// Where it should go names another image.
+    /// The target reference contains the digest of another image.
     #[error("an image cannot be pushed as {named}: its digest is {digest}; push it under a tag")]
     NamedByDigest {
-        /// What was asked for.
+        /// The digest in the reference.
         named: Digest,
         /// The image's digest.
         digest: Digest,
@@ -60,13 +58,13 @@ pub enum PushError {
 fn unauthorized(registry: &str, repository: &str, with_credentials: bool, said: &str) -> String {
     if with_credentials {
         return format!(
-            "{registry} does not let this user's docker configuration write to \
-             {repository}{said}: `docker login {registry}` stores another login"
+            "{registry} denied push access to {repository}{said}: run `docker login {registry}` to \
+             use other credentials"
         );
     }
     format!(
-        "{registry} wants a login to write to {repository}{said}: `docker login {registry}` or \
-         `podman login {registry}` stores one"
+        "{registry} requires a login to push to {repository}{said}: run `docker login {registry}` or \
+         `podman login {registry}`"
     )
 }
 
@@ -77,7 +75,7 @@ impl From<ImageError> for PushError {
 }
 
 impl PushError {
-    /// Says what a registry's answer means for a push.
+    /// Converts a registry error into its equivalent for a push to `to`.
     pub(crate) fn of(to: &Reference, error: PullError) -> PushError {
         let repository = to.repository.clone();
         match error {

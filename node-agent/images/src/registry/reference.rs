@@ -1,6 +1,7 @@
-//! What was asked for, by docker's grammar: `debian:12` is `docker.io/library/debian:12`.
+//! Image references in Docker's grammar: `debian:12` means `docker.io/library/debian:12`.
 //!
-//! The grammar itself is oci-spec's; here it is bounded and turned into what a request needs.
+//! `oci-spec` parses the grammar. This module limits the length and extracts the parts that a
+//! request needs.
 
 use std::fmt;
 
@@ -9,33 +10,33 @@ use oci_spec::distribution::Reference as Parsed;
 use super::error::PullError;
 use crate::Digest;
 
-/// Longest reference that is looked at: a name of 255, a tag of 128, a digest, a host.
+/// Maximum length of a reference. Allows for a 255-byte name, a 128-byte tag, a digest and a host.
 const TEXT_MAX: usize = 1024;
-/// Docker Hub's registry answers under another name than its images are called by.
+/// Docker Hub's name in references. Its registry has a different host name.
 const HUB: &str = "docker.io";
 const HUB_REGISTRY: &str = "registry-1.docker.io";
 
 /// An image in a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Reference {
-    /// `host[:port]` as the image is called.
+    /// `host[:port]` as it appears in the reference.
     pub(crate) registry: String,
-    /// The host that is asked.
+    /// The host to connect to.
     pub(crate) host: String,
-    /// The port that was named.
+    /// The port, if the reference has one.
     pub(crate) port: Option<u16>,
-    /// Path of the image in it.
+    /// The repository path.
     pub(crate) repository: String,
-    /// A name for what is wanted, or the thing itself.
+    /// The tag or digest.
     pub(crate) version: Version,
 }
 
-/// Which image of a repository.
+/// Selects an image in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Version {
-    /// Whatever has this tag now.
+    /// The image that currently has this tag.
     Tag(String),
-    /// Exactly this manifest or index; a tag beside it says nothing.
+    /// The manifest or index with this digest. A tag given with it is ignored.
     Digest(Digest),
 }
 
@@ -46,7 +47,7 @@ impl Reference {
             why,
         };
         if text.len() > TEXT_MAX {
-            return Err(bad(format!("it has more than {TEXT_MAX} bytes")));
+            return Err(bad(format!("longer than {TEXT_MAX} bytes")));
         }
         let parsed: Parsed = text.parse().map_err(|e| bad(format!("{e}")))?;
         let version = match (parsed.digest(), parsed.tag()) {
@@ -56,7 +57,7 @@ impl Reference {
                     .map_err(|_| bad("only SHA-256 digests in lower case are supported".into()))?,
             ),
             (None, Some(tag)) => Version::Tag(tag.to_owned()),
-            (None, None) => return Err(bad("it has neither tag nor digest".into())),
+            (None, None) => return Err(bad("missing tag or digest".into())),
         };
         let registry = parsed.registry().to_owned();
         let asked = if registry == HUB { HUB_REGISTRY } else { &registry };
@@ -72,8 +73,8 @@ impl Reference {
     }
 }
 
-/// Returns how docker would show a name, and the same written out in full; nothing for what cannot be
-/// a name of docker's: a digest, or what its grammar does not know.
+/// Returns the short form of a name, as Docker displays it, and the fully qualified form. Returns
+/// `None` for a digest or an invalid reference.
 pub(crate) fn names(text: &str) -> Option<(String, String)> {
     if text.starts_with("sha256:") {
         return None;
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_mean_what_they_mean_to_docker() {
+    fn references_expand_as_in_docker() {
         let digest = format!("sha256:{}", "a".repeat(64));
         for (text, whole, host, port) in [
             ("debian", "docker.io/library/debian:latest", HUB_REGISTRY, None),
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_called_as_docker_calls_them() {
+    fn short_and_full_names_match_docker() {
         for (text, short, whole) in [
             ("debian", "debian:latest", "docker.io/library/debian:latest"),
             ("docker.io/a/b:1", "a/b:1", "docker.io/a/b:1"),
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reference_is_refused() {
+    fn invalid_references_are_rejected() {
         let long = "a".repeat(2000);
         for text in ["", "UPPER", "a:b:c", "reg:99999/x", "x@sha256:12", "../x", "a b", "-", &long]
         {

@@ -1,8 +1,8 @@
-//! Talks to one registry about one repository: the scheme, logging in, redirects, and what a
-//! refusal means.
+//! A session with one repository of a registry: scheme selection, authentication, redirects and
+//! error mapping.
 //!
-//! The authorization header goes to the registry's own origin (scheme, host, port) and nowhere
-//! else; only the registry's own origin is answered when it asks for a login.
+//! The `Authorization` header is sent only to the registry's own origin (scheme, host and port),
+//! and only challenges from that origin are answered.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,93 +17,94 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
+use super::address_policy::{self, PrivateRegistries};
 use super::challenge::{Challenge, challenges};
 use super::content::Content;
 use super::credentials::Credentials;
 use super::error::PullError;
-use super::pace::Pace;
-use super::reach::{self, Private};
 use super::reference::Reference;
-use super::token::{self, Refused, Wanted};
-use super::transport::{Transport, is_no_tls, read, shown};
+use super::retry::RetryPolicy;
+use super::token::{self, TokenError, TokenRequest};
+use super::transport::{Transport, display_host, is_tls_unsupported, read};
 
-/// Redirects of one request that are followed.
+/// Maximum number of redirects per request.
 const REDIRECTS_MAX: usize = 5;
-/// Bytes of a refusal that are read for the registry's own words, and how many are repeated.
-const REFUSAL_MAX: u64 = 16 << 10;
-const SAID_MAX: usize = 200;
+/// Maximum size of an error body, and the number of characters quoted from its message.
+const ERROR_BODY_MAX: u64 = 16 << 10;
+const MESSAGE_MAX: usize = 200;
 
-/// A registry, ready to be asked.
+/// An open session with a registry.
 #[derive(Debug)]
 pub(crate) struct Session {
-    pub(crate) pace: Pace,
+    pub(crate) retry: RetryPolicy,
     transport: Transport,
     registry: String,
     repository: String,
     base: Url,
     credentials: Option<Credentials>,
-    /// Rights that tokens are asked for; the first one is needed, the others are of use.
+    /// Scopes to request in tokens. The first is required and the others are optional.
     scopes: Vec<String>,
-    /// What is shown with each request; renewed by one task at a time.
+    /// The `Authorization` header for each request. One task at a time renews it.
     authorization: Mutex<Option<HeaderValue>>,
 }
 
-/// Who is asked, how, and as whom.
+/// Credentials and policies of a session.
 #[derive(Debug)]
 pub(crate) struct Options<'a> {
     pub(crate) credentials: Option<Credentials>,
     pub(crate) insecure: bool,
-    pub(crate) private: &'a Private,
-    pub(crate) pace: Pace,
-    /// In the words of docker's token specification; at least one.
+    pub(crate) private: &'a PrivateRegistries,
+    pub(crate) retry: RetryPolicy,
+    /// Scopes in the syntax of Docker's token specification. Never empty.
     pub(crate) scopes: Vec<String>,
 }
 
-/// A request of any kind.
+/// A request with any method.
 #[derive(Debug)]
-pub(crate) struct Ask<'a> {
+pub(crate) struct RegistryRequest<'a> {
     pub(crate) method: Method,
     pub(crate) url: Url,
     pub(crate) headers: Vec<(HeaderName, String)>,
     pub(crate) body: Body<'a>,
-    /// In words, for errors.
+    /// Description of the requested object, for error messages.
     pub(crate) what: &'a str,
 }
 
-/// What a request brings along; the same again when it is sent again.
+/// A request body that can be replayed on a retry.
 #[derive(Debug)]
 pub(crate) enum Body<'a> {
-    Nothing,
+    Empty,
     Bytes(Bytes),
-    /// A part of a blob.
+    /// A byte range of a blob.
     Part(&'a Content, Range<u64>),
 }
 
-/// What a download is for.
+/// A GET request for a document or blob.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Get<'a> {
-    /// Below `/v2/REPOSITORY/`.
+    /// Path relative to `/v2/REPOSITORY/`.
     pub(crate) path: &'a str,
-    /// Media types that are understood.
+    /// Accepted media types.
     pub(crate) accept: Option<&'static str>,
-    /// First byte that is wanted.
+    /// Offset of the first requested byte.
     pub(crate) from: u64,
-    /// In words, for errors.
+    /// Description of the requested object, for error messages.
     pub(crate) what: &'a str,
 }
 
 impl Session {
-    /// Finds out how the registry is spoken to: by https; by plain HTTP if that is allowed and it
-    /// speaks nothing else.
+    /// Opens a session over HTTPS, falling back to plain HTTP if that is allowed and HTTPS fails.
     pub(crate) async fn open(
         reference: &Reference,
         options: Options<'_>,
     ) -> Result<Session, PullError> {
-        let Options { credentials, insecure, private, pace, scopes } = options;
+        let Options { credentials, insecure, private, retry, scopes } = options;
         let (host, port) = (&reference.host, reference.port);
-        let transport = Transport::to(host, port.unwrap_or(443), private, &pace).await?;
-        let local = host.parse().is_ok_and(|a| reach::class(a) == Some(reach::Class::Loopback))
-            || reach::is_local_name(host);
+        let transport = Transport::to(host, port.unwrap_or(443), private, &retry).await?;
+        let local = host
+            .parse()
+            .is_ok_and(|a| address_policy::class(a) == Some(address_policy::Class::Loopback))
+            || address_policy::is_local_name(host);
         let plain = insecure || (local && transport.is_loopback());
         let url = |scheme: &str| {
             let port = port.map_or_else(String::new, |port| format!(":{port}"));
@@ -111,7 +112,7 @@ impl Session {
             url.map_err(|e| PullError::Protocol { host: host.clone(), why: e.to_string() })
         };
         let mut session = Session {
-            pace,
+            retry,
             transport,
             registry: reference.registry.clone(),
             repository: reference.repository.clone(),
@@ -120,19 +121,19 @@ impl Session {
             scopes,
             authorization: Mutex::new(None),
         };
-        let mut greeted = session.greet().await;
+        let mut pinged = session.ping().await;
         let no_https = |error: &PullError| {
             matches!(error, PullError::Unreachable { .. } | PullError::Slow { .. })
         };
-        if plain && greeted.as_ref().is_err_and(no_https) {
+        if plain && pinged.as_ref().is_err_and(no_https) {
             session.base = url("http")?;
-            greeted = session.greet().await;
+            pinged = session.ping().await;
         }
-        match greeted {
+        match pinged {
             Ok(()) => {}
-            Err(error) if is_no_tls(&error) => {
-                let why = "it speaks no TLS; `--insecure` allows plain HTTP, which anybody on the \
-                           way can read and change";
+            Err(error) if is_tls_unsupported(&error) => {
+                let why = "TLS is not supported; `--insecure` allows plain HTTP, which is open to \
+                 eavesdropping and tampering";
                 return Err(session.protocol(why));
             }
             Err(error) => {
@@ -142,7 +143,7 @@ impl Session {
                     let session = &session;
                     async move {
                         first.map_or(Ok(()), Err)?;
-                        session.greet().await
+                        session.ping().await
                     }
                 };
                 session.retrying(again).await?;
@@ -151,25 +152,25 @@ impl Session {
         Ok(session)
     }
 
-    /// Where errors say that something came from.
+    /// Returns the registry's host, for error messages.
     pub(crate) fn host(&self) -> String {
-        shown(&self.base)
+        display_host(&self.base)
     }
 
-    /// Asks whether there is a registry, and logs in if it says how.
-    async fn greet(&self) -> Result<(), PullError> {
+    /// Checks the `/v2/` endpoint, and authenticates if it returns a challenge.
+    async fn ping(&self) -> Result<(), PullError> {
         let url = self.join("/v2/")?;
         let response = self.transport.send(Request::new(Method::GET, url)).await?;
         match response.status() {
-            StatusCode::UNAUTHORIZED => self.log_in(&response, None).await,
-            StatusCode::TOO_MANY_REQUESTS => Err(self.refusal(response, "a greeting").await),
-            status if status.is_server_error() => Err(self.refusal(response, "a greeting").await),
-            // Some answer 404 here and serve images all the same.
+            StatusCode::UNAUTHORIZED => self.authenticate(&response, None).await,
+            StatusCode::TOO_MANY_REQUESTS => Err(self.error_for(response, "/v2/").await),
+            status if status.is_server_error() => Err(self.error_for(response, "/v2/").await),
+            // Some registries return 404 for this endpoint but still serve images.
             _ => Ok(()),
         }
     }
 
-    /// Tries until it succeeds, fails for good, or has failed too often.
+    /// Repeats `attempt` until it succeeds, fails permanently or exhausts the retry policy.
     pub(crate) async fn retrying<T, F: Future<Output = Result<T, PullError>>>(
         &self,
         mut attempt: impl FnMut() -> F,
@@ -181,16 +182,17 @@ impl Session {
                 Err(error) => error,
             };
             failed += 1;
-            let Some(pause) = error.passing().and_then(|asked| self.pace.pause(failed, asked))
+            let Some(backoff) =
+                error.transient().and_then(|requested| self.retry.backoff(failed, requested))
             else {
                 return Err(error);
             };
-            tracing::debug!(%error, failed, "registry request failed, trying again");
-            tokio::time::sleep(pause).await;
+            tracing::debug!(%error, failed, "registry request failed, retrying");
+            tokio::time::sleep(backoff).await;
         }
     }
 
-    /// Asks for a document or a blob; returns an answer with a successful status.
+    /// Requests a document or blob. An unsuccessful status is an error.
     pub(crate) async fn get(&self, get: Get<'_>) -> Result<Response, PullError> {
         let url = self.url(get.path)?;
         let mut headers = Vec::new();
@@ -198,67 +200,70 @@ impl Session {
         if get.from > 0 {
             headers.push((RANGE, format!("bytes={}-", get.from)));
         }
-        let (method, body) = (Method::GET, Body::Nothing);
-        self.ask(&Ask { method, url, headers, body, what: get.what }).await
+        let (method, body) = (Method::GET, Body::Empty);
+        self.send_request(&RegistryRequest { method, url, headers, body, what: get.what }).await
     }
 
-    /// Asks once; returns an answer with a successful status.
-    pub(crate) async fn ask(&self, ask: &Ask<'_>) -> Result<Response, PullError> {
+    /// Sends a request, authenticating at most once. An unsuccessful status is an error.
+    pub(crate) async fn send_request(
+        &self,
+        spec: &RegistryRequest<'_>,
+    ) -> Result<Response, PullError> {
         let mut renewed = false;
         loop {
             let shown = self.authorization.lock().await.clone();
-            let response = self.follow(ask, shown.as_ref()).await?;
+            let response = self.follow(spec, shown.as_ref()).await?;
             let ours = same_origin(response.url(), &self.base);
             if response.status() == StatusCode::UNAUTHORIZED && ours && !renewed {
                 renewed = true;
-                self.log_in(&response, shown.as_ref()).await?;
+                self.authenticate(&response, shown.as_ref()).await?;
                 continue;
             }
             if response.status().is_success() {
                 return Ok(response);
             }
-            return Err(self.refusal(response, ask.what).await);
+            return Err(self.error_for(response, spec.what).await);
         }
     }
 
-    /// Sends the request, and again where it is redirected to. What changes something is not: no
-    /// registry that we know sends it elsewhere so.
+    /// Sends a request and follows redirects of GET and HEAD. No known registry redirects other
+    /// methods.
     async fn follow(
         &self,
-        ask: &Ask<'_>,
+        spec: &RegistryRequest<'_>,
         authorization: Option<&HeaderValue>,
     ) -> Result<Response, PullError> {
-        let mut url = ask.url.clone();
+        let mut url = spec.url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.send(ask, url.clone(), authorization).await?;
-            let may = matches!(ask.method, Method::GET | Method::HEAD);
+            let response = self.send(spec, url.clone(), authorization).await?;
+            let can_redirect = matches!(spec.method, Method::GET | Method::HEAD);
             match (response.status().as_u16(), response.headers().get(LOCATION)) {
-                (301 | 302 | 303 | 307 | 308, Some(location)) if may => {
-                    url = self.led(&url, location, "redirects to")?;
+                (301 | 302 | 303 | 307 | 308, Some(location)) if can_redirect => {
+                    url = self.resolve_location(&url, location, "redirect location")?;
                 }
                 _ => return Ok(response),
             }
         }
-        Err(self.protocol("it redirects without end"))
+        Err(self.protocol("too many redirects"))
     }
 
     async fn send(
         &self,
-        ask: &Ask<'_>,
+        spec: &RegistryRequest<'_>,
         url: Url,
         authorization: Option<&HeaderValue>,
     ) -> Result<Response, PullError> {
-        let mut request = Request::new(ask.method.clone(), url);
+        let mut request = Request::new(spec.method.clone(), url);
         let shown = authorization.filter(|_| same_origin(request.url(), &self.base)).cloned();
         let headers = request.headers_mut();
-        for (name, value) in &ask.headers {
+        for (name, value) in &spec.headers {
             let value = HeaderValue::try_from(value);
             headers.insert(name, value.map_err(|e| self.protocol(&e.to_string()))?);
         }
         headers.extend(shown.map(|value| (AUTHORIZATION, value)));
-        match &ask.body {
-            Body::Nothing => {
-                if !matches!(ask.method, Method::GET | Method::HEAD) {
+        match &spec.body {
+            Body::Empty => {
+                if !matches!(spec.method, Method::GET | Method::HEAD) {
                     headers.insert(CONTENT_LENGTH, HeaderValue::from(0));
                 }
             }
@@ -267,37 +272,38 @@ impl Session {
                 let length = range.end - range.start;
                 headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
                 *request.body_mut() = Some(content.body(range.clone()));
-                let sent = self.transport.upload(request, content.taken(), length, &self.pace);
-                return sent.await.map_err(|error| content.cut(error, range.start));
+                let sent =
+                    self.transport.upload(request, content.bytes_sent(), length, &self.retry);
+                return sent.await.map_err(|error| content.classify_error(error, range.start));
             }
         }
         self.transport.send(request).await
     }
 
-    /// Where an answer leads. What is not https is followed only where the registry itself is not.
-    pub(crate) fn led(
+    /// Resolves a `Location` header. Plain HTTP is accepted only if the registry itself uses it.
+    pub(crate) fn resolve_location(
         &self,
         from: &Url,
         location: &HeaderValue,
-        doing: &str,
+        subject: &str,
     ) -> Result<Url, PullError> {
-        let wrong = |what: &str| self.protocol(&format!("it {doing} {what}"));
-        let location = location.to_str().map_err(|_| wrong("no URL"))?;
-        let mut to = from.join(location).map_err(|_| wrong("no URL"))?;
+        let wrong = |what: &str| self.protocol(&format!("{subject} {what}"));
+        let location = location.to_str().map_err(|_| wrong("is not a valid URL"))?;
+        let mut to = from.join(location).map_err(|_| wrong("is not a valid URL"))?;
         match to.scheme() {
             "https" => {}
             "http" if self.is_plain() => {}
-            _ => return Err(wrong("something that is not https")),
+            _ => return Err(wrong("is not an https URL")),
         }
-        // A name and a password in a redirect would become a login of ours.
+        // Strip user info from the URL, or it would be sent as credentials.
         let cleared = to.set_username("").and_then(|()| to.set_password(None));
-        cleared.map_err(|()| wrong("no host"))?;
+        cleared.map_err(|()| wrong("has no host"))?;
         Ok(to)
     }
 
-    /// Answers a challenge. `shown` is what was shown when it was made: another task may have
-    /// renewed it since.
-    async fn log_in(
+    /// Responds to a challenge. `shown` is the header that the rejected request had: another task
+    /// may have renewed it since.
+    async fn authenticate(
         &self,
         response: &Response,
         shown: Option<&HeaderValue>,
@@ -313,14 +319,14 @@ impl Session {
                 (Challenge::Bearer { realm, service, scope }, _) => {
                     let mut got =
                         self.token(&realm, service.as_deref(), &self.scopes, &scope).await;
-                    if matches!(got, Err(Refused::Unauthorized)) && self.scopes.len() > 1 {
-                        // Some services grant all that is asked for or nothing.
+                    if matches!(got, Err(TokenError::Unauthorized)) && self.scopes.len() > 1 {
+                        // Some services grant either all requested scopes or none.
                         let needed = &self.scopes[..1];
                         got = self.token(&realm, service.as_deref(), needed, &scope).await;
                     }
                     *authorization = Some(got.map_err(|refused| match refused {
-                        Refused::Unauthorized => self.unauthorized(String::new()),
-                        Refused::Failed(error) => error,
+                        TokenError::Unauthorized => self.unauthorized(String::new()),
+                        TokenError::Failed(error) => error,
                     })?);
                     return Ok(());
                 }
@@ -338,20 +344,20 @@ impl Session {
         Err(self.unauthorized(String::new()))
     }
 
-    /// Asks for a token with our rights and the one that the registry names.
+    /// Requests a token for the session's scopes and the scope in the challenge.
     async fn token(
         &self,
         realm: &str,
         service: Option<&str>,
         ours: &[String],
-        asked: &Option<String>,
-    ) -> Result<HeaderValue, Refused> {
+        requested: &Option<String>,
+    ) -> Result<HeaderValue, TokenError> {
         let mut scopes: Vec<_> = ours.iter().map(String::as_str).collect();
-        let asked = asked.iter().flat_map(|asked| asked.split(' '));
-        scopes.extend(asked.filter(|scope| !ours.iter().any(|ours| ours == scope)));
+        let requested = requested.iter().flat_map(|requested| requested.split(' '));
+        scopes.extend(requested.filter(|scope| !ours.iter().any(|ours| ours == scope)));
         let (credentials, plain) = (self.credentials.as_ref(), self.is_plain());
-        let wanted = Wanted { realm, service, scopes: &scopes, credentials, plain };
-        token::fetch(&self.transport, &self.pace, &self.registry, &wanted).await
+        let wanted = TokenRequest { realm, service, scopes: &scopes, credentials, plain };
+        token::fetch(&self.transport, &self.retry, &self.registry, &wanted).await
     }
 
     fn unauthorized(&self, said: String) -> PullError {
@@ -359,18 +365,20 @@ impl Session {
         PullError::Unauthorized { registry: self.registry.clone(), with_credentials, said }
     }
 
-    /// Says what an unsuccessful answer means. Only the registry's own words are repeated.
-    async fn refusal(&self, response: Response, what: &str) -> PullError {
-        let (host, what, status) = (shown(response.url()), what.to_owned(), response.status());
+    /// Converts an unsuccessful response into an error. Messages are quoted only from the
+    /// registry's own origin.
+    async fn error_for(&self, response: Response, what: &str) -> PullError {
+        let (host, what, status) =
+            (display_host(response.url()), what.to_owned(), response.status());
         let ours = same_origin(response.url(), &self.base);
         let retry_after = retry_after(response.headers());
         let said = match ours {
-            true => {
-                read(response, REFUSAL_MAX, self.pace.read, "refusal").await.unwrap_or_default()
-            }
+            true => read(response, ERROR_BODY_MAX, self.retry.read, "error response")
+                .await
+                .unwrap_or_default(),
             false => Vec::new(),
         };
-        let said = words(&said);
+        let said = error_message(&said);
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if ours => self.unauthorized(said),
             StatusCode::NOT_FOUND if ours => {
@@ -385,7 +393,7 @@ impl Session {
         self.base.scheme() == "http"
     }
 
-    /// A place below `/v2/REPOSITORY/`.
+    /// Returns the URL of a path relative to `/v2/REPOSITORY/`.
     pub(crate) fn url(&self, path: &str) -> Result<Url, PullError> {
         self.join(&format!("/v2/{}/{path}", self.repository))
     }
@@ -399,10 +407,10 @@ impl Session {
     }
 }
 
-/// The header of a name and a password.
+/// Returns the `Authorization` header value for Basic authentication.
 pub(crate) fn basic(username: &str, password: &str) -> HeaderValue {
     let encoded = STANDARD.encode(format!("{username}:{password}"));
-    // Base64 is always a header's value.
+    // Base64 is always a valid header value.
     let mut header = HeaderValue::try_from(format!("Basic {encoded}"))
         .unwrap_or_else(|_| HeaderValue::from_static("Basic"));
     header.set_sensitive(true);
@@ -413,25 +421,26 @@ fn same_origin(a: &Url, b: &Url) -> bool {
     a.origin() == b.origin()
 }
 
-/// `Retry-After` in seconds; a date is as if it were not there.
+/// Parses `Retry-After` as seconds. The date form is ignored.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     headers.get(RETRY_AFTER)?.to_str().ok()?.trim().parse().ok().map(Duration::from_secs)
 }
 
-/// The message in a registry's error document, as ` (message)`, bounded and printable.
-pub(crate) fn words(bytes: &[u8]) -> String {
+/// Formats the message in a registry's error body as ` (message)`, truncated and without control
+/// characters.
+pub(crate) fn error_message(bytes: &[u8]) -> String {
     #[derive(Deserialize)]
-    struct Refusal {
+    struct ErrorBody {
         errors: Vec<Message>,
     }
     #[derive(Deserialize)]
     struct Message {
         message: String,
     }
-    let Ok(refusal) = serde_json::from_slice::<Refusal>(bytes) else { return String::new() };
-    let Some(first) = refusal.errors.first() else { return String::new() };
+    let Ok(error_for) = serde_json::from_slice::<ErrorBody>(bytes) else { return String::new() };
+    let Some(first) = error_for.errors.first() else { return String::new() };
     let shown = |c: char| if c.is_control() { ' ' } else { c };
-    let said: String = first.message.chars().take(SAID_MAX).map(shown).collect();
+    let said: String = first.message.chars().take(MESSAGE_MAX).map(shown).collect();
     if said.trim().is_empty() { String::new() } else { format!(" ({})", said.trim()) }
 }
 
@@ -440,13 +449,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registrys_words_are_bounded_and_printable() {
-        let said = words(br#"{"errors":[{"code":"X","message":"no \u001b[31m way","detail":1}]}"#);
+    fn error_messages_are_truncated_and_sanitised() {
+        let said =
+            error_message(br#"{"errors":[{"code":"X","message":"no \u001b[31m way","detail":1}]}"#);
         assert_eq!(said, " (no  [31m way)");
-        assert_eq!(words(b"<html>"), "");
-        assert_eq!(words(br#"{"errors":[]}"#), "");
+        assert_eq!(error_message(b"<html>"), "");
+        assert_eq!(error_message(br#"{"errors":[]}"#), "");
         let long = format!(r#"{{"errors":[{{"message":"{}"}}]}}"#, "x".repeat(1000));
-        assert!(words(long.as_bytes()).len() < 220);
+        assert!(error_message(long.as_bytes()).len() < 220);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Tokens for pulling and pushing, from the token service that a registry names: docker's token
-//! specification, and its OAuth2 form for identity tokens.
+//! Fetches bearer tokens from a registry's token service, following Docker's token specification
+//! and, for identity tokens, its OAuth2 variant.
 
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, Request, StatusCode, Url};
@@ -7,65 +7,66 @@ use serde::Deserialize;
 
 use super::credentials::Credentials;
 use super::error::PullError;
-use super::pace::Pace;
+use super::retry::RetryPolicy;
 use super::session::basic;
-use super::transport::{Transport, read, shown};
+use super::transport::{Transport, display_host, read};
 
-/// Bytes of a token service's answer.
+/// Maximum size of a token response.
 const ANSWER_MAX: u64 = 256 << 10;
 
-/// What a token is asked for with.
+/// Parameters of a token request.
 #[derive(Debug)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct TokenRequest<'a> {
     pub(crate) realm: &'a str,
     pub(crate) service: Option<&'a str>,
-    /// At least one.
+    /// The requested scopes. Never empty.
     pub(crate) scopes: &'a [&'a str],
     pub(crate) credentials: Option<&'a Credentials>,
-    /// Plain HTTP is allowed, as the registry itself is spoken to by it.
+    /// Whether plain HTTP is allowed, which is the case if the registry itself uses it.
     pub(crate) plain: bool,
 }
 
 #[derive(Deserialize)]
-struct Answer {
+struct TokenResponse {
     token: Option<String>,
     access_token: Option<String>,
 }
 
-/// Why there is no token.
-pub(crate) enum Refused {
-    /// The service does not accept the credentials, or wants some.
+/// A token request failed.
+pub(crate) enum TokenError {
+    /// The service requires credentials, or rejected the given ones.
     Unauthorized,
-    /// Anything else.
+    /// Any other failure.
     Failed(PullError),
 }
 
-impl From<PullError> for Refused {
-    fn from(error: PullError) -> Refused {
-        Refused::Failed(error)
+impl From<PullError> for TokenError {
+    fn from(error: PullError) -> TokenError {
+        TokenError::Failed(error)
     }
 }
 
-/// Asks for a token; returns the header that shows it.
+/// Requests a token and returns it as an `Authorization` header value.
 pub(crate) async fn fetch(
     transport: &Transport,
-    pace: &Pace,
+    retry: &RetryPolicy,
     registry: &str,
-    wanted: &Wanted<'_>,
-) -> Result<HeaderValue, Refused> {
+    wanted: &TokenRequest<'_>,
+) -> Result<HeaderValue, TokenError> {
     let protocol = |why: &str| PullError::Protocol { host: registry.to_owned(), why: why.into() };
-    let realm: Url = wanted.realm.parse().map_err(|_| protocol("its token service is no URL"))?;
+    let realm: Url =
+        wanted.realm.parse().map_err(|_| protocol("token realm is not a valid URL"))?;
     match realm.scheme() {
         "https" => {}
         "http" if wanted.plain => {}
-        _ => return Err(protocol("its token service is not reached by https").into()),
+        _ => return Err(protocol("token realm is not an https URL").into()),
     }
-    let host = shown(&realm);
+    let host = display_host(&realm);
     let response = transport.send(request(realm, wanted)?).await?;
     match response.status() {
         status if status.is_success() => {}
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => {
-            return Err(Refused::Unauthorized);
+            return Err(TokenError::Unauthorized);
         }
         status => {
             let (what, said) = ("a token".into(), String::new());
@@ -73,20 +74,20 @@ pub(crate) async fn fetch(
             return Err(PullError::Status { host, status, what, said }.into());
         }
     }
-    let bytes = read(response, ANSWER_MAX, pace.document, "the token").await?;
-    Ok(header(&bytes).ok_or_else(|| protocol("its token service gave no token"))?)
+    let bytes = read(response, ANSWER_MAX, retry.document, "the token").await?;
+    Ok(header(&bytes).ok_or_else(|| protocol("token service returned no token"))?)
 }
 
-/// Reads a token service's answer.
+/// Parses a token response into an `Authorization` header value.
 fn header(bytes: &[u8]) -> Option<HeaderValue> {
-    let answer: Answer = serde_json::from_slice(bytes).ok()?;
+    let answer: TokenResponse = serde_json::from_slice(bytes).ok()?;
     let token = answer.token.filter(|token| !token.is_empty()).or(answer.access_token)?;
     let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     header.set_sensitive(true);
     Some(header)
 }
 
-fn request(mut realm: Url, wanted: &Wanted<'_>) -> Result<Request, PullError> {
+fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Result<Request, PullError> {
     let mut fields = Vec::new();
     fields.extend(wanted.service.map(|service| ("service", service)));
     let Some(Credentials::Identity(token)) = wanted.credentials else {
@@ -118,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_found_under_both_names() {
+    fn accepts_token_and_access_token_fields() {
         let shown = |text: &str| header(text.as_bytes()).map(|h| h.to_str().unwrap().to_owned());
         assert_eq!(shown(r#"{"token":"a","access_token":"b"}"#).as_deref(), Some("Bearer a"));
         assert_eq!(shown(r#"{"token":"","access_token":"b"}"#).as_deref(), Some("Bearer b"));

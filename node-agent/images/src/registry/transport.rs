@@ -1,8 +1,8 @@
-//! Sends one request to one place, if that place may be reached, and nothing more: no redirect is
-//! followed and no credential added here.
+//! Sends single HTTP requests, subject to the address policy. It neither follows redirects nor adds
+//! credentials.
 //!
-//! Clients for one pull or push, so that no connection is shared between users. Names are resolved
-//! here, and only addresses that the pull may reach are ever dialled.
+//! Each pull or push has its own clients, so users never share a connection. A custom resolver
+//! ensures that only allowed addresses are dialled.
 
 use std::error::Error as StdError;
 use std::net::{IpAddr, SocketAddr};
@@ -16,36 +16,37 @@ use reqwest::{Client, ClientBuilder, Request, Response, Url};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::time::timeout;
 
+use super::address_policy::{self, Class, PrivateRegistries};
 use super::error::PullError;
-use super::pace::{Pace, SLOWEST};
-use super::reach::{self, Class, Private};
+use super::retry::{MIN_BYTES_PER_WINDOW, RetryPolicy};
 
-/// Where proxies are said; names of their hosts may have any address.
+/// Environment variables that configure proxies. Proxy hosts are exempt from the address policy.
 const PROXY_VARIABLES: [&str; 6] =
     ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
 
-/// How long one name may take to resolve.
-const RESOLVE_MAX: Duration = Duration::from_secs(15);
+/// Timeout of a DNS lookup.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Header lines of one answer.
+/// Maximum number of headers in a response.
 const HEADERS_MAX: usize = 100;
 
 /// Sends the requests of one pull or push.
 #[derive(Debug)]
 pub(crate) struct Transport {
     client: Client,
-    /// Its answers begin when all was sent, however long that takes.
+    /// Client without a read timeout, because the response starts only after the whole body is
+    /// sent.
     uploads: Client,
     most: Class,
 }
 
 impl Transport {
-    /// Looks at where the registry is, and makes a client that reaches nothing more private.
+    /// Classifies the registry's address and builds clients that refuse any more private address.
     pub(crate) async fn to(
         host: &str,
         port: u16,
-        private: &Private,
-        pace: &Pace,
+        private: &PrivateRegistries,
+        retry: &RetryPolicy,
     ) -> Result<Transport, PullError> {
         let most = class_of(host, port).await?;
         if most > Class::Public && !private.allows(host, port) {
@@ -64,107 +65,108 @@ impl Transport {
                 .retry(reqwest::retry::never())
                 .http1_only()
                 .http1_max_headers(HEADERS_MAX)
-                .connect_timeout(pace.connect);
-            // A proxy has another loopback.
+                .connect_timeout(retry.connect);
+            // A proxy cannot reach this machine's loopback interface.
             if most == Class::Loopback { builder.no_proxy() } else { builder }
         };
         let made =
             |builder: ClientBuilder| builder.build().map_err(|error| unreachable(host, error));
-        let client = made(builder().read_timeout(pace.read))?;
+        let client = made(builder().read_timeout(retry.read))?;
         Ok(Transport { client, uploads: made(builder())?, most })
     }
 
-    /// Whether the registry is this machine itself.
+    /// Returns whether the registry runs on this machine.
     pub(crate) fn is_loopback(&self) -> bool {
         self.most == Class::Loopback
     }
 
-    /// Sends a request and waits for the head of its answer.
+    /// Sends a request and waits for the response headers.
     pub(crate) async fn send(&self, request: Request) -> Result<Response, PullError> {
-        let host = shown(request.url());
+        let host = display_host(request.url());
         self.check(request.url())?;
         self.client.execute(request).await.map_err(|error| failed(&host, error))
     }
 
-    /// Sends a request with `length` bytes of a blob, of which `taken` counts those that went out. It
-    /// may take as long as they move, and then until the registry has put them away.
+    /// Sends a request with a body of `length` bytes, of which `bytes_sent` counts those sent. The
+    /// request times out if the body stalls, or if the registry takes too long to respond after the
+    /// last byte.
     pub(crate) async fn upload(
         &self,
         request: Request,
-        taken: &AtomicU64,
+        bytes_sent: &AtomicU64,
         length: u64,
-        pace: &Pace,
+        retry: &RetryPolicy,
     ) -> Result<Response, PullError> {
-        let host = shown(request.url());
+        let host = display_host(request.url());
         self.check(request.url())?;
         let mut sending = std::pin::pin!(self.uploads.execute(request));
         let mut before = 0;
-        let mut bound = pace.window;
+        let mut bound = retry.window;
         loop {
             if let Ok(answer) = timeout(bound, &mut sending).await {
                 return answer.map_err(|error| failed(&host, error));
             }
-            let now = taken.load(Ordering::Relaxed);
-            if now < length && now - before < SLOWEST {
-                return Err(PullError::Slow { host, what: "a few bytes a second" });
+            let now = bytes_sent.load(Ordering::Relaxed);
+            if now < length && now - before < MIN_BYTES_PER_WINDOW {
+                return Err(PullError::Slow { host, what: "transfer stalled" });
             }
             if now == length && before == length {
-                return Err(PullError::Slow { host, what: "no answer to what was sent" });
+                return Err(PullError::Slow { host, what: "no response to the upload" });
             }
-            bound = if now == length { pace.settle } else { pace.window };
+            bound = if now == length { retry.settle } else { retry.window };
             before = now;
         }
     }
 
-    /// An address in a URL is never resolved, so it is looked at here.
+    /// Applies the address policy to an IP literal, which bypasses the resolver.
     fn check(&self, url: &Url) -> Result<(), PullError> {
         let address: IpAddr = match url.host() {
             Some(url::Host::Ipv4(address)) => address.into(),
             Some(url::Host::Ipv6(address)) => address.into(),
             Some(url::Host::Domain(_)) => return Ok(()),
             None => {
-                let why = "it names a place without a host".into();
-                return Err(PullError::Protocol { host: shown(url), why });
+                let why = "URL has no host".into();
+                return Err(PullError::Protocol { host: display_host(url), why });
             }
         };
-        match reach::class(address) {
+        match address_policy::class(address) {
             Some(class) if class <= self.most => Ok(()),
-            class => Err(PullError::blocked(&shown(url), class, "")),
+            class => Err(PullError::blocked(&display_host(url), class, "")),
         }
     }
 }
 
-/// `host` or `host:port` of a URL, for people.
-pub(crate) fn shown(url: &Url) -> String {
+/// Formats a URL's `host` or `host:port` for messages.
+pub(crate) fn display_host(url: &Url) -> String {
     let host = url.host_str().unwrap_or("no host");
     url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
-/// How private a registry is that a user named: as its most public address.
+/// Returns the class of the registry that the user named: that of its most public address.
 async fn class_of(host: &str, port: u16) -> Result<Class, PullError> {
     let blocked = || PullError::blocked(host, None, "");
     if let Ok(address) = host.parse::<IpAddr>() {
-        return reach::class(address).ok_or_else(blocked);
+        return address_policy::class(address).ok_or_else(blocked);
     }
-    if reach::is_local_name(host) {
+    if address_policy::is_local_name(host) {
         return Ok(Class::Loopback);
     }
     match resolve(host, port).await {
         Ok(addresses) => {
-            addresses.iter().filter_map(|a| reach::class(a.ip())).min().ok_or_else(blocked)
+            addresses.iter().filter_map(|a| address_policy::class(a.ip())).min().ok_or_else(blocked)
         }
-        // Behind a proxy a machine often knows no names; the proxy decides then.
+        // A machine behind a proxy often has no DNS. The proxy then enforces access.
         Err(_) if !proxies().is_empty() => Ok(Class::Public),
         Err(source) => Err(PullError::UnknownHost { host: host.to_owned(), source }),
     }
 }
 
 async fn resolve(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
-    let found = tokio::time::timeout(RESOLVE_MAX, tokio::net::lookup_host((host, port))).await;
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
     found.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Iterator::collect)
 }
 
-/// The hosts of the proxies that the environment names.
+/// Returns the hosts of the proxies configured in the environment.
 fn proxies() -> Vec<String> {
     let set = PROXY_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
     set.filter(|text| !text.is_empty())
@@ -175,7 +177,7 @@ fn proxies() -> Vec<String> {
         .collect()
 }
 
-/// Gives only addresses that the pull may reach.
+/// DNS resolver that returns only allowed addresses.
 struct Resolver {
     most: Class,
     proxies: Vec<String>,
@@ -187,8 +189,9 @@ impl Resolve for Resolver {
         Box::pin(async move {
             let mut found = resolve(name.as_str(), 0).await?;
             if !is_proxy {
-                let fits = |a: &SocketAddr| reach::class(a.ip()).is_some_and(|c| c <= most);
-                let first = found.first().and_then(|a| reach::class(a.ip()));
+                let fits =
+                    |a: &SocketAddr| address_policy::class(a.ip()).is_some_and(|c| c <= most);
+                let first = found.first().and_then(|a| address_policy::class(a.ip()));
                 found.retain(fits);
                 if found.is_empty() {
                     return Err(PullError::blocked(name.as_str(), first, "").into());
@@ -199,7 +202,8 @@ impl Resolve for Resolver {
     }
 }
 
-/// The system's certificate authorities (or `SSL_CERT_FILE`, `SSL_CERT_DIR`), read for each pull.
+/// Builds a TLS configuration from the system's root certificates (or `SSL_CERT_FILE`,
+/// `SSL_CERT_DIR`). They are reloaded for each pull.
 fn tls() -> Result<ClientConfig, PullError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -217,9 +221,9 @@ fn unreachable(host: &str, error: impl StdError + Send + Sync + 'static) -> Pull
     PullError::Unreachable { host: host.to_owned(), source: Box::new(error) }
 }
 
-/// Says what a failed request means.
+/// Classifies the error of a failed request.
 fn failed(host: &str, error: reqwest::Error) -> PullError {
-    // The URL may hold what a blob store signed.
+    // The URL may contain a blob store's signature.
     let error = error.without_url();
     if let Some(blocked) = find::<PullError>(&error) {
         return PullError::Blocked {
@@ -232,7 +236,7 @@ fn failed(host: &str, error: reqwest::Error) -> PullError {
         };
     }
     if error.is_timeout() {
-        return PullError::Slow { host: host.to_owned(), what: "no answer in time" };
+        return PullError::Slow { host: host.to_owned(), what: "request timed out" };
     }
     let certificate = find::<rustls::Error>(&error).is_some_and(|error| {
         matches!(
@@ -246,8 +250,8 @@ fn failed(host: &str, error: reqwest::Error) -> PullError {
     unreachable(host, error)
 }
 
-/// Whether the other side does not speak TLS at all.
-pub(crate) fn is_no_tls(error: &PullError) -> bool {
+/// Returns whether the error shows that the server does not support TLS.
+pub(crate) fn is_tls_unsupported(error: &PullError) -> bool {
     let PullError::Unreachable { source, .. } = error else { return false };
     find::<rustls::Error>(&**source).is_some_and(|error| {
         matches!(
@@ -257,7 +261,7 @@ pub(crate) fn is_no_tls(error: &PullError) -> bool {
     })
 }
 
-/// Looks for an error of a type among the causes, also inside of `io::Error`s.
+/// Finds an error of type `E` in the source chain, including inside `io::Error`s.
 fn find<'e, E: StdError + 'static>(error: &'e (dyn StdError + 'static)) -> Option<&'e E> {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -273,22 +277,22 @@ fn find<'e, E: StdError + 'static>(error: &'e (dyn StdError + 'static)) -> Optio
     None
 }
 
-/// Reads a whole answer of at most `most` bytes within `time`.
+/// Reads a whole response body of at most `most` bytes within `time`.
 pub(crate) async fn read(
     mut response: Response,
     most: u64,
     time: Duration,
     what: &'static str,
 ) -> Result<Vec<u8>, PullError> {
-    let host = shown(response.url());
+    let host = display_host(response.url());
     let reading = async {
         let mut bytes = Vec::new();
-        while let Some(piece) = response.chunk().await.map_err(|e| failed(&host, e))? {
-            if (bytes.len() + piece.len()) as u64 > most {
-                let why = format!("its {what} has more than {most} bytes");
+        while let Some(chunk) = response.chunk().await.map_err(|e| failed(&host, e))? {
+            if (bytes.len() + chunk.len()) as u64 > most {
+                let why = format!("{what} exceeds {most} bytes");
                 return Err(PullError::Protocol { host: host.clone(), why });
             }
-            bytes.extend_from_slice(&piece);
+            bytes.extend_from_slice(&chunk);
         }
         Ok(bytes)
     };
@@ -298,8 +302,8 @@ pub(crate) async fn read(
     }
 }
 
-/// Returns the next piece of an answer, or `None` at its end.
-pub(crate) async fn piece(response: &mut Response) -> Result<Option<bytes::Bytes>, PullError> {
-    let piece = response.chunk().await;
-    piece.map_err(|error| failed(&shown(response.url()), error))
+/// Returns the next chunk of a response body, or `None` at its end.
+pub(crate) async fn chunk(response: &mut Response) -> Result<Option<bytes::Bytes>, PullError> {
+    let chunk = response.chunk().await;
+    chunk.map_err(|error| failed(&display_host(response.url()), error))
 }

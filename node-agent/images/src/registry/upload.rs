@@ -1,9 +1,9 @@
-//! One blob of an image, from the store to the registry: not at all if it is there, by the registry
-//! itself if it has it elsewhere, else in parts.
+//! Uploads one blob: skips it if the registry has it, mounts it from another repository if
+//! possible, and otherwise sends it in chunks.
 //!
-//! Where an upload stands is the registry's to say: after whatever went wrong it is asked, and the
-//! upload goes on there, or begins anew where it is not known any more. Nothing of an upload that
-//! broke off has a name in the registry.
+//! The registry is the authority on an upload's offset. After a failure the offset is queried and
+//! the upload resumes there, or restarts if the registry has discarded it. An interrupted upload
+//! never becomes visible in the registry.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,37 +13,37 @@ use reqwest::header::{CONTENT_RANGE, CONTENT_TYPE, HeaderValue, LOCATION, RANGE}
 use reqwest::{Method, Response, StatusCode, Url};
 use tokio::task::spawn_blocking;
 
-use super::board::Line;
 use super::content::Content;
 use super::error::PullError;
-use super::pace::PROGRESS;
-use super::session::{Ask, Body, Session};
+use super::progress::LayerProgress;
+use super::retry::PROGRESS_THRESHOLD;
+use super::session::{Body, RegistryRequest, Session};
 use crate::Store;
 use crate::document::Blob;
 
-/// Bytes of one request: large enough for every registry's idea of a part, small enough that one
-/// which keeps only whole parts loses little.
+/// Default chunk size. It is above every registry's minimum, yet little is lost if a registry
+/// discards an incomplete chunk.
 pub(crate) const CHUNK_SIZE: NonZeroU64 = NonZeroU64::new(64 << 20).expect("not zero");
-/// What is sent in one request, without parts.
-const SMALL: u64 = 1 << 20;
-/// Repositories that are tried for one blob.
+/// Maximum size of a blob that is sent in a single request.
+const MONOLITHIC_MAX: u64 = 1 << 20;
+/// Maximum number of repositories tried for mounting one blob.
 const MOUNTS_MAX: usize = 3;
-/// Between two looks at how much went out.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+/// Interval between progress updates.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How a blob came to be in the registry.
+/// Outcome of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum How {
-    There,
+pub(crate) enum Outcome {
+    Existed,
     Mounted,
     Sent,
 }
 
-/// Repositories of the same registry that may have a blob.
+/// Repositories of the same registry from which a blob might be mounted.
 #[derive(Debug, Default)]
 pub(crate) struct Mounts {
     repositories: Vec<String>,
-    /// The one that had the last blob has the next one, too, more often than not.
+    /// Index of the repository that had the previous blob. It most likely has the next one too.
     best: AtomicUsize,
 }
 
@@ -52,118 +52,129 @@ impl Mounts {
         Mounts { repositories, best: AtomicUsize::new(0) }
     }
 
-    fn each(&self) -> impl Iterator<Item = (usize, &String)> {
+    fn candidates(&self) -> impl Iterator<Item = (usize, &String)> {
         let best = self.best.load(Ordering::Relaxed);
         let all = self.repositories.iter().enumerate();
         all.clone().skip(best).chain(all.take(best)).take(MOUNTS_MAX)
     }
 }
 
-/// Makes sure that a blob is in the registry.
+/// Uploads a blob unless the registry already has it.
 pub(crate) async fn upload(
     session: &Session,
     store: &Store,
     blob: Blob,
     what: &str,
     mounts: &Mounts,
-    line: &Line,
+    layer_progress: &LayerProgress,
     chunk_size: NonZeroU64,
-) -> Result<How, PullError> {
-    let mut sending =
-        Sending { session, blob, what, line, chunk_size, place: Place::Nowhere, furthest: 0 };
-    if session.retrying(|| sending.is_there()).await? {
-        line.finish();
-        return Ok(How::There);
+) -> Result<Outcome, PullError> {
+    let mut upload = Upload {
+        session,
+        blob,
+        what,
+        layer_progress,
+        chunk_size,
+        state: State::NotStarted,
+        furthest: 0,
+    };
+    if session.retrying(|| upload.exists()).await? {
+        layer_progress.finish();
+        return Ok(Outcome::Existed);
     }
     let (of, name) = (store.clone(), what.to_owned());
     let content = spawn_blocking(move || Content::open(&of, blob, &name));
     let content = content.await.map_err(|_| PullError::Interrupted)??;
-    let (mut failed, mut before, mut anew) = (0, 0, false);
+    let (mut failed, mut before, mut restarted) = (0, 0, false);
     loop {
-        let error = match sending.step(&content, mounts).await {
+        let error = match upload.step(&content, mounts).await {
             Ok(None) => continue,
-            Ok(Some(how)) => {
-                line.finish();
-                return Ok(how);
+            Ok(Some(outcome)) => {
+                layer_progress.finish();
+                return Ok(outcome);
             }
             Err(error) => error,
         };
-        if sending.furthest.saturating_sub(before) >= PROGRESS {
+        if upload.furthest.saturating_sub(before) >= PROGRESS_THRESHOLD {
             failed = 0;
         }
-        before = sending.furthest;
+        before = upload.furthest;
         failed += 1;
-        let pause = match sending.after(&error, &mut anew) {
-            After::GiveUp => None,
-            After::Again => session.pace.pause(failed, error.passing().flatten()),
+        let backoff = match upload.recover(&error, &mut restarted) {
+            Recovery::Abort => None,
+            Recovery::Retry => session.retry.backoff(failed, error.transient().flatten()),
         };
-        let Some(pause) = pause else {
-            // One that cannot be reached is not waited for again.
-            if error.passing().is_none() {
-                sending.forget().await;
+        let Some(backoff) = backoff else {
+            // After a transient error, a cancellation would probably just time out too.
+            if error.transient().is_none() {
+                upload.abort().await;
             }
             return Err(error);
         };
-        tracing::info!(%error, failed, "a blob's upload failed, going on");
-        line.say(format!("trying again ({error})"));
-        tokio::time::sleep(pause).await;
-        line.say("");
+        tracing::info!(%error, failed, "blob upload failed, retrying");
+        layer_progress.set_note(format!("retrying ({error})"));
+        tokio::time::sleep(backoff).await;
+        layer_progress.set_note("");
     }
 }
 
-/// A blob on its way.
-struct Sending<'a> {
+/// An upload in progress.
+struct Upload<'a> {
     session: &'a Session,
     blob: Blob,
     what: &'a str,
-    line: &'a Line,
+    layer_progress: &'a LayerProgress,
     chunk_size: NonZeroU64,
-    place: Place,
-    /// Bytes that the registry ever said it has.
+    state: State,
+    /// Highest offset that the registry has acknowledged.
     furthest: u64,
 }
 
-/// Where an upload stands.
+/// State of an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Place {
-    /// Not begun.
-    Nowhere,
-    /// So many bytes are there.
+enum State {
+    /// No upload is open.
+    NotStarted,
+    /// The registry has this many bytes.
     At(Url, u64),
-    /// A request failed: the registry knows.
-    Unsure(Url),
+    /// A request failed, so the offset must be queried.
+    Unknown(Url),
 }
 
-enum After {
-    Again,
-    GiveUp,
+enum Recovery {
+    Retry,
+    Abort,
 }
 
-impl Sending<'_> {
-    /// One step on the way; `Some` when the blob is there.
-    async fn step(&mut self, content: &Content, mounts: &Mounts) -> Result<Option<How>, PullError> {
-        match self.place.clone() {
-            Place::Nowhere => match self.begin(mounts).await? {
-                Some(url) => self.place = Place::At(url, 0),
-                None => return Ok(Some(How::Mounted)),
+impl Upload<'_> {
+    /// Advances the upload by one step. Returns `Some` once the registry has the blob.
+    async fn step(
+        &mut self,
+        content: &Content,
+        mounts: &Mounts,
+    ) -> Result<Option<Outcome>, PullError> {
+        match self.state.clone() {
+            State::NotStarted => match self.begin(mounts).await? {
+                Some(url) => self.state = State::At(url, 0),
+                None => return Ok(Some(Outcome::Mounted)),
             },
-            Place::Unsure(url) => {
-                // The answer that was lost may have been that all is well.
-                if self.is_there().await? {
-                    return Ok(Some(How::Sent));
+            State::Unknown(url) => {
+                // The lost response may have confirmed the upload.
+                if self.exists().await? {
+                    return Ok(Some(Outcome::Sent));
                 }
-                self.place = self.look(url).await?;
-                if let Place::At(_, got) = self.place {
+                self.state = self.query_offset(url).await?;
+                if let State::At(_, got) = self.state {
                     self.furthest = self.furthest.max(got);
-                    self.line.set(got);
+                    self.layer_progress.set(got);
                 }
             }
-            Place::At(url, offset) => {
-                self.place = Place::Unsure(url.clone());
-                let done = self.go_on(url.clone(), offset, content).await;
+            State::At(url, offset) => {
+                self.state = State::Unknown(url.clone());
+                let done = self.send_next(url.clone(), offset, content).await;
                 if matches!(done, Err(PullError::TooMany { .. })) {
-                    // It did not look at what came: there is nothing to ask.
-                    self.place = Place::At(url, offset);
+                    // A rate-limited request was not processed, so the offset is unchanged.
+                    self.state = State::At(url, offset);
                 }
                 return done;
             }
@@ -171,56 +182,56 @@ impl Sending<'_> {
         Ok(None)
     }
 
-    /// Sends what comes next.
-    async fn go_on(
+    /// Sends the next chunk, or completes the upload.
+    async fn send_next(
         &mut self,
         url: Url,
         offset: u64,
         content: &Content,
-    ) -> Result<Option<How>, PullError> {
+    ) -> Result<Option<Outcome>, PullError> {
         let size = self.blob.size;
-        if offset == size || (offset == 0 && size <= SMALL) {
-            self.close(url, offset, content).await?;
-            return Ok(Some(How::Sent));
+        if offset == size || (offset == 0 && size <= MONOLITHIC_MAX) {
+            self.complete(url, offset, content).await?;
+            return Ok(Some(Outcome::Sent));
         }
-        let (url, offset) = self.part(url, offset, content).await?;
+        let (url, offset) = self.send_chunk(url, offset, content).await?;
         self.furthest = self.furthest.max(offset);
-        self.line.set(offset);
-        self.place = Place::At(url, offset);
+        self.layer_progress.set(offset);
+        self.state = State::At(url, offset);
         Ok(None)
     }
 
-    /// What to do after a step that failed.
-    fn after(&mut self, error: &PullError, anew: &mut bool) -> After {
-        let begun = self.place != Place::Nowhere;
-        // The upload is not known any more.
+    /// Decides whether to retry after a failed step.
+    fn recover(&mut self, error: &PullError, restarted: &mut bool) -> Recovery {
+        let begun = self.state != State::NotStarted;
+        // The registry has discarded the upload.
         if begun && is_absent(error) {
-            self.place = Place::Nowhere;
-            return After::Again;
+            self.state = State::NotStarted;
+            return Recovery::Retry;
         }
-        // Its parts do not fit together, which the beginning may mend.
-        let misfit = matches!(error, PullError::Status { status: 400 | 409 | 416, .. });
-        if begun && misfit && !*anew {
-            *anew = true;
-            self.place = Place::Nowhere;
-            return After::Again;
+        // The registry rejected the range. Restart from the beginning, once.
+        let bad_range = matches!(error, PullError::Status { status: 400 | 409 | 416, .. });
+        if begun && bad_range && !*restarted {
+            *restarted = true;
+            self.state = State::NotStarted;
+            return Recovery::Retry;
         }
-        if error.passing().is_some() { After::Again } else { After::GiveUp }
+        if error.transient().is_some() { Recovery::Retry } else { Recovery::Abort }
     }
 
-    async fn is_there(&self) -> Result<bool, PullError> {
+    async fn exists(&self) -> Result<bool, PullError> {
         let url = self.session.url(&format!("blobs/{}", self.blob.digest))?;
-        match self.ask(Method::HEAD, url, Vec::new(), Body::Nothing).await {
+        match self.send_request(Method::HEAD, url, Vec::new(), Body::Empty).await {
             Ok(_) => Ok(true),
             Err(error) if is_absent(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Begins an upload; `None` when the registry had the blob in another repository.
+    /// Opens an upload. Returns `None` if the blob was mounted from another repository instead.
     async fn begin(&self, mounts: &Mounts) -> Result<Option<Url>, PullError> {
         let mut begun: Option<Url> = None;
-        for (number, from) in mounts.each() {
+        for (number, from) in mounts.candidates() {
             let path = format!("blobs/uploads/?mount={}&from={from}", self.blob.digest);
             match self.post(&path).await {
                 Ok(None) => {
@@ -228,87 +239,99 @@ impl Sending<'_> {
                     self.cancel(begun).await;
                     return Ok(None);
                 }
-                // Not there: an upload began instead.
+                // The mount failed, and the registry opened an upload instead.
                 Ok(Some(url)) => self.cancel(begun.replace(url)).await,
-                Err(error) if error.passing().is_some() => return Err(error),
-                // It may not be read from, or the registry knows nothing of mounts.
-                Err(error) => tracing::debug!(%error, from, "no mount"),
+                Err(error) if error.transient().is_some() => return Err(error),
+                // The source repository is not readable, or the registry does not support mounts.
+                Err(error) => tracing::debug!(%error, from, "blob mount failed"),
             }
         }
         match begun {
             Some(url) => Ok(Some(url)),
             None => match self.post("blobs/uploads/").await? {
                 Some(url) => Ok(Some(url)),
-                None => Err(self.session.protocol("it has what nobody sent to it")),
+                None => Err(self.session.protocol("a new upload is reported as complete")),
             },
         }
     }
 
     async fn post(&self, path: &str) -> Result<Option<Url>, PullError> {
         let url = self.session.url(path)?;
-        let response = self.ask(Method::POST, url, Vec::new(), Body::Nothing).await?;
+        let response = self.send_request(Method::POST, url, Vec::new(), Body::Empty).await?;
         match response.status() {
             StatusCode::CREATED => Ok(None),
-            StatusCode::ACCEPTED => Ok(Some(self.next(&response)?)),
-            status => Err(self.session.protocol(&format!("it begins an upload with {status}"))),
+            StatusCode::ACCEPTED => Ok(Some(self.next_url(&response)?)),
+            status => Err(self
+                .session
+                .protocol(&format!("unexpected status {status} when starting an upload"))),
         }
     }
 
-    /// Sends the next part; returns where the upload is then, and how much of it there is.
-    async fn part(&self, url: Url, from: u64, content: &Content) -> Result<(Url, u64), PullError> {
+    /// Sends the next chunk, and returns the new upload URL and offset.
+    async fn send_chunk(
+        &self,
+        url: Url,
+        from: u64,
+        content: &Content,
+    ) -> Result<(Url, u64), PullError> {
         let end = self.blob.size.min(from.saturating_add(self.chunk_size.get()));
         let range = (CONTENT_RANGE, format!("{from}-{}", end - 1));
         let headers = vec![binary(), range];
         let body = Body::Part(content, from..end);
-        let sent = self.ask(Method::PATCH, url, headers, body);
-        let response = self.watched(sent, content, from).await?;
+        let sent = self.send_request(Method::PATCH, url, headers, body);
+        let response = self.with_progress(sent, content, from).await?;
         let got = range_end(&response).unwrap_or(end);
         if got > end {
-            return Err(self.session.protocol("it has more than it was sent"));
+            return Err(self.session.protocol("acknowledged more bytes than were sent"));
         }
         if got <= from {
             let host = self.session.host();
             return Err(PullError::Cut { host, what: self.what.into(), got, size: self.blob.size });
         }
-        Ok((self.next(&response)?, got))
+        Ok((self.next_url(&response)?, got))
     }
 
-    /// Asks where the upload stands.
-    async fn look(&self, url: Url) -> Result<Place, PullError> {
-        let response = match self.ask(Method::GET, url, Vec::new(), Body::Nothing).await {
+    /// Queries the upload's offset.
+    async fn query_offset(&self, url: Url) -> Result<State, PullError> {
+        let response = match self.send_request(Method::GET, url, Vec::new(), Body::Empty).await {
             Ok(response) => response,
-            // It cannot be gone on with, whatever the reason.
-            Err(error) if error.passing().is_none() && !is_refusal(&error) => {
-                return Ok(Place::Nowhere);
+            // The upload cannot be resumed, so restart it.
+            Err(error) if error.transient().is_none() && !is_fatal(&error) => {
+                return Ok(State::NotStarted);
             }
             Err(error) => return Err(error),
         };
         let got = range_end(&response).unwrap_or(0);
-        // More than was ever sent is somebody else's.
+        // An offset beyond the blob's size cannot belong to this upload.
         if got > self.blob.size {
-            return Ok(Place::Nowhere);
+            return Ok(State::NotStarted);
         }
         let moved = response.headers().contains_key(LOCATION);
-        let url = if moved { self.next(&response)? } else { response.url().clone() };
-        Ok(Place::At(url, got))
+        let url = if moved { self.next_url(&response)? } else { response.url().clone() };
+        Ok(State::At(url, got))
     }
 
-    /// Names the blob, with all of it where it is small.
-    async fn close(&self, mut url: Url, offset: u64, content: &Content) -> Result<(), PullError> {
+    /// Completes the upload. A small blob is sent as the body of this request.
+    async fn complete(
+        &self,
+        mut url: Url,
+        offset: u64,
+        content: &Content,
+    ) -> Result<(), PullError> {
         url.query_pairs_mut().append_pair("digest", &self.blob.digest.to_string());
         if offset == self.blob.size {
-            content.whole()?;
-            self.ask(Method::PUT, url, vec![binary()], Body::Nothing).await?;
+            content.verify()?;
+            self.send_request(Method::PUT, url, vec![binary()], Body::Empty).await?;
             return Ok(());
         }
         let body = Body::Part(content, 0..self.blob.size);
-        let sent = self.ask(Method::PUT, url, vec![binary()], body);
-        self.watched(sent, content, 0).await?;
+        let sent = self.send_request(Method::PUT, url, vec![binary()], body);
+        self.with_progress(sent, content, 0).await?;
         Ok(())
     }
 
-    /// Shows how much went out while it does.
-    async fn watched(
+    /// Updates the progress while a request is being sent.
+    async fn with_progress(
         &self,
         sent: impl Future<Output = Result<Response, PullError>>,
         content: &Content,
@@ -316,8 +339,8 @@ impl Sending<'_> {
     ) -> Result<Response, PullError> {
         let watch = async {
             loop {
-                tokio::time::sleep(LOOK_PAUSE).await;
-                self.line.set(from + content.taken().load(Ordering::Relaxed));
+                tokio::time::sleep(POLL_INTERVAL).await;
+                self.layer_progress.set(from + content.bytes_sent().load(Ordering::Relaxed));
             }
         };
         tokio::select! {
@@ -326,36 +349,38 @@ impl Sending<'_> {
         }
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         method: Method,
         url: Url,
         headers: Vec<(reqwest::header::HeaderName, String)>,
         body: Body<'_>,
     ) -> Result<Response, PullError> {
-        self.session.ask(&Ask { method, url, headers, body, what: self.what }).await
+        self.session
+            .send_request(&RegistryRequest { method, url, headers, body, what: self.what })
+            .await
     }
 
-    /// Where the upload goes on.
-    fn next(&self, response: &Response) -> Result<Url, PullError> {
+    /// Returns the URL for the upload's next request.
+    fn next_url(&self, response: &Response) -> Result<Url, PullError> {
         let location: Option<&HeaderValue> = response.headers().get(LOCATION);
         let location = location
-            .ok_or_else(|| self.session.protocol("it does not say where an upload goes on"))?;
-        self.session.led(response.url(), location, "sends an upload to")
+            .ok_or_else(|| self.session.protocol("upload response has no Location header"))?;
+        self.session.resolve_location(response.url(), location, "upload location")
     }
 
-    /// Gives up an upload; a registry that does not listen removes it by itself, later.
+    /// Cancels an upload. Errors are ignored, because registries expire abandoned uploads.
     async fn cancel(&self, url: Option<Url>) {
         if let Some(url) = url {
-            let asked = self.ask(Method::DELETE, url, Vec::new(), Body::Nothing).await;
-            tracing::debug!(ok = asked.is_ok(), "upload given up");
+            let requested = self.send_request(Method::DELETE, url, Vec::new(), Body::Empty).await;
+            tracing::debug!(ok = requested.is_ok(), "upload cancelled");
         }
     }
 
-    async fn forget(&self) {
-        match &self.place {
-            Place::At(url, _) | Place::Unsure(url) => self.cancel(Some(url.clone())).await,
-            Place::Nowhere => {}
+    async fn abort(&self) {
+        match &self.state {
+            State::At(url, _) | State::Unknown(url) => self.cancel(Some(url.clone())).await,
+            State::NotStarted => {}
         }
     }
 }
@@ -364,14 +389,14 @@ fn binary() -> (reqwest::header::HeaderName, String) {
     (CONTENT_TYPE, "application/octet-stream".into())
 }
 
-/// How many bytes a registry has: `Range: 0-LAST`, `bytes=0-LAST` with some. For none most say
-/// `0-0`, as for one.
+/// Returns the number of bytes that the registry has, from `Range: 0-LAST` or `Range:
+/// bytes=0-LAST`. Most registries send `0-0` for zero bytes as well as for one.
 fn range_end(response: &Response) -> Option<u64> {
-    bytes_of(response.headers().get(RANGE)?.to_str().ok()?)
+    parse_upload_range(response.headers().get(RANGE)?.to_str().ok()?)
 }
 
-/// Reads `0-LAST` with or without its unit.
-pub(crate) fn bytes_of(range: &str) -> Option<u64> {
+/// Parses `0-LAST`, with or without its unit, as a byte count.
+pub(crate) fn parse_upload_range(range: &str) -> Option<u64> {
     let range = range.strip_prefix("bytes=").unwrap_or(range);
     let last: u64 = range.strip_prefix("0-")?.parse().ok()?;
     if last == 0 { Some(0) } else { last.checked_add(1) }
@@ -381,7 +406,7 @@ fn is_absent(error: &PullError) -> bool {
     matches!(error, PullError::NotFound { .. } | PullError::Status { status: 404, .. })
 }
 
-fn is_refusal(error: &PullError) -> bool {
+fn is_fatal(error: &PullError) -> bool {
     matches!(error, PullError::Unauthorized { .. } | PullError::Image(_))
 }
 
@@ -390,7 +415,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_registry_has_is_read() {
+    fn parses_upload_ranges() {
         for (range, bytes) in [
             ("0-99", Some(100)),
             ("bytes=0-99", Some(100)),
@@ -400,14 +425,14 @@ mod tests {
             ("", None),
             ("0-18446744073709551615", None),
         ] {
-            assert_eq!(bytes_of(range), bytes, "{range}");
+            assert_eq!(parse_upload_range(range), bytes, "{range}");
         }
     }
 
     #[test]
-    fn the_repository_that_had_a_blob_is_asked_first() {
+    fn last_successful_mount_source_is_tried_first() {
         let mounts = Mounts::new(["a", "b", "c", "d"].map(str::to_owned).to_vec());
-        let names = || mounts.each().map(|(_, name)| name.as_str()).collect::<Vec<_>>();
+        let names = || mounts.candidates().map(|(_, name)| name.as_str()).collect::<Vec<_>>();
         assert_eq!(names(), ["a", "b", "c"]);
         mounts.best.store(2, Ordering::Relaxed);
         assert_eq!(names(), ["c", "d", "a"]);

@@ -1,7 +1,7 @@
-//! The config and the manifest of a saved image, from those of the image that its sandbox was of.
+//! Derives a saved image's config and manifest from those of its base.
 //!
-//! What is not known here stays as it is. The keys come out sorted, so the same content is the same
-//! bytes.
+//! Unknown fields of the config are preserved. Keys are serialised in sorted order, so the output
+//! is deterministic.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -14,12 +14,12 @@ use crate::error::ImageError;
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
-/// What a build of docker leaves in a config of the container that it was made in.
-const OF_A_BUILD: [&str; 3] = ["container", "container_config", "docker_version"];
-/// Which secrets were let into the image, and why.
+/// Config fields in which `docker build` describes its build container.
+const BUILD_FIELDS: [&str; 3] = ["container", "container_config", "docker_version"];
+/// Annotation that lists the allowed secrets and their justifications.
 const ALLOWED: &str = "towline.allowed-secrets";
 
-/// The two documents of an image.
+/// The manifest and config of an image.
 #[derive(Debug, Clone)]
 pub(super) struct Documents {
     pub(super) manifest: Map<String, Value>,
@@ -35,24 +35,24 @@ impl Documents {
         Ok(Self { manifest: object(manifest, "manifest")?, config: object(config, "config")? })
     }
 
-    /// When the image was made, in seconds since 1970, if it says so.
+    /// Returns the config's creation time in seconds since the Unix epoch, if it has one.
     pub(super) fn created_s(&self) -> Option<i64> {
         let created: Timestamp = self.config.get("created")?.as_str()?.parse().ok()?;
         Some(created.as_second())
     }
 
-    /// Puts the settings into the config; returns whether that changes it.
+    /// Applies the settings to the config, and returns whether it changed.
     pub(super) fn set(&mut self, settings: &Settings) -> Result<bool, ImageError> {
         let entry = self.config.entry("config").or_insert_with(|| json!({}));
         if entry.is_null() {
             *entry = json!({});
         }
-        let no_object = || ImageError::document("config", "its settings are no object");
+        let no_object = || ImageError::document("config", "`config` or `Labels` is not an object");
         let config = entry.as_object_mut().ok_or_else(no_object)?;
         let before = config.clone();
         if let Some(entrypoint) = &settings.entrypoint {
             config.insert("Entrypoint".into(), json!(entrypoint));
-            // The arguments were another program's.
+            // The old arguments belong to the old entrypoint.
             config.remove("Cmd");
         }
         if let Some(cmd) = &settings.cmd {
@@ -90,8 +90,8 @@ impl Documents {
         Ok(*config != before)
     }
 
-    /// Whether this is the only layer.
-    pub(super) fn is_of(&self, layer: &Digest) -> bool {
+    /// Returns whether `layer` is the image's only layer.
+    pub(super) fn has_only_layer(&self, layer: &Digest) -> bool {
         let layers = self.manifest.get("layers").and_then(Value::as_array);
         layers.is_some_and(|layers| match &layers[..] {
             [only] => only.get("digest").and_then(Value::as_str) == Some(&layer.to_string()),
@@ -99,7 +99,7 @@ impl Documents {
         })
     }
 
-    /// Takes all layers away. What made them stays in the history, as having made none.
+    /// Removes all layers. Their history entries remain, marked as `empty_layer`.
     pub(super) fn squash(&mut self) -> Result<(), ImageError> {
         list(&mut self.manifest, "layers", "manifest")?.clear();
         for event in list(&mut self.config, "history", "config")? {
@@ -116,7 +116,7 @@ impl Documents {
         rootfs.ok_or_else(|| ImageError::document("config", "it has no rootfs"))
     }
 
-    /// Puts the layer on top, or only notes that the settings have changed.
+    /// Adds a history entry and, if there is one, the new layer.
     pub(super) fn add(
         &mut self,
         layer: Option<&Layer>,
@@ -124,7 +124,7 @@ impl Documents {
         created: &str,
         message: &str,
     ) -> Result<(), ImageError> {
-        for key in OF_A_BUILD {
+        for key in BUILD_FIELDS {
             self.config.remove(key);
         }
         self.config.insert("created".into(), json!(created));
@@ -150,7 +150,7 @@ impl Documents {
         Ok(())
     }
 
-    /// The config's bytes, and the manifest's around them.
+    /// Returns the serialised config and manifest.
     pub(super) fn finish(
         mut self,
         created: &str,
@@ -169,7 +169,7 @@ impl Documents {
         }
         let mut annotations = json!({ "org.opencontainers.image.created": created });
         if !request.squash {
-            // By the specification, a base is what an image has the first layers of.
+            // The specification defines a base as an image whose layers this one starts with.
             annotations["org.opencontainers.image.base.digest"] = json!(request.base.to_string());
             annotations["org.opencontainers.image.base.name"] = json!(request.base_name);
         }
@@ -193,7 +193,7 @@ impl Documents {
     }
 }
 
-/// A time as the documents have it.
+/// Formats a time as RFC 3339.
 pub(super) fn time(seconds: i64) -> Result<String, ImageError> {
     let at = Timestamp::from_second(seconds).map_err(|e| ImageError::document("config", e))?;
     Ok(at.to_string())
@@ -208,10 +208,12 @@ fn list<'a>(
     if entry.is_null() {
         *entry = json!([]);
     }
-    entry.as_array_mut().ok_or_else(|| ImageError::document(what, format!("its {key} is no list")))
+    entry
+        .as_array_mut()
+        .ok_or_else(|| ImageError::document(what, format!("`{key}` is not an array")))
 }
 
-/// Docker's name of a layer's kind in OCI's words.
+/// Maps a Docker layer media type to its OCI equivalent.
 fn oci_layer(kind: &str) -> Option<String> {
     let rest = kind.strip_prefix("application/vnd.docker.image.rootfs.")?;
     match rest {
@@ -229,9 +231,9 @@ fn oci_layer(kind: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Docker's names of kinds in it would make a manifest that is neither docker's nor OCI's.
+    /// Docker media types in an OCI manifest would be valid in neither format.
     #[test]
-    fn what_docker_made_becomes_an_oci_image() {
+    fn docker_media_types_map_to_oci() {
         let docker = "application/vnd.docker.image.rootfs.diff.tar";
         for (kind, ours) in [("", ""), (".gzip", "+gzip"), (".zstd", "+zstd")] {
             assert_eq!(oci_layer(&format!("{docker}{kind}")).unwrap(), format!("{LAYER}{ours}"));
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_says_when_it_was_made_or_does_not() {
+    fn parses_and_formats_creation_times() {
         let of = |created: &str| {
             let config = format!(r#"{{"created":{created}}}"#);
             Documents::parse(b"{}", config.as_bytes()).unwrap().created_s()

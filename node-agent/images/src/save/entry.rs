@@ -1,4 +1,4 @@
-//! What a guest says of one file, checked before anything is made of it.
+//! Validates the layer entries that a guest sends.
 
 use std::collections::BTreeSet;
 
@@ -6,27 +6,29 @@ use towline_proto::v1::{FileType, LayerEntry, LayerXattr};
 
 use super::SaveError;
 use crate::layer::listing::Listing;
-use crate::layer::normal::{self, Archive, Budget};
+use crate::layer::normalize::{self, Archive, Budget};
 use crate::limits;
 use crate::tar::{self, Header, Type};
 
-/// Bytes of the paths that hard links may lead to, over one layer.
+/// Maximum total length of the possible hard link targets in one layer.
 const LINKED_MAX: usize = 16 << 20;
-/// How OCI layers mark what is removed.
+/// Name prefix that marks a removed file in an OCI layer.
 const WHITEOUT: &[u8] = b".wh.";
 
 /// Name and value.
 type Xattr = (Vec<u8>, Vec<u8>);
 
-/// Entries of one layer so far: each must come after the one before, and beneath directories only. A
-/// directory may come late, right before what is in it: between `a` and `a/b` there may be `a-b`.
+/// Validates the order of a layer's entries. Paths must ascend, and only directories may have
+/// children. A directory may also come directly before its children, that is, after `a-b` for `a`
+/// and `a/b`.
 #[derive(Debug, Default)]
 pub(super) struct Order {
-    /// Where the last one was in the order; a directory that came late as if it ended in a slash.
+    /// Sort key of the previous entry. A directory sent directly before its children has a trailing
+    /// slash.
     last: Vec<u8>,
-    /// Paths, as long as what would be beneath them may still come, and whether it may.
+    /// Paths whose descendants could still follow, each with whether it is a directory.
     recent: Vec<(Vec<u8>, bool)>,
-    /// Regular files that later entries may be other names of.
+    /// Regular files that later entries may hard-link to.
     linked: BTreeSet<Vec<u8>>,
     linked_len: usize,
     entries: u64,
@@ -37,50 +39,50 @@ impl Order {
         self.entries
     }
 
-    /// Checks an entry; returns the header that it has in the layer.
+    /// Validates an entry and returns its tar header.
     pub(super) fn header(&mut self, entry: &LayerEntry) -> Result<Header, SaveError> {
         let path = &entry.path;
         let bad = |why: &str| SaveError::entry(path, why);
         check_path(path).map_err(bad)?;
-        let mut place = path.clone();
-        if self.entries > 0 && place <= self.last {
-            place.push(b'/');
-            if place <= self.last || entry.r#type() != FileType::Directory {
-                return Err(bad("it is out of order"));
+        let mut key = path.clone();
+        if self.entries > 0 && key <= self.last {
+            key.push(b'/');
+            if key <= self.last || entry.r#type() != FileType::Directory {
+                return Err(bad("entry is out of order"));
             }
         }
         self.entries += 1;
         if self.entries > limits::ENTRIES_MAX {
             return Err(SaveError::Limit(format!("more than {} files", limits::ENTRIES_MAX)));
         }
-        self.check_parents(path, &place).map_err(bad)?;
+        self.check_parents(path, &key).map_err(bad)?;
         let header = header(entry).map_err(bad)?;
         if header.kind == Type::HardLink && !self.linked.contains(&header.link) {
-            return Err(bad("it is another name of no file before it"));
+            return Err(bad("hard link target is not an earlier file"));
         }
         if entry.has_links {
             self.linked_len += path.len();
             if header.kind != Type::Regular || self.linked_len > LINKED_MAX {
-                return Err(bad("too many files with several names"));
+                return Err(bad("too many hard-linked files"));
             }
             self.linked.insert(path.clone());
         }
         self.recent.push((path.clone(), header.kind == Type::Directory));
-        self.last = place;
+        self.last = key;
         Ok(header)
     }
 
-    fn check_parents(&mut self, path: &[u8], place: &[u8]) -> Result<(), &'static str> {
-        // All beneath `a` is before `a0`, the slash being just below the zero.
-        let is_past = |(recent, _): &(Vec<u8>, bool)| *place >= *[&recent[..], b"0"].concat();
+    fn check_parents(&mut self, path: &[u8], key: &[u8]) -> Result<(), &'static str> {
+        // All descendants of `a` sort before `a0`, because `0` follows `/` in ASCII.
+        let is_past = |(recent, _): &(Vec<u8>, bool)| *key >= *[&recent[..], b"0"].concat();
         while self.recent.last().is_some_and(is_past) {
             self.recent.pop();
         }
         for (recent, is_directory) in &self.recent {
             match path.strip_prefix(&recent[..]) {
-                Some(b"") => return Err("it comes twice"),
+                Some(b"") => return Err("duplicate entry"),
                 Some([b'/', ..]) if !is_directory => {
-                    return Err("it is beneath what is no directory");
+                    return Err("parent is not a directory");
                 }
                 _ => {}
             }
@@ -90,17 +92,17 @@ impl Order {
 }
 
 fn check_path(path: &[u8]) -> Result<(), &'static str> {
-    // Room for the mark in front of its name.
+    // Leave room for the whiteout prefix.
     let most = limits::PATH_MAX - WHITEOUT.len();
     if path.is_empty() || path.len() > most || path.contains(&0) {
-        return Err("its path is empty, too long or no path");
+        return Err("path is empty, too long or contains a NUL byte");
     }
     for name in path.split(|&byte| byte == b'/') {
         if name.is_empty() || name == b"." || name == b".." || name.len() > limits::NAME_MAX {
-            return Err("its path leads elsewhere");
+            return Err("path has an invalid component");
         }
         if name.starts_with(WHITEOUT) {
-            return Err("names that begin with .wh. mark what was removed");
+            return Err("names that begin with .wh. are reserved for whiteouts");
         }
     }
     Ok(())
@@ -116,29 +118,29 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
         Ok(FileType::CharacterDevice) => Type::Character,
         Ok(FileType::BlockDevice) => Type::Block,
         Ok(FileType::Fifo) => Type::Fifo,
-        Err(_) => return Err("it is of no known kind"),
+        Err(_) => return Err("unknown file type"),
     };
     let is_file = kind == Type::Regular;
     if !is_file && (entry.size > 0 || !entry.content.is_empty() || entry.has_links) {
-        return Err("it has content and is no regular file");
+        return Err("only regular files can have content");
     }
     if entry.content.len() as u64 > entry.size || entry.size > limits::IMAGE_BYTES_MAX {
-        return Err("its content does not have the size that was said");
+        return Err("content exceeds the declared size, or the size is too large");
     }
     let (is_link, target) = (kind == Type::Symlink, &entry.target);
     if is_link == target.is_empty() || target.len() > limits::PATH_MAX || target.contains(&0) {
-        return Err("where it leads to is no path");
+        return Err("invalid symlink target");
     }
     if kind != Type::HardLink && !entry.hard_link.is_empty() {
-        return Err("it is another name of a file and is none");
+        return Err("only regular files can be hard links");
     }
     let device = (entry.device_major, entry.device_minor);
     let is_device = matches!(kind, Type::Character | Type::Block);
     if (!is_device && device != (0, 0)) || (kind == Type::Character && device == (0, 0)) {
-        return Err("its device number is of another kind of file");
+        return Err("device number is invalid for this file type");
     }
     if entry.mode > 0o7777 {
-        return Err("its mode has bits that no file has");
+        return Err("invalid mode bits");
     }
     let link = if is_link { target } else { &entry.hard_link };
     Ok(Header {
@@ -155,12 +157,12 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
     })
 }
 
-/// An empty file whose name says what is gone.
+/// Returns the whiteout entry for a removed path.
 fn removed(entry: &LayerEntry) -> Result<Header, &'static str> {
     let LayerEntry { path, .. } = entry;
     let plain = LayerEntry { path: path.clone(), ..LayerEntry::default() };
     if *entry != plain {
-        return Err("it is removed and is something");
+        return Err("removed entry has metadata or content");
     }
     let at = path.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
     Ok(Header {
@@ -177,34 +179,34 @@ fn removed(entry: &LayerEntry) -> Result<Header, &'static str> {
     })
 }
 
-fn xattrs(said: &[LayerXattr]) -> Result<Vec<Xattr>, &'static str> {
-    if said.len() > limits::XATTRS_MAX {
-        return Err("it has too many extended attributes");
+fn xattrs(received: &[LayerXattr]) -> Result<Vec<Xattr>, &'static str> {
+    if received.len() > limits::XATTRS_MAX {
+        return Err("too many extended attributes");
     }
     let mut all: Vec<Xattr> = Vec::new();
-    for LayerXattr { name, value } in said {
+    for LayerXattr { name, value } in received {
         let is_name = !name.is_empty() && name.len() <= limits::NAME_MAX;
-        // As the archive has them: NAME=value.
+        // A PAX record has the form NAME=value.
         if !is_name || name.iter().any(|byte| matches!(byte, 0 | b'=' | b'\n')) {
-            return Err("the name of an extended attribute cannot be in an archive");
+            return Err("extended attribute name cannot be stored in a tar archive");
         }
         if value.len() > limits::XATTR_VALUE_MAX || all.last().is_some_and(|(last, _)| name <= last)
         {
-            return Err("its extended attributes are too large, or out of order");
+            return Err("extended attributes are too large or out of order");
         }
         all.push((name.clone(), value.clone()));
     }
     Ok(all)
 }
 
-/// Puts what a guest could say into an archive in memory; whatever is accepted can be read by the
-/// careful reader that others' layers are read with.
+/// Writes arbitrary guest entries to an archive in memory, and checks that the import reader
+/// accepts everything that passed validation.
 pub(crate) fn fuzz(entries: &[LayerEntry]) {
     const SMALL: u64 = 64 << 10;
     let mut order = Order::default();
     let mut tar = tar::Writer::new(Vec::new());
     for entry in entries {
-        // The first that is refused ends a save.
+        // A save ends at the first rejected entry.
         let Ok(header) = order.header(entry) else { break };
         if header.size > SMALL {
             return;
@@ -223,9 +225,9 @@ pub(crate) fn fuzz(entries: &[LayerEntry]) {
         diff_id: None,
         open: Box::new(move || Ok(Box::new(std::io::Cursor::new(bytes.clone())))),
     };
-    let read = normal::scan(&[archive], &Listing::default(), &mut Budget::default());
-    let outcome = read.expect("what is saved can be read");
-    assert!(outcome.inodes.len() as u64 <= order.entries(), "nothing was made of nothing");
+    let read = normalize::scan(&[archive], &Listing::default(), &mut Budget::default());
+    let outcome = read.expect("a saved layer can be imported");
+    assert!(outcome.inodes.len() as u64 <= order.entries(), "no more inodes than entries");
 }
 
 #[cfg(test)]
@@ -259,41 +261,37 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_beneath_what_is_no_directory() {
-        let folder = |path| LayerEntry { r#type: FileType::Directory.into(), ..file(path) };
+    fn only_directories_have_children() {
+        let dir = |path| LayerEntry { r#type: FileType::Directory.into(), ..file(path) };
         let gone = |path| LayerEntry { r#type: FileType::Unspecified.into(), ..file(path) };
         let mut order = Order::default();
-        for entry in
-            [folder("a"), gone("a.d"), file("a/x"), gone("a/x!"), file("a/y/z"), file("a0")]
-        {
+        for entry in [dir("a"), gone("a.d"), file("a/x"), gone("a/x!"), file("a/y/z"), file("a0")] {
             order.header(&entry).unwrap();
         }
         assert_eq!(order.recent, [(b"a0".to_vec(), false)]);
         for above in [file("a"), gone("a")] {
-            let why = refused(&[above, folder("a!"), file("a.d"), file("a/x")]);
-            assert!(why.contains("no directory"), "{why}");
+            let why = refused(&[above, dir("a!"), file("a.d"), file("a/x")]);
+            assert!(why.contains("not a directory"), "{why}");
         }
     }
 
     #[test]
-    fn a_directory_may_come_right_before_what_is_in_it() {
-        let folder = |path| LayerEntry { r#type: FileType::Directory.into(), ..file(path) };
+    fn directory_may_directly_precede_its_children() {
+        let dir = |path| LayerEntry { r#type: FileType::Directory.into(), ..file(path) };
         let mut order = Order::default();
-        for entry in
-            [file("a-b"), folder("a"), file("a/b-c"), folder("a/b"), file("a/b/c"), file("a0")]
-        {
+        for entry in [file("a-b"), dir("a"), file("a/b-c"), dir("a/b"), file("a/b/c"), file("a0")] {
             order.header(&entry).unwrap();
         }
         assert!(refused(&[file("a-b"), file("a")]).contains("out of order"));
-        assert!(refused(&[file("a-b"), file("a/b"), folder("a")]).contains("out of order"));
-        assert!(refused(&[file("a-b"), folder("a"), folder("a")]).contains("out of order"));
-        for first in [folder("a"), file("a")] {
-            assert!(refused(&[first, file("a-b"), folder("a")]).contains("twice"));
+        assert!(refused(&[file("a-b"), file("a/b"), dir("a")]).contains("out of order"));
+        assert!(refused(&[file("a-b"), dir("a"), dir("a")]).contains("out of order"));
+        for first in [dir("a"), file("a")] {
+            assert!(refused(&[first, file("a-b"), dir("a")]).contains("duplicate"));
         }
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn inconsistent_entries_are_rejected() {
         let of = |kind: FileType| LayerEntry { r#type: kind.into(), ..file("f") };
         let link = LayerEntry { target: b"t".to_vec(), ..of(FileType::Symlink) };
         assert!(Order::default().header(&link).is_ok());
@@ -325,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hard_link_leads_to_an_earlier_file_that_may_have_some() {
+    fn hard_link_requires_an_earlier_file_marked_as_linked() {
         let first = |has_links| LayerEntry { has_links, ..file("a") };
         let other = LayerEntry { hard_link: b"a".to_vec(), ..file("b") };
         let mut order = Order::default();

@@ -1,5 +1,5 @@
-//! The layer's archive as it is written: compressed, digested inside and outside of the compression,
-//! and bounded.
+//! Writes a layer's archive: compresses it, hashes it before and after compression, and enforces
+//! size limits.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,24 +13,24 @@ use crate::limits;
 use crate::store::Store;
 use crate::tar::{self, Header};
 
-/// Fixed: another level would be another digest.
+/// The levels are fixed, because another level would give another digest.
 const ZSTD_LEVEL: i32 = 3;
 const GZIP_LEVEL: u32 = 6;
-/// The disk's space is looked at again after so many bytes.
-const SPACE_LOOK: u64 = 16 << 20;
+/// Number of bytes between checks of free disk space.
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// A layer that is being written.
 pub(super) struct Writer {
     tar: tar::Writer<Hashing<Encoder>>,
     path: PathBuf,
     store: Store,
-    /// Bytes of the file at hand that were said, and that are still to come.
+    /// Declared size of the current file, and the bytes still expected.
     size: u64,
     rest: u64,
-    looked: u64,
+    space_checked_at: u64,
 }
 
-/// A layer that was written.
+/// A finished layer.
 #[derive(Debug)]
 pub(super) struct Layer {
     pub(super) path: PathBuf,
@@ -50,7 +50,7 @@ impl Encoder {
         let out = Hashing::new(file);
         Ok(match compression {
             Compression::Zstd => Self::Zstd(zstd::stream::write::Encoder::new(out, ZSTD_LEVEL)?),
-            // Its header has no name and no time.
+            // The gzip header has no file name or timestamp.
             Compression::Gzip => {
                 let level = flate2::Compression::new(GZIP_LEVEL);
                 Self::Gzip(flate2::write::GzEncoder::new(out, level))
@@ -92,31 +92,31 @@ impl Writer {
         path: PathBuf,
         compression: Compression,
     ) -> Result<Self, SaveError> {
-        store.check_space(SPACE_LOOK)?;
+        store.check_space(SPACE_CHECK_BYTES)?;
         let made = File::create_new(&path).and_then(|file| Encoder::new(file, compression));
-        let encoder = made.map_err(|e| ImageError::io("make", &path, e))?;
+        let encoder = made.map_err(|e| ImageError::io("create", &path, e))?;
         let tar = tar::Writer::new(Hashing::new(encoder));
-        Ok(Self { tar, path, store: store.clone(), size: 0, rest: 0, looked: 0 })
+        Ok(Self { tar, path, store: store.clone(), size: 0, rest: 0, space_checked_at: 0 })
     }
 
-    /// Begins an entry; the one before must be whole.
+    /// Starts an entry. The previous entry's content must be complete.
     pub(super) fn header(&mut self, header: &Header) -> Result<(), SaveError> {
         if self.rest > 0 {
-            return Err(SaveError::entry(&header.path, "the file before it is not whole"));
+            return Err(SaveError::entry(&header.path, "the previous file is incomplete"));
         }
-        self.look(&header.path)?;
+        self.check_limits(&header.path)?;
         (self.size, self.rest) = (header.size, header.size);
         self.tar.header(header).map_err(|e| failed(&self.path, e))
     }
 
-    /// Adds to the content of the file at hand.
+    /// Appends content to the current file.
     pub(super) fn data(&mut self, path: &[u8], bytes: &[u8]) -> Result<(), SaveError> {
         self.take(path, bytes.len() as u64)?;
         self.tar.piece(bytes).map_err(|e| failed(&self.path, e))?;
         self.end_of_file()
     }
 
-    /// Adds so many zeros.
+    /// Appends `zeros` zero bytes to the current file.
     pub(super) fn hole(&mut self, path: &[u8], mut zeros: u64) -> Result<(), SaveError> {
         static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
         self.take(path, zeros)?;
@@ -125,16 +125,16 @@ impl Writer {
             let piece = &ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())];
             self.tar.piece(piece).map_err(|e| failed(&self.path, e))?;
             zeros -= len;
-            self.look(path)?;
+            self.check_limits(path)?;
         }
         self.end_of_file()
     }
 
     fn take(&mut self, path: &[u8], len: u64) -> Result<(), SaveError> {
-        self.look(path)?;
+        self.check_limits(path)?;
         let rest = self.rest.checked_sub(len).filter(|_| len > 0);
         self.rest =
-            rest.ok_or_else(|| SaveError::entry(path, "it has more content than was said"))?;
+            rest.ok_or_else(|| SaveError::entry(path, "content exceeds the declared size"))?;
         Ok(())
     }
 
@@ -145,32 +145,32 @@ impl Writer {
         }
     }
 
-    /// Whether it may go on: within what others would take, and within the disk.
-    fn look(&mut self, path: &[u8]) -> Result<(), SaveError> {
+    /// Checks the layer against the import limits and the free disk space.
+    fn check_limits(&mut self, path: &[u8]) -> Result<(), SaveError> {
         let (unpacked, packed) = (self.tar.output().bytes(), self.tar.output().inner().written());
         if unpacked > limits::IMAGE_BYTES_MAX {
             let gib = limits::IMAGE_BYTES_MAX >> 30;
             return Err(SaveError::Limit(format!("more than {gib} GiB of changed files")));
         }
-        // What the encoder still holds is little against the floor.
-        let fair = packed.saturating_mul(limits::RATIO_MAX).max(limits::RATIO_FLOOR);
-        if unpacked > fair {
+        // Data still buffered in the encoder is negligible compared with the floor.
+        let ratio_limit = packed.saturating_mul(limits::RATIO_MAX).max(limits::RATIO_FLOOR);
+        if unpacked > ratio_limit {
             return Err(SaveError::entry(
                 path,
-                "it is, with the files before it, almost nothing but zeros: whoever unpacks images \
-                 takes that for a bomb",
+                "the layer up to this file is almost all zeros, and would be rejected as a \
+                 decompression bomb",
             ));
         }
-        if packed - self.looked >= SPACE_LOOK {
-            self.looked = packed;
-            self.store.check_space(SPACE_LOOK)?;
+        if packed - self.space_checked_at >= SPACE_CHECK_BYTES {
+            self.space_checked_at = packed;
+            self.store.check_space(SPACE_CHECK_BYTES)?;
         }
         Ok(())
     }
 
     pub(super) fn finish(self) -> Result<Layer, SaveError> {
         if self.rest > 0 {
-            return Err(SaveError::Guest("it ended within a file".into()));
+            return Err(SaveError::Guest("the last file is incomplete".into()));
         }
         let path = self.path;
         let finish = || {

@@ -1,5 +1,5 @@
-//! Which secrets the image would give away: those of the files that changed, and of the settings that
-//! the request changes. What the base holds or says is its own.
+//! Scans a save for secrets, in the changed files and in the settings that the request changes. The
+//! base image is not scanned.
 
 use serde_json::{Value, json};
 
@@ -7,17 +7,17 @@ use super::{Allowed, SaveError, SaveRequest, Settings};
 use crate::secrets::{FileScan, Finding, scan_text};
 use crate::tar::{Header, Type};
 
-/// Secrets that are told of; whoever has more sees them when these are gone.
+/// Maximum number of findings reported. Further ones appear once these are resolved.
 const FINDINGS_MAX: usize = 500;
 
 /// The scan of one image.
 #[derive(Default)]
 pub(super) struct Scan {
     allowed: Vec<Allowed>,
-    /// Of the file at hand.
+    /// Scan of the current file.
     file: Option<FileScan>,
     refused: Vec<Finding>,
-    let_through: Vec<Finding>,
+    accepted: Vec<Finding>,
     more: bool,
 }
 
@@ -26,7 +26,7 @@ impl Scan {
         Self { allowed, ..Self::default() }
     }
 
-    /// Begins with an entry; whatever had content before it is whole.
+    /// Starts an entry. The previous entry's content is complete.
     pub(super) fn entry(&mut self, header: &Header) {
         self.end_of_file();
         if header.kind == Type::Regular && header.size > 0 {
@@ -50,7 +50,7 @@ impl Scan {
         let Some(file) = self.file.take() else { return };
         for finding in file.finish() {
             let is_allowed = covering(&self.allowed, &finding).is_some();
-            let list = if is_allowed { &mut self.let_through } else { &mut self.refused };
+            let list = if is_allowed { &mut self.accepted } else { &mut self.refused };
             match list.len() < FINDINGS_MAX {
                 true => list.push(finding),
                 false => self.more = true,
@@ -58,7 +58,7 @@ impl Scan {
         }
     }
 
-    /// Ends it; returns the secrets that were let through.
+    /// Finishes the scan. Returns the allowed findings, or an error if there are others.
     pub(super) fn finish(mut self, settings: &Settings) -> Result<Vec<Finding>, SaveError> {
         self.end_of_file();
         let mut found = self.refused;
@@ -66,13 +66,13 @@ impl Scan {
             found.extend(scan_text(&place, &text));
         }
         match found.is_empty() {
-            true => Ok(self.let_through),
+            true => Ok(self.accepted),
             false => Err(SaveError::Secrets { found, more: self.more }),
         }
     }
 }
 
-/// Where a setting is, and what it says.
+/// Returns each setting's flag and text.
 fn texts(settings: &Settings) -> Vec<(String, String)> {
     let Settings { cmd, entrypoint, env, labels, message, .. } = settings;
     let lists = [("--cmd", cmd), ("--entrypoint", entrypoint)];
@@ -97,9 +97,9 @@ fn covering<'a>(allowed: &'a [Allowed], finding: &Finding) -> Option<&'a Allowed
     })
 }
 
-/// What an image says of the secrets that were let into it, in an order that is theirs.
-pub(super) fn record(let_through: &[Finding], request: &SaveRequest) -> Vec<Value> {
-    let mut record: Vec<_> = let_through
+/// Returns the sorted entries of the annotation that lists the allowed secrets.
+pub(super) fn record(accepted: &[Finding], request: &SaveRequest) -> Vec<Value> {
+    let mut record: Vec<_> = accepted
         .iter()
         .map(|finding| {
             let reason = covering(&request.allowed, finding).map_or("", |it| &it.reason);

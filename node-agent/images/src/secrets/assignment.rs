@@ -1,8 +1,8 @@
-//! `password = "..."` and its like in any language: a name that says secret, something that assigns,
-//! and a value that looks like one.
+//! Detects `password = "..."` and its equivalents in any language: a name that suggests a secret,
+//! an assignment operator, and a value that looks like a secret.
 //!
-//! The name and the sign between are read strictly and the value is judged by [`value`]: this rule
-//! has no form to go by, and a wrong alarm in every second file would teach people to look away.
+//! The name and operator are parsed strictly and the value is checked by [`value`]. This rule has
+//! no fixed format to rely on, and frequent false positives would teach users to ignore findings.
 
 use std::ops::Range;
 
@@ -10,28 +10,28 @@ use super::Rule;
 use super::names::{self, Kind};
 use super::value;
 
-/// The rule of all assignments that no file's own rule claims.
+/// The rule for assignments in files that have no path rule.
 pub(super) const RULE: Rule = Rule {
     id: "secret-assignment",
     finds: "A password, token or key that is assigned a value, by the name it is given.",
 };
 
-/// Names that say secret, in any case and within longer names.
+/// Keywords that suggest a secret. They match in any case and within longer names.
 const WORDS: &str = "\
     password passwd passphrase pass_phrase secret token apikey api_key api-key \
     access_key access-key accesskey private_key private-key privatekey auth_key auth-key \
     authkey encryption_key encryption-key encryptionkey signing_key signing-key signingkey \
     master_key masterkey credential pwd _pass dbpass psk _key";
 
-/// Returns the words that make a place worth a look.
+/// Returns the keywords that trigger this rule.
 pub(super) fn words() -> impl Iterator<Item = &'static str> {
     WORDS.split(' ')
 }
 
-/// Names of which only files that are there to hold settings are asked: too many others have them.
+/// Keywords that count only in settings files, because they are too common elsewhere.
 const WEAK: &str = "psk _key _pass pwd dbpass";
 
-/// What a name goes on with when it is about a secret and not one.
+/// Suffixes of names that describe a secret rather than hold one.
 const ABOUT: &str = "\
     id ids name names type types file files filename path paths url uri urls endpoint hash \
     hashes hashed length len size ttl expiry expires expiration expire count limit max min \
@@ -42,24 +42,24 @@ const ABOUT: &str = "\
     folder selector regexes command cmd helper store ring space created updated age date \
     time timeout status state scope scopes audience cookie info rule rules check required";
 
-/// Tokens of a page or a request, by what stands before the word.
-const PASSING: &str = "page next csrf xsrf cancel continu";
+/// Prefixes of `token` that denote pagination and request tokens.
+const TRANSIENT: &str = "page next csrf xsrf cancel continu";
 
-/// Keys that are told to everybody, before `_key`.
-const TOLD: &str = "gpg pgp primary foreign sort partition registry";
+/// Prefixes of `_key` that denote keys that are not secret.
+const PUBLIC_KEYS: &str = "gpg pgp primary foreign sort partition registry";
 
-/// Bytes of a name after its word, and of a value, that are read.
+/// Maximum lengths of a name after its keyword, and of a value.
 const NAME_MAX: usize = 40;
 const VALUE_MAX: usize = 4096;
 
-/// What was assigned, and how.
+/// An assigned value, and whether it is quoted.
 struct Assigned<'w> {
     value: &'w [u8],
     quoted: bool,
 }
 
-/// Says which rule, if any, an assignment matches whose name has a word at `word`.
-pub(super) fn look(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Rule> {
+/// Returns the rule that matches an assignment whose name has a keyword at `word`, if any.
+pub(super) fn check_at(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Rule> {
     let (before, name) = (&near[..word.start], &near[word.clone()]);
     let settings = match kind {
         Kind::Lock => return None,
@@ -72,7 +72,7 @@ pub(super) fn look(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Rule> 
         return None;
     }
     let option = is_option(before);
-    // Nothing but values is there: a dot or a bracket is part of one.
+    // In an env file, dots and brackets are part of the value rather than code.
     let is_code = match kind {
         Kind::Settings(rule) => rule.id != names::ENVIRONMENT,
         _ => !settings,
@@ -81,7 +81,7 @@ pub(super) fn look(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Rule> 
     let secret = if settings {
         value::is_set(assigned.value)
     } else if option && matches!(kind, Kind::Text) {
-        value::is_chosen(assigned.value)
+        value::is_plausible_password(assigned.value)
     } else {
         let password = assigned.quoted || option;
         value::is_random(assigned.value) || password && value::is_password(assigned.value)
@@ -90,15 +90,15 @@ pub(super) fn look(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Rule> 
     secret.then_some(rule)
 }
 
-/// Reads what follows a name's word: the rest of the name, a sign, a value.
+/// Parses the text after a keyword: the rest of the name, an operator and a value.
 fn assigned<'w>(word: &[u8], after: &'w [u8], option: bool, is_code: bool) -> Option<Assigned<'w>> {
     let in_name = |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.');
     let tail = after.iter().take(NAME_MAX).take_while(|b| in_name(b)).count();
-    if !is_secrets_name(word, &after[..tail]) {
+    if !is_secret_name(word, &after[..tail]) {
         return None;
     }
     let (sign, rest) = sign(&after[tail..], option)?;
-    // Quotes within quotes are written with a backslash.
+    // Nested quotes are escaped with a backslash.
     let rest = rest.strip_prefix(b"\\").unwrap_or(rest);
     if let [quote @ (b'"' | b'\'' | b'`'), rest @ ..] = rest {
         let rest = &rest[..rest.len().min(VALUE_MAX)];
@@ -106,7 +106,7 @@ fn assigned<'w>(word: &[u8], after: &'w [u8], option: bool, is_code: bool) -> Op
         let value = value.strip_suffix(b"\\").unwrap_or(value);
         return Some(Assigned { value, quoted: true });
     }
-    if !is_code && sign == Sign::Assigns {
+    if !is_code && sign == Separator::Assigns {
         let rest = &rest[..rest.len().min(VALUE_MAX)];
         let end = rest.iter().position(|b| !b.is_ascii_graphic()).unwrap_or(rest.len());
         return Some(Assigned { value: &rest[..end], quoted: false });
@@ -114,22 +114,22 @@ fn assigned<'w>(word: &[u8], after: &'w [u8], option: bool, is_code: bool) -> Op
     let ends = |b: &u8| !b.is_ascii_graphic() || b"\"'`,;<>&(){}[]".contains(b);
     let end = rest.iter().take(VALUE_MAX).position(ends).unwrap_or(rest.len());
     let value = &rest[..end];
-    // A call, an index, a type or a member of something: not a value.
+    // A call, index, type or member expression is not a literal value.
     let code = match rest.get(end) {
         Some(b'(' | b'[' | b'{') => true,
-        Some(b'<') => sign != Sign::Tag || rest.get(end + 1) != Some(&b'/'),
+        Some(b'<') => sign != Separator::Tag || rest.get(end + 1) != Some(&b'/'),
         _ => match sign {
-            Sign::Assigns => value::is_member(value),
-            Sign::Tag | Sign::Comma => true,
-            Sign::Blank => false,
+            Separator::Assigns => value::is_member(value),
+            Separator::Tag | Separator::Comma => true,
+            Separator::Blank => false,
         },
     };
     (!code && end < VALUE_MAX).then_some(Assigned { value, quoted: false })
 }
 
-/// Says whether a name with this word and this rest names a secret: `tokenizer`, `secret_name` and
+/// Returns whether a keyword followed by `tail` names a secret. `tokenizer`, `secret_name` and
 /// `passwordLength` do not.
-fn is_secrets_name(word: &[u8], tail: &[u8]) -> bool {
+fn is_secret_name(word: &[u8], tail: &[u8]) -> bool {
     let Some(first) = tail.first() else { return true };
     let same_case = first.is_ascii_lowercase() && word.last().is_some_and(u8::is_ascii_lowercase)
         || first.is_ascii_uppercase() && word.last().is_some_and(u8::is_ascii_uppercase);
@@ -144,7 +144,7 @@ fn is_secrets_name(word: &[u8], tail: &[u8]) -> bool {
     !ABOUT.split(' ').any(|about| last == about.as_bytes())
 }
 
-/// The last part of `_file.name` or `FileName`.
+/// Returns the last word of a name such as `_file.name` or `FileName`.
 fn last_part(tail: &[u8]) -> &[u8] {
     let separator =
         tail.iter().rposition(|b| matches!(b, b'_' | b'-' | b'.')).map_or(0, |at| at + 1);
@@ -154,33 +154,33 @@ fn last_part(tail: &[u8]) -> &[u8] {
     camel.map_or(part, |at| &part[at + 1..])
 }
 
-/// What stands between a name and its value.
+/// The separator between a name and its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sign {
+enum Separator {
     /// `=`, `:`, `:=`, `=>`.
     Assigns,
     /// The end of an opening tag.
     Tag,
-    /// After a name in quotes, as `define('NAME', 'value')` has it.
+    /// A comma after a quoted name, as in `define('NAME', 'value')`.
     Comma,
-    /// After an option of a command.
+    /// Whitespace after a command-line option.
     Blank,
 }
 
-/// Reads what assigns, and what follows it.
-fn sign(rest: &[u8], option: bool) -> Option<(Sign, &[u8])> {
+/// Parses a separator and returns it with the remaining text.
+fn sign(rest: &[u8], option: bool) -> Option<(Separator, &[u8])> {
     let closed = skip(rest, b"\\\"'`])", 3);
     let named_in_quotes = rest.len() > closed.len();
     let next = skip(closed, b" \t", 8);
     match next {
-        // A comparison, and a name's path.
+        // A comparison or a path separator.
         [b'=', b'=', ..] | [b':', b':', ..] => None,
         [b'=' | b':', b'=' | b'>', rest @ ..] | [b'=' | b':', rest @ ..] => {
-            Some((Sign::Assigns, skip(rest, b" \t", 8)))
+            Some((Separator::Assigns, skip(rest, b" \t", 8)))
         }
-        [b'>', rest @ ..] => Some((Sign::Tag, rest)),
-        [b',', rest @ ..] if named_in_quotes => Some((Sign::Comma, skip(rest, b" \t", 8))),
-        _ if option && next.len() < closed.len() => Some((Sign::Blank, next)),
+        [b'>', rest @ ..] => Some((Separator::Tag, rest)),
+        [b',', rest @ ..] if named_in_quotes => Some((Separator::Comma, skip(rest, b" \t", 8))),
+        _ if option && next.len() < closed.len() => Some((Separator::Blank, next)),
         _ => None,
     }
 }
@@ -190,8 +190,8 @@ fn skip<'w>(bytes: &'w [u8], these: &[u8], most: usize) -> &'w [u8] {
     &bytes[count..]
 }
 
-/// Says whether the name is that of a variable: it begins the text, as in an image's environment, or
-/// a word of it in capitals, as build arguments have it in a history.
+/// Returns whether the name is an environment variable. It must start the text, as in an image's
+/// environment, or be an upper-case word, like a build argument in a history entry.
 fn is_pair(before: &[u8], word: &[u8]) -> bool {
     let in_name = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
     let rest = &before[..before.len() - before.iter().rev().take_while(|b| in_name(b)).count()];
@@ -199,14 +199,14 @@ fn is_pair(before: &[u8], word: &[u8]) -> bool {
     rest.last().is_none_or(|b| capitals && b.is_ascii_whitespace())
 }
 
-/// Says whether the name is that of a command's option: `--db-password`.
+/// Returns whether the name is a command-line option, such as `--db-password`.
 fn is_option(before: &[u8]) -> bool {
     let in_option = |b: &u8| b.is_ascii_alphabetic() || *b == b'-';
     let length = before.iter().rev().take(NAME_MAX).take_while(|b| in_option(b)).count();
     before[before.len() - length..].starts_with(b"--")
 }
 
-/// Says whether what stands before the word in its name makes the value harmless.
+/// Returns whether the part of the name before the keyword marks the value as harmless.
 fn is_harmless(before: &[u8], word: &[u8]) -> bool {
     let in_name = |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
     let length = before.iter().rev().take(NAME_MAX).take_while(|b| in_name(b)).count();
@@ -214,6 +214,6 @@ fn is_harmless(before: &[u8], word: &[u8]) -> bool {
     let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
     let has = |mark: &str| value::contains(&part, mark.as_bytes());
     has("public")
-        || is(b"token") && PASSING.split(' ').any(has)
-        || is(b"_key") && TOLD.split(' ').any(|told| part.ends_with(told.as_bytes()))
+        || is(b"token") && TRANSIENT.split(' ').any(has)
+        || is(b"_key") && PUBLIC_KEYS.split(' ').any(|name| part.ends_with(name.as_bytes()))
 }

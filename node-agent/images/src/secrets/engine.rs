@@ -1,7 +1,7 @@
-//! One pass over a window for the words that every rule begins with, and the rule's own look at each
-//! place where one stands.
+//! Searches a window for the keywords of all rules, and runs the corresponding rule at each match.
 //!
-//! Ordinary data has few such words, so the pass decides the speed: one automaton over all of them.
+//! Keywords are rare in ordinary data, so the search dominates the cost. It uses one Aho-Corasick
+//! automaton for all keywords.
 
 use std::ops::Range;
 use std::sync::{LazyLock, OnceLock};
@@ -13,52 +13,51 @@ use super::formats::{self, Format};
 use super::names::Kind;
 use super::{Rule, assignment};
 
-/// Bytes before a place that a rule may look at.
+/// Bytes of context that a rule can read before a keyword.
 pub(super) const BEFORE: usize = 2 << 10;
-/// Bytes from a place on that a rule may look at: a long signed token, or a private key's headers
-/// and its first lines.
+/// Bytes that a rule can read from a keyword onwards. Enough for a long JWT, or for a private key's
+/// headers and first lines.
 pub(super) const AFTER: usize = 8 << 10;
 
-/// A place that has a format's form.
+/// A match of a format's pattern.
 #[derive(Debug)]
 pub(super) struct Hit<'w> {
-    /// What comes before it.
+    /// The context before the match.
     pub(super) before: &'w [u8],
-    /// All that the pattern matched.
+    /// The whole match.
     pub(super) text: &'w [u8],
-    /// The secret: the pattern's group, or all of the text.
+    /// The secret: the pattern's first group, or else the whole match.
     pub(super) value: &'w [u8],
-    /// What comes after it.
+    /// The context after the match.
     pub(super) after: &'w [u8],
 }
 
-/// Who looks at a place where a word stands.
+/// The rule that a keyword triggers.
 #[derive(Debug, Clone, Copy)]
-enum Reader {
-    /// By its number.
+enum Matcher {
+    /// A format, by index.
     Format(usize),
     Assignment,
 }
 
 struct Engine {
     words: AhoCorasick,
-    /// By a word's number.
-    readers: Vec<Reader>,
+    /// Indexed by keyword.
+    matchers: Vec<Matcher>,
     formats: Vec<&'static Format>,
-    /// By a format's number. Made when first needed: most files need few.
+    /// Indexed by format. Compiled lazily, because most files need few patterns.
     patterns: Vec<OnceLock<Regex>>,
     longest: usize,
 }
 
 static ENGINE: LazyLock<Engine> = LazyLock::new(Engine::new);
 
-/// Searches the places that start in `range` of the window, and returns those that a rule matches,
-/// in their order.
+/// Returns the matches whose keywords start in `range` of the window, in order of position.
 pub(super) fn search(window: &[u8], range: Range<usize>, kind: Kind) -> Vec<(usize, Rule)> {
     let engine = &*ENGINE;
-    // A word that starts in the range may end after it.
-    let reach = window.len().min(range.end + engine.longest);
-    let input = Input::new(window).span(range.start..reach);
+    // A keyword that starts in the range may end after it.
+    let end = window.len().min(range.end + engine.longest);
+    let input = Input::new(window).span(range.start..end);
     let mut found = Vec::new();
     for word in engine.words.find_overlapping_iter(input) {
         if word.start() >= range.end {
@@ -67,9 +66,9 @@ pub(super) fn search(window: &[u8], range: Range<usize>, kind: Kind) -> Vec<(usi
         let start = word.start().saturating_sub(BEFORE);
         let near = &window[start..window.len().min(word.start() + AFTER)];
         let at = word.start() - start..word.end() - start;
-        let rule = match engine.readers[word.pattern().as_usize()] {
-            Reader::Format(number) => engine.look(number, near, at.start),
-            Reader::Assignment => assignment::look(near, at, kind),
+        let rule = match engine.matchers[word.pattern().as_usize()] {
+            Matcher::Format(number) => engine.check_at(number, near, at.start),
+            Matcher::Assignment => assignment::check_at(near, at, kind),
         };
         found.extend(rule.map(|rule| (word.start(), rule)));
     }
@@ -81,25 +80,25 @@ impl Engine {
     fn new() -> Self {
         let formats: Vec<&'static Format> = formats::all().collect();
         let of_formats = formats.iter().enumerate().flat_map(|(number, format)| {
-            format.words.iter().map(move |word| (*word, Reader::Format(number)))
+            format.words.iter().map(move |word| (*word, Matcher::Format(number)))
         });
-        let of_assignments = assignment::words().map(|word| (word, Reader::Assignment));
-        let (words, readers): (Vec<&str>, Vec<Reader>) = of_formats.chain(of_assignments).unzip();
+        let of_assignments = assignment::words().map(|word| (word, Matcher::Assignment));
+        let (words, matchers): (Vec<&str>, Vec<Matcher>) = of_formats.chain(of_assignments).unzip();
         let longest = words.iter().map(|word| word.len()).max().unwrap_or(0);
         let patterns = formats.iter().map(|_| OnceLock::new()).collect();
         let words = AhoCorasick::builder()
             .ascii_case_insensitive(true)
             .kind(Some(AhoCorasickKind::DFA))
             .build(words)
-            .expect("a few hundred short words make an automaton");
-        Self { words, readers, formats, patterns, longest }
+            .expect("a few hundred short keywords fit in an automaton");
+        Self { words, matchers, formats, patterns, longest }
     }
 
-    /// Returns the format's rule, if its word at `at` is part of a match.
-    fn look(&self, number: usize, near: &[u8], at: usize) -> Option<Rule> {
+    /// Returns the format's rule if the keyword at `at` is part of a match.
+    fn check_at(&self, number: usize, near: &[u8], at: usize) -> Option<Rule> {
         let format = self.formats[number];
         let place = at.checked_sub(format.back)?;
-        if format.apart && !begins_apart(&near[..place]) {
+        if format.word_boundary && !is_word_boundary(&near[..place]) {
             return None;
         }
         let found = self.pattern(number).captures(&near[place..])?;
@@ -112,18 +111,18 @@ impl Engine {
 
     fn pattern(&self, number: usize) -> &Regex {
         self.patterns[number].get_or_init(|| {
-            // Bytes, not characters: files have any encoding.
+            // Match bytes rather than characters, because files can have any encoding.
             RegexBuilder::new(&format!(r"\A(?:{})", self.formats[number].pattern))
                 .unicode(false)
                 .build()
-                .expect("the patterns are ours, and a test makes them all")
+                .expect("the patterns are constant and a test compiles them all")
         })
     }
 }
 
-/// Says whether a token may begin after these bytes. The letter of an escape such as `\n` is no part
-/// of what follows it.
-fn begins_apart(before: &[u8]) -> bool {
+/// Returns whether a token can start after `before`. An escape such as `\n` counts as a word
+/// boundary.
+fn is_word_boundary(before: &[u8]) -> bool {
     match before {
         [.., b'\\', b'n' | b'r' | b't'] | [] => true,
         [.., last] => !last.is_ascii_alphanumeric() && *last != b'_',
@@ -144,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_token_begins_after_an_escape_but_not_within_a_word() {
-        assert!(begins_apart(b"") && begins_apart(b"x=") && begins_apart(br"x\n"));
-        assert!(!begins_apart(b"x") && !begins_apart(b"_") && !begins_apart(b"n"));
+        assert!(is_word_boundary(b"") && is_word_boundary(b"x=") && is_word_boundary(br"x\n"));
+        assert!(!is_word_boundary(b"x") && !is_word_boundary(b"_") && !is_word_boundary(b"n"));
     }
 }

@@ -1,9 +1,9 @@
-//! Secrets that have a form of their own, as tables: private keys, tokens with a service's prefix,
-//! hashes of passwords, URLs with passwords.
+//! Tables of secrets with a recognisable format: private keys, tokens with a service's prefix,
+//! password hashes and URLs with passwords.
 //!
-//! A format is found by a word that it cannot be without, then by a pattern from a fixed number of
-//! bytes before the word, then by a check of the value. Only its word is looked for in every byte,
-//! so a format costs nothing where its word is rare.
+//! A format is matched in three steps: a required keyword, a pattern that starts a fixed number of
+//! bytes before the keyword, and a check of the value. Only keywords are searched for at every
+//! byte, so a format with a rare keyword costs almost nothing.
 
 mod cloud;
 mod code;
@@ -20,15 +20,15 @@ use super::value;
 #[derive(Debug)]
 pub(super) struct Format {
     pub(super) rule: Rule,
-    /// Whatever has this format has one of these, in any case.
+    /// Keywords, one of which occurs in every match. They are case-insensitive.
     pub(super) words: &'static [&'static str],
-    /// Bytes of the format before the word.
+    /// Offset of the keyword from the start of the pattern.
     pub(super) back: usize,
-    /// Whether no letter, digit or underscore may come just before.
-    pub(super) apart: bool,
-    /// What it looks like from there on; the first group, if any, is the secret.
+    /// Whether the match must start at a word boundary.
+    pub(super) word_boundary: bool,
+    /// The regular expression. Its first group, if any, is the secret.
     pub(super) pattern: &'static str,
-    /// The last look.
+    /// Final check of a match.
     pub(super) check: fn(&Hit<'_>) -> bool,
 }
 
@@ -38,25 +38,32 @@ pub(super) fn all() -> impl Iterator<Item = &'static Format> {
     tables.into_iter().flatten()
 }
 
-/// A secret that stands for itself: apart from what is before it, and random.
+/// Defines a format that starts at a word boundary and has a random value.
 const fn token(
     id: &'static str,
     finds: &'static str,
     words: &'static [&'static str],
     pattern: &'static str,
 ) -> Format {
-    Format { rule: Rule { id, finds }, words, back: 0, apart: true, pattern, check: is_token }
+    Format {
+        rule: Rule { id, finds },
+        words,
+        back: 0,
+        word_boundary: true,
+        pattern,
+        check: is_token,
+    }
 }
 
 impl Format {
-    /// The format begins this many bytes before its word.
+    /// Makes the pattern start `back` bytes before the keyword.
     const fn back(self, back: usize) -> Self {
         Self { back, ..self }
     }
 
-    /// The word may be the end of a longer one, as in `MY_CLOUDFLARE_TOKEN`.
+    /// Allows the keyword to be the end of a longer word, as in `MY_CLOUDFLARE_TOKEN`.
     const fn anywhere(self) -> Self {
-        Self { apart: false, ..self }
+        Self { word_boundary: false, ..self }
     }
 
     const fn check(self, check: fn(&Hit<'_>) -> bool) -> Self {
@@ -64,7 +71,7 @@ impl Format {
     }
 }
 
-/// The value is no example, and ends where the pattern does.
+/// Returns whether the match ends at a word boundary and its value is not a placeholder.
 fn is_token(hit: &Hit<'_>) -> bool {
     let word = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
     let goes_on = hit.text.last().is_some_and(word) && hit.after.first().is_some_and(word);

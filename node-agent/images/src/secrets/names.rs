@@ -1,53 +1,53 @@
-//! Files that are secrets, or hold them, by their path: what programs have agreed to call them.
+//! Classifies files that conventionally hold secrets by their path.
 //!
-//! Some are a finding as soon as they hold anything; in others any value counts that has a secret's
-//! name, however simple it is. Names are compared without regard to case.
+//! Some files are a finding whenever they are not empty. In others, any value assigned to a
+//! secret-like name is a finding, however simple it is. Paths are compared case-insensitively.
 
 use super::Rule;
 
-/// How the content of a file is to be read.
+/// Determines how a file's content is scanned.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
-    /// Nothing is known of it.
+    /// An ordinary file.
     Plain,
-    /// Not a file: a text of an image's config.
+    /// A text from an image's config rather than a file.
     Text,
-    /// Digests of packages, by the thousand.
+    /// A lock file, which is full of package digests.
     Lock,
-    /// A finding as such, unless it is empty.
+    /// A file that is a finding unless it is empty.
     Whole(Rule),
-    /// Each value with a secret's name is a finding.
+    /// A settings file, in which every value with a secret-like name is a finding.
     Settings(Rule),
 }
 
-/// The rule of files that hold nothing but variables.
+/// Id of the rule for env files.
 pub(super) const ENVIRONMENT: &str = "env-file";
 
-/// What a path has to be like.
+/// A path pattern.
 #[derive(Debug)]
 pub(super) enum Path {
-    /// The last name.
+    /// The whole file name.
     Name(&'static str),
-    /// How the last name begins.
+    /// A prefix of the file name.
     Begins(&'static str),
-    /// How the last name ends.
+    /// A suffix of the file name.
     Ends(&'static str),
-    /// The last names, with their slashes.
+    /// The trailing components of the path.
     At(&'static str),
-    /// Some folder above.
+    /// An ancestor directory.
     In(&'static str),
 }
 
 use Path::{At, Begins, Ends, In, Name};
 
-/// What is made of a file whose path matches.
+/// The scan mode of a file whose path matches.
 #[derive(Debug)]
 enum Read {
     Whole,
     Settings,
 }
 
-/// Files of one kind.
+/// A path rule.
 #[derive(Debug)]
 pub(super) struct Named {
     pub(super) rule: Rule,
@@ -63,7 +63,7 @@ const fn settings(id: &'static str, finds: &'static str, paths: &'static [Path])
     Named { rule: Rule { id, finds }, read: Read::Settings, paths }
 }
 
-/// All files that are known by their path; the first that matches counts.
+/// All path rules. The first match wins.
 pub(super) const ALL: &[Named] = &[
     whole(
         "shell-history",
@@ -253,11 +253,11 @@ pub(super) const ALL: &[Named] = &[
     ),
 ];
 
-/// Ends of names that are examples for others, or hold what everybody may know.
+/// Suffixes of example and documentation files.
 const EXAMPLES: &[&str] =
     &[".example", ".sample", ".template", ".tmpl", ".dist", ".defaults", ".schema", ".md"];
 
-/// Key stores with nothing but public certificates.
+/// Names of key stores that hold only public certificates.
 const TRUST: &[&str] = &["trust", "cacerts", "keyring-public"];
 
 const LOCKS: &[&str] = &[
@@ -282,7 +282,7 @@ const LOCKS: &[&str] = &[
     "pubspec.lock",
 ];
 
-/// Says how a file is to be read, by its path; with or without a slash at its beginning.
+/// Classifies a file by its path, with or without a leading slash.
 pub(super) fn kind_of(path: &[u8]) -> Kind {
     let mut path = path.to_ascii_lowercase();
     if !path.starts_with(b"/") {
@@ -311,7 +311,7 @@ pub(super) fn kind_of(path: &[u8]) -> Kind {
 }
 
 impl Path {
-    /// Says whether a path in lower case, and its last name, are like this.
+    /// Returns whether the pattern matches a lower-case path and its file name.
     fn is(&self, path: &[u8], name: &[u8]) -> bool {
         match self {
             Name(wanted) => name.eq_ignore_ascii_case(wanted.as_bytes()),
@@ -326,7 +326,7 @@ impl Path {
                 let from = path.len().checked_sub(end.len());
                 from.is_some_and(|from| path[from..].eq_ignore_ascii_case(end.as_bytes()))
             }
-            In(folder) => super::value::contains(path, folder.to_ascii_lowercase().as_bytes()),
+            In(dir) => super::value::contains(path, dir.to_ascii_lowercase().as_bytes()),
         }
     }
 }
@@ -335,7 +335,7 @@ impl Path {
 mod tests {
     use super::*;
 
-    fn told(path: &str) -> String {
+    fn describe(path: &str) -> String {
         match kind_of(path.as_bytes()) {
             Kind::Plain | Kind::Text => "plain".to_owned(),
             Kind::Lock => "lock".to_owned(),
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_known_by_their_path() {
+    fn classifies_files_by_path() {
         for (path, kind) in [
             ("/root/.bash_history", "shell-history"),
             ("root/.zsh_history", "shell-history"),
@@ -364,7 +364,7 @@ mod tests {
             ("/root/.npmrc", "settings of package-registry-password"),
             ("/srv/infra/terraform.tfstate", "settings of terraform-secret"),
         ] {
-            assert_eq!(told(path), kind, "{path}");
+            assert_eq!(describe(path), kind, "{path}");
         }
     }
 }

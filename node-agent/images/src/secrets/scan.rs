@@ -1,9 +1,8 @@
-//! One file, as its bytes come: windows of a fixed size with what lies before and after, lines
-//! counted, findings bounded.
+//! Streaming scan of one file, in fixed-size windows with surrounding context. It counts lines and
+//! limits the number of findings.
 //!
-//! A place is judged by the bytes around it and nothing else ([`engine::BEFORE`] and
-//! [`engine::AFTER`]), and by the window that it starts in. So what is found does not depend on how
-//! the bytes were cut on their way here.
+//! A position is evaluated only from its context ([`engine::BEFORE`] and [`engine::AFTER`]), in the
+//! window in which it starts. Findings therefore do not depend on how the input is chunked.
 
 use std::fmt;
 
@@ -11,32 +10,32 @@ use super::engine::{self, AFTER, BEFORE};
 use super::names::{self, Kind};
 use super::{FINDINGS_MAX, Finding, Rule, assignment};
 
-/// Bytes that are searched at once: large beside what is kept around them, small beside memory.
+/// Size of a window. Large compared with its context, but small in memory.
 const WINDOW: usize = 128 << 10;
 
-/// The scan of one file, bounded in memory whatever the file's size.
+/// The scan of one file. Its memory use is independent of the file's size.
 pub struct FileScan {
     path: Vec<u8>,
     kind: Kind,
     window: usize,
-    /// What was searched and is kept as context, then what is to be searched.
+    /// Searched bytes retained as context, followed by unsearched bytes.
     buffer: Vec<u8>,
-    /// Bytes of the buffer that were searched.
+    /// Number of bytes in the buffer that have been searched.
     searched: usize,
-    /// Lines that ended before the buffer begins.
+    /// Number of newlines before the start of the buffer.
     lines_before: u64,
-    /// Whether any byte was more than white space.
+    /// Whether the file has any byte other than whitespace and NUL.
     has_content: bool,
     found: Vec<(u64, Rule)>,
 }
 
 impl FileScan {
-    /// Begins the scan of a file that has this path in the image.
+    /// Starts the scan of the file at `path` in the image.
     pub fn new(path: &[u8]) -> Self {
         Self::with(path, names::kind_of(path), WINDOW)
     }
 
-    /// Begins the scan of a text that is no file.
+    /// Starts the scan of a text that is not a file.
     pub(super) fn of_text(place: &[u8]) -> Self {
         Self::with(place, Kind::Text, WINDOW)
     }
@@ -54,7 +53,7 @@ impl FileScan {
         }
     }
 
-    /// Takes the file's next bytes, in pieces of any size.
+    /// Scans the file's next bytes. Chunks can have any size.
     pub fn data(&mut self, bytes: &[u8]) {
         self.has_content =
             self.has_content || bytes.iter().any(|b| *b != 0 && !b.is_ascii_whitespace());
@@ -65,20 +64,20 @@ impl FileScan {
             self.buffer.extend_from_slice(piece);
             while self.buffer.len() >= self.searched + self.window + AFTER {
                 self.search(self.searched + self.window);
-                self.forget();
+                self.trim_buffer();
             }
         }
     }
 
-    /// Takes a hole of `len` zero bytes. Zeros beyond a window's surroundings cannot change what is
-    /// found, so that a sparse file of any size costs nothing.
+    /// Scans a hole of `len` zero bytes. Zeros beyond the context size cannot affect findings and
+    /// are skipped, so large sparse files are cheap.
     pub fn zeros(&mut self, len: u64) {
         const ENOUGH: [u8; BEFORE + AFTER] = [0; BEFORE + AFTER];
         let enough = usize::try_from(len).map_or(ENOUGH.len(), |len| len.min(ENOUGH.len()));
         self.data(&ENOUGH[..enough]);
     }
 
-    /// Ends the file, and returns what was found in it by line.
+    /// Finishes the scan and returns the findings, sorted by line.
     pub fn finish(mut self) -> Vec<Finding> {
         self.search(self.buffer.len());
         if let Kind::Whole(rule) = self.kind
@@ -86,7 +85,7 @@ impl FileScan {
         {
             self.found.insert(0, (0, rule));
         }
-        self.drop_what_is_told_twice();
+        self.drop_duplicates();
         self.found.sort_by_key(|(line, rule)| (*line, rule.id));
         self.found.truncate(FINDINGS_MAX);
         let path = self.path;
@@ -115,16 +114,16 @@ impl FileScan {
         self.searched = end;
     }
 
-    /// Drops what lies too far back to be context.
-    fn forget(&mut self) {
+    /// Discards searched bytes that are no longer needed as context.
+    fn trim_buffer(&mut self) {
         let drop = self.searched.saturating_sub(BEFORE);
         self.lines_before += newlines(&self.buffer[..drop]);
         self.buffer.drain(..drop);
         self.searched -= drop;
     }
 
-    /// A line that a rule of its own explains needs no general one beside it.
-    fn drop_what_is_told_twice(&mut self) {
+    /// Drops generic assignment findings on lines that a specific rule also matched.
+    fn drop_duplicates(&mut self) {
         let explained: Vec<u64> = self
             .found
             .iter()
@@ -135,7 +134,7 @@ impl FileScan {
     }
 }
 
-/// The buffer holds the file's own bytes: they stay out of logs.
+/// Omits the buffer, so that file content never reaches logs.
 impl fmt::Debug for FileScan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileScan")

@@ -1,4 +1,4 @@
-//! The scan against what it must find, what it must leave alone, and how its input may be cut.
+//! Tests of the scanner: detection, false positives and independence of chunking.
 
 mod lookalikes;
 mod planted;
@@ -14,7 +14,7 @@ use super::{FINDINGS_MAX, FileScan, Finding, rules, scan_text};
 use planted::{Planted, planted};
 use random::Random;
 
-/// What is found in a file that comes in one piece.
+/// Scans a file in one chunk.
 fn scan(path: &str, content: &[u8]) -> Vec<Finding> {
     let mut scan = FileScan::new(path.as_bytes());
     scan.data(content);
@@ -74,7 +74,7 @@ fn a_planted_secret_is_found_in_a_config_and_a_history() {
 }
 
 #[test]
-fn any_value_of_an_environment_variable_that_says_secret_is_found() {
+fn finds_any_value_of_a_secret_environment_variable() {
     for pair in [
         "DB_PASSWORD=postgres",
         "APP_KEY=hunter2",
@@ -137,7 +137,7 @@ fn nearly_all_random_values_are_found() {
 }
 
 #[test]
-fn a_secret_is_found_wherever_its_bytes_are_cut() {
+fn finds_secrets_across_chunk_boundaries() {
     for secret in planted() {
         let content = format!("a\n{}\nb\n", secret.text);
         let content = content.as_bytes();
@@ -152,11 +152,11 @@ fn a_secret_is_found_wherever_its_bytes_are_cut() {
 }
 
 #[test]
-fn a_secret_is_found_wherever_a_window_ends() {
+fn finds_secrets_across_window_boundaries() {
     const WINDOW: usize = 300;
     for secret in planted().iter().filter(|secret| !secret.by_path) {
         for before in (0..WINDOW).step_by(7) {
-            // Enough after it that windows are searched before the file ends.
+            // Add enough trailing data that windows are searched before the file ends.
             let content =
                 format!("{}\n{}\n{}", " ".repeat(before), secret.text, "z\n".repeat(6000));
             let mut scan =
@@ -169,7 +169,7 @@ fn a_secret_is_found_wherever_a_window_ends() {
 }
 
 #[test]
-fn lines_are_right_far_into_a_file() {
+fn line_numbers_are_correct_in_large_files() {
     let key = ["gh", "p_", &Random::new(1).alnum(36)].concat();
     let mut scan = FileScan::new(b"srv/log");
     for _ in 0..50_000 {
@@ -186,7 +186,7 @@ fn lines_are_right_far_into_a_file() {
 }
 
 #[test]
-fn a_hole_keeps_apart_what_belongs_together_only_when_it_is_near() {
+fn only_large_holes_separate_a_match_from_its_context() {
     let found = |hole: u64| {
         let mut scan = FileScan::new(b"srv/x");
         scan.data(br#"{"kty":"EC","crv":"P-256","#);
@@ -198,7 +198,7 @@ fn a_hole_keeps_apart_what_belongs_together_only_when_it_is_near() {
 }
 
 #[test]
-fn the_list_is_bounded_and_tells_a_line_once() {
+fn findings_are_limited_and_deduplicated_per_line() {
     let mut random = Random::new(3);
     let token = |random: &mut Random| ["gh", "p_", &random.alnum(36)].concat();
     let twice = format!("{} {}\n", token(&mut random), token(&mut random));
@@ -210,32 +210,32 @@ fn the_list_is_bounded_and_tells_a_line_once() {
 }
 
 #[test]
-fn a_file_that_is_a_secret_by_its_name_is_none_when_it_is_empty() {
+fn path_rules_ignore_empty_files() {
     assert_eq!(scan("root/.bash_history", b""), []);
     assert_eq!(scan("root/.bash_history", b"\n\n \0"), []);
     assert_eq!(scan("root/.bash_history", b"ls\n").len(), 1);
 }
 
 #[test]
-fn the_secret_itself_is_in_nothing_that_is_printed() {
+fn debug_output_never_contains_the_secret() {
     for secret in planted() {
         let mut scan = FileScan::new(b"srv/x");
         scan.data(secret.text.as_bytes());
-        let said = format!("{scan:?} {:?}", scan_text("env", &secret.text));
+        let printed = format!("{scan:?} {:?}", scan_text("env", &secret.text));
         let tail = &secret.text[secret.text.len().saturating_sub(12)..];
-        assert!(secret.by_path || !said.contains(tail), "{said}");
+        assert!(secret.by_path || !printed.contains(tail), "{printed}");
     }
 }
 
 #[test]
-fn the_page_lists_exactly_the_rules() {
+fn docs_list_exactly_the_rules() {
     let page = include_str!("../../../../docs/secrets-in-saved-images.md");
     let rows = page.lines().filter_map(|line| {
         let (id, finds) = line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | ")?;
         Some((id.to_owned(), finds.to_owned()))
     });
-    let told = rules().map(|rule| (rule.id.to_owned(), rule.finds.to_owned()));
-    assert_eq!(rows.collect::<Vec<_>>(), told.collect::<Vec<_>>());
+    let expected = rules().map(|rule| (rule.id.to_owned(), rule.finds.to_owned()));
+    assert_eq!(rows.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
 }
 
 #[derive(Debug, Clone)]
@@ -260,7 +260,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_is_found_does_not_depend_on_how_the_bytes_are_cut(
+    fn findings_do_not_depend_on_chunking(
         pieces in pieces(),
         sizes in prop::collection::vec(1usize..400, 1..20),
         path in prop::sample::select(vec!["srv/x", "srv/.env", "root/.npmrc", "srv/Cargo.lock"]),
@@ -278,7 +278,7 @@ proptest! {
         let mut rest = &content[..];
         for size in sizes.iter().cycle() {
             let (piece, after) = rest.split_at((*size).min(rest.len()));
-            // A piece of zeros is told as a hole, as a sparse file has it.
+            // Pass a chunk of zeros as a hole, as for a sparse file.
             if piece.iter().all(|b| *b == 0) { cut.zeros(piece.len() as u64) } else { cut.data(piece) }
             rest = after;
             if rest.is_empty() { break }

@@ -1,16 +1,16 @@
-//! Tells a secret from what stands in its place: examples, variables, words, paths, digests.
+//! Heuristics that distinguish secrets from examples, variables, words, paths and digests.
 //!
-//! A format of its own needs only [`is_token`]; a value that is called a password by its name must
-//! be [`is_random`] or at least [`is_password`]; in a file that is there to hold secrets,
-//! [`is_set`] is enough.
+//! A value in a known format needs only [`is_token`]. A value with a secret-like name must satisfy
+//! [`is_random`] or [`is_password`]. In a file that is meant to hold secrets, [`is_set`] is enough.
 
-/// Anywhere in a value, these say that it is not the real one.
+/// Substrings that mark a value as a placeholder.
 const MARKERS: &str = "\
     example changeme change_me change-me placeholder your_ your- yourtoken yourpass \
     yoursecret yourapikey yourkey redacted xxxx **** .... dummy not-a-real notreal replace_ \
     replace- replaceme insert_ deadbeef 00010203 01020304 foobar _here";
 
-/// Words that make up values which only look like secrets; a value that is half made of them is one.
+/// Words that are common in placeholders. A value that is at least half such words is a
+/// placeholder.
 const WORDS: &str = "\
     password passwd passphrase secret token apikey api_key api-key access private public \
     client default sample test demo fake admin root user name login credential null none \
@@ -19,15 +19,15 @@ const WORDS: &str = "\
     old wrong correct field input text config 123 1234 service account cookie session header \
     server encrypted open sesame";
 
-/// Characters that are there before a secret repeats or counts like this.
+/// Longest run of repeated or ascending characters in a real secret.
 const RUN_MAX: usize = 6;
 
-/// Says whether a value that has a service's form can be one of its tokens.
+/// Returns whether a value in a service's format could be a real token.
 pub(super) fn is_token(value: &[u8]) -> bool {
     !has_marker(value) && !has_run(value) && entropy(value) >= 2.5
 }
 
-/// Says whether a value can only have come from a random generator.
+/// Returns whether a value looks randomly generated.
 pub(super) fn is_random(value: &[u8]) -> bool {
     let mix = Mix::of(value);
     if value.len() < 16 || mix.letters() < 2 || is_placeholder(value) || is_structured(value) {
@@ -37,7 +37,7 @@ pub(super) fn is_random(value: &[u8]) -> bool {
     if value.iter().all(u8::is_ascii_hexdigit) {
         return mix.digit >= 2 && entropy(value) >= 0.65 * longest.min(4.0);
     }
-    // Small letters and digits alternate less, and short mixes of them are what examples have.
+    // Lower-case values change character class less often, and short ones are common in examples.
     let small = mix.upper == 0;
     let (length_min, digits_min, changes_min) = if small { (20, 2, 0.15) } else { (16, 0, 0.27) };
     let changes = changes(value) as f64 / (value.len() - 1) as f64;
@@ -48,7 +48,7 @@ pub(super) fn is_random(value: &[u8]) -> bool {
         && entropy(value) >= 0.75 * longest
 }
 
-/// Says whether a value is such as a person chooses who is told to choose a good password.
+/// Returns whether a value looks like a strong password chosen by a person.
 pub(super) fn is_password(value: &[u8]) -> bool {
     let mix = Mix::of(value);
     (8..=64).contains(&value.len())
@@ -60,7 +60,7 @@ pub(super) fn is_password(value: &[u8]) -> bool {
         && !is_structured(value)
 }
 
-/// Says whether a value is there at all, and is not a reference to one elsewhere.
+/// Returns whether a value is set and is not a reference to a value elsewhere.
 pub(super) fn is_set(value: &[u8]) -> bool {
     const UNSET: &str = "null none true false undefined prompt";
     let lower = value.to_ascii_lowercase();
@@ -71,16 +71,16 @@ pub(super) fn is_set(value: &[u8]) -> bool {
         && !value.iter().all(|b| *b == value[0])
 }
 
-/// Says whether a user's password of a URL or a command line may be real: anything that is not made
-/// of the words that examples use.
-pub(super) fn is_chosen(value: &[u8]) -> bool {
+/// Returns whether a password in a URL or on a command line could be real rather than a
+/// placeholder.
+pub(super) fn is_plausible_password(value: &[u8]) -> bool {
     let mix = Mix::of(value);
     is_set(value)
         && !is_placeholder(value)
         && (value.len() >= 6 && mix.kinds() >= 2 || value.len() >= 10)
 }
 
-/// Says whether a value stands in the place of a secret.
+/// Returns whether a value is a placeholder.
 fn is_placeholder(value: &[u8]) -> bool {
     has_marker(value) || has_run(value) || is_reference(value) || is_made_of_words(value)
 }
@@ -90,7 +90,7 @@ fn has_marker(value: &[u8]) -> bool {
     MARKERS.split(' ').any(|marker| contains(&lower, marker.as_bytes()))
 }
 
-/// Repeats one character, or counts up as `123456` and `abcdef` do.
+/// Returns whether a value repeats one character, or ascends like `123456` and `abcdef`.
 fn has_run(value: &[u8]) -> bool {
     let run = |step: u8| {
         let mut length = 1;
@@ -102,7 +102,7 @@ fn has_run(value: &[u8]) -> bool {
     run(0) || run(1)
 }
 
-/// A variable, a template, a format, a path, or a call.
+/// Returns whether a value is a variable, template, format string, path or call.
 fn is_reference(value: &[u8]) -> bool {
     const ANYWHERE: &str = "${ $( {{ }} <% %( %s %d :// ()";
     const BEGINS: &str =
@@ -114,7 +114,8 @@ fn is_reference(value: &[u8]) -> bool {
         || BEGINS.split(' ').any(|mark| lower.starts_with(mark.as_bytes()))
 }
 
-/// At least half of it are words that examples use, also where digits stand for letters.
+/// Returns whether at least half of a value is placeholder words, allowing digits in place of
+/// letters.
 fn is_made_of_words(value: &[u8]) -> bool {
     let lower = value.to_ascii_lowercase();
     let plain: Vec<u8> = lower.iter().map(|b| as_letter(*b)).collect();
@@ -142,8 +143,7 @@ fn as_letter(byte: u8) -> u8 {
     }
 }
 
-/// Has the form of something that is no secret: an identifier, a name with dots, a UUID, a digest
-/// with its algorithm's name, a list.
+/// Returns whether a value is an identifier, dotted name, UUID, prefixed digest or list.
 fn is_structured(value: &[u8]) -> bool {
     const DIGESTS: &str = "sha1 sha256 sha384 sha512 md5 h1: blake";
     let lower = value.to_ascii_lowercase();
@@ -163,8 +163,8 @@ fn is_uuid(value: &[u8]) -> bool {
         })
 }
 
-/// `config.database.password2`, `lib/crypto/key_1`, `some-kebab-name-2`: parts that are words, and
-/// short ones between them.
+/// Returns whether a value consists of words and short parts between separators, such as
+/// `config.database.password2`, `lib/crypto/key_1` or `some-kebab-name-2`.
 fn is_dotted(value: &[u8]) -> bool {
     let (short, long): (Vec<&[u8]>, Vec<&[u8]>) =
         value.split(|b| b"./-_:".contains(b)).partition(|part| part.len() <= 4);
@@ -173,23 +173,24 @@ fn is_dotted(value: &[u8]) -> bool {
         && long.iter().all(|part| part.len() <= 16 && is_word(part))
 }
 
-/// Letters, and a short number after them.
+/// Returns whether `part` is letters followed by at most a short number.
 fn is_word(part: &[u8]) -> bool {
     let letters = part.iter().take_while(|b| b.is_ascii_alphabetic()).count();
     let rest = &part[letters..];
     rest.len() <= 5 && rest.iter().all(u8::is_ascii_digit)
 }
 
-/// `WebIdentityTokenLoader`, `V1SecretVolumeSource.kind`: most of it are runs of small letters, as in
-/// words, and random text that has capitals has few of those.
+/// Returns whether a value is camel case, such as `WebIdentityTokenLoader` or
+/// `V1SecretVolumeSource.kind`. Such names are mostly runs of lower-case letters, which are rare in
+/// random mixed-case text.
 fn is_camel_case(value: &[u8]) -> bool {
     let runs = value.split(|b| !b.is_ascii_lowercase()).filter(|run| run.len() >= 3);
-    // A word's capital belongs to it.
+    // Count each word's leading capital too.
     let covered: usize = runs.map(|run| run.len() + 1).sum();
     value.iter().any(u8::is_ascii_uppercase) && covered * 10 >= value.len() * 7
 }
 
-/// Says whether a value without quotes is a member of something: `self.private_key`,
+/// Returns whether an unquoted value is a member expression, such as `self.private_key` or
 /// `ec.EllipticCurvePrivateKey`.
 pub(super) fn is_member(value: &[u8]) -> bool {
     let mut parts = value.split(|b| *b == b'.');
@@ -197,7 +198,7 @@ pub(super) fn is_member(value: &[u8]) -> bool {
     parts.next().is_some() && first.len() <= 12 && is_word(first)
 }
 
-/// How many bytes of each kind there are.
+/// Number of bytes in each character class.
 struct Mix {
     lower: usize,
     upper: usize,
@@ -222,7 +223,8 @@ impl Mix {
     }
 }
 
-/// How often two neighbours are of different kinds: often in random text, seldom in words.
+/// Counts changes of character class between adjacent bytes. They are frequent in random text and
+/// rare in words.
 fn changes(value: &[u8]) -> usize {
     let kind = |b: u8| match b {
         b'a'..=b'z' => 0,
@@ -233,7 +235,7 @@ fn changes(value: &[u8]) -> usize {
     value.windows(2).filter(|pair| kind(pair[0]) != kind(pair[1])).count()
 }
 
-/// Shannon's entropy, in bits for each byte.
+/// Returns the Shannon entropy in bits per byte.
 pub(super) fn entropy(value: &[u8]) -> f64 {
     let mut counts = [0u32; 256];
     for byte in value {
@@ -256,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_values_are_told_from_words_paths_and_digests() {
+    fn distinguishes_random_values_from_words_paths_and_digests() {
         for value in
             ["q7Hs0Xw2LpV9tRkE", "9f1c07ae53b2d84e6a0f7d1c9be2438a", "b6Jk-0aQz_81LmXt2RwE"]
         {
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_told_from_the_words_of_examples() {
+    fn distinguishes_passwords_from_placeholders() {
         for value in ["Tr0ub4dor&3x", "kX9!mmQe", "Winter2031!"] {
             assert!(is_password(value.as_bytes()), "{value}");
         }
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_set_is_told_from_a_reference() {
+    fn distinguishes_values_from_references() {
         for value in ["postgres", "hunter2", "!kX9mmQe", "@dmin123", "a\\b%c&d"] {
             assert!(is_set(value.as_bytes()), "{value}");
         }

@@ -1,5 +1,5 @@
-//! What collecting removes and what it leaves, and that it never runs beside an import.
-#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a test that fails, fails here")]
+//! Garbage collection: the files that it removes and retains, and its exclusion of imports.
+#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -22,7 +22,7 @@ fn has_tools() -> bool {
     has
 }
 
-/// An image of a layer that all share and one of its own.
+/// Returns an image with one shared layer and one unique layer.
 fn image(own: &[u8]) -> Layout {
     let shared = Layer::new().file("shared", 0o644, &[7; 70_000]).finish();
     Layout::new(vec![shared, Layer::new().file("own", 0o644, own).finish()])
@@ -43,7 +43,7 @@ fn keep(digests: &[Digest]) -> BTreeSet<Digest> {
 }
 
 #[test]
-fn what_no_kept_image_needs_goes_and_is_counted_as_it_is() {
+fn unreferenced_files_are_removed_and_counted() {
     if !has_tools() {
         return;
     }
@@ -52,13 +52,13 @@ fn what_no_kept_image_needs_goes_and_is_counted_as_it_is() {
     let add = |layout: Layout| import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
     let (kept, unwanted) = (add(image(&[1; 50_000])), add(image(b"other")));
 
-    // All is young: nothing goes, wanted or not.
+    // Everything is within the grace period, so nothing is removed.
     assert_eq!(collect(&store, &keep(&[]), HOUR).unwrap(), Collected::default());
 
     let before = disk_use(cache.path());
     let done = collect(&store, &keep(&[kept]), Duration::ZERO).unwrap();
     assert_eq!(done.images, 1);
-    // Of the other one: manifest, config, layer; disk and listing. The record is small change.
+    // The other image's manifest, config, layer, disk and listing. Its record is not counted.
     assert_eq!(done.files, 5);
     let freed = before - disk_use(cache.path());
     assert!(freed >= done.bytes && freed - done.bytes <= 8192, "{freed} freed, {done:?}");
@@ -67,13 +67,13 @@ fn what_no_kept_image_needs_goes_and_is_counted_as_it_is() {
     assert!(matches!(gone, ImageError::Unknown(_)), "{gone}");
     assert_eq!(collect(&store, &keep(&[kept]), Duration::ZERO).unwrap(), Collected::default());
 
-    // It may come again, and what it shares is used.
+    // The image can be imported again.
     add(image(b"other"));
     prepare(&store, &unwanted, &mut |_| {}).unwrap();
 }
 
 #[test]
-fn an_image_that_cannot_be_read_keeps_everything() {
+fn unreadable_image_aborts_collection() {
     if !has_tools() {
         return;
     }
@@ -88,7 +88,7 @@ fn an_image_that_cannot_be_read_keeps_everything() {
     prepare(&store, &other, &mut |_| {}).unwrap();
 }
 
-/// Bytes that come when they are let go.
+/// A reader that blocks until it is released.
 struct Held(mpsc::Receiver<()>, std::io::Cursor<Vec<u8>>);
 
 impl Read for Held {
@@ -99,7 +99,7 @@ impl Read for Held {
 }
 
 #[test]
-fn an_import_finds_what_it_counted_on() {
+fn collection_does_not_overlap_an_import() {
     if !has_tools() {
         return;
     }
@@ -107,7 +107,7 @@ fn an_import_finds_what_it_counted_on() {
     let store = Store::open(cache.path()).unwrap();
     let layout = image(b"x");
     let digest = import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
-    // The same once more: it finds every blob, which nobody else wants, and is held in the middle.
+    // Import again and stall midway. The import relies on blobs that no retained image references.
     let (go, held) = mpsc::channel();
     let (again, archive) = (store.clone(), layout.archive());
     let importing = std::thread::spawn(move || {
@@ -118,7 +118,7 @@ fn an_import_finds_what_it_counted_on() {
     let collecting = std::thread::spawn(move || collect(&cleaned, &keep(&[]), Duration::ZERO));
     drop(go);
     assert_eq!(importing.join().unwrap().digest, digest);
-    // Before or after it, never in the middle.
+    // Collection runs before or after the import, never during it.
     let _ = collecting.join().unwrap().unwrap();
     match prepare(&store, &digest, &mut |_| {}) {
         Ok(_) | Err(ImageError::Unknown(_)) => {}

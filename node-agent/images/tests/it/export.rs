@@ -1,5 +1,5 @@
-//! Images out of the store as archives, read back by ourselves and by skopeo.
-#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a test that fails, fails here")]
+//! Exported archives, read back by our importer and by skopeo.
+#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ fn has(tool: &str, version: &str) -> bool {
     has
 }
 
-/// A store with one image of three layers, of which two are the same.
+/// A store with one image of three layers, two of which are identical.
 struct Node {
     cache: tempfile::TempDir,
     store: Store,
@@ -43,7 +43,7 @@ impl Node {
         (out, result)
     }
 
-    /// The largest blob's file.
+    /// Returns the path of the largest blob.
     fn largest(&self) -> PathBuf {
         let blobs = fs::read_dir(self.cache.path().join("images/blobs/sha256")).unwrap();
         blobs
@@ -67,7 +67,7 @@ fn untar(archive: &[u8], to: &Path) {
 }
 
 #[test]
-fn what_goes_out_comes_in_again_and_is_the_same_bytes_twice() {
+fn export_round_trips_and_is_deterministic() {
     if !has("mksquashfs", "-version") {
         return;
     }
@@ -84,7 +84,7 @@ fn what_goes_out_comes_in_again_and_is_the_same_bytes_twice() {
         let store = Store::open(other.path()).unwrap();
         let image = import_layout(&store, folder.path(), &mut |_| {}).unwrap();
         assert_eq!((image.digest, image.layers), (node.digest, 3));
-        // What that store gives out again is the same once more.
+        // Exporting from the second store gives identical bytes.
         let mut again = Vec::new();
         export(&store, &node.digest, "app:1", &mut again, &mut |_| {}).unwrap();
         assert!(again == archive, "another store's bytes");
@@ -92,7 +92,7 @@ fn what_goes_out_comes_in_again_and_is_the_same_bytes_twice() {
 }
 
 #[test]
-fn its_names_are_those_that_docker_and_podman_look_for() {
+fn archive_has_the_names_that_docker_and_podman_read() {
     if !has("mksquashfs", "-version") {
         return;
     }
@@ -111,14 +111,14 @@ fn its_names_are_those_that_docker_and_podman_look_for() {
     let docker = said("debian", "manifest.json");
     assert_eq!(docker[0]["RepoTags"][0], "debian:latest");
     assert_eq!(docker[0]["Layers"].as_array().unwrap().len(), 3);
-    // An image by its digest alone has no name there.
+    // An image exported by digest has no name in the archive.
     let digest = node.digest.to_string();
     assert!(said(&digest, "index.json")["manifests"][0]["annotations"].is_null());
     assert!(said(&digest, "manifest.json")[0]["RepoTags"].is_null());
 }
 
 #[test]
-fn docker_without_layouts_reads_the_same_layers() {
+fn docker_manifest_alone_gives_the_same_layers() {
     if !has("mksquashfs", "-version") {
         return;
     }
@@ -136,7 +136,7 @@ fn docker_without_layouts_reads_the_same_layers() {
 }
 
 #[test]
-fn damage_ends_it_in_the_middle_and_says_where() {
+fn corrupt_blob_truncates_the_archive_and_is_named() {
     if !has("mksquashfs", "-version") {
         return;
     }
@@ -157,7 +157,7 @@ fn damage_ends_it_in_the_middle_and_says_where() {
     fs::write(&blob, &good[..good.len() - 1]).unwrap();
     let (archive, result) = node.export("app:1");
     assert!(matches!(result.unwrap_err(), ImageError::DamagedBlob { .. }));
-    assert!(archive.is_empty(), "what is seen at once is said before anything is sent");
+    assert!(archive.is_empty(), "a wrong size is reported before any output");
     fs::remove_file(&blob).unwrap();
     let (archive, result) = node.export("app:1");
     let error = result.unwrap_err().to_string();
@@ -170,7 +170,7 @@ fn damage_ends_it_in_the_middle_and_says_where() {
 }
 
 #[test]
-fn skopeo_reads_it_both_ways() {
+fn skopeo_reads_both_formats() {
     if !has("mksquashfs", "-version") || !has("skopeo", "--version") {
         return;
     }

@@ -1,5 +1,5 @@
-//! Whole imports: from an archive to a disk, read back with unsquashfs.
-#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a test that fails, fails here")]
+//! Imports from an archive to a disk, read back with `unsquashfs`.
+#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
 use std::path::Path;
 use std::process::Command;
@@ -28,7 +28,8 @@ fn imported(layout: &Layout) -> (tempfile::TempDir, Store, Prepared) {
     (cache, store, prepared)
 }
 
-/// `unsquashfs -lln` without times and the root: mode, owner, size or device, path.
+/// Returns the output of `unsquashfs -lln` without times and the root: mode, owner, size or device,
+/// and path.
 fn listing(disk: &Path) -> Vec<String> {
     let out = Command::new("unsquashfs").args(["-lln", "-d", ""]).arg(disk).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
@@ -44,7 +45,7 @@ fn listing(disk: &Path) -> Vec<String> {
         .collect()
 }
 
-/// What `unsquashfs -s` says of a disk.
+/// Returns a field from the output of `unsquashfs -s`.
 fn summary(disk: &Path, what: &str) -> String {
     let out = Command::new("unsquashfs").arg("-s").arg(disk).output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
@@ -59,7 +60,7 @@ fn content(disk: &Path, path: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_root_file_system_arrives_whole() {
+fn import_preserves_every_file_type_and_the_config() {
     if !has_tools() {
         return;
     }
@@ -138,7 +139,7 @@ fn higher_layers_hide_lower_names_without_extended_attributes() {
         "-rw-r--r-- 0/0 1 /old/z",
     ];
     let plain = |line: &str| {
-        // A folder's own size depends on its names only; not what is tested.
+        // Ignore a directory's size, which depends only on the names in it.
         let words: Vec<_> = line.split(' ').collect();
         if line.starts_with('d') { [words[0], words[1], words[3]].join(" ") } else { line.into() }
     };
@@ -147,7 +148,7 @@ fn higher_layers_hide_lower_names_without_extended_attributes() {
 }
 
 #[test]
-fn the_same_layers_give_the_same_disks_and_are_made_once() {
+fn disks_are_reproducible_and_shared() {
     if !has_tools() {
         return;
     }
@@ -162,7 +163,7 @@ fn the_same_layers_give_the_same_disks_and_are_made_once() {
     let kept: Vec<_> = store.list().unwrap().into_iter().map(|image| image.digest).collect();
     assert!(kept.contains(&digest) && kept.contains(&alone.digest) && kept.len() == 2);
 
-    // At another time: a second is what squashfs tells apart.
+    // Build again at a later time. squashfs timestamps have a resolution of one second.
     std::thread::sleep(std::time::Duration::from_millis(1100));
     let (_other_cache, _other, again) = imported(&second);
     for (one, other) in both.layers.iter().zip(&again.layers) {
@@ -178,7 +179,7 @@ fn many_layers_become_sixteen_disks() {
     let layers = (0..40)
         .map(|n| {
             let layer = Layer::new().file(format!("f{n}"), 0o644, n.to_string().as_bytes());
-            // Each later layer removes a file of two before.
+            // Each layer removes the file added two layers earlier.
             let layer = if n >= 2 { layer.file(format!(".wh.f{}", n - 2), 0, b"") } else { layer };
             layer.finish()
         })
@@ -198,7 +199,7 @@ fn many_layers_become_sixteen_disks() {
 }
 
 #[test]
-fn imports_at_the_same_time_and_from_a_folder_agree() {
+fn concurrent_archive_and_directory_imports_agree() {
     if !has_tools() {
         return;
     }
@@ -230,7 +231,7 @@ fn imports_at_the_same_time_and_from_a_folder_agree() {
     assert_eq!(files("layers"), 2, "a disk and its listing");
 }
 
-/// What an import of a layout with one such layer says, and that it leaves nothing behind.
+/// Returns the error from importing a layout, and checks that the import leaves no files.
 fn refused(layout: &Layout) -> ImageError {
     refused_archive(&layout.archive())
 }
@@ -239,7 +240,7 @@ fn refused_archive(archive: &[u8]) -> ImageError {
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
     let error = import(&store, archive, &mut |_| {}).unwrap_err();
-    assert!(store.list().unwrap().is_empty(), "a refused image is not kept");
+    assert!(store.list().unwrap().is_empty(), "a rejected image is not stored");
     for folder in ["tmp", "locks", "layers", "blobs/sha256"] {
         let left: Vec<_> =
             std::fs::read_dir(cache.path().join("images").join(folder)).unwrap().collect();
@@ -254,7 +255,7 @@ fn check_refused(layer: Layer, why: &str) {
 }
 
 #[test]
-fn hostile_layers_are_refused_with_the_entry_that_is_to_blame() {
+fn hostile_layers_are_rejected_naming_the_entry() {
     if !has_tools() {
         return;
     }
@@ -264,14 +265,14 @@ fn hostile_layers_are_refused_with_the_entry_that_is_to_blame() {
     check_refused(new().symlink("a", "/etc").hard_link("b", "a/../../x"), "`..`");
     check_refused(new().hard_link("b", "/etc/shadow"), "not in the layer");
     check_refused(new().device("x", 0, 0), "whiteout");
-    check_refused(new().symlink("a", "b").symlink("b", "a").file("a/x", 0, b""), "circle");
-    check_refused(new().file("f", 0o644, b"").file("f/x", 0o644, b""), "no folder");
+    check_refused(new().symlink("a", "b").symlink("b", "a").file("a/x", 0, b""), "loop");
+    check_refused(new().file("f", 0o644, b"").file("f/x", 0o644, b""), "not a directory");
     check_refused(new().file("n".repeat(300), 0o644, b""), "255");
     check_refused(new().file("d/".repeat(2100) + "f", 0o644, b""), "4095");
 }
 
 #[test]
-fn a_symlink_in_a_layer_leads_nowhere_on_the_host() {
+fn layer_symlinks_cannot_escape_to_the_host() {
     if !has_tools() {
         return;
     }
@@ -284,18 +285,18 @@ fn a_symlink_in_a_layer_leads_nowhere_on_the_host() {
     let (_cache, _store, image) = imported(&Layout::new(vec![layer.finish()]));
     assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 0);
     let inside = format!("{}/planted", outside.path().display());
-    assert_eq!(content(&image.layers[0], &inside), b"planted", "inside of the image instead");
+    assert_eq!(content(&image.layers[0], &inside), b"planted", "the file is inside the image");
 }
 
 #[test]
-fn content_that_is_not_what_its_digest_says_is_refused() {
+fn wrong_and_missing_blobs_are_rejected() {
     let layout = Layout::new(vec![Layer::new().file("a", 0o644, b"a").finish()]);
     let (mut files, _) = layout.files();
     files[0].1[20] ^= 1;
     let error = refused_archive(&archive_of(&files));
     assert!(matches!(error, ImageError::WrongDigest { .. }), "{error}");
 
-    // The right blob of another layer than the config says.
+    // A valid layer blob that is not the one the config expects.
     let (mut files, _) = layout.files();
     let other = Layout::new(vec![Layer::new().file("b", 0o644, b"b").finish()]).files().0;
     files[2..].clone_from_slice(&other[2..]);
@@ -335,11 +336,11 @@ fn a_layer_with_another_diff_id_is_refused() {
         ("index.json".into(), index.into_bytes()),
     ];
     let error = refused_archive(&archive_of(&files));
-    assert!(error.to_string().starts_with("layer 1 does not have the content"), "{error}");
+    assert!(error.to_string().starts_with("layer 1 does not match its digest"), "{error}");
 }
 
 #[test]
-fn an_archive_cut_off_anywhere_is_refused() {
+fn truncated_archives_are_rejected() {
     let archive = Layout::new(vec![Layer::new().file("a", 0o644, b"a").finish()]).archive();
     for cut in (0..archive.len() - 1024 - 512).step_by(311) {
         refused_archive(&archive[..cut]);
@@ -354,7 +355,7 @@ fn a_decompression_bomb_is_refused_before_it_fills_anything() {
     if !has_tools() {
         return;
     }
-    // 1 GiB of zeros in a file, packed to a few KiB.
+    // A file of 1 GiB of zeros, which compresses to almost nothing.
     let size: u64 = 1 << 30;
     let mut head = Layer::new().file("zeros", 0o644, b"").finish();
     head.truncate(512);
@@ -374,7 +375,7 @@ fn a_decompression_bomb_is_refused_before_it_fills_anything() {
     layout.compression = Compression::Plain;
     let error = refused(&layout).to_string();
     assert!(error.contains("decompression bomb"), "{error}");
-    // The same around a whole archive.
+    // The same bomb as the outer archive.
     let error = refused_archive(&layout.layers[0]).to_string();
     assert!(error.contains("decompression bomb"), "{error}");
 }
@@ -388,7 +389,7 @@ fn the_image_for_this_machine_is_chosen() {
     if !has_tools() {
         return;
     }
-    // An index of both, behind another index.
+    // A nested index with both platforms.
     let (mut files, _) = layout.files();
     let ours = Layout::new(layout.layers.clone());
     let (our_files, digest) = ours.files();
@@ -421,7 +422,7 @@ fn the_image_for_this_machine_is_chosen() {
 }
 
 #[test]
-fn an_unknown_image_and_other_archives_say_what_to_do() {
+fn unknown_images_and_formats_give_actionable_errors() {
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
     let digest = towline_images::Digest::of(b"");
@@ -429,13 +430,14 @@ fn an_unknown_image_and_other_archives_say_what_to_do() {
     assert!(error.contains("tow image import"), "{error}");
     let docker = archive_of(&[("manifest.json".into(), b"[]".to_vec())]);
     let error = refused_archive(&docker).to_string();
-    assert!(error.contains("save one alone"), "{error}");
+    assert!(error.contains("save a single image"), "{error}");
     let other = archive_of(&[("hello".into(), b"world".to_vec())]);
     let error = refused_archive(&other).to_string();
-    assert!(error.contains("neither an OCI image layout nor an archive of docker save"), "{error}");
+    assert!(error.contains("not an OCI image layout or `docker save` archive"), "{error}");
 }
 
-/// An archive as an old `docker save` writes it: the manifest last, one layer linked to another.
+/// Uses the format of old `docker save` versions: the manifest is last, and one layer links to
+/// another.
 #[test]
 fn an_archive_of_docker_save_is_imported() {
     if !has_tools() {
@@ -472,7 +474,7 @@ fn an_archive_of_docker_save_is_imported() {
     assert_eq!(content(&prepared.layers[2], "once"), b"once");
     assert_eq!(prepared.config.env, [b"A=b"]);
 
-    // A layer that is not what the config says.
+    // A layer that does not match its diff id.
     let wrong = config.replacen(&ids[0], &ids[1], 1);
     let archive = Layer::new()
         .file("a/layer.tar", 0o644, &same)
@@ -482,7 +484,7 @@ fn an_archive_of_docker_save_is_imported() {
         .file("manifest.json", 0o644, manifest.as_bytes())
         .finish();
     let error = refused_archive(&archive).to_string();
-    assert!(error.contains("layer 1 does not have the content"), "{error}");
+    assert!(error.contains("layer 1 does not match its digest"), "{error}");
 }
 
 #[test]
@@ -516,7 +518,7 @@ fn a_file_of_zeros_takes_no_space() {
 }
 
 #[test]
-fn a_full_disk_is_said_and_leaves_nothing_half_made() {
+fn full_disk_is_reported_and_leaves_no_partial_files() {
     use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
     struct Unmount<'a>(&'a Path);
@@ -526,14 +528,14 @@ fn a_full_disk_is_said_and_leaves_nothing_half_made() {
         }
     }
     let small = tempfile::tempdir().unwrap();
-    // Room for what an import must leave to others and 40 MiB, not for what is imported.
+    // Room for the reserved space plus 40 MiB, which is less than the image.
     let options = Some(c"size=104m");
     if let Err(error) = mount("tmpfs", small.path(), "tmpfs", MountFlags::empty(), options) {
         eprintln!("SKIPPED: mounting a small file system needs root: {error}");
         return;
     }
     let _unmount = Unmount(small.path());
-    // Bytes that do not compress.
+    // Incompressible data.
     let noise: Vec<u8> = (0..60u32 << 18)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).rotate_left(n % 31).to_le_bytes())
         .collect();
@@ -553,7 +555,7 @@ fn a_full_disk_is_said_and_leaves_nothing_half_made() {
 }
 
 #[test]
-fn what_a_killed_import_left_is_removed_and_a_running_one_is_not_disturbed() {
+fn cleanup_removes_killed_imports_but_not_running_ones() {
     let cache = tempfile::tempdir().unwrap();
     Store::open(cache.path()).unwrap();
     let tmp = cache.path().join("images/tmp");
@@ -572,9 +574,10 @@ fn what_a_killed_import_left_is_removed_and_a_running_one_is_not_disturbed() {
 proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig { cases: 500, ..Default::default() })]
 
-    /// Honest layers with bytes changed: an error, or a stream that means the same when read again.
+    /// A valid layer with corrupted bytes is either rejected, or normalised to a stream that parses
+    /// to the same tree.
     #[test]
-    fn a_damaged_layer_is_an_error_or_a_layer(
+    fn corrupt_layer_is_rejected_or_normalised(
         flips in proptest::collection::vec((0usize..12_000, proptest::prelude::any::<u8>()), 1..6),
         fix_checksums in proptest::prelude::any::<bool>(),
         cut in 512usize..12_000,

@@ -1,5 +1,5 @@
-//! The local image through this machine's own kernel: a FUSE mount served by [`Server::handle`].
-#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a test that fails, fails here")]
+//! The local image as a real FUSE mount, served by [`Server::handle`].
+#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -12,11 +12,12 @@ use std::sync::Arc;
 use rustix::mount::{MountFlags, UnmountFlags};
 use towline_images::local::{self, Server};
 
-/// A mount that ends with the test, also when it fails.
+/// A mount that is unmounted on drop.
 struct Mount(tempfile::TempDir);
 
 impl Mount {
-    /// Mounts a server; `None`, with a word why, where this user or machine cannot.
+    /// Mounts a server. Prints a skip reason and returns `None` if this user or machine cannot
+    /// mount.
     fn new(server: Server) -> Option<Mount> {
         let device = match File::options().read(true).write(true).open("/dev/fuse") {
             Ok(device) => device,
@@ -41,7 +42,7 @@ impl Mount {
         let server = Arc::new(server);
         for _ in 0..2 {
             let (device, server) = (device.try_clone().unwrap(), Arc::clone(&server));
-            // Ends when the mount does: reading the device then fails.
+            // The thread exits on unmount, when reading the device fails.
             std::thread::spawn(move || serve(device, &server));
         }
         Some(Mount(at))
@@ -65,12 +66,13 @@ fn serve(mut device: File, server: &Server) {
         let request = &buffer[..n];
         let opcode = u32::from_le_bytes(request[4..8].try_into().unwrap());
         let answer = if opcode == INIT { Some(init(request)) } else { server.handle(request) };
-        // An answer to what was interrupted is refused: nothing to do about it.
+        // The kernel rejects replies to interrupted requests, so ignore write errors.
         let _ = answer.map(|answer| device.write(&answer));
     }
 }
 
-/// What the guest agent answers: async reads, READDIRPLUS, no OPEN, up to 256 pages a request.
+/// Returns the guest agent's INIT reply: async reads, READDIRPLUS, no OPEN, up to 256 pages per
+/// request.
 fn init(request: &[u8]) -> Vec<u8> {
     const FLAGS: u32 = 1 | 1 << 13 | 1 << 14 | 1 << 17 | 1 << 22 | 1 << 23 | 1 << 24;
     let mut out = vec![0; 80];
@@ -114,7 +116,7 @@ fn compare(one: &Path, other: &Path, compared: &mut usize) {
 }
 
 #[test]
-fn a_kernel_sees_the_same_tree() {
+fn mount_matches_the_source_tree() {
     let machine = tempfile::tempdir().unwrap();
     let cache = tempfile::tempdir().unwrap();
     let at = |path: &str| machine.path().join(path);
@@ -145,7 +147,7 @@ fn a_kernel_sees_the_same_tree() {
     let mut compared = 0;
     compare(&at("usr"), &mount.path("usr"), &mut compared);
     assert_eq!(compared, 2009);
-    // Again, from what the kernel remembers.
+    // Compare again, this time from the kernel's caches.
     compare(&at("usr"), &mount.path("usr"), &mut compared);
     let inode = |path| fs::metadata(mount.path(path)).unwrap().ino();
     assert_eq!(inode("usr/bin/tool"), inode("usr/bin/same"));
@@ -155,7 +157,7 @@ fn a_kernel_sees_the_same_tree() {
     assert_eq!(out.stdout, b"it runs\n");
     assert!(fs::write(mount.path("usr/x"), b"").is_err());
 
-    // A file changed on the machine is an error to the reader of what the kernel has not kept.
+    // An uncached read of a file that changed on the host fails.
     write("usr/lib/many/-0", 0o644, &[8; 101]);
     fs::write(at("usr/lib/big"), &big[..big.len() - 4]).unwrap();
     let file = File::open(mount.path("usr/lib/big")).unwrap();
@@ -165,7 +167,7 @@ fn a_kernel_sees_the_same_tree() {
 }
 
 #[test]
-fn this_machines_own_headers_come_through() {
+fn mount_serves_the_hosts_headers() {
     if !Path::new("/usr/include").is_dir() {
         eprintln!("SKIPPED: there is no /usr/include here");
         return;

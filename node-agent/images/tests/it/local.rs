@@ -1,6 +1,6 @@
-//! The local image against a fake machine with planted secrets, asked as a guest's kernel would,
-//! and as an attacker's guest agent would.
-#![expect(clippy::unwrap_used, reason = "a test that fails, fails here")]
+//! The local image of a fake host with planted secrets, under requests from a normal guest kernel
+//! and from a malicious guest.
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -11,11 +11,11 @@ use proptest::prelude::*;
 use towline_images::local::{self, BLOCK, Manifest, Server};
 use towline_proto::v1::LocalContentWanted;
 
-/// Stands in every planted secret's content, and in nothing else.
+/// Marker that occurs in every planted secret and nowhere else.
 const SECRET: &str = "PLANTED-SECRET-b7f1";
 
-/// Secrets by habit, with the permissions that careless people give them: every user may read
-/// them, so that only the lists keep them out.
+/// Common locations of secrets. The files are world-readable, so only the allow and deny lists
+/// exclude them.
 const PLANTED: &[&str] = &[
     "etc/shadow",
     "etc/gshadow-",
@@ -55,7 +55,7 @@ const PLANTED: &[&str] = &[
     "srv/backup/dump.sql",
     "var/lib/mysql/users.ibd",
     "run/secrets/token",
-    // Inside of folders that are served.
+    // Inside allowed directories.
     "usr/local/share/deploy/id_rsa",
     "usr/local/share/deploy/.env",
     "usr/local/share/deploy/.aws/credentials",
@@ -67,7 +67,7 @@ const PLANTED: &[&str] = &[
     "home/u/.rustup/.config/gh/hosts.yml",
 ];
 
-/// Secrets told by content: their names say nothing.
+/// Secrets that can be detected only by their content.
 const PLANTED_CONTENT: &[(&str, &str)] = &[
     ("etc/app/server.conf", "-----BEGIN PRIVATE KEY-----"),
     ("etc/apt/sources.list.d/x.list", "deb https://user:pass@deb.example/ x main"),
@@ -76,7 +76,7 @@ const PLANTED_CONTENT: &[(&str, &str)] = &[
     ("home/u/.cargo/git/db/x/config", "url = https://token@git.example/x"),
 ];
 
-/// What a build needs.
+/// Files that a build needs.
 const NEEDED: &[&str] = &[
     "usr/bin/gcc",
     "usr/lib/libc.so",
@@ -145,27 +145,27 @@ impl Machine {
     }
 }
 
-/// A guest's kernel: makes requests and takes answers apart.
+/// A fake guest kernel that sends requests and parses replies.
 struct Guest(Server);
 
 const ENOENT: i32 = 2;
 const ESTALE: i32 = 116;
 
 impl Guest {
-    fn ask(&self, opcode: u32, node: u64, body: &[u8]) -> Result<Vec<u8>, i32> {
-        let answer = self.0.handle(&request(opcode, node, body)).expect("an answer");
-        assert_eq!(u32_at(&answer, 0) as usize, answer.len());
-        assert_eq!(u64_at(&answer, 8), 77);
-        match i32::from_le_bytes(answer[4..8].try_into().unwrap()) {
-            0 => Ok(answer[16..].to_vec()),
+    fn call(&self, opcode: u32, node: u64, body: &[u8]) -> Result<Vec<u8>, i32> {
+        let reply = self.0.handle(&request(opcode, node, body)).expect("an answer");
+        assert_eq!(u32_at(&reply, 0) as usize, reply.len());
+        assert_eq!(u64_at(&reply, 8), 77);
+        match i32::from_le_bytes(reply[4..8].try_into().unwrap()) {
+            0 => Ok(reply[16..].to_vec()),
             error => Err(-error),
         }
     }
 
     fn lookup(&self, node: u64, name: &[u8]) -> Result<u64, i32> {
-        let answer = self.ask(1, node, &[name, b"\0"].concat())?;
-        assert_eq!(answer.len(), 128);
-        match u64_at(&answer, 0) {
+        let reply = self.call(1, node, &[name, b"\0"].concat())?;
+        assert_eq!(reply.len(), 128);
+        match u64_at(&reply, 0) {
             0 => Err(ENOENT),
             node => Ok(node),
         }
@@ -176,14 +176,14 @@ impl Guest {
     }
 
     fn read_at(&self, node: u64, offset: u64, size: u32) -> Result<Vec<u8>, i32> {
-        self.ask(15, node, &part(offset, size))
+        self.call(15, node, &read_body(offset, size))
     }
 
     fn read(&self, path: &str) -> Result<Vec<u8>, i32> {
         self.read_at(self.find(path)?, 0, 1 << 20)
     }
 
-    /// Names, node ids and types of a folder, by READDIRPLUS in small pieces.
+    /// Lists a directory's names, node ids and types, using small READDIRPLUS requests.
     fn list(&self, node: u64) -> Vec<(Vec<u8>, u64, u32)> {
         let mut found = Vec::new();
         let mut offset = 0u64;
@@ -191,18 +191,18 @@ impl Guest {
             let mut body = vec![0; 40];
             body[8..16].copy_from_slice(&offset.to_le_bytes());
             body[16..20].copy_from_slice(&600u32.to_le_bytes());
-            let answer = self.ask(44, node, &body).unwrap();
-            if answer.is_empty() {
+            let reply = self.call(44, node, &body).unwrap();
+            if reply.is_empty() {
                 return found;
             }
             let mut at = 0;
-            while at < answer.len() {
-                let len = u32_at(&answer, at + 128 + 16) as usize;
-                let name = answer[at + 128 + 24..][..len].to_vec();
-                offset = u64_at(&answer, at + 128 + 8);
-                let child = u64_at(&answer, at);
+            while at < reply.len() {
+                let len = u32_at(&reply, at + 128 + 16) as usize;
+                let name = reply[at + 128 + 24..][..len].to_vec();
+                offset = u64_at(&reply, at + 128 + 8);
+                let child = u64_at(&reply, at);
                 if name != b"." && name != b".." {
-                    found.push((name, child, u32_at(&answer, at + 128 + 20)));
+                    found.push((name, child, u32_at(&reply, at + 128 + 20)));
                 } else {
                     assert_eq!(child, 0, "the kernel takes no reference to dots");
                 }
@@ -211,7 +211,7 @@ impl Guest {
         }
     }
 
-    /// Every path below a node, with the node ids of files.
+    /// Collects every path below a node, with its node id.
     fn walk(&self, node: u64, path: &str, found: &mut Vec<(String, u64)>) {
         for (name, child, kind) in self.list(node) {
             let path = format!("{path}/{}", String::from_utf8_lossy(&name));
@@ -234,8 +234,8 @@ fn request(opcode: u32, node: u64, body: &[u8]) -> Vec<u8> {
     request
 }
 
-/// The body of a READ.
-fn part(offset: u64, size: u32) -> Vec<u8> {
+/// Returns the body of a READ request.
+fn read_body(offset: u64, size: u32) -> Vec<u8> {
     let mut body = vec![0; 40];
     body[8..16].copy_from_slice(&offset.to_le_bytes());
     body[16..20].copy_from_slice(&size.to_le_bytes());
@@ -254,7 +254,7 @@ fn holds_secret(bytes: &[u8]) -> bool {
     bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes())
 }
 
-/// Reads everything that any node id gives; none of it may be a secret.
+/// Reads every node id and checks that none returns a secret.
 fn read_all(guest: &Guest) -> usize {
     let mut read = 0;
     for node in 0..u64::from(guest.0.manifest().count()) + 100 {
@@ -269,7 +269,7 @@ fn read_all(guest: &Guest) -> usize {
 }
 
 #[test]
-fn what_a_build_needs_is_served_and_no_planted_secret_is() {
+fn serves_build_files_but_no_planted_secret() {
     let machine = Machine::with_secrets();
     let guest = machine.serve();
     for path in NEEDED.iter().filter(|path| **path != "etc/passwd") {
@@ -278,7 +278,7 @@ fn what_a_build_needs_is_served_and_no_planted_secret_is() {
     for path in PLANTED.iter().chain(PLANTED_CONTENT.iter().map(|(path, _)| path)) {
         match guest.read(path) {
             Err(error) => assert_eq!(error, ENOENT, "{path}"),
-            // The sandbox has its own: an empty file to mount over.
+            // An empty placeholder, over which the sandbox mounts its own file.
             Ok(content) => assert!(content.is_empty() && *path == "etc/machine-id", "{path}"),
         }
     }
@@ -296,9 +296,9 @@ fn what_a_build_needs_is_served_and_no_planted_secret_is() {
 }
 
 #[test]
-fn other_ways_to_a_secret_lead_nowhere() {
+fn links_and_traversal_do_not_expose_secrets() {
     let machine = Machine::with_secrets();
-    // By symlinks from folders that are served, also of folders, also by the way of /proc.
+    // Symlinks from served directories to files, to directories and through `/proc`.
     machine.write("usr/share/links/x", b"");
     for (name, target) in [
         ("absolute", machine.path("home/u/.ssh/id_ed25519")),
@@ -309,7 +309,7 @@ fn other_ways_to_a_secret_lead_nowhere() {
     ] {
         symlink(target, machine.path(&format!("usr/share/links/{name}"))).unwrap();
     }
-    // By hard links under harmless names.
+    // Hard links with harmless names.
     for (name, secret) in [
         ("usr/share/links/hard1", "home/u/.ssh/id_ed25519"),
         ("usr/share/links/hard2", "etc/shadow"),
@@ -327,14 +327,14 @@ fn other_ways_to_a_secret_lead_nowhere() {
             assert_eq!(guest.find(&format!("{folder}/hard{n}")), Err(ENOENT), "{n}");
         }
     }
-    // A link is only a text for the guest's own kernel; asking behind it is asking a non-folder.
+    // Only the guest's kernel resolves symlinks. The server rejects reads and lookups on them.
     for name in ["absolute", "relative", "folder", "root", "proc"] {
         let node = guest.find(&format!("usr/share/links/{name}")).unwrap();
         assert!(guest.read_at(node, 0, 4096).is_err());
         assert!(guest.lookup(node, b"id_ed25519").is_err());
-        assert!(guest.ask(28, node, &[0; 40]).is_err());
+        assert!(guest.call(28, node, &[0; 40]).is_err());
     }
-    // Names that a kernel never asks.
+    // Names that a real kernel never looks up.
     let usr = guest.find("usr").unwrap();
     for name in [
         &b".."[..],
@@ -353,7 +353,7 @@ fn other_ways_to_a_secret_lead_nowhere() {
 }
 
 #[test]
-fn only_what_every_user_may_read_is_served() {
+fn serves_only_world_readable_files() {
     let machine = Machine::new();
     machine.write("usr/lib/private", SECRET.as_bytes());
     machine.write("usr/lib/closed/inside", SECRET.as_bytes());
@@ -363,13 +363,13 @@ fn only_what_every_user_may_read_is_served() {
     let guest = machine.serve();
     assert_eq!(guest.find("usr/lib/private"), Err(ENOENT));
     assert_eq!(guest.find("usr/lib/closed"), Err(ENOENT));
-    // Closed after the image was made: not read any more.
+    // A file made private after the build is no longer readable.
     fs::set_permissions(machine.path("usr/bin/gcc"), fs::Permissions::from_mode(0o600)).unwrap();
     assert_eq!(guest.read("usr/bin/gcc"), Err(ESTALE));
 }
 
 #[test]
-fn homes_inside_a_served_folder_are_not_served_with_it() {
+fn homes_inside_allowed_directories_are_excluded() {
     let machine = Machine::new();
     machine.write("etc/passwd", b"w:x:1001:1001::/opt/people/w:/bin/sh\n");
     machine.write("opt/people/w/diary", SECRET.as_bytes());
@@ -408,7 +408,7 @@ fn a_home_and_toolchains_behind_symlinks_are_found() {
     symlink("/data/home", machine.path("home")).unwrap();
     symlink("../../rust", machine.path("data/home/u/.rustup")).unwrap();
     symlink("data/opt", machine.path("opt")).unwrap();
-    // Links that would take in more than they should.
+    // Symlinks that would include too much if they were followed.
     symlink("/data/home/u", machine.path("data/home/u/.pyenv")).unwrap();
     symlink("/", machine.path("data/home/u/.nvm")).unwrap();
     symlink("../v", machine.path("data/home/u/go")).unwrap();
@@ -445,7 +445,8 @@ fn a_replaced_library_gives_the_old_content_while_it_is_open() {
         assert_eq!(guest.read_at(node, offset, 4096).unwrap(), vec![b'o'; 4096]);
     }
     assert!(guest.0.take_messages().is_empty());
-    // A server that had not opened it (the node agent was restarted) says so.
+    // A server without a cached descriptor, as after a restart of the node agent, reports the
+    // change.
     let again = Guest(local::serve(Arc::clone(guest.0.manifest()), machine.folder.path()).unwrap());
     assert_eq!(again.read_at(node, 0, 4096), Err(ESTALE));
     let messages = again.0.take_messages();
@@ -453,31 +454,31 @@ fn a_replaced_library_gives_the_old_content_while_it_is_open() {
     assert!(messages[0].starts_with("/usr/lib/libz.so changed on the laptop"), "{messages:?}");
     assert!(messages[0].contains("--new"));
     assert_eq!(again.read_at(node, 8192, 4096), Err(ESTALE));
-    assert!(again.0.take_messages().is_empty(), "said once");
-    // A new image has the new one.
+    assert!(again.0.take_messages().is_empty(), "reported only once");
+    // A new image has the new content.
     assert_eq!(machine.serve().read_at(node, 0, 4).unwrap(), b"nnnn");
 }
 
 #[test]
-fn a_node_elsewhere_has_what_the_laptop_has_or_is_told_why_not() {
+fn remote_node_gets_verified_blocks_or_an_error() {
     let machine = Machine::new();
     let long: Vec<u8> = (0..BLOCK as u64 / 4).flat_map(u64::to_le_bytes).chain([7; 99]).collect();
     machine.write("usr/lib/libz.so", &long);
     let laptop = machine.serve();
     let manifest = Manifest::parse(laptop.0.manifest().bytes()).unwrap();
     let node = Guest(Server::without_files(Arc::new(manifest)));
-    let asked = |path: &str, offset: u64, size: u32| {
-        let request = request(15, node.find(path).unwrap(), &part(offset, size));
-        node.0.part(&request).unwrap()
+    let range = |path: &str, offset: u64, size: u32| {
+        let request = request(15, node.find(path).unwrap(), &read_body(offset, size));
+        node.0.read_range(&request).unwrap()
     };
     let read = |path: &str, offset: u64, size: u32| {
-        let asked = asked(path, offset, size);
+        let range = range(path, offset, size);
         let mut blocks = Vec::new();
-        for wanted in asked.blocks() {
+        for wanted in range.blocks() {
             let len = Some(node.0.block_len(wanted));
-            blocks.extend(local::unpack(&laptop.0.lend(wanted), len)?);
+            blocks.extend(local::unpack(&laptop.0.export_block(wanted), len)?);
         }
-        Ok::<_, String>(asked.answer(&blocks).unwrap()[16..].to_vec())
+        Ok::<_, String>(range.reply(&blocks).unwrap()[16..].to_vec())
     };
     let block = BLOCK as u64;
     for (offset, size) in [(0, 1 << 20), (block - 5, 10), (block, 4096), (2 * block, 4096)] {
@@ -486,18 +487,19 @@ fn a_node_elsewhere_has_what_the_laptop_has_or_is_told_why_not() {
         assert_eq!(read("usr/lib/libz.so", offset, size).unwrap(), expected, "{offset}");
     }
     assert_eq!(node.read_at(node.find("usr/lib/libz.so").unwrap(), 1 << 30, 9).unwrap(), b"");
-    // Neither what has changed, nor what came damaged, nor what was never listed.
+    // Changed files, corrupt blocks and unlisted entries yield no content.
     machine.write("usr/bin/gcc", b"another compiler");
     assert!(read("usr/bin/gcc", 0, 9).unwrap_err().contains("--new"));
-    let wanted = asked("etc/passwd", 0, 9).blocks().next().unwrap();
-    let mut lent = laptop.0.lend(wanted);
-    assert!(local::unpack(&lent, None).is_ok());
-    assert!(local::unpack(&lent, Some(BLOCK)).unwrap_err().contains("whole"));
-    lent.digest = laptop.0.lend(LocalContentWanted::default()).digest;
-    assert!(local::unpack(&lent, None).unwrap_err().contains("whole"));
+    let wanted = range("etc/passwd", 0, 9).blocks().next().unwrap();
+    let mut exported = laptop.0.export_block(wanted);
+    assert!(local::unpack(&exported, None).is_ok());
+    assert!(local::unpack(&exported, Some(BLOCK)).unwrap_err().contains("corrupted"));
+    exported.digest = laptop.0.export_block(LocalContentWanted::default()).digest;
+    assert!(local::unpack(&exported, None).unwrap_err().contains("corrupted"));
     for (entry, block) in [(1, 0), (1, u64::MAX), (u32::MAX, 0), (0, u64::MAX)] {
-        let lent = local::unpack(&laptop.0.lend(LocalContentWanted { entry, block }), None);
-        assert!(lent.unwrap_or_default().is_empty(), "{entry} {block}");
+        let exported =
+            local::unpack(&laptop.0.export_block(LocalContentWanted { entry, block }), None);
+        assert!(exported.unwrap_or_default().is_empty(), "{entry} {block}");
     }
 }
 
@@ -511,7 +513,7 @@ fn a_library_written_in_place_is_an_error_and_never_a_mix() {
         guest.read_at(node, 0, 4096).unwrap();
         let path = machine.path("usr/lib/libz.so");
         let before = fs::metadata(&path).unwrap();
-        // A tick of the file system's clock passes before the change.
+        // Wait for the file system's clock to tick before the change.
         let probe = machine.path("usr/lib/probe");
         let tick = |path: &Path| {
             use std::os::unix::fs::MetadataExt;
@@ -529,7 +531,7 @@ fn a_library_written_in_place_is_an_error_and_never_a_mix() {
                 file.write_all(b"more").unwrap();
             }
             _ => {
-                // Same size, and the time set back: the change time tells.
+                // Same size and restored mtime: only the ctime differs.
                 fs::write(&path, vec![b'n'; 300_000]).unwrap();
                 let file = fs::File::options().append(true).open(&path).unwrap();
                 file.set_modified(before.modified().unwrap()).unwrap();
@@ -543,7 +545,7 @@ fn a_library_written_in_place_is_an_error_and_never_a_mix() {
 }
 
 #[test]
-fn a_file_swapped_for_a_way_out_is_not_followed() {
+fn file_replaced_by_a_symlink_or_fifo_is_stale() {
     let machine = Machine::with_secrets();
     let guest = machine.serve();
     let (gcc, lib) = (guest.find("usr/bin/gcc").unwrap(), guest.find("usr/lib/libc.so").unwrap());
@@ -554,7 +556,7 @@ fn a_file_swapped_for_a_way_out_is_not_followed() {
     machine.write("home/u/.ssh/libc.so", SECRET.as_bytes());
     assert_eq!(guest.read_at(gcc, 0, 4096), Err(ESTALE));
     assert_eq!(guest.read_at(lib, 0, 4096), Err(ESTALE));
-    // A FIFO must not make the server wait.
+    // A FIFO must not block the server.
     fs::remove_file(machine.path("usr/bin/gcc")).unwrap();
     let fifo = rustix::fs::FileType::Fifo;
     let mode = rustix::fs::Mode::from_raw_mode(0o644);
@@ -572,7 +574,7 @@ fn hard_links_are_one_node_and_more_files_than_descriptors_can_be_read() {
     let guest = machine.serve();
     let node = guest.find("usr/bin/gcc").unwrap();
     assert_eq!(guest.find("usr/bin/cc").unwrap(), node);
-    let attributes = guest.ask(3, node, &[0; 16]).unwrap();
+    let attributes = guest.call(3, node, &[0; 16]).unwrap();
     assert_eq!(u32_at(&attributes, 16 + 64), 2, "two names");
     for _ in 0..2 {
         for n in 0..600 {
@@ -584,7 +586,7 @@ fn hard_links_are_one_node_and_more_files_than_descriptors_can_be_read() {
     }
     let folder = guest.find("usr/lib/m").unwrap();
     assert_eq!(guest.list(folder).len(), 600);
-    // A new name for a file that is served changes its times and not its content.
+    // A new hard link changes a served file's ctime but not its content.
     fs::hard_link(machine.path("usr/lib/m/7"), machine.path("usr/lib/other")).unwrap();
     assert_eq!(guest.read("usr/lib/m/7").unwrap(), b"module 7");
 }
@@ -611,7 +613,7 @@ fn the_same_machine_gives_the_same_image_and_node_ids_outlive_a_server() {
         build();
     }
     let kept = fs::read_dir(machine.cache.path().join("images/local")).unwrap().count();
-    assert!(kept <= 6, "old manifests are forgotten: {kept} are kept");
+    assert!(kept <= 6, "old manifests are evicted, but {kept} remain");
     assert!(build().summary.denied > 10);
 }
 
@@ -635,15 +637,15 @@ fn a_damaged_manifest_is_an_error() {
 }
 
 #[test]
-fn what_changes_something_is_refused_and_the_unknown_is_unknown() {
+fn writes_and_invalid_requests_return_errors() {
     let guest = Machine::new().serve();
     for opcode in [4, 6, 8, 9, 10, 11, 12, 13, 16, 21, 24, 35, 43, 45, 47, 51] {
-        assert_eq!(guest.ask(opcode, 1, &[0; 64]), Err(30), "EROFS");
+        assert_eq!(guest.call(opcode, 1, &[0; 64]), Err(30), "EROFS");
     }
     for opcode in [0, 14, 18, 20, 22, 23, 25, 26, 27, 34, 37, 38, 39, 40, 46, 4096, u32::MAX] {
-        assert_eq!(guest.ask(opcode, 1, &[0; 64]), Err(38), "ENOSYS");
+        assert_eq!(guest.call(opcode, 1, &[0; 64]), Err(38), "ENOSYS");
     }
-    assert_eq!(guest.ask(17, 1, b"").unwrap().len(), 80);
+    assert_eq!(guest.call(17, 1, b"").unwrap().len(), 80);
     let request = |opcode: u32| {
         let mut bytes = vec![0; 48];
         bytes[4..8].copy_from_slice(&opcode.to_le_bytes());
@@ -653,7 +655,7 @@ fn what_changes_something_is_refused_and_the_unknown_is_unknown() {
         assert!(guest.0.handle(&request(silent)).is_none());
     }
     for node in [0, u64::MAX, u64::from(u32::MAX) + 2, 1 << 63] {
-        assert_eq!(guest.ask(3, node, &[0; 16]), Err(ENOENT));
+        assert_eq!(guest.call(3, node, &[0; 16]), Err(ENOENT));
     }
     let file = guest.find("usr/bin/gcc").unwrap();
     assert!(guest.read_at(file, u64::MAX, 4096).unwrap().is_empty());
@@ -667,7 +669,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_request_gets_a_bounded_answer(
+    fn any_request_gets_a_bounded_reply(
         opcode in prop_oneof![0u32..60, any::<u32>()],
         node in prop_oneof![0u64..8, any::<u64>()],
         body in proptest::collection::vec(any::<u8>(), 0..80),
@@ -683,7 +685,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_document_a_layer_or_an_error(
+    fn parsers_do_not_panic_on_arbitrary_bytes(
         bytes in proptest::collection::vec(any::<u8>(), 0..2000),
     ) {
         towline_images::fuzzing::oci_document(&bytes);

@@ -1,5 +1,6 @@
-//! Pushes to a registry that dies, lies, forgets, wants a login and sends elsewhere.
-#![expect(clippy::unwrap_used, reason = "a test that fails, fails here")]
+//! Pushes to fake registries that disconnect, misreport, lose uploads, require authentication and
+//! redirect.
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::collections::BTreeSet;
 use std::error::Error as _;
@@ -11,12 +12,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use towline_images::fixture::{Layer, Layout};
 use towline_images::registry::{
-    Credentials, Pace, Private, PullRequest, Puller, PushError, PushRequest, Pushed, Pusher,
+    Credentials, PrivateRegistries, PullRequest, Puller, PushError, PushRequest, Pushed, Pusher,
+    RetryPolicy,
 };
 use towline_images::{Digest, Store, import};
 
-use crate::fake_registry::shelf::Shelf;
-use crate::fake_registry::{Fake, Reply, Seen};
+use crate::fake_registry::storage::Storage;
+use crate::fake_registry::{Fake, Received, Reply};
 
 macro_rules! needs_mksquashfs {
     () => {
@@ -27,7 +29,7 @@ macro_rules! needs_mksquashfs {
     };
 }
 
-/// Two layers, the second too large to go out in one request without parts.
+/// Returns two layers, the second large enough for a chunked upload.
 fn layout() -> Layout {
     let mut noise = 7u32;
     let content: Vec<u8> = std::iter::repeat_with(|| {
@@ -46,7 +48,7 @@ struct Node {
     cache: tempfile::TempDir,
     pusher: Pusher,
     digest: Digest,
-    /// Bytes of its blobs, by digest.
+    /// Sizes of the image's blobs, by digest.
     blobs: Vec<(String, usize)>,
 }
 
@@ -59,11 +61,11 @@ impl Node {
         let cache = tempfile::tempdir().unwrap();
         let store = Store::open(cache.path()).unwrap();
         let digest = import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
-        let pace = Pace {
+        let pace = RetryPolicy {
             tries: 4,
             first_pause: Duration::from_millis(1),
             longest_pause: Duration::from_secs(30),
-            ..Pace::default()
+            ..RetryPolicy::default()
         };
         let (files, manifest) = layout.files();
         let blobs = files.iter().filter_map(|(path, bytes)| {
@@ -71,11 +73,16 @@ impl Node {
             (hex != manifest.hex()).then(|| (format!("sha256:{hex}"), bytes.len()))
         });
         let blobs = blobs.collect();
-        Node { cache, pusher: Pusher { store, private: Private::Any, pace }, digest, blobs }
+        Node {
+            cache,
+            pusher: Pusher { store, private: PrivateRegistries::Any, pace },
+            digest,
+            blobs,
+        }
     }
 
-    /// One that gives up at once.
-    fn impatient() -> Node {
+    /// Returns a node that does not retry.
+    fn without_retries() -> Node {
         let mut node = Node::new();
         node.pusher.pace.tries = 1;
         node
@@ -123,17 +130,17 @@ fn alice(password: &str) -> Option<Credentials> {
     Some(Credentials::Basic { username: "alice".into(), password: password.into() })
 }
 
-/// Counts how often it is asked.
+/// Returns a closure that counts its calls.
 fn counter() -> impl Fn() -> usize {
     let count = AtomicUsize::new(0);
     move || count.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A registry that takes all.
-async fn shelf() -> (Shelf, Fake) {
-    let shelf = Shelf::default();
-    let answers = shelf.clone();
-    (shelf, Fake::start(move |seen| answers.answer(seen)).await)
+/// Starts a registry that accepts every push.
+async fn start_registry() -> (Storage, Fake) {
+    let storage = Storage::default();
+    let answers = storage.clone();
+    (storage, Fake::start(move |seen| answers.answer(seen)).await)
 }
 
 fn methods(fake: &Fake, method: &str) -> usize {
@@ -141,9 +148,9 @@ fn methods(fake: &Fake, method: &str) -> usize {
 }
 
 #[tokio::test]
-async fn an_image_is_there_as_it_is_here_and_is_sent_once() {
+async fn push_round_trips_and_uploads_each_blob_once() {
     needs_mksquashfs!();
-    let (shelf, fake) = shelf().await;
+    let (storage, fake) = start_registry().await;
     let node = Node::new();
     let name = format!("{}/a/x:1", fake.address);
     let pushed = node.push(&name).await.unwrap();
@@ -157,50 +164,53 @@ async fn an_image_is_there_as_it_is_here_and_is_sent_once() {
         blobs_mounted: 0,
     };
     assert_eq!(pushed, expected);
-    assert_eq!(shelf.came(), node.bytes(), "no byte is sent twice");
-    assert_eq!(shelf.open(), 0);
-    let manifest = shelf.manifest("a/x", "1").unwrap();
-    assert_eq!(Digest::of(&manifest), node.digest, "the very bytes");
+    assert_eq!(storage.bytes_received(), node.bytes(), "no byte is sent twice");
+    assert_eq!(storage.open(), 0);
+    let manifest = storage.manifest("a/x", "1").unwrap();
+    assert_eq!(Digest::of(&manifest), node.digest, "the manifest is unmodified");
     let seen = fake.seen("");
-    assert!(seen.last().unwrap().path.contains("/manifests/1"), "the name comes last");
+    assert!(seen.last().unwrap().path.contains("/manifests/1"), "the manifest is sent last");
 
-    // Again: heads of blobs, and the name.
+    // A second push only checks the blobs and sends the manifest.
     let again = node.push(&name).await.unwrap();
     assert_eq!((again.blobs_sent, again.blobs_there, again.bytes_sent), (0, 3, 0));
-    assert_eq!(shelf.came(), node.bytes());
-    // By its digest instead of a tag.
+    assert_eq!(storage.bytes_received(), node.bytes());
+    // Push by digest instead of by tag.
     node.push(format!("{}/a/x@{}", fake.address, node.digest)).await.unwrap();
-    assert!(shelf.manifest("a/x", &node.digest.to_string()).is_some());
+    assert!(storage.manifest("a/x", &node.digest.to_string()).is_some());
 
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
-    let (turns, pace) = (Arc::new(Semaphore::new(1)), Pace::default());
-    let puller = Puller { store, turns, private: Private::Any, pace };
+    let (turns, pace) = (Arc::new(Semaphore::new(1)), RetryPolicy::default());
+    let puller = Puller { store, turns, private: PrivateRegistries::Any, pace };
     let request = PullRequest { reference: name, credentials: None, insecure: false };
     let pulled = puller.pull(request, &watch::Sender::new(None)).await.unwrap();
     assert_eq!(pulled.digest, node.digest);
 }
 
 #[tokio::test]
-async fn one_layer_more_is_one_layer_and_a_config() {
+async fn push_uploads_only_the_new_layer_and_config() {
     needs_mksquashfs!();
-    let (shelf, fake) = shelf().await;
+    let (storage, fake) = start_registry().await;
     let node = Node::new();
     node.push(format!("{}/x", fake.address)).await.unwrap();
     let mut more = layout();
     more.layers.push(Layer::new().file("more", 0o644, b"more").finish());
     let more = Node::of(&more);
-    let came = shelf.came();
+    let bytes_received = storage.bytes_received();
     let pushed = more.push(format!("{}/x:2", fake.address)).await.unwrap();
     assert_eq!((pushed.blobs_sent, pushed.blobs_there), (2, 2));
-    assert_eq!(shelf.came() - came, usize::try_from(pushed.bytes_sent).unwrap());
+    assert_eq!(
+        storage.bytes_received() - bytes_received,
+        usize::try_from(pushed.bytes_sent).unwrap()
+    );
 }
 
 #[tokio::test]
-async fn what_broke_off_goes_on_where_it_stopped() {
+async fn interrupted_transfer_resumes() {
     needs_mksquashfs!();
-    let shelf = Shelf::default();
-    let (answers, times) = (shelf.clone(), counter());
+    let storage = Storage::default();
+    let (answers, times) = (storage.clone(), counter());
     let cut_at = 1 << 20;
     let fake = Fake::start_cutting(
         move |seen| answers.answer(seen),
@@ -215,11 +225,11 @@ async fn what_broke_off_goes_on_where_it_stopped() {
     let last = size - 1;
     let expected = [0, cut_at, 2 * cut_at].map(|from| format!("{from}-{last}"));
     assert_eq!(ranges, expected.each_ref().map(|range| Some(&range[..])));
-    assert_eq!(shelf.came(), node.bytes(), "no byte is sent twice");
+    assert_eq!(storage.bytes_received(), node.bytes(), "no byte is sent twice");
 
-    // One that gives up says how far it came, and names nothing.
-    let shelf = Shelf::default();
-    let answers = shelf.clone();
+    // When the retries run out, the error names the layer and no manifest is sent.
+    let storage = Storage::default();
+    let answers = storage.clone();
     let fake = Fake::start_cutting(
         move |seen| answers.answer(seen),
         move |seen| (seen.method == "PATCH").then_some(1000),
@@ -227,23 +237,23 @@ async fn what_broke_off_goes_on_where_it_stopped() {
     .await;
     let error = node.refused(format!("{}/x", fake.address)).await;
     assert!(error.contains("of layer 2 of 2"), "{error}");
-    assert!(shelf.manifest("x", "latest").is_none());
-    assert_eq!(methods(&fake, "PATCH"), 4, "as often as it may try");
+    assert!(storage.manifest("x", "latest").is_none());
+    assert_eq!(methods(&fake, "PATCH"), 4, "one request per allowed attempt");
 }
 
 #[tokio::test]
 async fn any_request_may_fail_once() {
     needs_mksquashfs!();
     let node = Node::new();
-    // An honest push's requests.
-    let (_, fake) = shelf().await;
+    // Count the requests of a successful push.
+    let (_, fake) = start_registry().await;
     node.push(format!("{}/x", fake.address)).await.unwrap();
     let count = fake.seen("").len();
     assert!(count >= 12, "{count}");
     for nth in 0..count {
         for kind in ["refused", "lost before", "lost after"] {
-            let shelf = Shelf::default();
-            let (answers, times) = (shelf.clone(), counter());
+            let storage = Storage::default();
+            let (answers, times) = (storage.clone(), counter());
             let fake = Fake::start(move |seen| match (times() == nth, kind) {
                 (true, "refused") => Reply::new(500, ""),
                 (true, "lost before") => Reply::default(),
@@ -257,19 +267,19 @@ async fn any_request_may_fail_once() {
             let pushed = node.push(format!("{}/x", fake.address)).await;
             let pushed = pushed.unwrap_or_else(|e| panic!("{nth} {kind}: {}", chain(&e)));
             assert_eq!(pushed.digest, node.digest);
-            assert!(shelf.manifest("x", "latest").is_some(), "{nth} {kind}");
+            assert!(storage.manifest("x", "latest").is_some(), "{nth} {kind}");
             let requests = fake.seen("").len();
             assert!(requests <= count + 5, "{nth} {kind}: {requests} for {count}");
-            assert!(shelf.came() <= 2 * node.bytes(), "{nth} {kind}");
+            assert!(storage.bytes_received() <= 2 * node.bytes(), "{nth} {kind}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_registry_that_takes_less_is_sent_the_rest() {
+async fn partly_accepted_chunk_is_continued() {
     needs_mksquashfs!();
-    let shelf = Shelf::default();
-    let answers = shelf.clone();
+    let storage = Storage::default();
+    let answers = storage.clone();
     let most = 700_000;
     let fake = Fake::start(move |seen| {
         let mut seen = seen.clone();
@@ -282,12 +292,12 @@ async fn a_registry_that_takes_less_is_sent_the_rest() {
     let node = Node::new();
     node.push(format!("{}/x", fake.address)).await.unwrap();
     assert_eq!(methods(&fake, "PATCH"), node.largest().1.div_ceil(most));
-    assert_eq!(shelf.came(), node.bytes());
+    assert_eq!(storage.bytes_received(), node.bytes());
 
-    // One that takes nothing is given up.
-    let answers = Shelf::default();
+    // A push to a registry that accepts no bytes fails.
+    let answers = Storage::default();
     let fake = Fake::start(move |seen| match &seen.method[..] {
-        "PATCH" => answers.answer(&Seen { body: Vec::new(), ..seen.clone() }),
+        "PATCH" => answers.answer(&Received { body: Vec::new(), ..seen.clone() }),
         _ => answers.answer(seen),
     })
     .await;
@@ -297,41 +307,41 @@ async fn a_registry_that_takes_less_is_sent_the_rest() {
 }
 
 #[tokio::test]
-async fn what_is_forgotten_begins_anew() {
+async fn discarded_upload_restarts() {
     needs_mksquashfs!();
     let node = Node::new();
     for status in [404, 416] {
-        let shelf = Shelf::default();
-        let (answers, times) = (shelf.clone(), counter());
+        let storage = Storage::default();
+        let (answers, times) = (storage.clone(), counter());
         let fake = Fake::start(move |seen| {
             if seen.method == "PATCH" && times() == 0 {
-                answers.forget_uploads();
+                answers.discard_uploads();
                 return Reply::new(status, "");
             }
             answers.answer(seen)
         })
         .await;
         node.push(format!("{}/x", fake.address)).await.unwrap();
-        assert!(shelf.manifest("x", "latest").is_some());
+        assert!(storage.manifest("x", "latest").is_some());
         assert_eq!(methods(&fake, "PATCH"), 2, "{status}");
     }
-    // A range that is never right is not tried for ever.
-    let answers = Shelf::default();
+    // A range that is always rejected is not retried forever.
+    let answers = Storage::default();
     let fake = Fake::start(move |seen| match &seen.method[..] {
         "PATCH" => Reply::new(416, r#"{"errors":[{"message":"range invalid"}]}"#),
         _ => answers.answer(seen),
     })
     .await;
     let error = node.refused(format!("{}/x", fake.address)).await;
-    assert!(error.contains("answered 416") && error.contains("(range invalid)"), "{error}");
+    assert!(error.contains("returned HTTP 416") && error.contains("(range invalid)"), "{error}");
     assert_eq!(methods(&fake, "PATCH"), 2);
 }
 
 #[tokio::test]
-async fn a_busy_registry_is_waited_for_but_not_for_ever() {
+async fn rate_limits_are_retried_up_to_the_maximum_backoff() {
     needs_mksquashfs!();
-    let shelf = Shelf::default();
-    let (answers, times) = (shelf.clone(), counter());
+    let storage = Storage::default();
+    let (answers, times) = (storage.clone(), counter());
     let fake = Fake::start(move |seen| match times() % 3 {
         0 => Reply::new(429, "").with("retry-after", "0"),
         _ => answers.answer(seen),
@@ -339,9 +349,9 @@ async fn a_busy_registry_is_waited_for_but_not_for_ever() {
     .await;
     let node = Node::new();
     node.push(format!("{}/x", fake.address)).await.unwrap();
-    assert!(shelf.manifest("x", "latest").is_some());
+    assert!(storage.manifest("x", "latest").is_some());
 
-    let answers = Shelf::default();
+    let answers = Storage::default();
     let body = r#"{"errors":[{"message":"too many pushes"}]}"#;
     let fake = Fake::start(move |seen| match &seen.method[..] {
         "POST" => Reply::new(429, body).with("retry-after", "21600"),
@@ -349,14 +359,14 @@ async fn a_busy_registry_is_waited_for_but_not_for_ever() {
     })
     .await;
     let error = node.refused(format!("{}/x", fake.address)).await;
-    assert!(error.contains("again in 21600 s") && error.contains("too many pushes"), "{error}");
+    assert!(error.contains("retry in 21600 s") && error.contains("too many pushes"), "{error}");
 }
 
 #[tokio::test]
-async fn a_registry_that_names_something_else_is_not_believed() {
+async fn manifest_digest_mismatch_is_an_error() {
     needs_mksquashfs!();
     let node = Node::new();
-    let answers = Shelf::default();
+    let answers = Storage::default();
     let other = Digest::of(b"other").to_string();
     let said = other.clone();
     let fake = Fake::start(move |seen| {
@@ -376,22 +386,22 @@ async fn a_registry_that_names_something_else_is_not_believed() {
 }
 
 #[tokio::test]
-async fn what_a_registry_refuses_is_said_in_its_words() {
+async fn errors_quote_the_registrys_message() {
     needs_mksquashfs!();
-    let node = Node::impatient();
+    let node = Node::without_retries();
     let said = r#"{"errors":[{"code":"DENIED","message":"no way"}]}"#;
     for (on, status, expected) in [
-        ("POST", 403, "wants a login to write to x (no way): `docker login 127.0.0.1"),
-        ("PUT", 403, "wants a login to write to x (no way)"),
-        ("POST", 404, "no repository x that this login may write (no way)"),
-        ("POST", 405, "answered 405 to the request for layer"),
-        ("POST", 200, "it begins an upload with 200"),
-        ("PATCH", 413, "answered 413 to the request for layer 2 of 2 (no way)"),
-        ("POST", 307, "answered 307"),
-        ("HEAD", 500, "answered 500"),
+        ("POST", 403, "requires a login to push to x (no way): run `docker login 127.0.0.1"),
+        ("PUT", 403, "requires a login to push to x (no way)"),
+        ("POST", 404, "no writable repository x (no way)"),
+        ("POST", 405, "returned HTTP 405 for layer"),
+        ("POST", 200, "unexpected status 200"),
+        ("PATCH", 413, "returned HTTP 413 for layer 2 of 2 (no way)"),
+        ("POST", 307, "returned HTTP 307"),
+        ("HEAD", 500, "returned HTTP 500"),
     ] {
-        let shelf = Shelf::default();
-        let answers = shelf.clone();
+        let storage = Storage::default();
+        let answers = storage.clone();
         let fake = Fake::start(move |seen| match seen.method == on {
             true if on == "HEAD" => Reply::new(status, ""),
             true => Reply::new(status, said).with("location", "/elsewhere"),
@@ -400,9 +410,9 @@ async fn what_a_registry_refuses_is_said_in_its_words() {
         .await;
         let error = node.refused(format!("{}/x", fake.address)).await;
         assert!(error.contains(expected), "{on} {status}: {error}");
-        assert!(shelf.manifest("x", "latest").is_none());
+        assert!(storage.manifest("x", "latest").is_none());
     }
-    let answers = Shelf::default();
+    let answers = Storage::default();
     let fake = Fake::start(move |seen| match seen.method == "POST" {
         true => Reply::new(403, said),
         false if seen.header("authorization").is_none() => {
@@ -413,12 +423,12 @@ async fn what_a_registry_refuses_is_said_in_its_words() {
     .await;
     let error = node.push_as(format!("{}/x", fake.address), alice("s3cret"), &[]).await;
     let error = chain(&error.unwrap_err());
-    assert!(error.contains("does not let this user's docker configuration write to x"), "{error}");
+    assert!(error.contains("denied push access to x"), "{error}");
     assert!(error.contains("(no way)") && !error.contains("s3cret"), "{error}");
 }
 
 #[tokio::test]
-async fn a_token_that_expires_is_renewed_and_may_write() {
+async fn expired_token_is_renewed_with_push_scope() {
     needs_mksquashfs!();
     let times = counter();
     let tokens = Fake::start(move |seen| match seen.header("authorization") {
@@ -427,10 +437,10 @@ async fn a_token_that_expires_is_renewed_and_may_write() {
         _ => Reply::new(401, ""),
     })
     .await;
-    let shelf = Shelf::default();
-    let (answers, realm) = (shelf.clone(), tokens.address.clone());
+    let storage = Storage::default();
+    let (answers, realm) = (storage.clone(), tokens.address.clone());
     let fake = Fake::start(move |seen| {
-        // A token for each kind of request; they come one after the other.
+        // Each successive kind of request requires a new token.
         let wanted = match (&seen.method[..], seen.path.contains("/manifests/")) {
             ("PUT", true) => "Bearer t2",
             ("PATCH" | "PUT", _) => "Bearer t1",
@@ -439,7 +449,7 @@ async fn a_token_that_expires_is_renewed_and_may_write() {
         if seen.header("authorization").is_some_and(|shown| shown.starts_with(wanted)) {
             return answers.answer(seen);
         }
-        // As docker's registry says it: what one request needs, and nothing for a greeting.
+        // Like Docker's registry, name only the request's scope, and none for `/v2/`.
         let scope = if seen.path == "/v2/" { "" } else { r#",scope="repository:x:pull""# };
         let challenge = format!(r#"Bearer realm="http://{realm}/token",service="reg"{scope}"#);
         Reply::new(401, "").with("www-authenticate", challenge)
@@ -450,7 +460,7 @@ async fn a_token_that_expires_is_renewed_and_may_write() {
     let base = format!("{}/base:1", fake.address);
     let pushed = node.push_as(&name, alice("s3cret"), &[&base]).await.unwrap();
     assert_eq!(pushed.blobs_sent, 3);
-    assert!(shelf.manifest("x", "latest").is_some());
+    assert!(storage.manifest("x", "latest").is_some());
     let asked = tokens.seen("/token");
     assert!(asked.len() <= 4, "{} tokens", asked.len());
     for seen in &asked {
@@ -458,19 +468,19 @@ async fn a_token_that_expires_is_renewed_and_may_write() {
         assert!(seen.path.contains("scope=repository%3Abase%3Apull"), "{}", seen.path);
     }
     let error = chain(&node.push_as(&name, alice("wrong"), &[]).await.unwrap_err());
-    assert!(error.contains("does not let") && !error.contains("wrong"), "{error}");
+    assert!(error.contains("denied push access") && !error.contains("wrong"), "{error}");
 }
 
 #[tokio::test]
-async fn a_service_that_grants_all_or_nothing_is_asked_for_less() {
+async fn token_request_falls_back_to_the_required_scope() {
     needs_mksquashfs!();
     let tokens = Fake::start(|seen| match seen.path.contains("base") {
         true => Reply::new(403, ""),
         false => Reply::new(200, r#"{"token":"t"}"#),
     })
     .await;
-    let shelf = Shelf::default();
-    let (answers, realm) = (shelf.clone(), tokens.address.clone());
+    let storage = Storage::default();
+    let (answers, realm) = (storage.clone(), tokens.address.clone());
     let fake = Fake::start(move |seen| match seen.header("authorization") {
         Some("Bearer t") if !seen.path.contains("from=") => answers.answer(seen),
         _ => Reply::new(401, "")
@@ -481,42 +491,42 @@ async fn a_service_that_grants_all_or_nothing_is_asked_for_less() {
     let base = format!("{}/base:1", fake.address);
     let pushed = node.push_as(format!("{}/x", fake.address), None, &[&base]).await.unwrap();
     assert_eq!((pushed.blobs_sent, pushed.blobs_mounted), (3, 0));
-    assert!(shelf.manifest("x", "latest").is_some());
+    assert!(storage.manifest("x", "latest").is_some());
 }
 
 #[tokio::test]
-async fn layers_are_taken_over_where_the_registry_has_them() {
+async fn layers_are_mounted_from_other_repositories() {
     needs_mksquashfs!();
-    let (shelf, fake) = shelf().await;
+    let (storage, fake) = start_registry().await;
     let node = Node::new();
     let (files, _) = layout().files();
     let (largest, size) = node.largest();
     let path = format!("blobs/{}", largest.replace(':', "/"));
     let bytes = &files.iter().find(|(name, _)| *name == path).unwrap().1;
-    shelf.put("two", bytes);
+    storage.put("two", bytes);
     let names = ["one:1", "two:1", "three:1"].map(|name| format!("{}/{name}", fake.address));
     let names: Vec<_> = names.iter().map(|name| &name[..]).chain(["other.io/two:1"]).collect();
     let name = format!("{}/x", fake.address);
     let pushed = node.push_as(&name, None, &names).await.unwrap();
     assert_eq!((pushed.blobs_mounted, pushed.blobs_sent), (1, 2));
-    assert_eq!(shelf.came(), node.bytes() - size, "what was taken over was not sent");
-    assert_eq!(shelf.open(), 0, "uploads that were begun instead are given up");
+    assert_eq!(storage.bytes_received(), node.bytes() - size, "the mounted blob was not uploaded");
+    assert_eq!(storage.open(), 0, "uploads opened by failed mounts are cancelled");
     let asked = fake.seen("from=");
     assert!(asked.iter().all(|seen| !seen.path.contains("other")), "{asked:?}");
     assert!(asked.len() <= 9, "{}", asked.len());
     let froms: BTreeSet<_> =
         asked.iter().filter(|seen| seen.path.contains(&largest)).map(|seen| &seen.path).collect();
-    assert!(froms.len() <= 2, "no further one is asked: {froms:?}");
+    assert!(froms.len() <= 2, "mounting stops at the first success: {froms:?}");
 }
 
 #[tokio::test]
-async fn an_upload_elsewhere_is_followed_without_the_login() {
+async fn upload_to_another_origin_omits_credentials() {
     needs_mksquashfs!();
-    let shelf = Shelf::default();
-    let answers = shelf.clone();
+    let storage = Storage::default();
+    let answers = storage.clone();
     let store = Fake::start(move |seen| {
         let path = seen.path.replace("/store/", "/v2/");
-        let mut reply = answers.answer(&Seen { path, ..seen.clone() });
+        let mut reply = answers.answer(&Received { path, ..seen.clone() });
         for (name, value) in &mut reply.headers {
             if name == "location" {
                 *value = value.replace("/v2/", "/store/");
@@ -525,7 +535,7 @@ async fn an_upload_elsewhere_is_followed_without_the_login() {
         reply
     })
     .await;
-    let (answers, elsewhere) = (shelf.clone(), store.address.clone());
+    let (answers, elsewhere) = (storage.clone(), store.address.clone());
     let fake = Fake::start(move |seen| {
         if seen.header("authorization").is_none() {
             return Reply::new(401, "").with("www-authenticate", "Basic realm=\"r\"");
@@ -542,7 +552,7 @@ async fn an_upload_elsewhere_is_followed_without_the_login() {
     let node = Node::new();
     let name = format!("{}/x", fake.address);
     node.push_as(&name, alice("s3cret"), &[]).await.unwrap();
-    assert!(shelf.manifest("x", "latest").is_some());
+    assert!(storage.manifest("x", "latest").is_some());
     let stored = store.seen("/store/");
     assert!(stored.len() >= 4, "{}", stored.len());
     assert!(stored.iter().all(|seen| seen.header("authorization").is_none()), "{stored:?}");
@@ -550,39 +560,39 @@ async fn an_upload_elsewhere_is_followed_without_the_login() {
 }
 
 #[tokio::test]
-async fn uploads_lead_nowhere_that_the_registry_may_not_reach() {
+async fn upload_locations_obey_the_address_policy() {
     if !towline_test_support::is_offline() {
         return;
     }
     needs_mksquashfs!();
     for (location, expected) in [
         ("http://169.254.169.254/latest/meta-data", "link-local"),
-        ("file:///etc/passwd", "sends an upload to something that is not https"),
-        ("http://", "sends an upload to no URL"),
-        ("", "does not say where an upload goes on"),
+        ("file:///etc/passwd", "upload location is not an https URL"),
+        ("http://", "upload location is not a valid URL"),
+        ("", "has no Location header"),
     ] {
-        let answers = Shelf::default();
+        let answers = Storage::default();
         let fake = Fake::start(move |seen| match &seen.method[..] {
             "POST" if location.is_empty() => Reply::new(202, ""),
             "POST" => Reply::new(202, "").with("location", location),
             _ => answers.answer(seen),
         })
         .await;
-        let error = Node::impatient().refused(format!("{}/x", fake.address)).await;
+        let error = Node::without_retries().refused(format!("{}/x", fake.address)).await;
         assert!(error.contains(expected), "{location}: {error}");
     }
 }
 
 #[tokio::test]
-async fn a_damaged_blob_never_arrives_whole() {
+async fn corrupt_blob_upload_never_completes() {
     needs_mksquashfs!();
     let node = Node::new();
     for (name, size) in &node.blobs {
         let path = node.cache.path().join("images/blobs/sha256").join(&name["sha256:".len()..]);
         let good = fs::read(&path).unwrap();
         for at in [0, size - 1] {
-            let shelf = Shelf::default();
-            let answers = shelf.clone();
+            let storage = Storage::default();
+            let answers = storage.clone();
             let fake = Fake::start(move |seen| answers.answer(seen)).await;
             let mut bad = good.clone();
             bad[at] ^= 1;
@@ -590,51 +600,51 @@ async fn a_damaged_blob_never_arrives_whole() {
             let error = node.refused(format!("{}/x", fake.address)).await;
             assert!(error.contains("is damaged on this node"), "{name} {at}: {error}");
             assert!(error.contains(path.to_str().unwrap()), "{error}");
-            assert!(shelf.manifest("x", "latest").is_none());
+            assert!(storage.manifest("x", "latest").is_none());
             let put = fake.seen("digest=");
             assert!(put.iter().all(|seen| !seen.path.contains(&name["sha256:".len()..])));
         }
         fs::write(&path, &good[1..]).unwrap();
-        let (shelf, fake) = shelf().await;
+        let (storage, fake) = start_registry().await;
         let error = node.refused(format!("{}/x", fake.address)).await;
         assert!(error.contains("is damaged on this node"), "{error}");
         fs::remove_file(&path).unwrap();
         let error = node.refused(format!("{}/x", fake.address)).await;
         assert!(error.contains("is missing on this node"), "{error}");
-        assert!(fake.seen("").is_empty() && shelf.blobs() == 0, "it is not even asked");
+        assert!(fake.seen("").is_empty() && storage.blobs() == 0, "no request is sent");
         fs::write(&path, &good).unwrap();
     }
-    let (_, fake) = shelf().await;
+    let (_, fake) = start_registry().await;
     node.push(format!("{}/x", fake.address)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_registry_that_takes_and_never_answers_is_given_up() {
+async fn unanswered_upload_times_out() {
     needs_mksquashfs!();
-    let answers = Shelf::default();
+    let answers = Storage::default();
     let fake = Fake::start(move |seen| match &seen.method[..] {
         "PATCH" => Reply { stall: Some(0), ..Reply::default() },
         _ => answers.answer(seen),
     })
     .await;
-    let mut node = Node::impatient();
+    let mut node = Node::without_retries();
     node.pusher.pace.read = Duration::from_millis(200);
     node.pusher.pace.window = Duration::from_millis(200);
     node.pusher.pace.settle = Duration::from_millis(200);
     let error = node.refused(format!("{}/x", fake.address)).await;
-    assert!(error.contains("is too slow: no answer to what was sent"), "{error}");
+    assert!(error.contains("is too slow: no response to the upload"), "{error}");
 }
 
 #[tokio::test]
-async fn somebody_elses_node_reaches_listed_private_registries_only() {
+async fn shared_node_reaches_only_listed_private_registries() {
     needs_mksquashfs!();
-    let (_, fake) = shelf().await;
+    let (_, fake) = start_registry().await;
     let mut node = Node::new();
-    node.pusher.private = Private::Only(Vec::new());
+    node.pusher.private = PrivateRegistries::Only(Vec::new());
     let name = format!("{}/x", fake.address);
     let error = node.refused(&name).await;
     assert!(error.contains("loopback") && error.contains("private_registries"), "{error}");
-    assert!(fake.seen("").is_empty(), "it is not even asked");
-    node.pusher.private = Private::Only(vec![fake.address.clone()]);
+    assert!(fake.seen("").is_empty(), "no request is sent");
+    node.pusher.private = PrivateRegistries::Only(vec![fake.address.clone()]);
     node.push(&name).await.unwrap();
 }

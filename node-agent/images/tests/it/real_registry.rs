@@ -1,5 +1,5 @@
-//! Pushes to Debian's docker-registry on loopback, looked at with skopeo.
-#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a test that fails, fails here")]
+//! Pushes to Debian's `docker-registry` on loopback, verified with skopeo.
+#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -15,11 +15,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use towline_images::fixture::{Compression, Layer, Layout};
 use towline_images::registry::{
-    Credentials, Pace, Private, PushError, PushRequest, Pushed, Pusher,
+    Credentials, PrivateRegistries, PushError, PushRequest, Pushed, Pusher, RetryPolicy,
 };
 use towline_images::{Digest, Store, export, import, import_layout};
 
-/// alice, s3cret; bcrypt is all that docker-registry reads.
+/// The login alice:s3cret. `docker-registry` supports only bcrypt.
 const HTPASSWD: &str = "alice:$2b$04$iLT2zAvq2PBJxKNKdlCs8eQPTzryHAu6p3YHozNBSqsFLjCjH8v3O\n";
 
 /// Upload chunk size. It is far below the default, so that a small layer needs two chunks.
@@ -39,7 +39,7 @@ fn has_tools() -> bool {
     true
 }
 
-/// A registry that ends when dropped.
+/// A registry process that is killed on drop.
 struct Registry {
     folder: tempfile::TempDir,
     child: Child,
@@ -90,7 +90,7 @@ impl Registry {
         command
     }
 
-    /// The manifest that it has under a name.
+    /// Returns the raw manifest of an image in the registry.
     fn manifest(&self, name: &str) -> Vec<u8> {
         let mut inspect = self.skopeo(&["inspect", "--raw"], false);
         let out = inspect.arg(format!("docker://{}/{name}", self.address)).output().unwrap();
@@ -98,7 +98,7 @@ impl Registry {
         out.stdout
     }
 
-    /// Copies an image out of it by skopeo, which checks all of it, and imports that.
+    /// Copies an image from the registry with skopeo, which verifies it, and imports the copy.
     fn copied(&self, name: &str) -> Digest {
         let folder = tempfile::tempdir().unwrap();
         let mut copy =
@@ -125,7 +125,7 @@ impl Drop for Registry {
     }
 }
 
-/// Layers of noise and of zeros: one is larger than what goes out in one part.
+/// Returns two uncompressed layers, the second larger than one upload chunk.
 fn layout() -> Layout {
     let lower = Layer::new().file("lower", 0o644, b"lower").finish();
     let upper = Layer::new().file("upper", 0o644, &vec![7; LARGE]).finish();
@@ -137,7 +137,7 @@ fn layout() -> Layout {
 fn stored(layout: &Layout, cache: &Path) -> (Pusher, Digest) {
     let store = Store::open(cache).unwrap();
     let digest = import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
-    (Pusher { store, private: Private::Any, pace: Pace::default() }, digest)
+    (Pusher { store, private: PrivateRegistries::Any, pace: RetryPolicy::default() }, digest)
 }
 
 async fn push(
@@ -161,7 +161,7 @@ async fn push(
 }
 
 #[tokio::test]
-async fn docker_registry_has_what_was_pushed() {
+async fn push_to_docker_registry_round_trips() {
     if !has_tools() {
         return;
     }
@@ -172,7 +172,7 @@ async fn docker_registry_has_what_was_pushed() {
         let name = |name: &str| format!("{}/{name}", registry.address);
         if login.is_some() {
             let error = push(&pusher, digest, &name("a/x:1"), None, &[]).await.unwrap_err();
-            assert!(error.to_string().contains("wants a login"), "{error}");
+            assert!(error.to_string().contains("requires a login"), "{error}");
             let wrong = push(&pusher, digest, &name("a/x:1"), Some("no"), &[]).await.unwrap_err();
             assert!(matches!(wrong, PushError::Unauthorized { .. }), "{wrong}");
         }
@@ -182,17 +182,17 @@ async fn docker_registry_has_what_was_pushed() {
         assert_eq!(Digest::of(&registry.manifest("a/x:1")), digest);
         assert_eq!(registry.copied("a/x:1"), digest);
 
-        // Again: nothing is sent.
+        // A second push uploads nothing.
         let again = push(&pusher, digest, &name("a/x:2"), login, &[]).await.unwrap();
         assert_eq!((again.blobs_sent, again.blobs_there, again.bytes_sent), (0, 3, 0));
         assert_eq!(Digest::of(&registry.manifest("a/x:2")), digest);
 
-        // Elsewhere in the same registry: it has all of it already.
+        // A push to another repository of the registry mounts every blob.
         let elsewhere = push(&pusher, digest, &name("b"), login, &[&name("a/x:1")]).await.unwrap();
         assert_eq!((elsewhere.blobs_sent, elsewhere.blobs_mounted), (0, 3));
         assert_eq!(registry.copied("b:latest"), digest);
 
-        // One layer more: that layer and a config.
+        // With one more layer, only that layer and the config are uploaded.
         let mut more = layout();
         more.layers.push(Layer::new().file("more", 0o644, b"more").finish());
         let (pusher, more) = stored(&more, cache.path());
@@ -203,8 +203,8 @@ async fn docker_registry_has_what_was_pushed() {
     }
 }
 
-/// Passes connections on; those of the first `times` that send more than `most` bytes end there.
-async fn cutting(to: String, most: u64, times: usize) -> (String, JoinSet<()>) {
+/// Starts a TCP proxy that closes the first `times` connections that send `most` bytes.
+async fn cutting_proxy(to: String, most: u64, times: usize) -> (String, JoinSet<()>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let left = Arc::new(AtomicUsize::new(times));
@@ -239,7 +239,7 @@ async fn cutting(to: String, most: u64, times: usize) -> (String, JoinSet<()>) {
 }
 
 #[tokio::test]
-async fn an_upload_that_docker_registry_lost_begins_anew() {
+async fn upload_discarded_by_docker_registry_restarts() {
     if !has_tools() {
         return;
     }
@@ -247,8 +247,9 @@ async fn an_upload_that_docker_registry_lost_begins_anew() {
     let cache = tempfile::tempdir().unwrap();
     let (mut pusher, digest) = stored(&layout(), cache.path());
     pusher.pace.first_pause = Duration::from_millis(10);
-    // It keeps no part that did not come whole, and forgets the upload with it.
-    let (address, _serving) = cutting(registry.address.clone(), CHUNK_SIZE.get() / 2, 3).await;
+    // The registry discards an incomplete chunk, and the upload with it.
+    let (address, _serving) =
+        cutting_proxy(registry.address.clone(), CHUNK_SIZE.get() / 2, 3).await;
     let name = format!("{address}/x:1");
     let pushed = push(&pusher, digest, &name, None, &[]).await.unwrap();
     assert_eq!(pushed.blobs_sent, 3);
@@ -256,7 +257,7 @@ async fn an_upload_that_docker_registry_lost_begins_anew() {
 }
 
 #[tokio::test]
-async fn what_is_damaged_here_is_not_there() {
+async fn corrupt_blob_never_reaches_the_registry() {
     if !has_tools() {
         return;
     }
@@ -281,7 +282,7 @@ async fn what_is_damaged_here_is_not_there() {
 }
 
 #[tokio::test]
-async fn docker_manifests_keep_their_kind() {
+async fn docker_media_types_are_preserved() {
     if !has_tools() {
         return;
     }
@@ -291,11 +292,11 @@ async fn docker_manifests_keep_their_kind() {
     let store = Store::open(cache.path()).unwrap();
     let archive = towline_images::fixture::archive_of(&files);
     let digest = import(&store, &archive[..], &mut |_| {}).unwrap().digest;
-    let pusher = Pusher { store, private: Private::Any, pace: Pace::default() };
+    let pusher = Pusher { store, private: PrivateRegistries::Any, pace: RetryPolicy::default() };
     let name = format!("{}/x", registry.address);
     push(&pusher, digest, &name, None, &[]).await.unwrap();
     assert_eq!(Digest::of(&registry.manifest("x:latest")), digest);
-    // And out as an archive, with the kind that it has.
+    // An export preserves the media type too.
     let mut out = Vec::new();
     export(&pusher.store, &digest, "x", &mut out, &mut |_| {}).unwrap();
     files.clear();
@@ -304,7 +305,7 @@ async fn docker_manifests_keep_their_kind() {
     assert_eq!(import(&store, &out[..], &mut |_| {}).unwrap().digest, digest);
 }
 
-/// A layout whose manifest is written as docker wrote it before there was OCI.
+/// Returns a layout whose manifest has Docker's pre-OCI media types.
 fn layout_of_docker() -> Vec<(String, Vec<u8>)> {
     let layer = Layer::new().file("x", 0o644, b"x").finish();
     let (files, manifest) = Layout::new(vec![layer]).files();

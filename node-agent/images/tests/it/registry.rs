@@ -1,5 +1,6 @@
-//! Pulls from a registry that dies, lies, stalls, wants a login and sends elsewhere.
-#![expect(clippy::unwrap_used, reason = "a test that fails, fails here")]
+//! Pulls from fake registries that disconnect, send wrong data, stall, require authentication and
+//! redirect.
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -9,10 +10,12 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use towline_images::fixture::{Layer, Layout};
-use towline_images::registry::{Credentials, Pace, Private, PullError, PullRequest, Puller};
+use towline_images::registry::{
+    Credentials, PrivateRegistries, PullError, PullRequest, Puller, RetryPolicy,
+};
 use towline_images::{Imported, Store, prepare};
 
-use crate::fake_registry::{Fake, Image, Reply, Seen};
+use crate::fake_registry::{Fake, Image, Received, Reply};
 
 macro_rules! needs_mksquashfs {
     () => {
@@ -23,7 +26,7 @@ macro_rules! needs_mksquashfs {
     };
 }
 
-/// Two layers, the second too large for one packet.
+/// Returns two layers, the second larger than one packet.
 fn layout() -> Layout {
     let mut noise = 7u32;
     let content: Vec<u8> = std::iter::repeat_with(|| {
@@ -46,18 +49,21 @@ impl Node {
     fn new() -> Node {
         let cache = tempfile::tempdir().unwrap();
         let store = Store::open(cache.path()).unwrap();
-        let pace = Pace {
+        let pace = RetryPolicy {
             tries: 4,
             first_pause: Duration::from_millis(1),
             longest_pause: Duration::from_secs(30),
-            ..Pace::default()
+            ..RetryPolicy::default()
         };
         let turns = Arc::new(Semaphore::new(1));
-        Node { _cache: cache, puller: Puller { store, turns, private: Private::Any, pace } }
+        Node {
+            _cache: cache,
+            puller: Puller { store, turns, private: PrivateRegistries::Any, pace },
+        }
     }
 
-    /// One that gives up at once.
-    fn impatient() -> Node {
+    /// Returns a node that does not retry.
+    fn without_retries() -> Node {
         let mut node = Node::new();
         node.puller.pace.tries = 1;
         node
@@ -80,7 +86,7 @@ impl Node {
         chain(&self.pull(reference).await.unwrap_err())
     }
 
-    /// Whether the image can be used.
+    /// Returns whether the image can be prepared.
     fn has(&self, imported: &Imported) -> bool {
         prepare(&self.puller.store, &imported.digest, &mut |_| {}).is_ok()
     }
@@ -99,7 +105,7 @@ fn alice(password: &str) -> Option<Credentials> {
     Some(Credentials::Basic { username: "alice".into(), password: password.into() })
 }
 
-/// Counts how often it is asked.
+/// Returns a closure that counts its calls.
 fn counter() -> impl Fn() -> usize {
     let count = AtomicUsize::new(0);
     move || count.fetch_add(1, Ordering::Relaxed)
@@ -129,7 +135,7 @@ async fn an_image_is_pulled_once_and_shared() {
 }
 
 #[tokio::test]
-async fn what_broke_off_goes_on_where_it_stopped() {
+async fn interrupted_transfer_resumes() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let (largest, size) = image.largest();
@@ -138,24 +144,24 @@ async fn what_broke_off_goes_on_where_it_stopped() {
     let of = path.clone();
     let fake = Fake::start(move |seen| {
         let reply = image.answer(seen);
-        // The first pull's connection breaks, so does the second pull's first.
+        // Break the first pull's connection, and the second pull's first connection.
         if seen.path == of && times() < 2 { Reply { cut: Some(cut_at), ..reply } } else { reply }
     })
     .await;
-    let mut node = Node::impatient();
+    let mut node = Node::without_retries();
     let name = format!("{}/x", fake.address);
     let error = node.pull(&name).await.unwrap_err();
     assert!(matches!(error, PullError::Cut { .. }), "{error}");
-    assert!(node.is_empty(), "half an image is none");
+    assert!(node.is_empty(), "a partial image is not recorded");
     node.puller.pace.tries = 4;
     let imported = node.pull(&name).await.unwrap();
     assert!(node.has(&imported));
-    let asked: Vec<_> = fake.seen(&path).iter().map(Seen::from).collect();
+    let asked: Vec<_> = fake.seen(&path).iter().map(Received::from).collect();
     assert_eq!(asked, [None, Some(cut_at), Some(2 * cut_at)]);
 }
 
 #[tokio::test]
-async fn a_registry_without_ranges_begins_anew() {
+async fn download_restarts_without_range_support() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let (largest, size) = image.largest();
@@ -174,7 +180,7 @@ async fn a_registry_without_ranges_begins_anew() {
 }
 
 #[tokio::test]
-async fn a_wrong_range_is_not_believed() {
+async fn wrong_content_range_restarts_the_download() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let (largest, size) = image.largest();
@@ -195,7 +201,7 @@ async fn a_wrong_range_is_not_believed() {
 }
 
 #[tokio::test]
-async fn a_damaged_beginning_is_fetched_anew() {
+async fn corrupt_partial_download_is_refetched() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let (largest, size) = image.largest();
@@ -206,12 +212,12 @@ async fn a_damaged_beginning_is_fetched_anew() {
     let imported = node.pull(format!("{}/x", fake.address)).await.unwrap();
     assert!(node.has(&imported));
     assert!(!partial.exists());
-    let asked: Vec<_> = fake.seen(&largest).iter().map(Seen::from).collect();
+    let asked: Vec<_> = fake.seen(&largest).iter().map(Received::from).collect();
     assert_eq!(asked, [Some(size / 2), None]);
 }
 
 #[tokio::test]
-async fn lies_are_named_and_leave_nothing() {
+async fn wrong_blob_content_is_reported_and_not_stored() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let (largest, size) = image.largest();
@@ -226,12 +232,12 @@ async fn lies_are_named_and_leave_nothing() {
         reply
     })
     .await;
-    let node = Node::impatient();
+    let node = Node::without_retries();
     let name = format!("{}/x", fake.address);
     let error = node.refused(&name).await;
-    assert!(error.contains("layer 2 of 2 does not have the content that its digest"), "{error}");
+    assert!(error.contains("layer 2 of 2 does not match its digest"), "{error}");
     let error = node.refused(&name).await;
-    assert!(error.contains("more than the"), "{error}");
+    assert!(error.contains("exceeds its declared size"), "{error}");
     assert!(node.is_empty());
     let imported = node.pull(&name).await.unwrap();
     assert!(node.has(&imported));
@@ -252,18 +258,18 @@ async fn manifests_are_not_trusted() {
         (Reply::new(200, index("s390x")), "the image is for linux/s390x; this node runs"),
         (
             Reply::new(200, r#"{"schemaVersion":2,"manifests":[],"layers":[]}"#),
-            "an index and an image at once",
+            "both an index and an image",
         ),
         (
             Reply::new(200, "{}").with("docker-content-digest", image.manifest.clone()),
-            "sent something else than sha256:",
+            "digest mismatch in a manifest",
         ),
-        (Reply::new(200, vec![b' '; (4 << 20) + 1]), "its manifest has more than 4194304 bytes"),
+        (Reply::new(200, vec![b' '; (4 << 20) + 1]), "manifest exceeds 4194304 bytes"),
         (Reply::new(200, "").with("content-length", "x"), "could not reach the registry"),
         (Reply::new(404, ""), "has no manifest latest of x"),
         (
             Reply::new(403, r#"{"errors":[{"message":"no way"}]}"#),
-            "wants a login, or has no such image (no way): `docker login 127.0.0.1",
+            "requires a login, or has no such image (no way): run `docker login 127.0.0.1",
         ),
     ];
     for (reply, expected) in cases {
@@ -272,28 +278,28 @@ async fn manifests_are_not_trusted() {
             false => Reply::new(200, "{}"),
         })
         .await;
-        let error = Node::impatient().refused(format!("{}/x", fake.address)).await;
+        let error = Node::without_retries().refused(format!("{}/x", fake.address)).await;
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    // One that is named by its digest is asked for by it, and must be it.
+    // A manifest requested by digest must match that digest.
     let fake = Fake::start(move |seen| match seen.path.contains("manifests") {
         true => Reply::new(200, r#"{"schemaVersion":2,"layers":[]}"#),
         false => Reply::new(200, "{}"),
     })
     .await;
     let error = Node::new().refused(format!("{}/x@{}", fake.address, image.manifest)).await;
-    assert!(error.contains(&format!("something else than {}", image.manifest)), "{error}");
+    assert!(error.contains(&format!("expected {}", image.manifest)), "{error}");
 }
 
 #[tokio::test]
-async fn a_token_goes_to_the_registry_and_nowhere_else() {
+async fn token_is_sent_only_to_the_registry() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let store = {
         let image = image.clone();
         Fake::start(move |seen| {
             let path = seen.path.replace("/store/", "/v2/x/blobs/");
-            image.answer(&Seen { path, ..seen.clone() })
+            image.answer(&Received { path, ..seen.clone() })
         })
         .await
     };
@@ -322,10 +328,10 @@ async fn a_token_goes_to_the_registry_and_nowhere_else() {
     let node = Node::new();
     let name = format!("{}/x", fake.address);
     let error = chain(&node.pull_as(&name, alice("wrong")).await.unwrap_err());
-    assert!(error.contains("does not accept the credentials"), "{error}");
+    assert!(error.contains("rejected the credentials"), "{error}");
     assert!(!error.contains("wrong"), "{error}");
     let error = node.refused(&name).await;
-    assert!(error.contains("wants a login"), "{error}");
+    assert!(error.contains("requires a login"), "{error}");
     let imported = node.pull_as(&name, alice("s3cret")).await.unwrap();
     assert!(node.has(&imported));
     let asked = tokens.seen("/token");
@@ -353,7 +359,7 @@ async fn an_identity_token_is_exchanged_and_an_old_token_renewed() {
     .await;
     let realm = tokens.address.clone();
     let fake = Fake::start(move |seen| {
-        // Each part of the protocol wants a younger token.
+        // Blob requests require a newer token than manifest requests.
         let wanted = if seen.path.contains("/blobs/") { "Bearer t1" } else { "Bearer t0" };
         if seen.header("authorization") == Some(wanted) {
             return image.answer(seen);
@@ -366,11 +372,11 @@ async fn an_identity_token_is_exchanged_and_an_old_token_renewed() {
     let identity = Some(Credentials::Identity("r3fresh".into()));
     let imported = node.pull_as(format!("{}/x", fake.address), identity).await.unwrap();
     assert!(node.has(&imported));
-    assert_eq!(tokens.seen("/token").len(), 2, "three blobs at once renew one token");
+    assert_eq!(tokens.seen("/token").len(), 2, "concurrent downloads share one renewal");
 }
 
 #[tokio::test]
-async fn a_password_is_shown_only_when_asked_for() {
+async fn password_is_sent_only_after_a_challenge() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let fake = Fake::start(move |seen| match seen.header("authorization") {
@@ -384,13 +390,13 @@ async fn a_password_is_shown_only_when_asked_for() {
     assert!(node.has(&imported));
     assert_eq!(fake.seen("/v2/")[0].header("authorization"), None);
     let error = chain(&node.pull_as(&name, alice("wrong")).await.unwrap_err());
-    assert!(error.contains("does not accept the credentials"), "{error}");
+    assert!(error.contains("rejected the credentials"), "{error}");
     let error = node.refused(&name).await;
     assert!(error.contains(&format!("`docker login {}`", fake.address)), "{error}");
 }
 
 #[tokio::test]
-async fn a_busy_registry_is_waited_for_but_not_for_ever() {
+async fn rate_limits_are_retried_up_to_the_maximum_backoff() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let times = counter();
@@ -408,25 +414,25 @@ async fn a_busy_registry_is_waited_for_but_not_for_ever() {
     let body = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"pull rate limit"}]}"#;
     let fake = Fake::start(move |_| Reply::new(429, body).with("retry-after", "21600")).await;
     let error = node.refused(format!("{}/x", fake.address)).await;
-    assert!(error.contains("again in 21600 s") && error.contains("pull rate limit"), "{error}");
+    assert!(error.contains("retry in 21600 s") && error.contains("pull rate limit"), "{error}");
     assert_eq!(fake.seen("/v2/").len(), 1);
 
     let fake = Fake::start(|_| Reply::new(500, "")).await;
     let error = node.refused(format!("{}/x", fake.address)).await;
-    assert!(error.contains("answered 500"), "{error}");
+    assert!(error.contains("returned HTTP 500"), "{error}");
 }
 
 #[tokio::test]
-async fn redirects_lead_nowhere_that_the_registry_may_not_reach() {
+async fn redirects_obey_the_address_policy() {
     if !towline_test_support::is_offline() {
         return;
     }
     for (location, expected) in [
         ("http://169.254.169.254/latest/meta-data", "link-local"),
         ("http://[fe80::1]/x", "link-local"),
-        ("file:///etc/passwd", "something that is not https"),
-        ("/v2/x/manifests/latest", "redirects without end"),
-        ("http://", "redirects to no URL"),
+        ("file:///etc/passwd", "is not an https URL"),
+        ("/v2/x/manifests/latest", "too many redirects"),
+        ("http://", "redirect location is not a valid URL"),
     ] {
         let fake = Fake::start(move |seen| match seen.path.contains("manifests") {
             true => Reply::new(302, "").with("location", location),
@@ -440,14 +446,14 @@ async fn redirects_lead_nowhere_that_the_registry_may_not_reach() {
 }
 
 #[tokio::test]
-async fn a_token_service_may_not_be_anywhere_either() {
+async fn token_realms_obey_the_address_policy() {
     if !towline_test_support::is_offline() {
         return;
     }
     for (realm, expected) in [
         ("http://169.254.169.254/token", "link-local"),
-        ("gopher://x/", "not reached by https"),
-        ("here", "no URL"),
+        ("gopher://x/", "not an https URL"),
+        ("here", "is not a valid URL"),
     ] {
         let fake = Fake::start(move |_| {
             Reply::new(401, "").with("www-authenticate", format!("Bearer realm=\"{realm}\""))
@@ -459,27 +465,27 @@ async fn a_token_service_may_not_be_anywhere_either() {
 }
 
 #[tokio::test]
-async fn somebody_elses_node_reaches_listed_private_registries_only() {
+async fn shared_node_reaches_only_listed_private_registries() {
     if !towline_test_support::is_offline() {
         return;
     }
     let fake = Fake::start(|_| Reply::new(404, "")).await;
     let mut node = Node::new();
-    node.puller.private = Private::Only(Vec::new());
+    node.puller.private = PrivateRegistries::Only(Vec::new());
     let name = format!("{}/x", fake.address);
     let error = node.refused(&name).await;
     assert!(error.contains("loopback") && error.contains("private_registries"), "{error}");
-    assert!(fake.seen("").is_empty(), "it is not even asked");
-    node.puller.private = Private::Only(vec![fake.address.clone()]);
+    assert!(fake.seen("").is_empty(), "no request is sent");
+    node.puller.private = PrivateRegistries::Only(vec![fake.address.clone()]);
     let error = node.refused(&name).await;
     assert!(error.contains("has no manifest"), "{error}");
-    // Metadata services are nobody's registry.
+    // Metadata addresses are always refused.
     let error = Node::new().refused("169.254.169.254/x").await;
     assert!(error.contains("link-local"), "{error}");
 }
 
 #[tokio::test]
-async fn a_stalled_registry_is_given_up() {
+async fn stalled_download_times_out() {
     let image = Image::new(&layout());
     let (largest, _) = image.largest();
     let fake = Fake::start(move |seen| {
@@ -487,14 +493,14 @@ async fn a_stalled_registry_is_given_up() {
         Reply { stall, ..image.answer(seen) }
     })
     .await;
-    let mut node = Node::impatient();
+    let mut node = Node::without_retries();
     node.puller.pace.read = Duration::from_millis(300);
     let error = node.pull(format!("{}/x", fake.address)).await.unwrap_err();
     assert!(matches!(error, PullError::Slow { .. }), "{}", chain(&error));
 }
 
 #[tokio::test]
-async fn an_unknown_certificate_is_said_and_not_gone_round() {
+async fn untrusted_certificate_fails_without_http_fallback() {
     let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key =
         rustls_pki_types::PrivateKeyDer::try_from(signed.signing_key.serialize_der()).unwrap();
@@ -509,14 +515,14 @@ async fn an_unknown_certificate_is_said_and_not_gone_round() {
     let fake = Fake::start_tls(acceptor, |_| Reply::new(200, "{}")).await;
     let error = Node::new().refused(format!("{}/x", fake.address)).await;
     assert!(error.contains("certificate of 127.0.0.1"), "{error}");
-    assert!(fake.seen("").is_empty(), "nothing was said to it");
+    assert!(fake.seen("").is_empty(), "no request is sent");
 }
 
 #[tokio::test]
-async fn nobody_there_is_said() {
+async fn refused_connection_is_reported() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
-    let error = Node::impatient().refused(format!("{address}/x")).await;
+    let error = Node::without_retries().refused(format!("{address}/x")).await;
     assert!(error.contains(&format!("could not reach the registry {address}")), "{error}");
 }

@@ -1,5 +1,5 @@
-//! What an image holds of what a guest said, and that a guest's nonsense makes none.
-#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a test that fails, fails here")]
+//! Saved images contain the guest's entries, and invalid entries produce no image.
+#![expect(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
 use std::fs;
 use std::io::Read as _;
@@ -77,7 +77,7 @@ impl Node {
         fs::read(self.cache.path().join("images/blobs/sha256").join(hex)).unwrap()
     }
 
-    /// The manifest and the config.
+    /// Returns the manifest and the config.
     fn documents(&self, saved: &SavedImage) -> (Value, Value) {
         let manifest = self.blob(&saved.image.digest.to_string());
         let manifest: Value = serde_json::from_slice(&manifest).unwrap();
@@ -85,7 +85,7 @@ impl Node {
         (manifest, serde_json::from_slice(&config).unwrap())
     }
 
-    /// The newest layer's archive, unpacked by somebody else's reader.
+    /// Returns the top layer's archive, decompressed independently of the product's reader.
     fn layer(&self, saved: &SavedImage) -> Vec<u8> {
         let (manifest, _) = self.documents(saved);
         let layer = manifest["layers"].as_array().unwrap().last().unwrap().clone();
@@ -119,9 +119,9 @@ fn removed(path: &str) -> LayerEntry {
     LayerEntry { path: path.into(), ..Default::default() }
 }
 
-/// Of every kind.
+/// Returns changes of every file type.
 fn changes() -> Vec<LayerEntry> {
-    // No line's end in it: the reader of these tests takes that for the record's.
+    // The value has no newline, which the `tar` crate would take for the end of the record.
     let xattr = LayerXattr { name: b"security.capability".to_vec(), value: vec![1, 0, 61, 255] };
     vec![
         LayerEntry {
@@ -141,7 +141,7 @@ fn changes() -> Vec<LayerEntry> {
 }
 
 #[test]
-fn a_layer_holds_each_change_as_others_read_it() {
+fn layer_has_every_change_in_standard_tar_format() {
     if !has_tools() {
         return;
     }
@@ -205,7 +205,7 @@ fn a_layer_holds_each_change_as_others_read_it() {
 }
 
 #[test]
-fn the_same_state_is_the_same_image_on_any_node_and_another_is_another() {
+fn digest_depends_only_on_the_saved_state() {
     if !has_tools() {
         return;
     }
@@ -230,12 +230,12 @@ fn the_same_state_is_the_same_image_on_any_node_and_another_is_another() {
     let kept =
         |entries: &[LayerEntry]| node.save_as(entries, |request| request.times = Times::Keep);
     assert_ne!(kept(&later).image.digest, kept(&changes()).image.digest);
-    // It starts where it was saved.
+    // The image can be prepared on the node that saved it.
     assert_eq!(prepare(&node.store, &digest, &mut |_| {}).unwrap().layers.len(), 2);
 }
 
 #[test]
-fn nothing_changed_is_the_base_itself() {
+fn save_without_changes_returns_the_base() {
     if !has_tools() {
         return;
     }
@@ -256,7 +256,7 @@ fn nothing_changed_is_the_base_itself() {
 }
 
 #[test]
-fn a_squashed_image_has_one_layer_and_says_what_made_it() {
+fn squashed_image_has_one_layer_and_its_history() {
     if !has_tools() {
         return;
     }
@@ -278,14 +278,14 @@ fn a_squashed_image_has_one_layer_and_says_what_made_it() {
 
     let mut save = node.begin(squash);
     let error = save.entry(&removed("gone")).unwrap_err().to_string();
-    assert!(error.contains("removed from nothing"), "{error}");
+    assert!(error.contains("whiteout in a squashed layer"), "{error}");
     drop(save);
     let node = Node { base: saved.image.digest, ..node };
     assert_eq!(node.save_as(&all(), squash).image, saved.image, "it is squashed already");
 }
 
 #[test]
-fn settings_go_over_those_of_the_base_and_the_rest_stays() {
+fn settings_override_the_base_config() {
     if !has_tools() {
         return;
     }
@@ -321,7 +321,7 @@ fn settings_go_over_those_of_the_base_and_the_rest_stays() {
 }
 
 #[test]
-fn what_a_guest_may_not_say_makes_no_image() {
+fn invalid_guest_input_produces_no_image() {
     if !has_tools() {
         return;
     }
@@ -345,8 +345,8 @@ fn what_a_guest_may_not_say_makes_no_image() {
     let mut save = node.begin(|_| {});
     save.entry(&large).unwrap();
     save.data(b"some").unwrap();
-    assert!(matches!(save.finish(), Err(SaveError::Guest(_))), "it ended within a file");
-    // Zeros without end: neither here nor with whoever unpacks it.
+    assert!(matches!(save.finish(), Err(SaveError::Guest(_))), "the last file is incomplete");
+    // A huge run of zeros is rejected, as it would be on import.
     let mut save = node.begin(|_| {});
     save.entry(&LayerEntry { size: 60 << 30, ..entry("bomb", FileType::Regular) }).unwrap();
     let error = save.hole(60 << 30).unwrap_err().to_string();
@@ -357,7 +357,7 @@ fn what_a_guest_may_not_say_makes_no_image() {
 }
 
 #[test]
-fn a_full_disk_is_said_and_the_next_save_works() {
+fn full_disk_is_reported_and_the_next_save_works() {
     use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
     struct Unmount(std::path::PathBuf);
@@ -370,7 +370,7 @@ fn a_full_disk_is_said_and_the_next_save_works() {
         return;
     }
     let cache = tempfile::tempdir().unwrap();
-    // Room for what is left to others and a little, not for what is saved.
+    // Room for a little more than the reserved space, which is less than the layer.
     let options = Some(c"size=104m");
     if let Err(error) = mount("tmpfs", cache.path(), "tmpfs", MountFlags::empty(), options) {
         eprintln!("SKIPPED: mounting a small file system needs root: {error}");
@@ -383,7 +383,7 @@ fn a_full_disk_is_said_and_the_next_save_works() {
     let file = LayerEntry { size: 60 << 20, ..entry("noise", FileType::Regular) };
     save.entry(&file).unwrap();
     let mut number = 0_u32;
-    // Bytes that do not compress.
+    // Incompressible data.
     let mut noise = || {
         let words = (0..1_u32 << 18).map(|_| {
             number += 1;
@@ -400,7 +400,7 @@ fn a_full_disk_is_said_and_the_next_save_works() {
 }
 
 #[test]
-fn a_base_that_is_not_whole_any_more_is_said_to_be() {
+fn incomplete_base_is_reported() {
     if !has_tools() {
         return;
     }

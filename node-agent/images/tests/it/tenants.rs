@@ -1,11 +1,11 @@
 //! Two tenants in one store: naming the other's content by digest does not obtain it.
-#![expect(clippy::unwrap_used, reason = "a test that fails, fails here")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, watch};
 use towline_images::fixture::{Compression, Layer, Layout, archive_of};
-use towline_images::registry::{Pace, Private, PullError, PullRequest, Puller};
+use towline_images::registry::{PrivateRegistries, PullError, PullRequest, Puller, RetryPolicy};
 use towline_images::{Digest, ImageError, Imported, Store, import};
 
 use crate::fake_registry::{Fake, Image};
@@ -16,7 +16,7 @@ fn layer(content: &[u8]) -> Vec<u8> {
     Layer::new().file("file", 0o644, content).finish()
 }
 
-/// Uncompressed, so that a layer's blob digest is its diff id.
+/// Returns an uncompressed image, so that a layer's blob digest equals its diff id.
 fn private_image() -> Layout {
     Layout { compression: Compression::Plain, ..Layout::new(vec![layer(b"private")]) }
 }
@@ -40,8 +40,8 @@ fn import_files(store: &Store, files: &Files) -> Result<Imported, ImageError> {
 async fn pull(store: &Store, image: Image, version: &str) -> Result<Imported, PullError> {
     let fake = Fake::start(move |seen| image.answer(seen)).await;
     let (store, turns) = (store.clone(), Arc::new(Semaphore::new(1)));
-    let pace = Pace { tries: 1, ..Pace::default() };
-    let puller = Puller { store, turns, private: Private::Any, pace };
+    let pace = RetryPolicy { tries: 1, ..RetryPolicy::default() };
+    let puller = Puller { store, turns, private: PrivateRegistries::Any, pace };
     let reference = format!("{}/x{version}", fake.address);
     let request = PullRequest { reference, credentials: None, insecure: false };
     puller.pull(request, &watch::Sender::new(None)).await

@@ -1,4 +1,4 @@
-//! Keys of clouds and of those who run servers, databases and networks for others.
+//! Keys of cloud, hosting, database and network providers.
 
 use super::{Format, is_token, token};
 use crate::secrets::engine::Hit;
@@ -71,7 +71,7 @@ pub(super) const ALL: &[Format] = &[
         r"sig=([A-Za-z0-9+/%]{43,60}(?:=|%3[dD]))",
     )
     .anywhere()
-    .check(is_of_a_signed_url),
+    .check(is_in_signed_url),
     token(
         "azure-devops-token",
         "A personal access token of Azure DevOps.",
@@ -191,8 +191,8 @@ pub(super) const ALL: &[Format] = &[
     ),
 ];
 
-/// A signature counts in a URL that says until when it is good.
-fn is_of_a_signed_url(hit: &Hit<'_>) -> bool {
+/// Returns whether the signature is in a URL that also has an expiry and a version.
+fn is_in_signed_url(hit: &Hit<'_>) -> bool {
     let before = &hit.before[hit.before.len().saturating_sub(400)..];
     let after = &hit.after[..hit.after.len().min(400)];
     let near = |needle: &[u8]| value::contains(before, needle) || value::contains(after, needle);

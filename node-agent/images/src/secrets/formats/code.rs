@@ -1,4 +1,4 @@
-//! Tokens of those who host, build and publish code.
+//! Tokens of code hosts, CI services and package registries.
 
 use super::{Format, token};
 use crate::secrets::value;
@@ -52,7 +52,7 @@ pub(super) const ALL: &[Format] = &[
     )
     .back(1)
     .anywhere()
-    .check(|hit| value::is_chosen(hit.value)),
+    .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "pypi-token",
         "A token of the Python Package Index.",

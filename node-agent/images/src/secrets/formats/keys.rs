@@ -1,4 +1,4 @@
-//! Private keys, in the forms that programs write them to files.
+//! Private keys in their common file formats.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,8 +8,9 @@ use crate::secrets::engine::Hit;
 use crate::secrets::value;
 
 pub(super) const ALL: &[Format] = &[
-    // The armor, headers if any, and enough of the key that it is one: programs that read keys hold
-    // the first line alone. Line ends may be written as `\n`, and lines quoted or indented.
+    // Match the armor, any headers and the start of the key data, because programs that parse keys
+    // contain the first line alone. Line breaks may be escaped as `\n`, and lines may be quoted or
+    // indented.
     token(
         "private-key",
         "A private key in PEM or OpenPGP armor: RSA, EC, DSA, OpenSSH, PGP, encrypted or not.",
@@ -44,7 +45,7 @@ pub(super) const ALL: &[Format] = &[
         r#""[dk]"\s*:\s*"([A-Za-z0-9_-]{22,})""#,
     )
     .anywhere()
-    .check(is_of_a_jwk),
+    .check(is_in_jwk),
     token(
         "wireguard-private-key",
         "A private or preshared key of WireGuard.",
@@ -79,8 +80,8 @@ pub(super) const ALL: &[Format] = &[
     ),
 ];
 
-/// A JWK says its type in the same object.
-fn is_of_a_jwk(hit: &Hit<'_>) -> bool {
+/// Returns whether a JWK's `kty` member is nearby and the value is a plausible key.
+fn is_in_jwk(hit: &Hit<'_>) -> bool {
     let symmetric = hit.text.starts_with(br#""k""#);
     let near = |needle: &[u8]| {
         value::contains(&hit.before[hit.before.len().saturating_sub(2048)..], needle)

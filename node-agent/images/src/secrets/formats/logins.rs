@@ -1,5 +1,5 @@
-//! Logins that any program may have written: signed tokens, passwords in URLs and on command lines,
-//! hashes of passwords, logins of registries and clusters.
+//! Generic credentials: JWTs, passwords in URLs and on command lines, password hashes, and registry
+//! and cluster logins.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -29,7 +29,7 @@ pub(super) const ALL: &[Format] = &[
         r#"://[!-~&&[^:/@"'<>`{}]]{0,100}:([!-~&&[^:/@"'<>`{}]]{3,200})@[A-Za-z0-9\[_$-]"#,
     )
     .anywhere()
-    .check(|hit| is_of_a_database(hit) && is_url_password(hit)),
+    .check(|hit| is_database_url(hit) && is_url_password(hit)),
     token(
         "url-password",
         "Any other URL with a password or token in it.",
@@ -37,7 +37,7 @@ pub(super) const ALL: &[Format] = &[
         r#"://(?:[!-~&&[^:/@"'<>`{}]]{0,100}:([!-~&&[^:/@"'<>`{}]]{3,200})|([A-Za-z0-9_-]{24,200}))@[A-Za-z0-9\[_$-]"#,
     )
     .anywhere()
-    .check(|hit| !is_of_a_database(hit) && is_url_password(hit)),
+    .check(|hit| !is_database_url(hit) && is_url_password(hit)),
     token(
         "authorization-header",
         "A login in a header of HTTP: Basic, Bearer or token.",
@@ -51,14 +51,14 @@ pub(super) const ALL: &[Format] = &[
         &["curl "],
         r#"curl\s[^\n|;&]{0,200}?\s?(?:-u|--user|--proxy-user|-U)[ =]?["']?[!-~&&[^:"'$]]{1,64}:([!-~&&[^"'$]]{4,100})"#,
     )
-    .check(|hit| value::is_chosen(hit.value)),
+    .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "sshpass-password",
         "A password on the command line of sshpass.",
         &["sshpass "],
         r#"sshpass\s+-p\s?["']?([!-~&&[^"'$]]{4,100})"#,
     )
-    .check(|hit| value::is_chosen(hit.value)),
+    .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "password-hash",
         "A password's hash, as /etc/shadow and .htpasswd hold them.",
@@ -69,14 +69,14 @@ pub(super) const ALL: &[Format] = &[
         r":(?:\$(?:1|apr1)\$[./A-Za-z0-9]{1,8}\$[./A-Za-z0-9]{22}|\$5\$(?:rounds=[0-9]+\$)?[./A-Za-z0-9]{1,16}\$[./A-Za-z0-9]{43}|\$6\$(?:rounds=[0-9]+\$)?[./A-Za-z0-9]{1,16}\$[./A-Za-z0-9]{86}|\$g?y\$[./A-Za-z0-9]{1,8}\$[./A-Za-z0-9]{1,86}\$[./A-Za-z0-9]{43}|\$7\$[./A-Za-z0-9]{11,97}\$[./A-Za-z0-9]{43}|\$2[aby]\$[0-9]{2}\$[./A-Za-z0-9]{53}|\$argon2i?d?\$[A-Za-z0-9=,$+/]{40,}|\{S?SHA\}[A-Za-z0-9+/]{27,}={0,2})(?:[:\s\x00]|\z)",
     )
     .anywhere()
-    .check(|hit| is_a_name(hit.before) && value::entropy(hit.text) > 3.5),
+    .check(|hit| is_username(hit.before) && value::entropy(hit.text) > 3.5),
     token(
         "netrc-password",
         "A login in the form of .netrc.",
         &["machine "],
         r"machine\s+[\w.-]+\s+login\s+[!-~]{1,100}\s+password\s+([!-~]{4,200})",
     )
-    .check(|hit| value::is_chosen(hit.value)),
+    .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "docker-login",
         "A login of a container registry, as Docker and Podman keep it.",
@@ -94,7 +94,8 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| value::is_set(last_word(hit.text))),
 ];
 
-/// Its two parts are JSON, it says how it is signed, and it is none of those that everybody shows.
+/// Returns whether the header and claims decode, the token is signed, and it is not a well-known
+/// example.
 fn is_jwt(hit: &Hit<'_>) -> bool {
     let mut parts = hit.text.split(|b| *b == b'.');
     let mut json = || URL_SAFE_NO_PAD.decode(parts.next()?).ok();
@@ -105,18 +106,18 @@ fn is_jwt(hit: &Hit<'_>) -> bool {
         && !shown.iter().any(|name| value::contains(&claims, name))
 }
 
-fn is_of_a_database(hit: &Hit<'_>) -> bool {
+fn is_database_url(hit: &Hit<'_>) -> bool {
     let in_scheme = |b: &u8| b.is_ascii_alphanumeric() || b"+.-".contains(b);
     let length = hit.before.iter().rev().take(20).take_while(|b| in_scheme(b)).count();
     let scheme = hit.before[hit.before.len() - length..].to_ascii_lowercase();
-    // `postgresql+psycopg2`, `jdbc:mysql`: the driver's name is no part of it.
+    // Ignore the driver's name, as in `postgresql+psycopg2` and `jdbc:mysql`.
     let name = scheme.split(|b| *b == b'+').next().unwrap_or_default();
     DATABASES
         .split(' ')
         .any(|database| name == database.as_bytes() || scheme == database.as_bytes())
 }
 
-/// The host and the user are no example's either.
+/// Returns whether the URL's password, host and user all look real rather than like examples.
 fn is_url_password(hit: &Hit<'_>) -> bool {
     const EXAMPLES: &[&str] =
         &["example", "host", "hostname", "server", "domain", "foo", "bar", "a.", "b.", "myhost"];
@@ -129,14 +130,14 @@ fn is_url_password(hit: &Hit<'_>) -> bool {
     });
     let user = hit.text[3..at].split(|b| *b == b':').next().unwrap_or_default();
     let login = &hit.text[3..at];
-    // A token in the user's place has no colon.
+    // A token in place of the username has no colon.
     let token = login.len() == user.len();
     let value = if token { login } else { &login[user.len() + 1..] };
     !example
         && !value::contains(&host, b"example")
         && !host.ends_with(b".test")
         && (token || user != value)
-        && if token { value::is_random(value) } else { value::is_chosen(value) }
+        && if token { value::is_random(value) } else { value::is_plausible_password(value) }
 }
 
 fn is_authorization(hit: &Hit<'_>) -> bool {
@@ -154,18 +155,20 @@ fn is_docker_login(hit: &Hit<'_>) -> bool {
     STANDARD.decode(hit.value).is_ok_and(|login| is_login(&login))
 }
 
-/// `user:password`, and none that an example would have, such as the one of RFC 7617.
+/// Returns whether `login` is a `user:password` pair and not an example, such as that of RFC 7617.
 fn is_login(login: &[u8]) -> bool {
     if login.ends_with(b":open sesame") {
         return false;
     }
     let colon = login.iter().position(|b| *b == b':');
     let printable = login.iter().all(|b| b.is_ascii_graphic() || *b == b' ');
-    colon.is_some_and(|colon| printable && colon > 0 && value::is_chosen(&login[colon + 1..]))
+    colon.is_some_and(|colon| {
+        printable && colon > 0 && value::is_plausible_password(&login[colon + 1..])
+    })
 }
 
-/// Says whether the line so far is the name of a user.
-fn is_a_name(before: &[u8]) -> bool {
+/// Returns whether the line so far is a username.
+fn is_username(before: &[u8]) -> bool {
     let in_name = |b: &u8| b.is_ascii_alphanumeric() || b"_.@-".contains(b);
     let length = before.iter().rev().take(64).take_while(|b| in_name(b)).count();
     let rest = &before[..before.len() - length];

@@ -1,4 +1,4 @@
-//! Keys of those who serve models.
+//! API keys of AI model providers.
 
 use super::{Format, is_token, token};
 

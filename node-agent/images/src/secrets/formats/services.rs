@@ -1,4 +1,4 @@
-//! Tokens of services that applications talk to: chat, mail, payment, monitoring, planning.
+//! Tokens of application services: chat, mail, payment, monitoring and project planning.
 
 use super::{Format, is_token, token};
 use crate::secrets::engine::Hit;
@@ -97,7 +97,7 @@ pub(super) const ALL: &[Format] = &[
         &["EAAA", "sq0atp-", "sq0csp-"],
         r"(?:EAAA[A-Za-z0-9_-]{60}(?:[^A-Za-z0-9_-]|\z)|sq0(?:atp|csp)-[A-Za-z0-9_-]{22,43})",
     )
-    .check(|hit| is_no_base64(hit) && hit.text[4..].iter().any(u8::is_ascii_digit)),
+    .check(|hit| is_outside_base64(hit) && hit.text[4..].iter().any(u8::is_ascii_digit)),
     token(
         "shopify-token",
         "A token of Shopify.",
@@ -110,7 +110,7 @@ pub(super) const ALL: &[Format] = &[
         &["EAACEdEose0cBA", "EAAG", "EAAB"],
         r"(?:EAACEdEose0cBA[A-Za-z0-9]{20,}|EAA[BG][A-Za-z0-9]{100,250}\b)",
     )
-    .check(is_no_base64),
+    .check(is_outside_base64),
     token(
         "dropbox-token",
         "An access token of Dropbox.",
@@ -183,8 +183,9 @@ pub(super) const ALL: &[Format] = &[
     .anywhere(),
 ];
 
-/// Tokens of letters and digits that begin as small numbers in base64 do, and there are many of those.
-fn is_no_base64(hit: &Hit<'_>) -> bool {
+/// Rejects matches inside base64 data. These tokens' prefixes are common there, because they encode
+/// small numbers.
+fn is_outside_base64(hit: &Hit<'_>) -> bool {
     let joins = |byte: Option<&u8>| byte.is_some_and(|b| b"+/".contains(b));
     is_token(hit)
         && !joins(hit.before.last())

@@ -1,4 +1,4 @@
-//! What must not be found: what stands in documentation, lock files, certificates and programs.
+//! Text that must not be reported, from documentation, lock files, certificates and programs.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -7,7 +7,7 @@ use super::random::Random;
 use super::scan;
 
 #[test]
-fn nothing_is_found_where_nothing_is() {
+fn lookalikes_are_not_reported() {
     let found = lookalikes().into_iter().filter_map(|(path, content)| {
         let found = scan(path, content.as_bytes());
         (!found.is_empty()).then_some((content, found))

@@ -1,21 +1,21 @@
-//! What must be found: at least one secret for every rule, in the places that people leave them.
+//! Secrets that must be reported: at least one per rule, in typical locations.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
 use super::random::Random;
 
-/// One secret and where it lies.
+/// A secret and its location.
 #[derive(Debug)]
 pub(super) struct Planted {
     pub(super) rule: &'static str,
     pub(super) path: &'static str,
     pub(super) text: String,
-    /// It is found by the file's path, alone or with its text.
+    /// Whether detection depends on the file's path.
     pub(super) by_path: bool,
     /// The whole file is the finding.
     pub(super) whole: bool,
-    /// It has to be at the beginning of a line.
+    /// Whether the text must start at the beginning of a line.
     pub(super) lines: bool,
 }
 
@@ -24,7 +24,7 @@ fn text(rule: &'static str, text: impl Into<String>) -> Planted {
     Planted { rule, path, text: text.into(), by_path: false, whole: false, lines: false }
 }
 
-/// Text that means what it does only as lines of its own.
+/// Returns a secret that is detected only on lines of its own.
 fn lines(rule: &'static str, lines: impl Into<String>) -> Planted {
     Planted { lines: true, ..text(rule, lines) }
 }

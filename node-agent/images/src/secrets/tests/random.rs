@@ -1,4 +1,4 @@
-//! Values that look like secrets, the same in every run. No secret is written out in these sources.
+//! Deterministic generator of values that look like secrets, so that these sources contain none.
 
 /// A small generator (xorshift64*).
 pub(super) struct Random(u64);
@@ -64,7 +64,7 @@ impl Random {
         (0..length).map(|_| self.next().to_le_bytes()[0]).collect()
     }
 
-    /// Base64 in lines, as armor has it.
+    /// Returns lines of base64, as in PEM armor.
     pub(super) fn armor(&mut self, lines: usize) -> String {
         (0..lines).map(|_| self.base64(64) + "\n").collect()
     }

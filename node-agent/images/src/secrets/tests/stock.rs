@@ -1,6 +1,6 @@
-//! The scan over files that are no secrets: those of this machine's Debian packages.
+//! Measures false positives on the files of this machine's Debian packages.
 
-#![expect(clippy::print_stdout, reason = "a skipped test says why, and a scan what it saw")]
+#![expect(clippy::print_stdout, reason = "tests print skip reasons and scan statistics")]
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -11,33 +11,33 @@ use std::time::{Duration, Instant};
 
 use super::super::{FileScan, Finding};
 
-/// Bytes that are scanned in an ordinary run.
+/// Number of bytes scanned in a normal run.
 const BYTES_MAX: u64 = 160 << 20;
-/// False alarms that a stock system may give.
-const ALARMS_MAX: usize = 3;
+/// Maximum number of false positives on a stock system.
+const FALSE_POSITIVES_MAX: usize = 3;
 
 struct Scanned {
     files: u64,
     bytes: u64,
-    /// In the scan alone, reading aside.
+    /// Time spent scanning, excluding reads.
     took: Duration,
     found: Vec<Finding>,
 }
 
 #[test]
-fn a_stock_system_has_next_to_no_secrets() {
+fn stock_system_has_few_false_positives() {
     let Some(files) = package_files(|priority| priority != "optional" && priority != "extra")
     else {
         println!("SKIPPED: this machine has no dpkg, whose packages are the stock system");
         return;
     };
     let scanned = scan_all(&files, BYTES_MAX);
-    say(&scanned);
+    print_stats(&scanned);
     assert!(scanned.bytes > 10 << 20, "a system is more than {} bytes", scanned.bytes);
-    assert!(scanned.found.len() <= ALARMS_MAX, "{:#?}", told(&scanned.found));
+    assert!(scanned.found.len() <= FALSE_POSITIVES_MAX, "{:#?}", describe(&scanned.found));
 }
 
-/// Run by hand, with `--run-ignored all`: what the scan says of everything that is installed.
+/// Prints the findings in all installed packages. Run it manually with `--run-ignored all`.
 #[test]
 #[ignore = "reads every file of every package"]
 fn all_packages_of_this_machine() {
@@ -46,22 +46,23 @@ fn all_packages_of_this_machine() {
         return;
     };
     let scanned = scan_all(&files, u64::MAX);
-    say(&scanned);
-    println!("{:#?}", told(&scanned.found));
+    print_stats(&scanned);
+    println!("{:#?}", describe(&scanned.found));
 }
 
-fn told(found: &[Finding]) -> Vec<String> {
-    let tell = |f: &Finding| format!("{}:{} {}", String::from_utf8_lossy(&f.path), f.line, f.rule);
-    found.iter().map(tell).collect()
+fn describe(found: &[Finding]) -> Vec<String> {
+    let describe_one =
+        |f: &Finding| format!("{}:{} {}", String::from_utf8_lossy(&f.path), f.line, f.rule);
+    found.iter().map(describe_one).collect()
 }
 
-fn say(scanned: &Scanned) {
+fn print_stats(scanned: &Scanned) {
     let Scanned { files, bytes, took, found } = scanned;
     let rate = *bytes as f64 / 1e6 / took.as_secs_f64();
     println!("{files} files, {bytes} bytes, {} findings, {rate:.0} MB/s", found.len());
 }
 
-/// The regular files of the packages with such a priority, in a fixed order.
+/// Returns the sorted paths of the packages whose priority is `wanted`.
 fn package_files(wanted: impl Fn(&str) -> bool) -> Option<BTreeSet<PathBuf>> {
     let format = "-f=${binary:Package} ${Package} ${Priority}\n";
     let said = Command::new("dpkg-query").args(["-W", format]).output().ok()?;
@@ -85,7 +86,7 @@ fn scan_all(files: &BTreeSet<PathBuf>, most: u64) -> Scanned {
     for path in files {
         let regular = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_file());
         if regular && scanned.bytes < most {
-            // One that only root may read is none of a package's own.
+            // Skip unreadable files: those that only root can read are not package content.
             let _ = scan_one(path, &mut scanned);
         }
     }

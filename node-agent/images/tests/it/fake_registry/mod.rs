@@ -1,5 +1,5 @@
-//! A registry whose every answer a test decides: enough HTTP to be believed, over plain sockets, so
-//! that it can also break off, stall and lie.
+//! A fake registry whose responses each test scripts. It implements minimal HTTP on raw sockets, so
+//! it can also disconnect, stall and send invalid responses.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 #![allow(dead_code, reason = "each test binary uses its part")]
 
@@ -12,22 +12,22 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use towline_images::fixture::Layout;
 
-pub(crate) mod shelf;
+pub(crate) mod storage;
 
-/// A request as it came.
+/// A received request.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct Received {
     pub(crate) method: String,
     /// Path and query.
     pub(crate) path: String,
-    /// Lower-case names.
+    /// Headers, with lower-case names.
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
-    /// More was to come: the connection ends here, without an answer.
+    /// Whether the body was truncated. The connection then closes without a response.
     pub(crate) cut: bool,
 }
 
-impl Seen {
+impl Received {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| &value[..])
     }
@@ -36,22 +36,22 @@ impl Seen {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// First byte that is asked for.
+    /// Returns the start offset of the `Range` header.
     pub(crate) fn from(&self) -> Option<usize> {
         self.header("range")?.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok()
     }
 }
 
-/// What is answered.
+/// A scripted response.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reply {
-    /// 0: the connection ends without an answer, or stays without one.
+    /// HTTP status. With 0, the connection closes or stalls without a response.
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
-    /// The connection ends after so many bytes of the body.
+    /// Closes the connection after this many bytes of the body.
     pub(crate) cut: Option<usize>,
-    /// Nothing more comes after so many bytes of the body, and the connection stays.
+    /// Stalls after this many bytes of the body, leaving the connection open.
     pub(crate) stall: Option<usize>,
 }
 
@@ -66,40 +66,40 @@ impl Reply {
     }
 }
 
-type Answer = dyn Fn(&Seen) -> Reply + Send + Sync;
-/// Of a request without its body: how much of that is taken before the connection ends.
-type Cut = dyn Fn(&Seen) -> Option<usize> + Send + Sync;
+type Answer = dyn Fn(&Received) -> Reply + Send + Sync;
+/// Returns, from a request's head, the number of body bytes to read before closing the connection.
+type Cut = dyn Fn(&Received) -> Option<usize> + Send + Sync;
 
-/// A server, gone when dropped.
+/// A server that stops on drop.
 pub(crate) struct Fake {
     /// `127.0.0.1:PORT`.
     pub(crate) address: String,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    seen: Arc<Mutex<Vec<Received>>>,
     _serving: JoinSet<()>,
 }
 
 impl Fake {
-    pub(crate) async fn start(answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Fake {
+    pub(crate) async fn start(answer: impl Fn(&Received) -> Reply + Send + Sync + 'static) -> Fake {
         Fake::serve(answer, |_| None, None).await
     }
 
     pub(crate) async fn start_cutting(
-        answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-        cut: impl Fn(&Seen) -> Option<usize> + Send + Sync + 'static,
+        answer: impl Fn(&Received) -> Reply + Send + Sync + 'static,
+        cut: impl Fn(&Received) -> Option<usize> + Send + Sync + 'static,
     ) -> Fake {
         Fake::serve(answer, cut, None).await
     }
 
     pub(crate) async fn start_tls(
         acceptor: TlsAcceptor,
-        answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+        answer: impl Fn(&Received) -> Reply + Send + Sync + 'static,
     ) -> Fake {
         Fake::serve(answer, |_| None, Some(acceptor)).await
     }
 
     async fn serve(
-        answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-        cut: impl Fn(&Seen) -> Option<usize> + Send + Sync + 'static,
+        answer: impl Fn(&Received) -> Reply + Send + Sync + 'static,
+        cut: impl Fn(&Received) -> Option<usize> + Send + Sync + 'static,
         tls: Option<TlsAcceptor>,
     ) -> Fake {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -115,10 +115,10 @@ impl Fake {
                 let cut = Arc::clone(&cut);
                 connections.spawn(async move {
                     match tls {
-                        None => converse(stream, log, answer, cut).await,
+                        None => serve_connection(stream, log, answer, cut).await,
                         Some(tls) => {
                             let Ok(stream) = tls.accept(stream).await else { return };
-                            converse(stream, log, answer, cut).await;
+                            serve_connection(stream, log, answer, cut).await;
                         }
                     }
                 });
@@ -127,21 +127,21 @@ impl Fake {
         Fake { address, seen, _serving: serving }
     }
 
-    /// Requests for a path, in the order in which they came.
-    pub(crate) fn seen(&self, path: &str) -> Vec<Seen> {
+    /// Returns the received requests whose path contains `path`, in order.
+    pub(crate) fn seen(&self, path: &str) -> Vec<Received> {
         let seen = self.seen.lock().unwrap();
         seen.iter().filter(|seen| seen.path.contains(path)).cloned().collect()
     }
 }
 
-async fn converse(
+async fn serve_connection(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    log: Arc<Mutex<Vec<Seen>>>,
+    log: Arc<Mutex<Vec<Received>>>,
     answer: Arc<Answer>,
     cut: Arc<Cut>,
 ) {
     let Some(seen) = read(&mut stream, &*cut).await else {
-        // As servers do with what is no HTTP: a TLS greeting.
+        // Respond to non-HTTP input, such as a TLS ClientHello, as real servers do.
         drop(stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n").await);
         return;
     };
@@ -172,7 +172,7 @@ async fn converse(
     let _gone = stream.shutdown().await;
 }
 
-async fn read(stream: &mut (impl AsyncRead + Unpin), cut: &Cut) -> Option<Seen> {
+async fn read(stream: &mut (impl AsyncRead + Unpin), cut: &Cut) -> Option<Received> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let byte = stream.read_u8().await.ok()?;
@@ -189,7 +189,7 @@ async fn read(stream: &mut (impl AsyncRead + Unpin), cut: &Cut) -> Option<Seen> 
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
         .collect();
-    let mut seen = Seen { method, path, headers, body: Vec::new(), cut: false };
+    let mut seen = Received { method, path, headers, body: Vec::new(), cut: false };
     let length = seen.header("content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
     let taken = cut(&seen).filter(|taken| *taken < length);
     seen.cut = taken.is_some();
@@ -198,7 +198,7 @@ async fn read(stream: &mut (impl AsyncRead + Unpin), cut: &Cut) -> Option<Seen> 
     Some(seen)
 }
 
-/// The honest answers of a registry that has one image as `x:latest`.
+/// Correct responses of a registry that has one image, `x:latest`.
 #[derive(Clone)]
 pub(crate) struct Image {
     pub(crate) files: Vec<(String, Vec<u8>)>,
@@ -216,7 +216,7 @@ impl Image {
         self.files.iter().find(|(name, _)| *name == path).map(|(_, bytes)| &bytes[..])
     }
 
-    /// The largest layer's digest and size.
+    /// Returns the largest layer's digest and size.
     pub(crate) fn largest(&self) -> (String, usize) {
         let blobs = self.files.iter().filter_map(|(name, bytes)| {
             Some((format!("sha256:{}", name.strip_prefix("blobs/sha256/")?), bytes.len()))
@@ -224,7 +224,7 @@ impl Image {
         blobs.max_by_key(|(_, size)| *size).unwrap()
     }
 
-    pub(crate) fn answer(&self, seen: &Seen) -> Reply {
+    pub(crate) fn answer(&self, seen: &Received) -> Reply {
         let Some(rest) = seen.path.strip_prefix("/v2/") else { return Reply::new(404, "") };
         if rest.is_empty() {
             return Reply::new(200, "{}");

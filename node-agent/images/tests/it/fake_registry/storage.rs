@@ -1,30 +1,30 @@
-//! The honest answers of a registry that takes images, and keeps them in memory.
+//! Correct responses of a registry that accepts pushes and stores them in memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use towline_images::Digest;
 
-use super::{Reply, Seen};
+use super::{Received, Reply};
 
-/// What a registry has.
+/// The contents of a registry.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Shelf(Arc<Mutex<Kept>>);
+pub(crate) struct Storage(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct State {
     /// By repository and digest.
     blobs: BTreeMap<(String, String), Vec<u8>>,
     /// By repository and tag or digest.
     manifests: BTreeMap<(String, String), Vec<u8>>,
     uploads: BTreeMap<String, Vec<u8>>,
-    begun: usize,
-    /// Bytes of blobs that came, whatever became of them.
-    came: usize,
+    next_id: usize,
+    /// Total blob bytes received, including discarded ones.
+    bytes_received: usize,
 }
 
-impl Shelf {
-    /// Puts a blob there by another way.
+impl Storage {
+    /// Adds a blob directly.
     pub(crate) fn put(&self, repository: &str, bytes: &[u8]) {
         let name = (repository.to_owned(), Digest::of(bytes).to_string());
         self.0.lock().unwrap().blobs.insert(name, bytes.to_vec());
@@ -39,27 +39,27 @@ impl Shelf {
         self.0.lock().unwrap().blobs.len()
     }
 
-    pub(crate) fn came(&self) -> usize {
-        self.0.lock().unwrap().came
+    pub(crate) fn bytes_received(&self) -> usize {
+        self.0.lock().unwrap().bytes_received
     }
 
-    /// Uploads that were begun and neither ended nor given up.
+    /// Returns the number of uploads that are neither complete nor cancelled.
     pub(crate) fn open(&self) -> usize {
         self.0.lock().unwrap().uploads.len()
     }
 
-    /// Forgets what of blobs is not whole.
-    pub(crate) fn forget_uploads(&self) {
+    /// Discards all incomplete uploads.
+    pub(crate) fn discard_uploads(&self) {
         self.0.lock().unwrap().uploads.clear();
     }
 
-    pub(crate) fn answer(&self, seen: &Seen) -> Reply {
+    pub(crate) fn answer(&self, seen: &Received) -> Reply {
         self.0.lock().unwrap().answer(seen).unwrap_or_else(|| Reply::new(404, ""))
     }
 }
 
-impl Kept {
-    fn answer(&mut self, seen: &Seen) -> Option<Reply> {
+impl State {
+    fn answer(&mut self, seen: &Received) -> Option<Reply> {
         let rest = seen.path.strip_prefix("/v2/")?;
         if rest.is_empty() {
             return Some(Reply::new(200, "{}"));
@@ -96,24 +96,30 @@ impl Kept {
             self.blobs.insert((repository.to_owned(), digest.to_owned()), bytes);
             return Reply::new(201, "").with("location", format!("/v2/x/blobs/{digest}"));
         }
-        self.begun += 1;
-        let id = format!("u{}", self.begun);
+        self.next_id += 1;
+        let id = format!("u{}", self.next_id);
         self.uploads.insert(id.clone(), Vec::new());
         Reply::new(202, "").with("location", format!("/v2/{repository}/blobs/uploads/{id}?s=0"))
     }
 
-    fn upload(&mut self, seen: &Seen, repository: &str, id: &str, query: &str) -> Option<Reply> {
+    fn upload(
+        &mut self,
+        seen: &Received,
+        repository: &str,
+        id: &str,
+        query: &str,
+    ) -> Option<Reply> {
         let got = self.uploads.get_mut(id)?;
-        let stands = |got: &[u8], status| {
+        let status_reply = |got: &[u8], status| {
             let (len, last) = (got.len(), got.len().saturating_sub(1));
             Reply::new(status, "")
                 .with("range", format!("0-{last}"))
                 .with("location", format!("/v2/{repository}/blobs/uploads/{id}?s={len}"))
         };
-        // Each answer says where the next request goes: an old place is of no use.
+        // Each response has a new upload URL, and stale URLs are rejected.
         let state = format!("s={}", got.len());
         match &seen.method[..] {
-            "GET" => Some(stands(got, 204)),
+            "GET" => Some(status_reply(got, 204)),
             "DELETE" => {
                 self.uploads.remove(id);
                 Some(Reply::new(204, ""))
@@ -121,16 +127,16 @@ impl Kept {
             "PATCH" => {
                 let from = seen.header("content-range")?.split_once('-')?.0.parse().ok();
                 if from != Some(got.len()) || query != state {
-                    return Some(stands(got, 416));
+                    return Some(status_reply(got, 416));
                 }
                 got.extend_from_slice(&seen.body);
-                self.came += seen.body.len();
-                Some(stands(got, 202))
+                self.bytes_received += seen.body.len();
+                Some(status_reply(got, 202))
             }
             "PUT" => {
                 let digest = query.strip_prefix(&format!("{state}&digest="))?.replace("%3A", ":");
                 let bytes = [&got[..], &seen.body].concat();
-                self.came += seen.body.len();
+                self.bytes_received += seen.body.len();
                 if seen.cut || Digest::of(&bytes).to_string() != digest {
                     return Some(Reply::new(400, ""));
                 }
@@ -142,8 +148,8 @@ impl Kept {
         }
     }
 
-    /// As every registry does: nothing is named before all of its parts are there.
-    fn name(&mut self, seen: &Seen, repository: &str, version: &str) -> Reply {
+    /// Stores a manifest. Like a real registry, it requires all referenced blobs to exist.
+    fn name(&mut self, seen: &Received, repository: &str, version: &str) -> Reply {
         let manifest: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
         let layers = manifest["layers"].as_array().unwrap().iter();
         for part in layers.chain([&manifest["config"]]) {

@@ -1,7 +1,7 @@
-//! Pipes a plain tar stream into `mksquashfs`, which makes the layer disk.
+//! Builds a layer disk by piping a plain tar stream into `mksquashfs`.
 //!
-//! What it is fed is our own normalised stream, never a stranger's bytes. Its options are part of
-//! the disk's name: another version or option makes another disk.
+//! The input is always our normalised stream, never untrusted bytes. The version and options are
+//! part of the disk's key, so changing either produces a new disk.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
@@ -12,22 +12,24 @@ use std::process::{Child, Command, Stdio};
 use crate::error::ImageError;
 
 use super::listing::Meta;
-use super::normal::WriteError;
+use super::normalize::WriteError;
 
-/// Part of every layer disk's name: counts up when what we write changes.
+/// Format version, part of every layer disk's key. Increment it when the output changes.
 const VERSION: &str = "towline layer 2, squashfs lz4";
 
-/// Most of what mksquashfs says that is kept for an error.
+/// Maximum amount of `mksquashfs` output that is captured for an error.
 const OUTPUT_MAX: u64 = 16 << 10;
 
-/// Returns what makes the disks of this machine different from another's.
+/// Returns the format version and the `mksquashfs` version, which together determine a disk's
+/// bytes.
 pub(crate) fn version() -> Result<String, ImageError> {
-    let said = Command::new("mksquashfs").arg("-version").output().map_err(ImageError::NoImager)?;
-    let said = String::from_utf8_lossy(&said.stdout);
-    Ok(format!("{VERSION}, {}", said.lines().next().unwrap_or_default()))
+    let output =
+        Command::new("mksquashfs").arg("-version").output().map_err(ImageError::NoImager)?;
+    let output = String::from_utf8_lossy(&output.stdout);
+    Ok(format!("{VERSION}, {}", output.lines().next().unwrap_or_default()))
 }
 
-/// Makes a disk at `path` of the stream that `write` writes.
+/// Builds a disk at `path` from the tar stream that `write` produces.
 pub(crate) fn make(
     path: &Path,
     root: &Meta,
@@ -38,11 +40,11 @@ pub(crate) fn make(
         .arg("-")
         .arg(path)
         .args(["-tar", "-noappend", "-quiet", "-no-progress", "-exit-on-error"])
-        // A third larger than zstd, but reading it costs a third, which is what counts in a guest
-        // whose processor is emulated.
+        // lz4 is a third larger than zstd but takes a third of the time to read, which matters more
+        // on an emulated CPU.
         .args(["-comp", "lz4", "-b", "131072"])
         .args(["-mkfs-time", "0", "-no-exports", "-mem", "256M"])
-        // Uncompressed inodes, so that the root's can be mended: see `set_root_time`.
+        // Leave inodes uncompressed, so that `set_root_time` can patch the root's.
         .arg("-noI")
         .args(["-processors", &processors.to_string()])
         .args(["-root-mode", &format!("{:o}", root.mode)])
@@ -55,7 +57,7 @@ pub(crate) fn make(
         .map_err(ImageError::NoImager)?;
     let result = feed(&mut child, write);
     if result.is_err() {
-        // It may wait for more input, or write a disk that nobody wants.
+        // The child may be waiting for more input, or writing a disk that is not needed.
         let _ = child.kill();
     }
     let status = child.wait().map_err(|e| ImageError::io("wait for mksquashfs for", path, e))?;
@@ -66,22 +68,23 @@ pub(crate) fn make(
         }
         Ok(output) => Err(failed(path, status.to_string(), output)),
         Err((WriteError::Image(error), _)) => Err(error),
-        // A broken pipe says less than what mksquashfs said before.
+        // The output of `mksquashfs` explains more than the broken pipe does.
         Err((WriteError::Output(error), output)) => Err(failed(path, error.to_string(), output)),
     }
 }
 
-/// Sets the root folder's time in a finished disk. mksquashfs 4.5 gives a root that a tar stream
-/// does not describe the time of day, whatever its options say, and then no two disks are alike.
+/// Sets the root directory's mtime in a finished disk. If the tar stream has no root entry,
+/// `mksquashfs` 4.5 uses the current time regardless of its options, which makes disks
+/// irreproducible.
 fn set_root_time(path: &Path, time: u32) -> io::Result<()> {
-    /// From the squashfs 4.0 format: where the superblock says what, and the size of a metadata
-    /// block, each of which begins with its length, the highest bit set if it is not compressed.
+    /// From the squashfs 4.0 format: offsets of superblock fields, and the size of a metadata
+    /// block. Each block starts with its length, whose top bit is set if the block is uncompressed.
     const ROOT_INODE: usize = 32;
     const INODE_TABLE: usize = 64;
     const BLOCK: u64 = 8192;
     const INODE_TIME: u64 = 8;
 
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "not a squashfs as it was asked for");
+    let bad = || io::Error::new(io::ErrorKind::InvalidData, "unexpected squashfs format");
     let disk = File::options().read(true).write(true).open(path)?;
     let mut head = [0; 96];
     disk.read_exact_at(&mut head, 0)?;
@@ -97,28 +100,31 @@ fn set_root_time(path: &Path, time: u32) -> io::Result<()> {
     }
     for (at, byte) in (0..).zip(time.to_le_bytes()) {
         let inside = (root & 0xffff) + INODE_TIME + at;
-        // Past the end of its block, an inode goes on behind the next one's length.
+        // An inode that crosses a block boundary continues after the next block's length field.
         let lengths = 2 * (1 + inside / BLOCK);
         disk.write_all_at(&[byte], block + lengths + inside)?;
     }
     Ok(())
 }
 
-type Fed = Result<String, (WriteError, String)>;
+type FeedResult = Result<String, (WriteError, String)>;
 
-/// Writes the stream into the child while its output is read beside.
-fn feed(child: &mut Child, write: impl FnOnce(&mut dyn Write) -> Result<(), WriteError>) -> Fed {
+/// Writes the stream to the child's stdin while capturing its output.
+fn feed(
+    child: &mut Child,
+    write: impl FnOnce(&mut dyn Write) -> Result<(), WriteError>,
+) -> FeedResult {
     let stdin = child.stdin.take();
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     std::thread::scope(|scope| {
-        let out = scope.spawn(move || stdout.map(keep_some).unwrap_or_default());
-        let err = scope.spawn(move || stderr.map(keep_some).unwrap_or_default());
+        let out = scope.spawn(move || stdout.map(capture).unwrap_or_default());
+        let err = scope.spawn(move || stderr.map(capture).unwrap_or_default());
         let wrote = match stdin {
             Some(stdin) => {
                 let mut stdin = BufWriter::with_capacity(256 << 10, stdin);
                 let wrote = write(&mut stdin).and_then(|()| Ok(stdin.flush()?));
                 if wrote.is_err() {
-                    // Not finished: what is buffered must not be flushed by dropping.
+                    // The stream is incomplete: discard the buffer, which dropping would flush.
                     let _ = stdin.into_parts();
                     let _ = child.kill();
                 }
@@ -126,19 +132,19 @@ fn feed(child: &mut Child, write: impl FnOnce(&mut dyn Write) -> Result<(), Writ
             }
             None => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
         };
-        let said = [err.join().unwrap_or_default(), out.join().unwrap_or_default()].concat();
+        let output = [err.join().unwrap_or_default(), out.join().unwrap_or_default()].concat();
         match wrote {
-            Ok(()) => Ok(said),
-            Err(error) => Err((error, said)),
+            Ok(()) => Ok(output),
+            Err(error) => Err((error, output)),
         }
     })
 }
 
-fn keep_some(mut from: impl Read) -> String {
-    let mut kept = Vec::new();
-    let _ = (&mut from).take(OUTPUT_MAX).read_to_end(&mut kept);
+fn capture(mut from: impl Read) -> String {
+    let mut captured = Vec::new();
+    let _ = (&mut from).take(OUTPUT_MAX).read_to_end(&mut captured);
     let _ = io::copy(&mut from, &mut io::sink());
-    String::from_utf8_lossy(&kept).into_owned()
+    String::from_utf8_lossy(&captured).into_owned()
 }
 
 fn failed(path: &Path, status: String, output: String) -> ImageError {

@@ -1,14 +1,14 @@
-//! Which addresses a pull may connect to.
+//! Restricts the addresses that a pull or push connects to, to prevent server-side request forgery.
 //!
-//! A user names a registry and the registry names further hosts (token services, blob stores), so
-//! without a rule a stranger could point the node at what only the node can reach. The rule: never
-//! a link-local, metadata, multicast or reserved address; and no hop is more private than the
-//! registry that the user named.
+//! The user names a registry, and the registry names further hosts (token services, blob stores).
+//! Either could otherwise direct the node at services that only the node can reach. Link-local,
+//! metadata, multicast and reserved addresses are always refused, and no hop may be more private
+//! than the registry that the user named.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// How private an address is; later ones are more so.
+/// Class of an address, ordered from public to most private.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Class {
     /// The public internet.
@@ -19,21 +19,21 @@ pub(crate) enum Class {
     Loopback,
 }
 
-/// Whether registries on private and loopback addresses may be named at all.
+/// Policy for registries on private and loopback addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Private {
-    /// Any: the node is the user's own machine.
+pub enum PrivateRegistries {
+    /// All are allowed. For a node on the user's own machine.
     Any,
-    /// Only these, as `host` or `host:port`: the node is somebody else's.
+    /// Only the listed ones, as `host` or `host:port`, are allowed. For a shared node.
     Only(Vec<String>),
 }
 
-impl Private {
-    /// Whether the registry `host:port` may be on a private address.
+impl PrivateRegistries {
+    /// Returns whether the registry `host:port` is allowed to have a private address.
     pub(crate) fn allows(&self, host: &str, port: u16) -> bool {
         match self {
-            Private::Any => true,
-            Private::Only(list) => {
+            PrivateRegistries::Any => true,
+            PrivateRegistries::Only(list) => {
                 list.iter().any(|known| known == host || *known == format!("{host}:{port}"))
             }
         }
@@ -50,7 +50,7 @@ impl fmt::Display for Class {
     }
 }
 
-/// Returns an address's class; `None` for one that no pull may connect to.
+/// Returns the class of an address, or `None` if the address is always refused.
 pub(crate) fn class(address: IpAddr) -> Option<Class> {
     match address {
         IpAddr::V4(v4) => class_v4(v4),
@@ -60,7 +60,7 @@ pub(crate) fn class(address: IpAddr) -> Option<Class> {
 
 fn class_v4(address: Ipv4Addr) -> Option<Class> {
     match address.octets() {
-        // Services of clouds that answer any local process: Alibaba's, Azure's.
+        // Cloud services that respond to any local process: Alibaba's and Azure's.
         [100, 100, 100, 200] | [168, 63, 129, 16] => None,
         [127, ..] => Some(Class::Loopback),
         [10, ..] | [192, 168, ..] => Some(Class::Private),
@@ -83,7 +83,7 @@ fn class_v6(address: Ipv6Addr) -> Option<Class> {
     let s = address.segments();
     let v4 = |high: u16, low: u16| class_v4(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)));
     match s {
-        // IPv4 in other clothes: mapped, translated (RFC 6052, RFC 8215), 6to4.
+        // IPv4 embedded in IPv6: mapped, translated (RFC 6052, RFC 8215), 6to4.
         [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] => v4(high, low),
         [0x64, 0xff9b, 1, ..] => None,
         [0x2002, high, low, ..] => v4(high, low),
@@ -96,7 +96,7 @@ fn class_v6(address: Ipv6Addr) -> Option<Class> {
     }
 }
 
-/// Whether a host as it was typed is this machine without asking anybody.
+/// Returns whether a host name denotes this machine without a DNS lookup.
 pub(crate) fn is_local_name(host: &str) -> bool {
     host == "localhost" || host.ends_with(".localhost")
 }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_range_has_its_class() {
+    fn classifies_address_ranges() {
         let cases: [(Option<Class>, &[&str]); 4] = [
             (Some(Class::Public), &["8.8.8.8", "172.32.0.1", "100.128.0.1", "2606:4700::1"]),
             (
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv4_in_ipv6_is_what_it_carries() {
+    fn embedded_ipv4_determines_the_class() {
         for (text, expected) in [
             ("::ffff:127.0.0.1", Some(Class::Loopback)),
             ("::ffff:169.254.169.254", None),
@@ -169,11 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_lists_private_registries() {
-        let only = Private::Only(vec!["registry.corp".into(), "10.0.0.5:5000".into()]);
+    fn private_registries_match_by_host_and_port() {
+        let only = PrivateRegistries::Only(vec!["registry.corp".into(), "10.0.0.5:5000".into()]);
         assert!(only.allows("registry.corp", 443));
         assert!(only.allows("10.0.0.5", 5000));
         assert!(!only.allows("10.0.0.5", 22));
-        assert!(Private::Any.allows("127.0.0.1", 5000));
+        assert!(PrivateRegistries::Any.allows("127.0.0.1", 5000));
     }
 }

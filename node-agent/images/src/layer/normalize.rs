@@ -1,8 +1,9 @@
-//! Reads layer archives and writes what they mean as one plain tar stream.
+//! Normalises layer archives into one plain tar stream.
 //!
-//! Two passes over each archive: the first learns every entry and checks the archive's digest, the
-//! second copies the contents of the files that are left. Folders come first, then whiteouts and
-//! what has no content, then files in the archives' order, so the same layers give the same bytes.
+//! Each archive is read twice. The first pass indexes the entries and verifies the archive's
+//! digest, and the second copies the contents of the files that remain. The output is
+//! deterministic: directories come first, then whiteouts and entries without content, then regular
+//! files in archive order.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -12,19 +13,19 @@ use crate::error::ImageError;
 use crate::limits;
 use crate::tar::{Header, Reader, TarError, Type, Writer};
 
-use super::compression::{self, BoundMet};
+use super::compression::{self, LimitExceeded};
 use super::listing::{Listing, Meta};
 use super::tree::{Body, Outcome, Tree};
 
-/// One layer's archive: what it is called in errors, what its unpacked bytes must hash to, and how
-/// to open it, twice.
+/// A layer's archive: its name in errors, the expected digest of its uncompressed bytes, and a
+/// function that opens it for each pass.
 pub(crate) struct Archive<'a> {
     pub(crate) name: String,
     pub(crate) diff_id: Option<Digest>,
     pub(crate) open: Box<dyn Fn() -> Result<Box<dyn Read + 'a>, ImageError> + 'a>,
 }
 
-/// What is left of the bounds that all layers of one image share.
+/// Remaining allowance of the limits that all layers of an image share.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Budget {
     pub(crate) bytes: u64,
@@ -37,7 +38,7 @@ impl Default for Budget {
     }
 }
 
-/// First pass: reads archives, the lowest first, and returns what they mean on top of `lower`.
+/// First pass: applies the archives, lowest first, on top of `lower`.
 pub(crate) fn scan(
     archives: &[Archive<'_>],
     lower: &Listing,
@@ -61,7 +62,7 @@ fn scan_one(
     let mut reader = Reader::new(Hashing::new(input));
     let mut entries = 0u64;
     while let Some(header) = reader.next().map_err(|error| archive.damaged(error))? {
-        let shown = shown(entries, &header.path);
+        let shown = describe_entry(entries, &header.path);
         if entries >= budget.entries {
             return Err(ImageError::Limit {
                 what: format!("entries in {}", archive.name),
@@ -75,7 +76,7 @@ fn scan_one(
         })?;
         entries += 1;
     }
-    // The digest is over everything, also what comes after the end marker.
+    // The digest also covers any bytes after the end marker.
     budget.entries -= entries;
     archive.finish(reader.into_inner(), budget)
 }
@@ -87,7 +88,7 @@ pub(crate) fn write<W: Write>(
     out: W,
 ) -> Result<W, WriteError> {
     let mut out = Writer::new(out);
-    for (path, meta) in &outcome.folders {
+    for (path, meta) in &outcome.dirs {
         out.header(&header(Type::Directory, path, meta, 0))?;
     }
     for path in &outcome.whiteouts {
@@ -139,7 +140,7 @@ pub(crate) fn write<W: Write>(
     Ok(out.finish()?)
 }
 
-/// The second pass failed: at reading an archive, or at writing the stream.
+/// The second pass failed to read an archive or to write the stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     #[error(transparent)]
@@ -169,7 +170,7 @@ fn header(kind: Type, path: &[u8], meta: &Meta, size: u64) -> Header {
         mode: meta.mode,
         uid: meta.uid,
         gid: meta.gid,
-        // What squashfs can hold.
+        // Clamp to the range that squashfs can store.
         mtime: meta.mtime.clamp(0, i64::from(u32::MAX)),
         size,
         device: (0, 0),
@@ -200,7 +201,7 @@ impl Archive<'_> {
 
     fn damaged(&self, error: TarError) -> ImageError {
         if let TarError::Input(error) = &error
-            && let Some(bound) = error.get_ref().and_then(|e| e.downcast_ref::<BoundMet>())
+            && let Some(bound) = error.get_ref().and_then(|e| e.downcast_ref::<LimitExceeded>())
         {
             return ImageError::BadArchive { archive: self.name.clone(), why: bound.0.clone() };
         }
@@ -208,8 +209,8 @@ impl Archive<'_> {
     }
 }
 
-/// Names an entry for people: its number and a piece of its path.
-pub(crate) fn shown(number: u64, path: &[u8]) -> String {
+/// Describes an entry for error messages: its number and its truncated path.
+pub(crate) fn describe_entry(number: u64, path: &[u8]) -> String {
     let text: String = String::from_utf8_lossy(path).chars().take(200).collect();
     format!("{number} `{}`", text.escape_debug())
 }

@@ -1,27 +1,28 @@
-//! Files of a laptop on their way to a node on another machine, in blocks.
+//! Transfers host files in blocks to a node on another machine.
 //!
-//! The laptop reads what its manifest lists, as it was then, or says why not ([`Server::lend`]).
-//! The node checks each block and answers its guest from those in which a request lies ([`Part`]).
+//! The client reads a block of a file in its manifest, or reports why it cannot
+//! ([`Server::export_block`]). The node verifies each block and builds the guest's reply from the
+//! blocks that cover the request ([`ReadRange`]).
 
 use towline_proto::v1::{LocalContent, LocalContentWanted};
 
 use super::files::ReadError;
-use super::fuse::Answer;
-use super::server::{Part, Server};
+use super::fuse::Reply;
+use super::server::{ReadRange, Server};
 use crate::Digest;
 
-/// Bytes of a block. The last one of a file is shorter, and may be empty.
+/// Size of a block. The last block of a file is shorter, and may be empty.
 pub const BLOCK: usize = 512 << 10;
 
-/// Longest reason of a laptop that is told to people.
+/// Maximum length of a client's error message that is shown to the user.
 const PROBLEM_MAX: usize = 300;
 
-/// The fastest: it halves most programs, and is quicker than any link.
+/// The fastest zstd level. It halves most binaries and outpaces any link.
 const COMPRESSION: i32 = 1;
 
 impl Server {
-    /// Reads a block of this machine for a node elsewhere.
-    pub fn lend(&self, wanted: LocalContentWanted) -> LocalContent {
+    /// Reads and compresses a block of a local file for a remote node.
+    pub fn export_block(&self, wanted: LocalContentWanted) -> LocalContent {
         let packed = self.read_block(wanted).map_err(|error| error.to_string()).and_then(|bytes| {
             let zstd = zstd::bulk::compress(&bytes, COMPRESSION).map_err(|e| e.to_string())?;
             Ok((Digest::of(&bytes).to_string(), zstd))
@@ -47,7 +48,7 @@ impl Server {
         Ok(bytes)
     }
 
-    /// How long a block is, by the manifest.
+    /// Returns a block's size according to the manifest.
     pub fn block_len(&self, wanted: LocalContentWanted) -> usize {
         let size = match wanted.entry {
             0 => self.manifest().bytes().len() as u64,
@@ -57,9 +58,10 @@ impl Server {
         usize::try_from(left).unwrap_or(usize::MAX).min(BLOCK)
     }
 
-    /// What a block is known by for as long as its owner's laptop has the same file there, whatever
-    /// else changes on it. The device is left out: its number may be another after each boot.
-    pub fn name_of(&self, owner: &str, wanted: LocalContentWanted) -> Digest {
+    /// Returns a block's cache key. The key is stable as long as the file is unchanged on the
+    /// owner's machine, regardless of other files. It omits the device number, which can change
+    /// across reboots.
+    pub fn block_key(&self, owner: &str, wanted: LocalContentWanted) -> Digest {
         let entry = self.manifest().entry(wanted.entry);
         let identity = entry.map(|entry| entry.identity).unwrap_or_default();
         let [modified, changed] = [identity.mtime_ns, identity.ctime_ns].map(i64::cast_unsigned);
@@ -71,33 +73,33 @@ impl Server {
         Digest::of(&name)
     }
 
-    /// The answer to a guest that cannot have what it asks for; people are told why.
-    pub fn failed(&self, part: &Part, problem: &str) -> Vec<u8> {
-        self.tell(part.index, problem);
-        Answer::error(part.unique, rustix::io::Errno::IO)
+    /// Returns an EIO reply for a read that failed, and queues `problem` as a message for the user.
+    pub fn error_reply(&self, range: &ReadRange, problem: &str) -> Vec<u8> {
+        self.notify(range.index, problem);
+        Reply::error(range.unique, rustix::io::Errno::IO)
     }
 }
 
-impl Part {
-    /// The blocks in which it lies, in order.
+impl ReadRange {
+    /// Returns the blocks that cover the range, in order.
     pub fn blocks(&self) -> impl Iterator<Item = LocalContentWanted> {
         let (entry, last) = (self.index, self.offset + (self.len as u64).saturating_sub(1));
         let number = |at: u64| at / BLOCK as u64;
         (number(self.offset)..=number(last)).map(move |block| LocalContentWanted { entry, block })
     }
 
-    /// The answer to the guest, from those blocks one after the other.
-    pub fn answer(&self, blocks: &[u8]) -> Option<Vec<u8>> {
+    /// Returns the FUSE reply, given the concatenated content of [`Self::blocks`].
+    pub fn reply(&self, blocks: &[u8]) -> Option<Vec<u8>> {
         let from = usize::try_from(self.offset % BLOCK as u64).ok()?;
         let bytes = blocks.get(from..)?.get(..self.len)?;
-        let mut answer = Answer::new(self.unique, bytes.len());
-        answer.bytes(bytes);
-        Some(answer.finish())
+        let mut reply = Reply::new(self.unique, bytes.len());
+        reply.bytes(bytes);
+        Some(reply.finish())
     }
 }
 
-/// Takes a block out of what a laptop has sent: what was read there, or why nothing was. `len` is how
-/// long it must be, where that is known.
+/// Decompresses and verifies a block from a client, or returns the client's error message. `len` is
+/// the expected size, if known.
 pub fn unpack(content: &LocalContent, len: Option<usize>) -> Result<Vec<u8>, String> {
     if !content.problem.is_empty() {
         return Err(content.problem.chars().take(PROBLEM_MAX).collect());
@@ -105,7 +107,7 @@ pub fn unpack(content: &LocalContent, len: Option<usize>) -> Result<Vec<u8>, Str
     let bytes = zstd::bulk::decompress(&content.zstd, BLOCK).ok().filter(|bytes| {
         len.is_none_or(|len| len == bytes.len()) && Digest::of(bytes).to_string() == content.digest
     });
-    bytes.ok_or_else(|| "did not come whole from the laptop".to_owned())
+    bytes.ok_or_else(|| "was corrupted in transit from the laptop".to_owned())
 }
 
 fn start(block: u64) -> u64 {
