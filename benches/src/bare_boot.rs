@@ -1,5 +1,5 @@
-//! The peer of a cold start: the VMM that a node would use, with the same kernel and initramfs, from spawn to the guest
-//! agent's hello, with nothing else of Towline running.
+//! Baseline for a cold start: the time from spawning the VMM to the guest agent's hello. It uses
+//! the same VMM, kernel and initramfs as a node, with no other Towline component running.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -13,9 +13,9 @@ use towline_node_agent::hypervisor::qemu::{AccelChoice, Qemu, QemuConfig};
 use towline_node_agent::hypervisor::{DiskLimits, Hypervisor, Starter, VmSpec};
 use towline_node_agent::{initramfs, kernel};
 
-const BOUND: Duration = Duration::from_secs(120);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Boots once; gives the time and the accelerator's name.
+/// Boots one VM and returns the time taken.
 pub(crate) fn once(
     cache: &Path,
     guest_agent: &Path,
@@ -25,7 +25,7 @@ pub(crate) fn once(
         .worker_threads(2)
         .enable_all()
         .build()
-        .context("a runtime")?;
+        .context("starting the runtime")?;
     runtime.block_on(boot(cache.to_owned(), guest_agent, shape))
 }
 
@@ -67,9 +67,9 @@ async fn boot(
     };
     let start = Instant::now();
     let vm = driver.boot(&spec).await?;
-    let link = GuestLink::connect(&vm, [7; 32], BOUND).await;
+    let link = GuestLink::connect(&vm, [7; 32], HELLO_TIMEOUT).await;
     let took = start.elapsed();
-    vm.kill().context("ending the guest")?;
+    vm.kill().context("killing the guest")?;
     vm.wait_exit().await;
     link.map(|_| took).context("waiting for the guest agent's hello")
 }

@@ -1,4 +1,4 @@
-//! Cold start: `tow run` to the first byte of output, against a bare boot.
+//! Cold start: the time from `tow run` to the first byte of output, compared with a bare boot.
 
 use std::io::Read as _;
 use std::process::Stdio;
@@ -13,15 +13,15 @@ use towline_end_to_end::oci::{File, layer, layout};
 use crate::stats::{median, ms, ratio};
 use crate::{Goals, Row, bare_boot};
 
-/// CPUs and MiB of both, where the machine has so many CPUs.
+/// CPUs and MiB of memory for both VMs. The CPU count is capped at the machine's.
 const SHAPE: (u32, u64) = (2, 2048);
 
 fn shape() -> (u32, u64) {
-    let here = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    (SHAPE.0.min(u32::try_from(here).unwrap_or(u32::MAX)), SHAPE.1)
+    let available = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    (SHAPE.0.min(u32::try_from(available).unwrap_or(u32::MAX)), SHAPE.1)
 }
 
-/// Measures both, alternating.
+/// Measures cold starts and bare boots alternately.
 pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::Result<Vec<Row>> {
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     import(cluster)?;
@@ -34,7 +34,7 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
     let (tow, bare) = (median(&tow), median(&bare));
     let share = ratio(tow, bare);
     Ok(vec![Row {
-        what: "cold: `tow run` to the first byte of output, image imported before",
+        label: "cold: `tow run` to the first byte of output, image imported before",
         goal: goals.cold.1,
         measured: format!("{share:.2} × ({} against {}, {runs} runs)", ms(tow), ms(bare)),
         met: share <= goals.cold.0,
@@ -42,12 +42,12 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
 }
 
 pub(crate) fn import(cluster: &Cluster) -> anyhow::Result<()> {
-    let busybox = std::fs::read("/bin/busybox").context("busybox-static is needed")?;
+    let busybox = std::fs::read("/bin/busybox").context("busybox-static is required")?;
     let file = |path| File { path, mode: 0o755, content: &busybox[..] };
     let base = layer(&[file("bin/echo"), file("bin/sh"), file("bin/wc"), file("bin/true")]);
     let folder = cluster.root().join("bench-image");
     layout(&folder, &[base], &json!({"Env": ["PATH=/bin"]}));
-    let path = folder.to_str().context("a path that is text")?;
+    let path = folder.to_str().context("path is not UTF-8")?;
     cluster.tow(["image", "import", path, "bench:1"]).finish(SHORT).ok();
     Ok(())
 }
@@ -62,7 +62,12 @@ fn first_byte(cluster: &Cluster) -> anyhow::Result<Duration> {
     let start = Instant::now();
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
     let mut byte = [0];
-    child.stdout.take().context("a pipe")?.read_exact(&mut byte).context("the first byte")?;
+    child
+        .stdout
+        .take()
+        .context("missing pipe")?
+        .read_exact(&mut byte)
+        .context("reading the first byte")?;
     let took = start.elapsed();
     anyhow::ensure!(child.wait()?.success(), "`tow run` failed");
     Ok(took)

@@ -1,12 +1,12 @@
-//! `make bench-control`: three members of the control plane as processes of their own, nodes that are
-//! hollow, and three members of etcd beside them on the same disk.
+//! `make bench-control`: benchmarks three control plane processes with hollow (simulated) nodes,
+//! against a three-member etcd on the same disk.
 
 mod decisions;
 mod etcd;
+mod failover;
 mod gpus;
 mod hollow;
 mod load;
-mod losses;
 mod puts;
 mod scale;
 
@@ -22,68 +22,68 @@ use towline_end_to_end::{Cluster, Fleet, On};
 use towline_link::rpc::{self, ControlPlaneClient};
 use towline_proto::v1;
 
-use crate::{Row, told};
+use crate::{Row, report};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
-/// What all sandboxes are made of. No node looks at it.
+/// Image of all sandboxes. Hollow nodes never read it.
 const IMAGE: &str = "hollow:1";
-/// Bound of every wait for what 10,000 nodes take long to do.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for steps that are slow with 10,000 nodes.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What is measured of it, and how.
+/// Options of the control plane benchmarks.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ControlArgs {
-    /// Only these parts of it; the table is not written
+    /// Run only these control plane benchmarks, without writing the table
     #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "control")]
     pub(crate) parts: Vec<Part>,
-    /// Hollow nodes of the largest cluster
+    /// Number of hollow nodes in the scale benchmark
     #[arg(long, default_value_t = 10_000)]
     control_nodes: usize,
-    /// Sandboxes of the largest cluster
+    /// Number of sandboxes in the scale benchmark
     #[arg(long, default_value_t = 300_000)]
     control_sandboxes: usize,
 }
 
-/// What can be measured alone, in the table's order.
+/// A benchmark that can run on its own. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
-    /// Placement alone, on one core
+    /// Placement decisions on one core
     Decisions,
-    /// How well GPUs are shared out
+    /// GPU allocation efficiency
     Gpus,
-    /// Durable changes, beside etcd
+    /// Durable writes, compared with etcd
     Puts,
-    /// Leaders and nodes that die
+    /// Recovery from leader and node failures
     Losses,
-    /// The largest cluster
+    /// A cluster of the maximum size
     Scale,
 }
 
-/// Measures all of it, or the parts that are asked for.
+/// Runs the selected benchmarks, or all of them if none is selected.
 pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<Row>> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let is_asked = |part: &&Part| args.parts.is_empty() || args.parts.contains(part);
+    let is_selected = |part: &&Part| args.parts.is_empty() || args.parts.contains(part);
     let (nodes, sandboxes) = (args.control_nodes, args.control_sandboxes);
     let mut rows = Vec::new();
-    for part in Part::value_variants().iter().filter(is_asked) {
-        rows.extend(told(match part {
+    for part in Part::value_variants().iter().filter(is_selected) {
+        rows.extend(report(match part {
             Part::Decisions => decisions::measure(),
             Part::Gpus => gpus::measure(),
             Part::Puts => puts::measure(bin_dir, &runtime),
-            Part::Losses => losses::measure(bin_dir, &runtime),
+            Part::Losses => failover::measure(bin_dir, &runtime),
             Part::Scale => scale::measure(bin_dir, &runtime, nodes, sandboxes),
         }?));
     }
     Ok(rows)
 }
 
-/// Three members without a node yet.
+/// Starts three members with no nodes.
 fn members(bin_dir: &Path) -> anyhow::Result<Fleet> {
     let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
     Ok(Fleet::of(cluster, &MEMBERS, &[], On::OtherMachine))
 }
 
-/// A connection to the member that leads, as its machine's owner, and its name.
+/// Returns the leader's name and a client connected to its admin socket.
 async fn leader(fleet: &Fleet) -> anyhow::Result<(&'static str, ControlPlaneClient<Channel>)> {
     let began = Instant::now();
     for member in MEMBERS.into_iter().cycle() {
@@ -93,29 +93,32 @@ async fn leader(fleet: &Fleet) -> anyhow::Result<(&'static str, ControlPlaneClie
                 return Ok((member, client));
             }
         }
-        anyhow::ensure!(began.elapsed() < SHORT, "no member leads");
+        anyhow::ensure!(began.elapsed() < SHORT, "no leader was elected");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    anyhow::bail!("there is no member")
+    anyhow::bail!("the cluster has no members")
 }
 
-/// Waits until the leader has heard of so many nodes.
+/// Waits until at least `nodes` nodes have registered.
 async fn until_registered(
     client: &mut ControlPlaneClient<Channel>,
     nodes: usize,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
-        let there = client.list_nodes(v1::ListNodesRequest {}).await?.get_ref().nodes.len();
-        if there >= nodes {
+        let registered = client.list_nodes(v1::ListNodesRequest {}).await?.get_ref().nodes.len();
+        if registered >= nodes {
             return Ok(());
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "{there} of {nodes} nodes have registered");
+        anyhow::ensure!(
+            began.elapsed() < SLOW_TIMEOUT,
+            "{registered} of {nodes} nodes have registered"
+        );
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// 16 bytes that no other request has.
+/// Returns a unique 16-byte idempotency key.
 fn key() -> Vec<u8> {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let next = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -126,11 +129,11 @@ async fn put_image(client: &mut ControlPlaneClient<Channel>) -> anyhow::Result<(
     let digest = format!("sha256:{}", "0".repeat(64));
     let image = v1::Image { name: IMAGE.to_owned(), digest, ..Default::default() };
     let request = v1::PutImageRequest { idempotency_key: key(), image: Some(image), shared: true };
-    client.put_image(request).await.context("naming an image")?;
+    client.put_image(request).await.context("registering the image")?;
     Ok(())
 }
 
-/// One more sandbox of one CPU and 1 GiB.
+/// Returns a request for a sandbox with one CPU and 1 GiB of memory.
 fn create() -> v1::CreateSandboxRequest {
     let source = Some(v1::image_ref::Source::Oci(IMAGE.to_owned()));
     let shape = v1::Shape { cpus: 1, memory_mib: 1024, disk_mib: 1024, processes_max: 0 };
@@ -142,7 +145,7 @@ fn create() -> v1::CreateSandboxRequest {
     v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec) }
 }
 
-/// Makes so many with one call.
+/// Creates `count` sandboxes in one call.
 async fn create_many(
     client: &mut ControlPlaneClient<Channel>,
     count: usize,
@@ -152,7 +155,7 @@ async fn create_many(
     let outcomes = answer.into_inner().outcomes.into_iter().map(|outcome| match outcome.outcome {
         Some(v1::create_outcome::Outcome::Sandbox(made)) => Ok(made),
         Some(v1::create_outcome::Outcome::Refusal(why)) => Err(anyhow::Error::msg(why)),
-        None => Err(anyhow::anyhow!("an outcome says nothing")),
+        None => Err(anyhow::anyhow!("empty outcome in the response")),
     });
     outcomes.collect()
 }

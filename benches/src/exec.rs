@@ -1,4 +1,4 @@
-//! `tow exec NAME -- true` against `ssh 127.0.0.1 true`, alternating, with the parts shown.
+//! Latency of `tow exec NAME -- true`, compared with `ssh 127.0.0.1 true`.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -7,20 +7,20 @@ use towline_end_to_end::Cluster;
 use towline_end_to_end::cluster::BOOT;
 
 use crate::Row;
-use crate::peer::Ssh;
+use crate::ssh::Ssh;
 use crate::stats::{median, ms, percentile, ratio};
 
 const GOAL: f64 = 0.2;
 const NAME: &str = "bench";
 
-/// Measures both, alternating.
+/// Measures both commands alternately.
 pub(crate) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
     let create = ["create", "--no-sync", "--name", NAME, "--image", "bench:1", "--cpus", "2"];
     cluster.tow(create).finish(BOOT).ok();
     let folder = cluster.root().join("work");
     let ssh = Ssh::start(cluster.root())?;
     let exec = || cluster.tow_command(&folder, ["exec", NAME, "--", "true"]);
-    // What is paid once is not what is measured: the daemon's start, its link, page caches.
+    // Warm up the daemon, its link and the page cache.
     for _ in 0..5 {
         timed(&mut exec())?;
         timed(&mut ssh.command("true"))?;
@@ -34,11 +34,10 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>
     let (p50, peer, start) = (median(&ours), median(&theirs), median(&start_only));
     let share = ratio(p50, peer);
     Ok(vec![Row {
-        what: "`tow exec NAME -- true` in a running sandbox, p50",
+        label: "`tow exec NAME -- true` in a running sandbox, p50",
         goal: "≤ 0.2 × `ssh 127.0.0.1 true`",
         measured: format!(
-            "{share:.2} × ({} against {}, {runs} runs; p99 {} against {}; of ours, starting `tow` \
-             is {})",
+            "{share:.2} × ({} against {}, {runs} runs; p99 {} against {}; `tow` start-up takes {})",
             ms(p50),
             ms(peer),
             ms(percentile(&ours, 0.99)),

@@ -1,5 +1,5 @@
-//! Four copies of a running sandbox, all answering a command, against four sandboxes that boot, and
-//! the memory that each four take.
+//! Time and memory for forking four clones of a running sandbox and running a command in each,
+//! compared with booting four sandboxes.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -12,29 +12,29 @@ use crate::stats::{median, ms, ratio};
 use crate::{Goals, Row, idle};
 
 const COPIES: usize = 4;
-/// Of each: four and the original fit into a small machine.
+/// Shape of each sandbox. Four and the original fit on a small machine.
 const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512MiB", "--disk", "2GiB"];
-/// Of the VMMs' command lines.
+/// Substrings that identify a VMM's command line.
 const VMMS: [&str; 2] = ["qemu-system", "cloud-hypervisor --api-socket"];
 
-/// What four sandboxes took.
-struct Took {
+/// The cost of starting four sandboxes.
+struct Cost {
     time: Duration,
     memory_kib: u64,
 }
 
-/// Measures both, alternating, on a cluster that boots every sandbox.
+/// Measures forks and boots alternately, on a cluster with warm starts disabled.
 pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::Result<Vec<Row>> {
     let (mut copied, mut booted) = (Vec::new(), Vec::new());
     start(cluster, "original")?;
     for _ in 0..runs {
-        booted.push(four(cluster, "booted", boot)?);
-        copied.push(four(cluster, "copy", fork)?);
+        booted.push(measure_four(cluster, "booted", boot)?);
+        copied.push(measure_four(cluster, "copy", fork)?);
     }
     cluster.tow(["rm", "original"]).finish(SHORT).ok();
-    let time = |all: &[Took]| median(&all.iter().map(|took| took.time).collect::<Vec<_>>());
-    let memory = |all: &[Took]| {
-        let mut kib: Vec<_> = all.iter().map(|took| took.memory_kib).collect();
+    let time = |costs: &[Cost]| median(&costs.iter().map(|took| took.time).collect::<Vec<_>>());
+    let memory = |costs: &[Cost]| {
+        let mut kib: Vec<_> = costs.iter().map(|took| took.memory_kib).collect();
         kib.sort_unstable();
         kib.get(kib.len() / 2).copied().unwrap_or(0)
     };
@@ -45,14 +45,14 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
     let (took, cold) = (ms(time(&copied)), ms(time(&booted)));
     Ok(vec![
         Row {
-            what: "`tow fork -n 4` of a running sandbox, all four answering `tow exec`",
+            label: "`tow fork -n 4` of a running sandbox, all four answering `tow exec`",
             goal: goals.fork.1,
             measured: format!("{share:.2} × ({took} against {cold}, {runs} runs)"),
             met: share <= goals.fork.0,
         },
         Row {
-            what: "memory of those four VMMs (PSS)",
-            goal: "≤ 0.5 × of four that booted",
+            label: "memory of those four VMMs (PSS)",
+            goal: "≤ 0.5 × four booted VMMs",
             measured: format!(
                 "{memory_share:.2} × ({} against {} MiB)",
                 copies_kib >> 10,
@@ -75,12 +75,12 @@ fn start(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has four made, and removes them.
-fn four(
+/// Creates four sandboxes with `make`, measures them and removes them.
+fn measure_four(
     cluster: &Cluster,
     kind: &str,
     make: impl Fn(&Cluster, &[String]) -> anyhow::Result<()>,
-) -> anyhow::Result<Took> {
+) -> anyhow::Result<Cost> {
     let before = vmms(cluster);
     let names: Vec<_> = (1..=COPIES).map(|number| format!("{kind}-{number}")).collect();
     let begun = Instant::now();
@@ -90,11 +90,11 @@ fn four(
     let memory_kib = new.map(idle::pss_kib).sum();
     let remove = ["rm", "--force"].into_iter().chain(names.iter().map(String::as_str));
     cluster.tow(remove).finish(BOOT).ok();
-    Ok(Took { time, memory_kib })
+    Ok(Cost { time, memory_kib })
 }
 
 fn boot(cluster: &Cluster, names: &[String]) -> anyhow::Result<()> {
-    all(cluster, names.iter().map(|name| run(name, &["--", "true"])))
+    run_all(cluster, names.iter().map(|name| run(name, &["--", "true"])))
 }
 
 fn fork(cluster: &Cluster, names: &[String]) -> anyhow::Result<()> {
@@ -102,11 +102,14 @@ fn fork(cluster: &Cluster, names: &[String]) -> anyhow::Result<()> {
     let fork = ["fork", "original", "-n", &count, "--name", "copy"];
     let done = cluster.tow(fork).finish(BOOT);
     anyhow::ensure!(done.code == 0, "`tow fork` failed: {}", done.err());
-    all(cluster, names.iter().map(|name| vec!["exec", "--no-sync", name, "--", "true"]))
+    run_all(cluster, names.iter().map(|name| vec!["exec", "--no-sync", name, "--", "true"]))
 }
 
-/// Runs all of these beside each other.
-fn all<'a>(cluster: &Cluster, commands: impl Iterator<Item = Vec<&'a str>>) -> anyhow::Result<()> {
+/// Runs the `tow` commands concurrently.
+fn run_all<'a>(
+    cluster: &Cluster,
+    commands: impl Iterator<Item = Vec<&'a str>>,
+) -> anyhow::Result<()> {
     let folder = cluster.root().join("work");
     let spawn = |command| cluster.tow_command(&folder, command).spawn().context("starting `tow`");
     let children: Vec<Child> = commands.map(spawn).collect::<Result<_, _>>()?;

@@ -1,4 +1,4 @@
-//! What an idle daemon and embedded cluster use, VMs aside.
+//! CPU and memory use of an idle daemon and embedded cluster, excluding VMs.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use towline_end_to_end::process::Process;
 use crate::Row;
 
 const WINDOW: Duration = Duration::from_secs(30);
-/// Linux on x86-64 counts processes' time in hundredths, whatever its own tick is.
+/// `USER_HZ`, which is 100 on x86-64 Linux regardless of the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Watches the processes for half a minute in which nobody asks for anything.
+/// Samples the processes over 30 idle seconds.
 pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     std::thread::sleep(Duration::from_secs(3));
     let (before, start) = (ticks(cluster), Instant::now());
@@ -21,13 +21,13 @@ pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     let mib = memory_kib(cluster) >> 10;
     Ok(vec![
         Row {
-            what: "idle: CPU of daemon and embedded cluster, VMs aside",
+            label: "idle: CPU of daemon and embedded cluster, excluding VMs",
             goal: "< 1 % of a core",
             measured: format!("{share:.2} %"),
             met: share < 1.0,
         },
         Row {
-            what: "idle: memory of daemon and embedded cluster (PSS), VMs aside",
+            label: "idle: memory of daemon and embedded cluster (PSS), excluding VMs",
             goal: "< 120 MiB",
             measured: format!("{mib} MiB"),
             met: mib < 120,
@@ -41,19 +41,19 @@ fn ours(cluster: &Cluster) -> Vec<Process> {
     processes
 }
 
-/// Proportional set size of all of them, in KiB.
+/// Returns the total proportional set size (PSS) of Towline's processes, in KiB.
 pub(crate) fn memory_kib(cluster: &Cluster) -> u64 {
     ours(cluster).iter().map(|process| pss_kib(process.pid)).sum()
 }
 
-/// Proportional set size of one, in KiB.
+/// Returns a process's proportional set size, in KiB.
 pub(crate) fn pss_kib(pid: i32) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with("Pss:")).unwrap_or_default();
     line.split_whitespace().nth(1).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// User and system time of all of them, in clock ticks.
+/// Returns the total user and system time of Towline's processes, in clock ticks.
 fn ticks(cluster: &Cluster) -> u64 {
     let of = |process: &Process| -> u64 {
         let path = format!("/proc/{}/stat", process.pid);

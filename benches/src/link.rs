@@ -1,17 +1,17 @@
-//! `make bench-link`: files, ports and keystrokes over an emulated link of 100 Mbit/s, beside rsync, tar,
-//! unison and ssh on the same link with TCP's Cubic.
+//! `make bench-link`: file sync, port forwarding and keystroke latency over an emulated 100 Mbit/s
+//! link, compared with rsync, tar, unison and ssh over TCP Cubic on the same link.
 //!
-//! The sandbox is of the `process` driver, so that the link is measured and not an emulated CPU.
+//! Sandboxes use the `process` driver, so that CPU emulation does not affect the results.
 
 mod attached;
-mod away;
+mod baselines;
 mod edits;
 mod files;
 mod folders;
 mod install;
-mod keys;
+mod keystrokes;
 mod large;
-mod peers;
+mod outage;
 mod ports;
 
 use std::time::Duration;
@@ -22,55 +22,55 @@ use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::lan::{Lan, Link, Sent};
 
 use crate::Row;
-use crate::peer::Ssh;
+use crate::ssh::Ssh;
 
 const LAPTOP: &str = "laptop";
 const MEMBER: &str = "m1";
 const NODE: &str = "n1";
 const MBIT: u64 = 100;
-/// No router's queue is shorter.
-const QUEUE_LEAST: Duration = Duration::from_millis(50);
-/// Round trips that each figure is measured with, in milliseconds.
+/// Minimum queue length of the emulated router.
+const QUEUE_MIN: Duration = Duration::from_millis(50);
+/// Round-trip times at which each benchmark runs, in milliseconds.
 const ROUND_TRIPS: [u64; 2] = [20, 80];
-/// One packet of a hundred.
+/// Packet loss of the lossy link, in thousandths.
 const LOSSY: u64 = 10;
-/// Most runs of what takes long.
+/// Maximum number of runs of a slow benchmark.
 const FEW_RUNS: usize = 3;
 
-/// What is measured of it, and how.
+/// Options of the link benchmarks.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LinkArgs {
-    /// Runs of each on it
+    /// Number of runs of each link benchmark
     #[arg(long, default_value_t = 5)]
     link_runs: usize,
-    /// Only these parts of it; the table is not written
+    /// Run only these link benchmarks, without writing the table
     #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "link")]
     pub(crate) only: Vec<Part>,
-    /// Minutes for which it goes away
+    /// Length of the link outage in minutes
     #[arg(long, value_name = "MINUTES", default_value_t = 1)]
     away: u64,
 }
 
-/// What can be measured alone, in the table's order.
+/// A benchmark that can run on its own. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
-    /// A published port
+    /// Throughput and latency of a published port
     Ports,
-    /// A published port beside TCP
+    /// Fairness between a published port and a TCP flow
     Share,
-    /// Keystrokes beside an upload
+    /// Keystroke latency during an upload
     Keys,
-    /// A folder into a sandbox
+    /// Initial sync of a folder
     Files,
-    /// Edits among 10,000 files
+    /// Edit latency with 10,000 files
     Edits,
-    /// Edits among 100,000 files, and what those cost while nobody edits anything
+    /// Edit latency and idle cost with 100,000 files
     Large,
-    /// 37,000 files that a sandbox makes
+    /// Sync overhead of creating 37,000 files in a sandbox
     Install,
-    /// Edits among 1,000,000 files
+    /// Edit latency with 1,000,000 files
     Million,
-    /// A link that goes away and comes back
+    /// Recovery from a link outage
     Away,
 }
 
@@ -79,22 +79,22 @@ impl Part {
         match self {
             Self::Ports => ports::measure(bench),
             Self::Share => ports::share_a_link(bench),
-            Self::Keys => keys::measure(bench),
+            Self::Keys => keystrokes::measure(bench),
             Self::Files => files::measure(bench),
             Self::Edits => edits::measure(bench),
             Self::Large => large::measure(bench),
             Self::Install => install::measure(bench),
             Self::Million => large::million(bench),
-            Self::Away => away::measure(bench),
+            Self::Away => outage::measure(bench),
         }
     }
 }
 
-/// What all figures share.
+/// State shared by all link benchmarks.
 struct Bench<'a> {
     fleet: &'a Fleet,
     ssh: &'a Ssh<'a>,
-    /// Of ours; peers run once.
+    /// Number of runs of Towline. Baselines run once.
     runs: usize,
     away: Duration,
 }
@@ -108,32 +108,32 @@ impl Bench<'_> {
         self.lan().sent(LAPTOP)
     }
 
-    /// Runs of what takes long.
+    /// Returns the number of runs of a slow benchmark.
     fn few_runs(&self) -> usize {
         self.runs.min(FEW_RUNS)
     }
 
-    /// Measures once for each round trip, with this loss.
+    /// Runs `measure` once per round-trip time, with the given packet loss.
     fn on_each<T>(
         &self,
         lost_permille: u64,
         mut measure: impl FnMut(&Self) -> anyhow::Result<T>,
     ) -> anyhow::Result<[T; 2]> {
         let mut on = |round_trip_ms| {
-            self.become_like(round_trip_ms, lost_permille);
+            self.shape_link(round_trip_ms, lost_permille);
             measure(self)
         };
         Ok([on(ROUND_TRIPS[0])?, on(ROUND_TRIPS[1])?])
     }
 
-    fn become_like(&self, round_trip_ms: u64, lost_permille: u64) {
+    fn shape_link(&self, round_trip_ms: u64, lost_permille: u64) {
         let round_trip = Duration::from_millis(round_trip_ms);
-        let queue = round_trip.max(QUEUE_LEAST);
+        let queue = round_trip.max(QUEUE_MIN);
         self.lan().become_like(Link { delay: round_trip / 2, lost_permille, mbit: MBIT, queue });
     }
 }
 
-/// Measures all of it, or the parts that are asked for.
+/// Runs the selected benchmarks, or all of them if none is selected.
 pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<Vec<Row>> {
     let fleet = Fleet::on_lan(&[MEMBER], &[NODE]).map_err(anyhow::Error::msg)?;
     fleet.lan().use_congestion_control("cubic").map_err(anyhow::Error::msg)?;
@@ -144,13 +144,13 @@ pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<Vec<Row>> {
     let mut rows = Vec::new();
     for part in Part::value_variants() {
         if args.only.is_empty() || args.only.contains(part) {
-            rows.extend(crate::told(part.measure(&bench)?));
+            rows.extend(crate::report(part.measure(&bench)?));
         }
     }
     Ok(rows)
 }
 
-/// `20 / 80 ms` as two numbers.
+/// Formats the results for both round-trip times as `A / B`.
 fn pair<T>(both: &[T; 2], show: impl Fn(&T) -> String) -> String {
     format!("{} / {}", show(&both[0]), show(&both[1]))
 }

@@ -1,6 +1,6 @@
-//! Names the machine that the figures are from.
+//! Describes the machine that ran the benchmarks.
 
-/// One line: CPUs, memory, kernels, and what ran microVMs, if any ran.
+/// Returns one line with the CPUs, memory, kernel and, if microVMs ran, the VMM.
 pub(crate) fn describe(vmm: Option<&str>) -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, key: &str| {

@@ -1,21 +1,22 @@
-//! `make bench`: the figures of docs/performance.md, each measured beside its peer in the same run.
+//! `make bench`: the benchmarks of docs/performance.md, each measured against a baseline in the
+//! same run.
 //!
-//! Leaves judging to the page: it prints medians, ratios and the goal of each, and writes the table
-//! between the marks in docs/performance.md.
+//! It prints medians, ratios and goals, and writes the table between the markers in
+//! docs/performance.md. A missed goal does not fail the run.
 
 mod bare_boot;
 mod cold;
 mod control;
+mod density;
 mod egress;
 mod exec;
 mod fork;
 mod idle;
 mod link;
 mod machine;
-mod many;
-mod peer;
 mod pull;
 mod save;
+mod ssh;
 mod stats;
 mod throughput;
 mod warm;
@@ -27,52 +28,52 @@ use anyhow::Context as _;
 use clap::Parser;
 use towline_end_to_end::Cluster;
 
-/// Measure Towline beside its peers
+/// Benchmark Towline against baseline tools
 #[derive(Debug, Parser)]
 struct Args {
-    /// Folder of the release binaries
+    /// Directory of the release binaries
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Runs of `tow exec` and of ssh, alternating
+    /// Number of runs of `tow exec` and of ssh
     #[arg(long, default_value_t = 200)]
     exec_runs: usize,
-    /// Cold starts
+    /// Number of cold starts
     #[arg(long, default_value_t = 9)]
     cold_runs: usize,
-    /// Warm starts and cold ones, alternating
+    /// Number of warm starts, and of cold starts to compare with
     #[arg(long, default_value_t = 15)]
     warm_runs: usize,
-    /// Forks of four and four cold starts, alternating
+    /// Number of four-way forks, and of cold starts to compare with
     #[arg(long, default_value_t = 5)]
     fork_runs: usize,
-    /// Pulls of a fresh image
+    /// Number of pulls, each of a new image
     #[arg(long, default_value_t = 5)]
     pull_runs: usize,
-    /// Saves and their peers, alternating
+    /// Number of runs of `tow save` and of its baselines
     #[arg(long, default_value_t = 5)]
     save_runs: usize,
-    /// Only what `tow save` takes; the table is not written
+    /// Run only the `tow save` benchmarks, without writing the table
     #[arg(long)]
     save: bool,
-    /// Only the control plane, beside etcd
+    /// Run only the control plane benchmarks, against etcd
     #[arg(long)]
     control: bool,
-    /// How that is measured.
+    /// Options for `--control`.
     #[command(flatten)]
-    of_control: control::ControlArgs,
-    /// Only files, ports and keystrokes over an emulated link, beside rsync and ssh
+    control_args: control::ControlArgs,
+    /// Run only the link benchmarks (files, ports, keystrokes), against rsync and ssh
     #[arg(long)]
     link: bool,
-    /// How that is measured.
+    /// Options for `--link`.
     #[command(flatten)]
-    on_link: link::LinkArgs,
-    /// Transfers through the node and direct ones, alternating
+    link_args: link::LinkArgs,
+    /// Number of egress transfers, through the node and direct
     #[arg(long, default_value_t = 7)]
     egress_runs: usize,
-    /// Idle sandboxes of the `process` driver
+    /// Number of idle sandboxes on the `process` driver
     #[arg(long, default_value_t = 200)]
     idle_sandboxes: u32,
-    /// Only what depends on the VMM, with the goals of one that runs under a nested KVM
+    /// Run only the benchmarks that depend on the VMM, with the goals for nested KVM
     #[arg(long)]
     nested: bool,
     /// Write the table into docs/performance.md
@@ -80,10 +81,10 @@ struct Args {
     write: bool,
 }
 
-/// One line of the table.
+/// One row of the table.
 #[derive(Clone)]
 struct Row {
-    what: &'static str,
+    label: &'static str,
     goal: &'static str,
     measured: String,
     met: bool,
@@ -93,28 +94,28 @@ impl Row {
     const NO_GOAL: &str = "for information";
 }
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the table is what it is for")]
+#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the program's output is the table")]
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let bin_dir = args.bin_dir.canonicalize().context("the folder of the binaries")?;
+    let bin_dir = args.bin_dir.canonicalize().context("resolving --bin-dir")?;
     if args.nested {
         let cluster = booting(&bin_dir)?;
-        let rows = of_vmm(&cluster, &bin_dir, &args, &Goals::NESTED)?.concat();
+        let rows = vmm_benchmarks(&cluster, &bin_dir, &args, &Goals::NESTED)?.concat();
         println!("{}", table(&rows, Some("Cloud Hypervisor under an emulated KVM")));
         println!("Warm, ready and their cold starts: {}", Goals::NESTED.shape.join(" "));
         return Ok(());
     }
     if args.control {
-        let rows = control::measure(&bin_dir, &args.of_control)?;
+        let rows = control::measure(&bin_dir, &args.control_args)?;
         let table = table(&rows, None);
         println!("{table}");
-        let writes = args.write && args.of_control.parts.is_empty();
+        let writes = args.write && args.control_args.parts.is_empty();
         return if writes { write(&table, "make bench-control") } else { Ok(()) };
     }
     if args.link {
-        let table = table(&link::measure(&args.on_link)?, None);
+        let table = table(&link::measure(&args.link_args)?, None);
         println!("{table}");
-        let writes = args.write && args.on_link.only.is_empty();
+        let writes = args.write && args.link_args.only.is_empty();
         return if writes { write(&table, "make bench-link") } else { Ok(()) };
     }
     let root = rustix::process::geteuid().is_root();
@@ -125,7 +126,7 @@ fn main() -> anyhow::Result<()> {
     }
     let (egress, many, saves) = if root {
         let egress = egress::measure(&bin_dir, args.egress_runs)?;
-        let many = many::measure(&bin_dir, args.idle_sandboxes)?;
+        let many = density::measure(&bin_dir, args.idle_sandboxes)?;
         (egress, many, save::measure(&bin_dir, args.save_runs)?)
     } else {
         eprintln!("SKIPPED: the `process` driver's figures need root");
@@ -133,7 +134,7 @@ fn main() -> anyhow::Result<()> {
     };
     let pulls = pull::measure(&bin_dir, args.pull_runs)?;
     let cluster = booting(&bin_dir)?;
-    let [cold, warm, forks] = of_vmm(&cluster, &bin_dir, &args, &Goals::EMULATED)?;
+    let [cold, warm, forks] = vmm_benchmarks(&cluster, &bin_dir, &args, &Goals::EMULATED)?;
     let rows = [
         cold,
         warm,
@@ -152,13 +153,13 @@ fn main() -> anyhow::Result<()> {
     if args.write { write(&table, "make bench") } else { Ok(()) }
 }
 
-/// What is aimed at where guests are emulated, and where they run under a KVM that is nested itself.
+/// Goals that differ between emulated guests and nested KVM.
 struct Goals {
     cold: (f64, &'static str),
     warm: (f64, Option<Duration>, &'static str),
     ready: (f64, Option<Duration>, &'static str),
     fork: (f64, &'static str),
-    /// Of warm and cold starts; the default where nothing is said.
+    /// Shape flags for warm and cold starts. Empty means the default shape.
     shape: &'static [&'static str],
 }
 
@@ -175,34 +176,34 @@ impl Goals {
         warm: (0.6, None, "≤ 0.6 × cold"),
         ready: (0.6, None, "≤ 0.6 × cold"),
         fork: (0.6, "≤ 0.6 × four cold boots"),
-        // Writing the template of a larger one takes minutes in there.
+        // Writing the template of a larger shape takes minutes under nested KVM.
         shape: &["--memory", "512MiB", "--disk", "4GiB"],
     };
 }
 
-/// A cluster on which every start is a boot.
+/// Returns a cluster with warm starts disabled.
 fn booting(bin_dir: &Path) -> anyhow::Result<Cluster> {
     let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
     Ok(cluster.with("TOWLINE_WARM", "off"))
 }
 
-fn of_vmm(
+fn vmm_benchmarks(
     cluster: &Cluster,
     bin_dir: &Path,
     args: &Args,
     goals: &Goals,
 ) -> anyhow::Result<[Vec<Row>; 3]> {
     Ok([
-        told(cold::measure(cluster, args.cold_runs, goals)?),
-        told(warm::measure(cluster, bin_dir, args.warm_runs, goals)?),
-        told(fork::measure(cluster, args.fork_runs, goals)?),
+        report(cold::measure(cluster, args.cold_runs, goals)?),
+        report(warm::measure(cluster, bin_dir, args.warm_runs, goals)?),
+        report(fork::measure(cluster, args.fork_runs, goals)?),
     ])
 }
 
-/// Says what was measured so far: what comes next may take long, or fail.
+/// Prints rows as soon as they are measured, because later benchmarks may be slow or fail.
 #[expect(clippy::print_stderr, reason = "progress")]
-fn told(rows: Vec<Row>) -> Vec<Row> {
-    rows.iter().for_each(|row| eprintln!("{}: {}", row.what, row.measured));
+fn report(rows: Vec<Row>) -> Vec<Row> {
+    rows.iter().for_each(|row| eprintln!("{}: {}", row.label, row.measured));
     rows
 }
 
@@ -215,19 +216,20 @@ fn table(rows: &[Row], vmm: Option<&str>) -> String {
             true => "yes",
             false => "**no**",
         };
-        text += &format!("| {} | {} | {} | {met} |\n", row.what, row.goal, row.measured);
+        text += &format!("| {} | {} | {} | {met} |\n", row.label, row.goal, row.measured);
     }
     text
 }
 
 const END: &str = "<!-- end of figures -->";
 
-/// Puts the table where the page has the mark of this command.
+/// Replaces the table after the marker of `command` in docs/performance.md.
 fn write(table: &str, command: &str) -> anyhow::Result<()> {
     let page = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/performance.md");
     let text = std::fs::read_to_string(&page).context("reading docs/performance.md")?;
     let begin = format!("<!-- figures: written by {command} -->\n");
-    let (before, rest) = text.split_once(&begin).context("the mark before the figures")?;
-    let (_, after) = rest.split_once(END).context("the mark after the figures")?;
-    std::fs::write(&page, format!("{before}{begin}{table}{END}{after}")).context("writing it")
+    let (before, rest) = text.split_once(&begin).context("start marker not found")?;
+    let (_, after) = rest.split_once(END).context("end marker not found")?;
+    std::fs::write(&page, format!("{before}{begin}{table}{END}{after}"))
+        .context("writing the table")
 }

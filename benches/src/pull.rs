@@ -1,5 +1,5 @@
-//! A pull from a registry and the first run of what came, against `skopeo copy` and mksquashfs of
-//! the same layers.
+//! A pull from a registry and the image's first run, compared with `skopeo copy` and `mksquashfs`
+//! of the same layers.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -16,19 +16,19 @@ use crate::Row;
 use crate::stats::{median, ms, ratio};
 
 const GOAL: f64 = 1.2;
-/// Layers and bytes of each, before compression.
+/// Number of layers, and the uncompressed size of each.
 const LAYERS: usize = 3;
 const LAYER_BYTES: usize = 36 << 20;
 const FILE_BYTES: usize = 64 << 10;
 
-/// Measures both, alternating, each run with another image so that nothing is known already; in a
-/// cluster of its own, whose images go with it.
+/// Measures both alternately, with a new image for each run so that nothing is cached. It uses its
+/// own cluster, whose images are removed with it.
 pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?.with_own_images();
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let registry = Registry::start(&cluster.root().join("bench-registry"), false);
     let registry = registry.map_err(anyhow::Error::msg)?;
-    let (mut ours, mut pulls, mut peers, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+    let (mut ours, mut pulls, mut baselines, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
     for run in 0..runs {
         let name = format!("bench{run}");
         let folder = cluster.root().join(&name);
@@ -36,7 +36,7 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
         registry.push(&folder, &name);
         let reference = format!("{}/{name}", registry.address());
         bytes = registry.layers(&name).iter().map(|digest| size(&registry.blob(digest))).sum();
-        peers.push(peer(cluster.root(), &reference)?);
+        baselines.push(peer(cluster.root(), &reference)?);
         let start = Instant::now();
         cluster.tow(["image", "pull", &reference]).finish(BOOT).ok();
         pulls.push(start.elapsed());
@@ -44,10 +44,10 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
         cluster.tow(first).finish(BOOT).ok();
         ours.push(start.elapsed());
     }
-    let (ours, pull, peer) = (median(&ours), median(&pulls), median(&peers));
+    let (ours, pull, peer) = (median(&ours), median(&pulls), median(&baselines));
     let share = ratio(ours, peer);
     Ok(vec![Row {
-        what: "pull of a 60 MB image from a registry on loopback, and its first run",
+        label: "pull of a 60 MB image from a registry on loopback, and its first run",
         goal: "≤ 1.2 × `skopeo copy` and mksquashfs (lz4) of the same layers",
         measured: format!(
             "{share:.2} × ({} against {}, {runs} runs of {} MB; the pull alone {})",
@@ -64,9 +64,9 @@ fn size(path: &Path) -> u64 {
     path.metadata().map_or(0, |meta| meta.len())
 }
 
-/// Layers of files that compress to about half, no two runs alike.
+/// Writes an image that is unique to `run`, with files that compress to about half.
 fn make(folder: &Path, run: usize) -> anyhow::Result<()> {
-    let busybox = std::fs::read("/bin/busybox").context("busybox-static is needed")?;
+    let busybox = std::fs::read("/bin/busybox").context("busybox-static is required")?;
     let mut noise = Noise::new(run);
     let mut layers = vec![layer(&[
         File { path: "bin/true", mode: 0o755, content: &busybox },
@@ -87,7 +87,7 @@ fn make(folder: &Path, run: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Bytes that compress to about half, by xorshift.
+/// Xorshift generator of data that compresses to about half.
 pub(crate) struct Noise(u64);
 
 impl Noise {
@@ -108,7 +108,7 @@ impl Noise {
     }
 }
 
-/// `skopeo copy` to a folder, then each layer through mksquashfs with the options that we use.
+/// Times `skopeo copy` to a directory, then `mksquashfs` of each layer with Towline's options.
 fn peer(root: &Path, reference: &str) -> anyhow::Result<Duration> {
     let folder = tempfile::tempdir_in(root)?;
     let copied = folder.path().join("image");
@@ -120,12 +120,12 @@ fn peer(root: &Path, reference: &str) -> anyhow::Result<Duration> {
     let manifest: serde_json::Value =
         serde_json::from_slice(&std::fs::read(copied.join("manifest.json"))?)?;
     for (number, layer) in manifest["layers"].as_array().context("layers")?.iter().enumerate() {
-        let digest = layer["digest"].as_str().context("a digest")?;
+        let digest = layer["digest"].as_str().context("a layer has no digest")?;
         let file = std::fs::File::open(copied.join(digest.trim_start_matches("sha256:")))?;
         let mut unpack = Command::new("gzip");
         unpack.arg("-dc").stdin(file).stdout(Stdio::piped());
         let mut unpack = unpack.spawn().context("gzip")?;
-        let tar = unpack.stdout.take().context("a pipe")?;
+        let tar = unpack.stdout.take().context("missing pipe")?;
         let mut imager = Command::new("mksquashfs");
         imager.arg("-").arg(folder.path().join(format!("{number}.squashfs")));
         imager.args(["-tar", "-quiet", "-no-progress", "-comp", "lz4", "-b", "131072"]);

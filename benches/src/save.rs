@@ -1,8 +1,8 @@
-//! `tow save` of 200 MB of changed files, against its peers with the same change; and of few changed
-//! files, against the same on an image that has hardly any.
+//! `tow save` of 200 MB of changed files, compared with other tools. Also measures how a large base
+//! image affects a small save.
 
+mod baselines;
 mod many_files;
-mod peers;
 
 use std::fs::File as Output;
 use std::io::BufWriter;
@@ -18,18 +18,17 @@ use towline_end_to_end::oci::{File, Layer, layout_of_file};
 
 use crate::stats::{median, ms, ratio};
 use crate::{Row, idle, pull};
-use peers::{Buildah, Umoci};
+use baselines::{Buildah, Umoci};
 
-/// Of the image, beside busybox, and of what is changed; in files of this size.
+/// Sizes of the base image (excluding busybox), of the change, and of each file.
 const BASE_BYTES: usize = 2 << 30;
 const CHANGED_BYTES: usize = 200 << 20;
 const FILE_BYTES: usize = 64 << 10;
 const GOAL: f64 = 1.15;
 const GOAL_MIB: u64 = 64;
 
-/// Measures all of them, one after the other in each run; the large change in a sandbox of the
-/// `process` driver, so that nobody's files are emulated. In a cluster of its own, whose images go
-/// with it.
+/// Measures Towline and each baseline in turn. The large change uses the `process` driver, so that
+/// no side is emulated. It uses its own cluster, whose images are removed with it.
 pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
     let cluster = cluster.with("TOWLINE_ISOLATION_PROCESS", "1").with_own_images();
@@ -60,7 +59,7 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
             let start = Instant::now();
             cluster.tow(["save", "changed", &format!("saved:{run}")]).finish(BOOT).ok();
             ours.push(start.elapsed());
-            packed.push(peers::pack(&changed, cluster.root())?);
+            packed.push(baselines::pack(&changed, cluster.root())?);
             if let Some(umoci) = &umoci {
                 repacked.push(umoci.repack(run)?);
             }
@@ -78,39 +77,39 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
     let grown_mib = peak_kib.load(Ordering::Relaxed).saturating_sub(before_kib) >> 10;
     let mut rows = vec![
         Row {
-            what: "`tow save` of 200 MB of changed files on an image of 2 GB, `process` driver",
-            goal: "≤ 1.15 × one thread of `tar | zstd -3` of the same files",
+            label: "`tow save` of 200 MB of changed files on an image of 2 GB, `process` driver",
+            goal: "≤ 1.15 × one thread of `tar \\| zstd -3` of the same files",
             measured: format!("{share:.2} × ({} against {}, {runs} runs)", ms(ours), ms(packed)),
             met: share <= GOAL,
         },
         Row {
-            what: "memory of the node agent meanwhile (PSS)",
+            label: "memory of the node agent during the save (PSS)",
             goal: "≤ 64 MiB over idle",
             measured: format!("{grown_mib} MiB over idle at most"),
             met: grown_mib <= GOAL_MIB,
         },
     ];
-    let peers = [
+    let baselines = [
         (
-            "the same against `umoci repack`, which packs with gzip",
+            "the same against `umoci repack`, which compresses with gzip",
             "≤ 1 × `umoci repack` of the same change",
             repacked,
         ),
         (
-            "the same against `buildah commit`, which packs nothing",
+            "the same against `buildah commit`, which does not compress",
             "≤ 1 × `buildah commit` of the same change",
             committed,
         ),
     ];
-    for (what, goal, peer) in peers.into_iter().filter(|(_, _, peer)| !peer.is_empty()) {
+    for (label, goal, peer) in baselines.into_iter().filter(|(_, _, peer)| !peer.is_empty()) {
         let peer = median(&peer);
         let measured = format!("{:.2} × ({} against {})", ratio(ours, peer), ms(ours), ms(peer));
-        rows.push(Row { what, goal, measured, met: ours <= peer });
+        rows.push(Row { label, goal, measured, met: ours <= peer });
     }
     Ok(rows)
 }
 
-/// The image's layout, and the files that are to be changed.
+/// Writes the base image's layout and the changed files.
 fn make(base: &Path, changed: &Path) -> anyhow::Result<()> {
     let mut noise = pull::Noise::new(7);
     let contents = (0..BASE_BYTES / FILE_BYTES).map(|number| {
@@ -125,9 +124,9 @@ fn make(base: &Path, changed: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the layout of an image with busybox and these files, one after the other.
+/// Writes the layout of an image with busybox and `files`, streaming them to disk.
 fn image(folder: &Path, files: impl IntoIterator<Item = (String, Vec<u8>)>) -> anyhow::Result<()> {
-    let busybox = std::fs::read("/bin/busybox").context("busybox-static is needed")?;
+    let busybox = std::fs::read("/bin/busybox").context("busybox-static is required")?;
     let path = folder.with_extension("layer");
     let mut layer = Layer::new(BufWriter::new(Output::create(&path)?));
     for program in ["bin/true", "bin/sh", "bin/tar", "bin/seq"] {
@@ -141,15 +140,15 @@ fn image(folder: &Path, files: impl IntoIterator<Item = (String, Vec<u8>)>) -> a
     Ok(())
 }
 
-/// A sandbox with the files in it.
+/// Creates a sandbox and copies the changed files into it.
 fn start(cluster: &Cluster, base: &Path) -> anyhow::Result<()> {
-    let base = base.to_str().context("a path")?;
+    let base = base.to_str().context("path is not UTF-8")?;
     cluster.tow(["image", "import", base, "base:1"]).finish(BOOT).ok();
     let create = ["create", "--no-sync", "--image", "base:1", "--name", "changed"];
     let shape = ["--isolation", "process", "--disk", "4GiB"];
     cluster.tow(create.into_iter().chain(shape)).finish(BOOT).ok();
     let from = cluster.root().join("changed");
-    let from = from.to_str().context("a path")?;
+    let from = from.to_str().context("path is not UTF-8")?;
     cluster.tow(["cp", "-u", "root", from, "changed:/changed"]).finish(BOOT).ok();
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Medians and the like.
+//! Percentiles and formatting of durations.
 
 use std::time::Duration;
 
-/// The value that this share of the samples does not exceed.
+/// Returns the percentile `share`, from 0 to 1.
 pub(crate) fn percentile(samples: &[Duration], share: f64) -> Duration {
     let mut sorted = samples.to_vec();
     sorted.sort();
@@ -11,17 +11,17 @@ pub(crate) fn percentile(samples: &[Duration], share: f64) -> Duration {
     sorted.get(at).copied().unwrap_or_default()
 }
 
-/// The median.
+/// Returns the median.
 pub(crate) fn median(samples: &[Duration]) -> Duration {
     percentile(samples, 0.5)
 }
 
-/// Milliseconds with one digit.
+/// Formats a duration as milliseconds with one decimal.
 pub(crate) fn ms(duration: Duration) -> String {
     format!("{:.1} ms", duration.as_secs_f64() * 1e3)
 }
 
-/// One duration as a share of another.
+/// Returns the ratio of two durations.
 pub(crate) fn ratio(of: Duration, to: Duration) -> f64 {
     of.as_secs_f64() / to.as_secs_f64().max(f64::EPSILON)
 }

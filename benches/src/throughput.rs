@@ -1,4 +1,5 @@
-//! 1 GiB through `tow exec NAME -- wc -c`, and what the processes on its way hold meanwhile.
+//! Throughput of 1 GiB through `tow exec NAME -- wc -c`, and the memory use of the processes on its
+//! path.
 
 use std::io::Write as _;
 use std::process::Stdio;
@@ -15,10 +16,11 @@ const BYTES: u64 = 1 << 30;
 const GOAL_MB_S: f64 = 100.0;
 const GOAL_MIB: u64 = 150;
 
-/// Its image is the machine's own, for a `wc` that reads in blocks (busybox's reads bytes).
+/// The sandbox uses the local image, because its `wc` reads in blocks and busybox's reads single
+/// bytes.
 const NAME: &str = "bench-local";
 
-/// Measures once: it is a minute of steady state, not a start.
+/// Measures one run, which is long enough to reach a steady state.
 pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     let folder = cluster.root().join("work");
     let create = ["create", "--no-sync", "--name", NAME, "--image", "local", "--cpus", "2"];
@@ -41,13 +43,13 @@ pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     let peak_mib = peak_kib.load(Ordering::Relaxed) >> 10;
     Ok(vec![
         Row {
-            what: "1 GiB through `tow exec NAME -- wc -c`",
+            label: "1 GiB through `tow exec NAME -- wc -c`",
             goal: "≥ 100 MB/s under TCG",
             measured: format!("{rate:.0} MB/s"),
             met: rate >= GOAL_MB_S,
         },
         Row {
-            what: "memory meanwhile: `tow`, daemon, node agent, control plane together (PSS)",
+            label: "memory during the transfer: `tow`, daemon, node agent, control plane together (PSS)",
             goal: "< 150 MiB",
             measured: format!("{peak_mib} MiB at most"),
             met: peak_mib < GOAL_MIB,
@@ -58,7 +60,7 @@ pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
 fn push(command: &mut std::process::Command) -> anyhow::Result<(Duration, u64)> {
     let start = Instant::now();
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut pipe = child.stdin.take().context("a pipe")?;
+    let mut pipe = child.stdin.take().context("missing pipe")?;
     let piece = vec![b'x'; 1 << 20];
     for _ in 0..BYTES / piece.len() as u64 {
         pipe.write_all(&piece).context("writing to `tow`")?;
@@ -67,5 +69,11 @@ fn push(command: &mut std::process::Command) -> anyhow::Result<(Duration, u64)> 
     let output = child.wait_with_output()?;
     let took = start.elapsed();
     anyhow::ensure!(output.status.success(), "`tow exec` failed: {}", output.status);
-    Ok((took, String::from_utf8_lossy(&output.stdout).trim().parse().context("a count")?))
+    Ok((
+        took,
+        String::from_utf8_lossy(&output.stdout)
+            .trim()
+            .parse()
+            .context("parsing the output of wc")?,
+    ))
 }

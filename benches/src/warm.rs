@@ -1,6 +1,5 @@
-//! Warm start: `tow run -- true` in a new sandbox of the default shape, from a template, against the
-//! same command on a cluster that boots every sandbox; and the same where a guest waits for it.
-//! Removing them is not measured.
+//! Warm start: `tow run -- true` in a new sandbox of the default shape, from a template or a ready
+//! guest, compared with a cold start. Removing the sandbox is not timed.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,26 +11,21 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use crate::stats::{median, ms, ratio};
 use crate::{Goals, Row, cold};
 
-/// The template is made in the background after the first start.
-const TEMPLATE_MAX: Duration = Duration::from_secs(1200);
-/// Image, and what a start means with it for the reader of the table, from a template and where a guest
-/// waits.
+/// Timeout for the template, which is built in the background after the first start.
+const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(1200);
+/// Each image, with the row labels of its warm and ready starts.
 const IMAGES: [(&str, &str, &str); 2] = [
     (
         "bench:1",
         "warm: `tow run -- true` in a new sandbox, image imported before",
-        "ready: the same where a guest waits (`ready_guests = 1`)",
+        "ready: the same with a ready guest (`ready_guests = 1`)",
     ),
-    (
-        "local",
-        "warm: the same with this machine's own system as the image",
-        "ready: the same with this machine's own system as the image",
-    ),
+    ("local", "warm: the same with `--image local`", "ready: the same with `--image local`"),
 ];
-/// Between two looks whether a guest waits: it is made 2 s after the last start.
-const LOOK: Duration = Duration::from_secs(4);
+/// Interval between attempts to use a ready guest, which is prepared 2 s after the previous start.
+const RETRY_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Measures both clusters, alternating.
+/// Measures cold, warm and ready starts alternately.
 pub(crate) fn measure(
     booting: &Cluster,
     bin_dir: &Path,
@@ -47,7 +41,7 @@ pub(crate) fn measure(
     };
     bring_up(&restoring)?;
     wait_for_template(&restoring, goals.shape)?;
-    // The template is in the cache that they share.
+    // The clusters share a cache, which already has the template.
     bring_up(&waiting)?;
     let mut rows = Vec::new();
     for (image, warm_text, ready_text) in IMAGES {
@@ -58,13 +52,13 @@ pub(crate) fn measure(
             ready.push(once_ready(&waiting, image, goals.shape)?);
         }
         let cold = median(&cold);
-        for (what, took, (goal_share, goal, goal_text)) in
+        for (label, took, (goal_share, goal, goal_text)) in
             [(warm_text, &warm, goals.warm), (ready_text, &ready, goals.ready)]
         {
             let took = median(took);
             let share = ratio(took, cold);
             rows.push(Row {
-                what,
+                label,
                 goal: goal_text,
                 measured: format!("{share:.2} × ({} against {}, {runs} runs)", ms(took), ms(cold)),
                 met: share <= goal_share && goal.is_none_or(|goal| took <= goal),
@@ -74,35 +68,35 @@ pub(crate) fn measure(
     Ok(rows)
 }
 
-/// Measures a start for which a guest has waited.
+/// Times a start that uses a ready guest.
 fn once_ready(cluster: &Cluster, image: &str, shape: &[&str]) -> anyhow::Result<Duration> {
-    let until = Instant::now() + TEMPLATE_MAX;
+    let until = Instant::now() + TEMPLATE_TIMEOUT;
     loop {
-        std::thread::sleep(LOOK);
+        std::thread::sleep(RETRY_INTERVAL);
         let (took, started) = start(cluster, image, shape)?;
         if started == "ready" {
             return Ok(took);
         }
-        anyhow::ensure!(Instant::now() < until, "no guest waited: {}", cluster.logs());
+        anyhow::ensure!(Instant::now() < until, "no ready guest was used: {}", cluster.logs());
     }
 }
 
 fn wait_for_template(cluster: &Cluster, shape: &[&str]) -> anyhow::Result<()> {
-    let until = Instant::now() + TEMPLATE_MAX;
+    let until = Instant::now() + TEMPLATE_TIMEOUT;
     loop {
         let (took, how) = start(cluster, IMAGES[0].0, shape)?;
         if how == "warm" {
             return Ok(());
         }
         anyhow::ensure!(Instant::now() < until, "no sandbox started warm: {}", cluster.logs());
-        // It is made at the lowest priority: while nothing else starts.
+        // The template is built at the lowest priority, so leave the node idle.
         std::thread::sleep((took * 5).max(Duration::from_secs(2)));
     }
 }
 
-/// Measures one start of a kind. A restore that a busy machine delays beyond its bound becomes a
-/// boot: that is another figure, so it is said and tried again.
-#[expect(clippy::print_stderr, reason = "whoever measures sees it")]
+/// Times one start of the kind `how`. On a busy machine a restore can time out and fall back to a
+/// boot, which is reported and retried.
+#[expect(clippy::print_stderr, reason = "retries are reported")]
 fn once(cluster: &Cluster, image: &str, shape: &[&str], how: &str) -> anyhow::Result<Duration> {
     const TRIES: usize = 3;
     for _ in 0..TRIES {
@@ -110,12 +104,12 @@ fn once(cluster: &Cluster, image: &str, shape: &[&str], how: &str) -> anyhow::Re
         if started == how {
             return Ok(took);
         }
-        eprintln!("a sandbox started {started} where {how} was to be measured");
+        eprintln!("expected a {how} start but got {started}; retrying");
     }
     anyhow::bail!("{TRIES} sandboxes in a row did not start {how}: {}", cluster.logs())
 }
 
-/// Runs the command in a new sandbox; how long, and how the node started it.
+/// Runs the command in a new sandbox, and returns the time taken and the kind of start.
 fn start(cluster: &Cluster, image: &str, shape: &[&str]) -> anyhow::Result<(Duration, String)> {
     const NAME: &str = "bench-warm";
     let folder = cluster.root().join("work");
@@ -125,8 +119,8 @@ fn start(cluster: &Cluster, image: &str, shape: &[&str]) -> anyhow::Result<(Dura
     let start = Instant::now();
     let output = command.output().context("starting `tow`")?;
     let took = start.elapsed();
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "`tow run` failed: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "`tow run` failed: {stderr}");
     let started = cluster.inspect(NAME)["start"].as_str().unwrap_or_default().to_owned();
     cluster.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     Ok((took, started))

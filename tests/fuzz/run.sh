@@ -1,6 +1,6 @@
 #!/bin/sh
-# Runs each fuzz target for so many seconds, starting from its kept corpus. A finding stops it and
-# names the input. Uses the pinned stable toolchain: the compiler is asked for its coverage passes.
+# Runs each fuzz target for SECONDS, starting from its checked-in corpus. Stops at the first failure
+# and prints the input. Uses the pinned stable toolchain, with RUSTC_BOOTSTRAP for coverage passes.
 #
 #   tests/fuzz/run.sh SECONDS [TARGET…]
 set -eu
@@ -16,4 +16,4 @@ for target in $targets; do
   cargo fuzz run --fuzz-dir . --sanitizer none "$target" "corpus/$target" "../fuzz-targets/corpus/$target" -- \
     -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=65536 -print_final_stats=1 -verbosity=0
 done
-echo "no finding in $seconds s of each: $targets" >&2
+echo "no failures in $seconds s per target: $targets" >&2

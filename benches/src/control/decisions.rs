@@ -1,4 +1,4 @@
-//! How fast nodes are chosen: the decision alone, without a log or a network, on one core.
+//! Scheduler throughput: placement decisions on one core, without the log or the network.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,9 +17,9 @@ const NODES: usize = 5000;
 const DECISIONS: usize = 200_000;
 const GOAL_SAME: f64 = 50_000.0;
 const GOAL_MIXED: f64 = 10_000.0;
-/// How much dearer a decision may be among 100 times as many nodes.
+/// Maximum growth in the cost of a decision with 100 times as many nodes.
 const GOAL_GROWTH: f64 = 3.0;
-/// Members of a gang, and how many gangs are placed.
+/// Size of a gang, and the number of gangs placed.
 const GANG: usize = 64;
 const GANGS: usize = 2000;
 const GOAL_GANG: Duration = Duration::from_millis(2);
@@ -28,31 +28,31 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
     let same = [shape(1, 2)];
     let mixed: Vec<v1::Shape> =
         (0..100).map(|kind| shape(1 + kind % 10, 1 + u64::from(kind) / 3)).collect();
-    let (alike, various) = (per_second(NODES, &same)?, per_second(NODES, &mixed)?);
+    let (identical, various) = (per_second(NODES, &same)?, per_second(NODES, &mixed)?);
     let (few, many) = (per_second(100, &mixed)?, per_second(10_000, &mixed)?);
     let gangs = gangs()?;
     let slowest = percentile(&gangs, 0.99);
     Ok(vec![
         Row {
-            what: "placement decisions among 5,000 nodes, all requests alike, one core",
+            label: "placement decisions among 5,000 nodes, identical requests, one core",
             goal: "≥ 50,000 a second",
-            measured: format!("{alike:.0} a second"),
-            met: alike >= GOAL_SAME,
+            measured: format!("{identical:.0} a second"),
+            met: identical >= GOAL_SAME,
         },
         Row {
-            what: "the same with 100 kinds of requests",
+            label: "the same with 100 request shapes",
             goal: "≥ 10,000 a second",
             measured: format!("{various:.0} a second"),
             met: various >= GOAL_MIXED,
         },
         Row {
-            what: "cost of one of 100 kinds: among 10,000 nodes against among 100",
+            label: "cost of a decision with 100 shapes: 10,000 nodes against 100",
             goal: "grows at most with the logarithm (≤ 3 ×)",
             measured: format!("{:.1} ×", few / many),
             met: few / many <= GOAL_GROWTH,
         },
         Row {
-            what: "room for a gang of 64 among 5,000 nodes",
+            label: "placing a gang of 64 among 5,000 nodes",
             goal: "p99 ≤ 2 ms",
             measured: format!("p50 {}, p99 {}", ms(median(&gangs)), ms(slowest)),
             met: slowest <= GOAL_GANG,
@@ -68,7 +68,7 @@ fn want(shape: v1::Shape) -> Want {
     Want { shape, isolation: Isolation::Vm, ..Want::default() }
 }
 
-/// Places until enough was placed; a full cluster is emptied, and that is not counted.
+/// Returns the placement rate. The cluster is emptied whenever it fills, which is not timed.
 fn per_second(nodes: usize, shapes: &[v1::Shape]) -> anyhow::Result<f64> {
     let (state, demand) = (cluster(nodes), Demand::default());
     let (mut ranking, mut reserved) = (Ranking::default(), BTreeMap::new());
@@ -80,8 +80,8 @@ fn per_second(nodes: usize, shapes: &[v1::Shape]) -> anyhow::Result<f64> {
             let want = want(*shape);
             let view = View { nodes: &state.nodes, in_flight: &reserved, demand: &demand };
             let Some(found) = ranking.find(view, &want) else { break };
-            let there: &mut Resources = reserved.entry(found.node).or_default();
-            *there = there.plus(found.takes);
+            let usage: &mut Resources = reserved.entry(found.node).or_default();
+            *usage = usage.plus(found.takes);
             ranking.note(found.node);
             placed += 1;
             if placed == DECISIONS {
@@ -97,7 +97,7 @@ fn per_second(nodes: usize, shapes: &[v1::Shape]) -> anyhow::Result<f64> {
     Ok(placed as f64 / took.as_secs_f64())
 }
 
-/// Nodes of a few sizes.
+/// Returns a state with nodes of three sizes.
 fn cluster(nodes: usize) -> State {
     let node = |number: usize| {
         let size = [1, 2, 4][number % 3];
@@ -117,14 +117,14 @@ fn cluster(nodes: usize) -> State {
     state
 }
 
-/// What a node says first, as a command of the log.
+/// Returns the log command that registers a node.
 pub(super) fn register(number: usize, node: v1::RegisterNode) -> Command {
     let id = (number as u128 + 1).to_be_bytes().to_vec();
     let command = v1::RegisterNodeCommand { id, node: Some(node) };
     Command { idempotency: None, what: Some(What::RegisterNode(command)) }
 }
 
-/// How long it takes to find room for all of a gang; all gangs are of different kinds than the one before.
+/// Returns the time taken to place each gang. Consecutive gangs have different shapes.
 fn gangs() -> anyhow::Result<Vec<Duration>> {
     let (state, demand) = (cluster(NODES), Demand::default());
     let (mut ranking, mut reserved) = (Ranking::default(), BTreeMap::<_, Resources>::new());
@@ -137,17 +137,17 @@ fn gangs() -> anyhow::Result<Vec<Duration>> {
         for _ in 0..GANG {
             let view = View { nodes: &state.nodes, in_flight: &reserved, demand: &demand };
             let found = ranking.find(view, &want).context("no room for a gang")?;
-            let there = reserved.entry(found.node).or_default();
-            *there = there.plus(found.takes);
+            let usage = reserved.entry(found.node).or_default();
+            *usage = usage.plus(found.takes);
             ranking.note(found.node);
             members.push(found);
         }
         took.push(began.elapsed());
-        // Most go again before the cluster is full.
+        // Release most gangs, so that the cluster does not fill.
         if number % 8 != 0 {
             for found in members {
-                let there = reserved.entry(found.node).or_default();
-                *there = there.minus(found.takes);
+                let usage = reserved.entry(found.node).or_default();
+                *usage = usage.minus(found.takes);
                 ranking.note(found.node);
             }
         }

@@ -1,4 +1,4 @@
-//! The peer: three members of etcd on loopback, and the one call of theirs that is measured.
+//! Baseline: a three-member etcd cluster on loopback, and a client for its `Put` call.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -9,9 +9,9 @@ use anyhow::Context as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The fields of `etcdserverpb.PutRequest` that are used.
+/// The used fields of `etcdserverpb.PutRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Put {
     #[prost(bytes = "vec", tag = "1")]
@@ -20,11 +20,11 @@ pub(crate) struct Put {
     pub(crate) value: Vec<u8>,
 }
 
-/// `etcdserverpb.PutResponse`, of which nothing is read.
+/// `etcdserverpb.PutResponse`, whose fields are ignored.
 #[derive(Clone, PartialEq, prost::Message)]
-struct PutAnswer {}
+struct PutResponse {}
 
-/// A running group.
+/// A running etcd cluster.
 pub(crate) struct Etcd {
     members: Vec<Child>,
     endpoints: Vec<String>,
@@ -33,12 +33,12 @@ pub(crate) struct Etcd {
 impl Etcd {
     pub(crate) fn start(folder: &Path) -> anyhow::Result<Self> {
         let names = ["e1", "e2", "e3"];
-        // All are held until all are known, so that no port is given out twice.
-        let held = (0..2 * names.len()).map(|_| TcpListener::bind("127.0.0.1:0"));
-        let held: Vec<TcpListener> = held.collect::<Result<_, _>>()?;
-        let urls = held.iter().map(|port| Ok(format!("http://{}", port.local_addr()?)));
+        // Hold all listeners at once, so that the ports are distinct.
+        let listeners = (0..2 * names.len()).map(|_| TcpListener::bind("127.0.0.1:0"));
+        let listeners: Vec<TcpListener> = listeners.collect::<Result<_, _>>()?;
+        let urls = listeners.iter().map(|port| Ok(format!("http://{}", port.local_addr()?)));
         let urls: Vec<String> = urls.collect::<std::io::Result<_>>()?;
-        drop(held);
+        drop(listeners);
         let (peers, clients) = urls.split_at(names.len());
         let group: Vec<String> =
             names.iter().zip(peers).map(|(name, peer)| format!("{name}={peer}")).collect();
@@ -59,7 +59,7 @@ impl Etcd {
         self.members.iter().map(Child::id).collect()
     }
 
-    /// A connection to one member, once the group answers.
+    /// Connects to one member, waiting until the cluster accepts writes.
     pub(crate) async fn connect(&self, number: usize) -> anyhow::Result<Channel> {
         let endpoint = self.endpoints[number % self.endpoints.len()].clone();
         let began = Instant::now();
@@ -70,7 +70,7 @@ impl Etcd {
                     return Ok(channel);
                 }
             }
-            anyhow::ensure!(began.elapsed() < ANSWERS_WITHIN, "etcd does not answer");
+            anyhow::ensure!(began.elapsed() < START_TIMEOUT, "etcd did not become ready");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -85,12 +85,12 @@ impl Drop for Etcd {
     }
 }
 
-/// `KV.Put`.
+/// Calls `KV.Put`.
 pub(crate) async fn put(channel: Channel, put: Put) -> anyhow::Result<()> {
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await?;
     let path = http::uri::PathAndQuery::from_static("/etcdserverpb.KV/Put");
-    let codec: ProstCodec<Put, PutAnswer> = ProstCodec::default();
+    let codec: ProstCodec<Put, PutResponse> = ProstCodec::default();
     client.unary(tonic::Request::new(put), path, codec).await?;
     Ok(())
 }

@@ -1,6 +1,9 @@
-//! How many GPUs can be given away before what is left is of no use to anybody: the nodes and tasks of a
-//! real cluster (openb, Weng et al., USENIX ATC 2023), placed as in the paper. Tasks are drawn at random and
-//! placed one by one, and none ends, until so many GPUs were asked for.
+//! GPU allocation ratio: the share of GPUs that can be allocated before fragmentation makes the
+//! rest unusable.
+//!
+//! The nodes and tasks come from a production trace (openb; Weng et al., USENIX ATC 2023), and the
+//! method is the paper's: tasks are drawn at random and placed one by one, and none ends, until the
+//! requested GPUs reach a target.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,48 +19,46 @@ use towline_proto::v1::{self, CommandBatch, Isolation};
 use super::decisions::register;
 use crate::Row;
 
-/// Beside the checkout, where it is: the project does not bring it along.
+/// Location of the trace, which is not part of the repository.
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared/data/openb");
 const SEEDS: std::ops::RangeInclusive<u64> = 42..=51;
-/// How often the cluster's nodes are there for the figure of 5,000.
-const TIMES: usize = 4;
+/// Number of copies of the trace's nodes, to reach about 5,000.
+const COPIES: usize = 4;
 
-/// CPUs are counted in thousandths, as the list does.
+/// A task of the trace. CPUs are in millicores, as in the trace.
 #[derive(Clone)]
 struct Task {
     want: Want,
     milli: u64,
 }
 
-#[expect(clippy::print_stderr, reason = "what is not measured is said")]
+#[expect(clippy::print_stderr, reason = "skipped benchmarks are reported")]
 pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
     if !Path::new(DATA).is_dir() {
-        eprintln!(
-            "SKIPPED: GPUs that can be given away: the data of openb is not beside the checkout"
-        );
+        eprintln!("SKIPPED: GPU allocation: the openb trace is not in ../shared/data/openb");
         return Ok(Vec::new());
     }
     let (nodes, tasks) = (nodes()?, tasks()?);
     let runs: Vec<Run> = SEEDS.map(|seed| fill(&nodes, 1, &tasks, seed)).collect();
     let mean = |of: fn(&Run) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
     let (full, over) = (mean(|run| run.at_full), mean(|run| run.at_end));
-    let large = fill(&nodes, TIMES, &tasks, *SEEDS.start());
+    let large = fill(&nodes, COPIES, &tasks, *SEEDS.start());
     let rate = large.decisions as f64 / large.took.as_secs_f64();
     Ok(vec![
         Row {
-            what: "GPUs given away when as many were asked for as there are (openb, 10 seeds)",
+            label: "GPUs allocated when demand equals capacity (openb, 10 seeds)",
             goal: "≥ 95.2 % (FGD: 95.23 %)",
             measured: format!("{full:.2} %"),
             met: full >= 95.2,
         },
         Row {
-            what: "the same when 1.3 times as many were asked for",
+            label: "the same when demand is 1.3 times capacity",
             goal: "≥ 95.4 % (FGD: 95.39 %)",
             measured: format!("{over:.2} %"),
             met: over >= 95.4,
         },
         Row {
-            what: "decisions about those tasks among 4,852 such nodes, one core",
+            label: "placement decisions for those tasks among 4,852 nodes, one core",
             goal: "≥ 10,000 a second",
             measured: format!("{rate:.0} a second"),
             met: rate >= 10_000.0,
@@ -66,7 +67,7 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
 }
 
 struct Run {
-    /// Percent of all GPUs.
+    /// Allocated GPUs, as a percentage of all GPUs.
     at_full: f64,
     at_end: f64,
     decisions: usize,
@@ -83,7 +84,7 @@ fn lines(file: &str) -> anyhow::Result<Vec<Vec<String>>> {
 fn nodes() -> anyhow::Result<Vec<v1::RegisterNode>> {
     let node = |line: Vec<String>| {
         let [name, cpus, memory_mib, count, model] = line.as_slice() else {
-            anyhow::bail!("a line of a node has {} fields", line.len());
+            anyhow::bail!("a node row has {} fields", line.len());
         };
         let (cpus, memory_mib) = (cpus.parse()?, memory_mib.parse()?);
         let gpu = |id: usize| v1::Gpu {
@@ -107,7 +108,7 @@ fn nodes() -> anyhow::Result<Vec<v1::RegisterNode>> {
 fn tasks() -> anyhow::Result<Vec<Task>> {
     let task = |line: Vec<String>| {
         let [_, cpus, memory_mib, count, share, models, ..] = line.as_slice() else {
-            anyhow::bail!("a line of a task has {} fields", line.len());
+            anyhow::bail!("a task row has {} fields", line.len());
         };
         let (cpus, memory_mib) = (cpus.parse()?, memory_mib.parse()?);
         let count: u32 = count.parse()?;
@@ -129,7 +130,7 @@ fn tasks() -> anyhow::Result<Vec<Task>> {
     lines("openb_pod_list_default.csv")?.into_iter().map(task).collect()
 }
 
-/// Places tasks until 1.3 times as many GPUs were asked for as there are.
+/// Places tasks until the requested GPUs are 1.3 times the cluster's.
 fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> Run {
     let mut state = State::default();
     let copies = (0..times).flat_map(|copy| nodes.iter().map(move |node| (copy, node)));
@@ -140,30 +141,30 @@ fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> 
     let total = nodes.iter().map(|node| node.gpus.len() as u64 * 1000).sum::<u64>() * times as u64;
     let (mut ranking, mut demand, mut reserved) =
         (Ranking::default(), Demand::default(), BTreeMap::<_, Resources>::new());
-    let (mut random, mut asked, mut given, mut at_full) = (seed, 0, 0, None);
+    let (mut random, mut requested, mut allocated, mut at_full) = (seed, 0, 0, None);
     let mut decisions = 0;
     let began = Instant::now();
-    while asked * 10 < total * 13 {
+    while requested * 10 < total * 13 {
         let task = &tasks[draw(&mut random, tasks.len())];
         let view = View { nodes: &state.nodes, in_flight: &reserved, demand: &demand };
         decisions += 1;
-        asked += task.milli;
+        requested += task.milli;
         if let Some(found) = ranking.find(view, &task.want) {
-            let there = reserved.entry(found.node).or_default();
-            *there = there.plus(found.takes);
+            let usage = reserved.entry(found.node).or_default();
+            *usage = usage.plus(found.takes);
             ranking.note(found.node);
-            given += task.milli;
+            allocated += task.milli;
         }
         if let Some(gpus) = &task.want.gpus {
             demand.note(&task.want.shape, gpus);
         }
-        if asked >= total {
-            at_full.get_or_insert(given);
+        if requested >= total {
+            at_full.get_or_insert(allocated);
         }
     }
-    let percent = |given: u64| 100.0 * given as f64 / total as f64;
-    let at_full = percent(at_full.unwrap_or(given));
-    Run { at_full, at_end: percent(given), decisions, took: began.elapsed() }
+    let percent = |allocated: u64| 100.0 * allocated as f64 / total as f64;
+    let at_full = percent(at_full.unwrap_or(allocated));
+    Run { at_full, at_end: percent(allocated), decisions, took: began.elapsed() }
 }
 
 /// SplitMix64 (Steele et al., 2014).

@@ -1,5 +1,5 @@
-//! Nodes without a machine: they hold the sessions that real ones hold, and say of each sandbox at once
-//! that it is as wanted.
+//! Hollow nodes, as in Kubemark: they hold the same sessions as real nodes but run nothing, and
+//! immediately report each sandbox in its desired state.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,51 +14,51 @@ use towline_link::rpc;
 use towline_proto::limits::HEARTBEAT_INTERVAL;
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
 
-/// Nodes that share a connection to each member.
-const SHARE: usize = 100;
-/// What happens within this time is told together, as node agents do.
-const GATHER: Duration = Duration::from_millis(50);
-/// Before another member is asked.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Number of nodes that share a connection to each member.
+const NODES_PER_CONNECTION: usize = 100;
+/// Delay for batching observations, as in the node agent.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Delay before trying the next member.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// What each of them offers.
+/// Capacity of each node.
 pub(crate) const CAPACITY: v1::Capacity =
     v1::Capacity { cpus: 4096, memory_mib: 4 << 20, disk_mib: 64 << 20 };
 
-/// They live until this is dropped.
+/// A set of hollow nodes, which run until it is dropped.
 pub(crate) struct Hollow {
     nodes: Vec<JoinSet<()>>,
 }
 
 impl Hollow {
-    /// Starts so many, which find the leader among these members.
+    /// Starts `count` nodes, which find the leader among `sockets`.
     pub(crate) async fn start(sockets: &[PathBuf], count: usize) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         let mut channels = Vec::new();
         for number in 0..count {
-            if number % SHARE == 0 {
+            if number % NODES_PER_CONNECTION == 0 {
                 channels.clear();
                 for socket in sockets {
                     channels.push(rpc::connect_unix(socket).await?);
                 }
             }
             let mut node = JoinSet::new();
-            node.spawn(live(format!("hollow-{number}"), channels.clone(), number));
+            node.spawn(run_node(format!("hollow-{number}"), channels.clone(), number));
             nodes.push(node);
         }
         Ok(Self { nodes })
     }
 
-    /// The power of the last ones is cut.
+    /// Stops the last `count` nodes abruptly.
     pub(crate) fn lose(&mut self, count: usize) {
         self.nodes.truncate(self.nodes.len().saturating_sub(count));
     }
 }
 
-async fn live(name: String, members: Vec<Channel>, number: usize) {
+async fn run_node(name: String, members: Vec<Channel>, number: usize) {
     for member in members.iter().cycle() {
         drop(session(&name, member.clone(), number).await);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
@@ -79,24 +79,24 @@ fn register(name: &str) -> v1::RegisterNode {
 
 async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<()> {
     let (up, outgoing) = mpsc::channel(16);
-    let say = |report: Report| v1::NodeReport { report: Some(report) };
-    up.send(say(Report::Register(register(name)))).await?;
+    let wrap = |report: Report| v1::NodeReport { report: Some(report) };
+    up.send(wrap(Report::Register(register(name)))).await?;
     let mut uplink = rpc::node_uplink(member);
     let mut down = uplink.session(ReceiverStream::new(outgoing)).await?.into_inner();
-    // Not all in the same moment.
+    // Stagger the heartbeats.
     let first = Duration::from_millis(number as u64 * 7 % 1000);
     let mut beat = interval_at((Instant::now() + first).into(), HEARTBEAT_INTERVAL);
-    let (mut seen, mut sequence, mut due) = (Vec::new(), 0, None);
-    let mut under_way = false;
+    let (mut pending, mut sequence, mut due) = (Vec::new(), 0, None);
+    let mut in_flight = false;
     loop {
         let at = due.unwrap_or_else(|| Instant::now() + HEARTBEAT_INTERVAL);
         tokio::select! {
             directive = down.message() => match directive?.and_then(|it| it.directive) {
                 Some(Directive::Desired(desired)) => {
-                    seen.push(observe(desired));
-                    due = due.or_else(|| Some(Instant::now() + GATHER));
+                    pending.push(observe(desired));
+                    due = due.or_else(|| Some(Instant::now() + BATCH_DELAY));
                 }
-                Some(Directive::ObservedAck(_)) => under_way = false,
+                Some(Directive::ObservedAck(_)) => in_flight = false,
                 Some(Directive::MustReset(reset)) => anyhow::bail!(reset.reason),
                 Some(_) => {}
                 None => anyhow::bail!("the session ended"),
@@ -105,18 +105,18 @@ async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<(
                 let now = clock_gettime(ClockId::Boottime);
                 let ms = now.tv_sec * 1000 + now.tv_nsec / 1_000_000;
                 let sent_boottime_ms = u64::try_from(ms)?;
-                up.send(say(Report::Heartbeat(v1::Heartbeat { sent_boottime_ms }))).await?;
+                up.send(wrap(Report::Heartbeat(v1::Heartbeat { sent_boottime_ms }))).await?;
             }
-            () = sleep_until(at.into()), if due.is_some() && !under_way => {
-                (sequence, due, under_way) = (sequence + 1, None, true);
-                let observed = std::mem::take(&mut seen);
-                up.send(say(Report::Observed(v1::ObservedBatch { sequence, observed }))).await?;
+            () = sleep_until(at.into()), if due.is_some() && !in_flight => {
+                (sequence, due, in_flight) = (sequence + 1, None, true);
+                let observed = std::mem::take(&mut pending);
+                up.send(wrap(Report::Observed(v1::ObservedBatch { sequence, observed }))).await?;
             }
         }
     }
 }
 
-/// It is as wanted already.
+/// Returns an observation that matches the desired state.
 fn observe(desired: v1::DesiredSandbox) -> v1::Observed {
     let phase = match desired.desired() {
         Desired::Unspecified | Desired::Running => Phase::Running,

@@ -1,8 +1,9 @@
-//! Calls in closed loops, and what they cost the processes that serve them.
+//! Closed-loop load generator, and resource usage of the server processes.
 
 use std::time::{Duration, Instant};
 
-/// Has so many callers call again and again, each as soon as it is answered. Gives how long each call took.
+/// Runs `callers` closed-loop callers for the duration `lasts`, and returns the latency of each
+/// call.
 pub(crate) async fn drive<C, F>(
     callers: usize,
     lasts: Duration,
@@ -33,11 +34,11 @@ where
     Ok(all)
 }
 
-/// CPU time that processes have had, of users and of the kernel for them.
+/// Returns the total user and system CPU time of the processes.
 pub(crate) fn cpu(pids: &[u32]) -> Duration {
     let ticks = |pid: &u32| -> u64 {
         let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The name, which may hold anything, ends with the last parenthesis.
+        // The command name can contain any character, and ends at the last parenthesis.
         let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace();
         fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
     };
@@ -45,7 +46,7 @@ pub(crate) fn cpu(pids: &[u32]) -> Duration {
     Duration::from_secs_f64(all as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Memory of a process that is in RAM.
+/// Returns a process's resident set size.
 pub(crate) fn resident_mib(pid: u32) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));

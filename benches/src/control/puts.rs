@@ -1,4 +1,4 @@
-//! Durable changes through three members: sandboxes that are placed, against keys that etcd stores.
+//! Durable writes through three members: sandbox placements, compared with etcd puts.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,21 +16,21 @@ use super::{MEMBERS, create, create_many, leader, members, put_image, until_regi
 use crate::Row;
 use crate::stats::{median, ms, percentile};
 
-/// Rounds of each, alternating.
+/// Number of rounds. Each measures Towline and then etcd.
 const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(5);
 const CALLERS: usize = 64;
 const CONNECTIONS: usize = 4;
-/// Sandboxes of one call, and such calls at once.
+/// Sandboxes per batch call, and the number of concurrent batch calls.
 const BATCH: usize = 500;
 const BATCHES: usize = 4;
 const NODES: usize = 200;
-/// Size of a value in etcd; a sandbox's record has more.
+/// Size of an etcd value. A sandbox's record is larger.
 const VALUE: usize = 256;
 
-/// The medians of all rounds.
+/// Samples from all rounds.
 #[derive(Default)]
-struct Seen {
+struct Results {
     batched: Vec<f64>,
     cpu_us: Vec<f64>,
     alone: Vec<Duration>,
@@ -44,7 +44,7 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
     let pids = MEMBERS.map(|member| fleet.pid(member));
     let etcd = Etcd::start(&fleet.laptop.root().join("state"))?;
     let sync = sync_time(&fleet.laptop.root().join("state"))?;
-    let seen = runtime.block_on(async {
+    let results = runtime.block_on(async {
         let sockets = MEMBERS.map(|member| fleet.admin_socket(member));
         let _hollow = Hollow::start(&sockets, NODES).await?;
         let (name, mut first) = leader(&fleet).await?;
@@ -55,17 +55,17 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
             ours.push(rpc::connect_unix(&fleet.admin_socket(name)).await?);
             theirs.push(etcd.connect(number).await?);
         }
-        let mut seen = Seen::default();
+        let mut results = Results::default();
         for _ in 0..ROUNDS {
-            round(&mut seen, &ours, &pids, &theirs, &etcd.pids()).await?;
+            round(&mut results, &ours, &pids, &theirs, &etcd.pids()).await?;
         }
-        anyhow::Ok(seen)
+        anyhow::Ok(results)
     })?;
-    Ok(rows(&seen, sync))
+    Ok(rows(&results, sync))
 }
 
 async fn round(
-    seen: &mut Seen,
+    results: &mut Results,
     ours: &[Channel],
     pids: &[u32],
     theirs: &[Channel],
@@ -82,7 +82,7 @@ async fn round(
             async move { create_many(&mut client, BATCH).await.map(drop) }
         }
     });
-    seen.batched.push(rate(calls.await?.len() * BATCH));
+    results.batched.push(rate(calls.await?.len() * BATCH));
 
     let one = |caller: usize| {
         let client = rpc::control_plane(at(ours, caller));
@@ -93,8 +93,8 @@ async fn round(
     };
     let before = cpu(pids);
     let calls = drive(CALLERS, ROUND, one).await?;
-    seen.cpu_us.push(each(calls.len(), cpu(pids) - before));
-    seen.alone.extend(drive(1, ROUND, one).await?);
+    results.cpu_us.push(each(calls.len(), cpu(pids) - before));
+    results.alone.extend(drive(1, ROUND, one).await?);
 
     let one = |caller: usize| {
         let channel = at(theirs, caller);
@@ -102,9 +102,9 @@ async fn round(
     };
     let before = cpu(etcds);
     let calls = drive(CALLERS, ROUND, one).await?;
-    seen.etcd_cpu_us.push(each(calls.len(), cpu(etcds) - before));
-    seen.etcd.push(rate(calls.len()));
-    seen.etcd_alone.extend(drive(1, ROUND, one).await?);
+    results.etcd_cpu_us.push(each(calls.len(), cpu(etcds) - before));
+    results.etcd.push(rate(calls.len()));
+    results.etcd_alone.extend(drive(1, ROUND, one).await?);
     Ok(())
 }
 
@@ -115,7 +115,7 @@ fn new_key() -> Put {
     Put { key: format!("key-{number}").into_bytes(), value }
 }
 
-/// What the disk takes to keep a small change.
+/// Returns the median time of an `fdatasync` after a small write.
 fn sync_time(folder: &Path) -> anyhow::Result<Duration> {
     use std::io::Write as _;
     let mut file = std::fs::File::create(folder.join("sync"))?;
@@ -129,13 +129,13 @@ fn sync_time(folder: &Path) -> anyhow::Result<Duration> {
     Ok(median(&took))
 }
 
-fn rows(seen: &Seen, sync: Duration) -> Vec<Row> {
-    let (batched, etcd) = (middle(&seen.batched), middle(&seen.etcd));
-    let (ours_us, etcd_us) = (middle(&seen.cpu_us), middle(&seen.etcd_cpu_us));
-    let (half, most) = (median(&seen.alone), percentile(&seen.alone, 0.99));
+fn rows(results: &Results, sync: Duration) -> Vec<Row> {
+    let (batched, etcd) = (median_f64(&results.batched), median_f64(&results.etcd));
+    let (ours_us, etcd_us) = (median_f64(&results.cpu_us), median_f64(&results.etcd_cpu_us));
+    let (p50, p99) = (median(&results.alone), percentile(&results.alone, 0.99));
     vec![
         Row {
-            what: "durable placements through 3 members, 500 a call",
+            label: "durable placements through 3 members, 500 a call",
             goal: "≥ 20,000 a second, and ≥ 4 × etcd's puts in the same run",
             measured: format!(
                 "{batched:.0} a second, {:.1} × ({etcd:.0} puts a second)",
@@ -144,7 +144,7 @@ fn rows(seen: &Seen, sync: Duration) -> Vec<Row> {
             met: batched >= 20_000.0 && batched >= 4.0 * etcd,
         },
         Row {
-            what: "CPU of all 3 members for each sandbox that is made by a call of its own",
+            label: "CPU of all 3 members per sandbox, one sandbox a call",
             goal: "≤ 1/3 of etcd's for each put",
             measured: format!(
                 "{:.2} × ({ours_us:.0} µs against {etcd_us:.0} µs)",
@@ -153,22 +153,22 @@ fn rows(seen: &Seen, sync: Duration) -> Vec<Row> {
             met: ours_us * 3.0 <= etcd_us,
         },
         Row {
-            what: "one caller alone: a call that makes a sandbox, through 3 members",
+            label: "single caller: latency of creating a sandbox through 3 members",
             goal: "p50 ≤ 1 ms and one sync of the disk, p99 ≤ 5 ms",
             measured: format!(
                 "p50 {}, p99 {} (a sync: {}; etcd: p50 {}, p99 {})",
-                ms(half),
-                ms(most),
+                ms(p50),
+                ms(p99),
                 ms(sync),
-                ms(median(&seen.etcd_alone)),
-                ms(percentile(&seen.etcd_alone, 0.99))
+                ms(median(&results.etcd_alone)),
+                ms(percentile(&results.etcd_alone, 0.99))
             ),
-            met: half <= sync + Duration::from_millis(1) && most <= Duration::from_millis(5),
+            met: p50 <= sync + Duration::from_millis(1) && p99 <= Duration::from_millis(5),
         },
     ]
 }
 
-fn middle(of: &[f64]) -> f64 {
+fn median_f64(of: &[f64]) -> f64 {
     let mut sorted = of.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len() / 2).copied().unwrap_or_default()

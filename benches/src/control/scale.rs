@@ -1,4 +1,4 @@
-//! A cluster as large as one control plane is meant for: memory, restarts, and what its clients notice.
+//! A cluster of the maximum supported size: memory use, restart time and client latency.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,13 +12,16 @@ use towline_proto::v1::{self, watch_event::Event};
 
 use super::hollow::Hollow;
 use super::load::{drive, resident_mib};
-use super::{MEMBERS, PATIENCE, create, create_many, leader, members, put_image, until_registered};
+use super::{
+    MEMBERS, SLOW_TIMEOUT, create, create_many, leader, members, put_image, until_registered,
+};
 use crate::Row;
 use crate::stats::{ms, percentile};
 
 const BATCH: usize = 500;
-/// So long callers make sandboxes one by one, at least, and until the leader has written a snapshot.
-const WATCHED: Duration = Duration::from_secs(30);
+/// Minimum duration of the latency measurement. It also lasts until the leader has written a
+/// snapshot.
+const WATCH_DURATION: Duration = Duration::from_secs(30);
 
 pub(crate) fn measure(
     bin_dir: &Path,
@@ -48,7 +51,7 @@ pub(crate) fn measure(
         let began = Instant::now();
         fleet.start_member(name);
         while revision(&fleet.admin_socket(name), Some(known)).await.is_err() {
-            anyhow::ensure!(began.elapsed() < PATIENCE, "the member does not come back");
+            anyhow::ensure!(began.elapsed() < SLOW_TIMEOUT, "the member did not restart in time");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         anyhow::Ok(began.elapsed())
@@ -58,7 +61,7 @@ pub(crate) fn measure(
     let longest = percentile(&calls, 1.0);
     Ok(vec![
         Row {
-            what: "10,000 nodes with 300,000 sandboxes: memory of the leader",
+            label: "10,000 nodes with 300,000 sandboxes: memory of the leader",
             goal: "≤ 2 GB",
             measured: format!(
                 "{mib} MiB ({nodes} nodes, {sandboxes} sandboxes made in {:.0} s, and {} more)",
@@ -68,19 +71,19 @@ pub(crate) fn measure(
             met: mib * 1024 * 1024 <= 2_000_000_000,
         },
         Row {
-            what: "there: a killed member, until it answers with all that it knew",
+            label: "at that scale: restart of a killed member, until it has caught up",
             goal: "≤ 5 s",
             measured: format!("{:.1} s", restart.as_secs_f64()),
             met: restart <= Duration::from_secs(5),
         },
         Row {
-            what: "there: from a sandbox's creation to its event at a watcher of all",
+            label: "at that scale: delay from creating a sandbox to its watch event",
             goal: "p99 ≤ 50 ms",
             measured: format!("p99 {}", ms(lag)),
             met: lag <= Duration::from_millis(50),
         },
         Row {
-            what: "there: the longest of all calls that make one, while snapshots are taken",
+            label: "at that scale: slowest create call during snapshots",
             goal: "no stall above 5 ms",
             measured: format!(
                 "{} (p99 {}, {} calls)",
@@ -93,37 +96,37 @@ pub(crate) fn measure(
     ])
 }
 
-/// How much a member knows, once that is at least so much.
+/// Returns a member's revision, once it has reached `minimum_revision`.
 async fn revision(socket: &Path, minimum_revision: Option<u64>) -> anyhow::Result<u64> {
     let mut client = rpc::control_plane(rpc::connect_unix(socket).await?);
     let page = v1::ListSandboxesRequest { limit: 1, minimum_revision, ..Default::default() };
     Ok(client.list_sandboxes(page).await?.into_inner().revision)
 }
 
-/// The log index of the newest snapshot of the member that has this socket.
+/// Returns the log index of the newest snapshot of the member that owns `socket`.
 fn newest_snapshot(socket: &Path) -> anyhow::Result<u64> {
     let names = std::fs::read_dir(socket.with_file_name("log"))?.flatten();
     let index = |name: &str| u64::from_str_radix(name.strip_prefix("snapshot-")?, 16).ok();
     Ok(names.filter_map(|entry| index(entry.file_name().to_str()?)).max().unwrap_or(0))
 }
 
-type Moments = Arc<Mutex<BTreeMap<Vec<u8>, Instant>>>;
+type Timestamps = Arc<Mutex<BTreeMap<Vec<u8>, Instant>>>;
 
-/// Makes sandboxes one by one and watches all: how late events come after the answers, and how long the
-/// calls take.
+/// Creates sandboxes one at a time under a watch. Returns the delay from each response to its
+/// event, and the latency of each call.
 async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> {
     let mut client = rpc::control_plane(rpc::connect_unix(socket).await?);
-    // From now on: all that there was before is not told.
+    // Watch from the current revision, so that existing sandboxes are not replayed.
     let after_revision = revision(socket, None).await?;
     let status = client.get_cluster_status(v1::GetClusterStatusRequest {}).await?.into_inner();
     let mut events = client.watch(v1::WatchRequest { after_revision }).await?.into_inner();
-    let (answered, told): (Moments, Moments) = Default::default();
-    let noted = Arc::clone(&told);
+    let (answered, notified): (Timestamps, Timestamps) = Default::default();
+    let noted = Arc::clone(&notified);
     let watcher = tokio::spawn(async move {
         while let Some(Ok(event)) = events.next().await {
             if let Some(Event::Changed(sandbox)) = event.event {
-                let mut told = noted.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-                told.entry(sandbox.id).or_insert_with(Instant::now);
+                let mut notified = noted.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                notified.entry(sandbox.id).or_insert_with(Instant::now);
             }
         }
     });
@@ -135,26 +138,27 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
             let (mut client, answered) = (client.clone(), Arc::clone(&answered));
             async move {
                 let made = client.create_sandbox(create()).await?.into_inner();
-                let mut moments =
+                let mut timestamps =
                     answered.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-                moments.insert(made.id, Instant::now());
+                timestamps.insert(made.id, Instant::now());
                 Ok(())
             }
         }
     };
     let (began, mut calls) = (Instant::now(), Vec::new());
     let mut is_written = false;
-    while began.elapsed() < WATCHED || !is_written {
-        anyhow::ensure!(began.elapsed() < 2 * PATIENCE, "the leader takes no snapshot");
-        // One more second, in which the older one is removed.
+    while began.elapsed() < WATCH_DURATION || !is_written {
+        anyhow::ensure!(began.elapsed() < 2 * SLOW_TIMEOUT, "the leader took no snapshot");
+        // Continue for one more second, to cover the removal of the previous snapshot.
         is_written = newest_snapshot(socket)? > status.applied_index;
         calls.extend(drive(4, Duration::from_secs(1), call).await?);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     watcher.abort();
-    let told = told.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let notified = notified.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let answered = answered.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let lag = |(id, at): (&Vec<u8>, &Instant)| Some(told.get(id)?.saturating_duration_since(*at));
+    let lag =
+        |(id, at): (&Vec<u8>, &Instant)| Some(notified.get(id)?.saturating_duration_since(*at));
     let lags: Vec<Duration> = answered.iter().filter_map(lag).collect();
     anyhow::ensure!(lags.len() * 100 >= answered.len() * 99, "events are missing");
     Ok((lags, calls))

@@ -1,5 +1,5 @@
-# The other end of the wire: `d` and eight bytes of a length are answered with that many bytes, `u`
-# and a length with one byte when that many have come; whoever closes at once is let go.
+# Benchmark server. A request is `d` or `u` and an eight-byte length. For `d` it sends that many
+# bytes; for `u` it reads that many and replies with one byte. Empty connections are closed.
 # argv: address, port.
 import socket
 import sys

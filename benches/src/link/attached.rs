@@ -1,4 +1,4 @@
-//! A folder while a command runs in its sandbox: both sides are kept alike.
+//! A folder under live sync, which lasts while a command runs in its sandbox.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,24 +11,24 @@ use towline_end_to_end::{Cluster, Running};
 
 use super::{Bench, folders};
 
-/// What runs in the sandbox: no other process is called so.
+/// The sandbox's command, unique enough to find in the process list.
 const COMMAND: &str = "sleep 98765";
-/// Until all files of the largest folder are there.
-const FIRST: Duration = Duration::from_secs(60 * 60);
+/// Timeout for the initial sync of the largest folder.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// One of them.
+/// A synced folder and its sandbox.
 pub(super) struct Attached<'a> {
     laptop: &'a Cluster,
     name: &'static str,
     running: Running,
-    /// The folder.
-    pub(super) here: PathBuf,
-    /// Its copy in the sandbox, as this machine sees it.
-    pub(super) there: PathBuf,
+    /// The local folder.
+    pub(super) local: PathBuf,
+    /// The sandbox's copy, as a path on this machine.
+    pub(super) remote: PathBuf,
 }
 
 impl<'a> Attached<'a> {
-    /// Brings a folder into a sandbox of this size, over a link that takes no time.
+    /// Syncs a folder into a new sandbox of the given size, over an unshaped link.
     pub(super) fn new(
         bench: &Bench<'a>,
         folder: &Path,
@@ -40,7 +40,7 @@ impl<'a> Attached<'a> {
         folders::sandbox(laptop, folder, name, size);
         let run = ["run", "--"].into_iter().chain(COMMAND.split(' '));
         let mut running = laptop.tow_in(folder, run);
-        let process = wait_for("the command to run", FIRST, || {
+        let process = wait_for("the command to run", INITIAL_SYNC_TIMEOUT, || {
             let mut all = laptop.processes().into_iter();
             let process = all.find(|process| process.command_line.trim() == COMMAND);
             (process.is_some() || running.ended()).then_some(process)
@@ -48,10 +48,11 @@ impl<'a> Attached<'a> {
         let Some(process) = process else {
             anyhow::bail!("the command did not run: {}", running.finish(SHORT).err());
         };
-        // The sandbox is of the node's own kernel: its files can be looked at from here.
+        // The sandbox shares this kernel, so its files are visible through `/proc`.
         let root = format!("/proc/{}/root", process.pid);
-        let there = Path::new(&root).join(folder.strip_prefix("/").context("an absolute folder")?);
-        Ok(Self { laptop, name, running, here: folder.to_owned(), there })
+        let remote = Path::new(&root)
+            .join(folder.strip_prefix("/").context("the folder's path is not absolute")?);
+        Ok(Self { laptop, name, running, local: folder.to_owned(), remote })
     }
 
     /// Removes the sandbox, which ends the command.

@@ -1,4 +1,4 @@
-//! How long an edit takes to be seen on the other side of a folder, while a command runs there.
+//! Live sync latency: the time until an edit is visible on the other side.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +15,10 @@ use crate::stats::{median, ms, percentile};
 const FILES: usize = 10_000;
 const SIZE: [&str; 3] = ["1", "128m", "1g"];
 const EDITS: usize = 60;
-/// Between two edits: somebody saves files one after the other.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Between two looks.
-const LOOK: Duration = Duration::from_micros(200);
+/// Interval between edits, like a user saving several files.
+const EDIT_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval for polling the other side.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 const SLACK_MS: [u64; 2] = [4, 10];
 
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
@@ -26,55 +26,58 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     folders::small(&folder, FILES)?;
     let attached = Attached::new(bench, &folder, "edits", SIZE)?;
     let rows =
-        among(bench, &attached, "an edit among 10,000 files is seen in the sandbox, 20 / 80 ms")?;
+        among(bench, &attached, "an edit among 10,000 files reaches the sandbox, 20 / 80 ms")?;
     attached.end();
     Ok(rows)
 }
 
-/// Edits here that are seen there, which the table calls so, and the reverse.
+/// Measures edits in both directions. `label` labels the row for local edits.
 pub(super) fn among(
     bench: &Bench<'_>,
     attached: &Attached<'_>,
-    what: &'static str,
+    label: &'static str,
 ) -> anyhow::Result<Vec<Row>> {
-    let Attached { here, there, .. } = attached;
-    let seen = bench.on_each(0, |_| {
-        let seen_there = edits(here, there, "here")?;
-        Ok((seen_there, edits(there, here, "there")?))
+    let Attached { local, remote, .. } = attached;
+    let results = bench.on_each(0, |_| {
+        let uploads = edits(local, remote, "here")?;
+        Ok((uploads, edits(remote, local, "there")?))
     })?;
-    let (seen_there, seen_here): (Vec<_>, Vec<_>) = seen.into_iter().unzip();
-    Ok(vec![row(what, &seen_there), row("one in the sandbox is seen here", &seen_here)])
+    let (uploads, downloads): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+    Ok(vec![row(label, &uploads), row("an edit in the sandbox reaches the laptop", &downloads)])
 }
 
-fn row(what: &'static str, seen: &[Vec<Duration>]) -> Row {
-    let both = [&seen[0], &seen[1]];
+fn row(label: &'static str, results: &[Vec<Duration>]) -> Row {
+    let both = [&results[0], &results[1]];
     let within = |(samples, round_trip): (&Vec<Duration>, u64)| {
         let [p50, p99] = SLACK_MS.map(|slack| Duration::from_millis(round_trip / 2 + slack));
         median(samples) <= p50 && percentile(samples, 0.99) <= p99
     };
     Row {
-        what,
-        goal: "half a round trip and: p50 ≤ 4 ms, p99 ≤ 10 ms",
+        label,
+        goal: "half a round trip plus: p50 ≤ 4 ms, p99 ≤ 10 ms",
         measured: format!(
             "p50 {}, p99 {}",
             pair(&both, |samples| ms(median(samples))),
             pair(&both, |samples| ms(percentile(samples, 0.99)))
         ),
-        met: seen.iter().zip(ROUND_TRIPS).all(within),
+        met: results.iter().zip(ROUND_TRIPS).all(within),
     }
 }
 
 fn edits(from: &Path, to: &Path, text: &str) -> anyhow::Result<Vec<Duration>> {
     let mut took = Vec::new();
-    // The first one finds everything cold.
+    // The first edit is a warm-up.
     for number in 0..=EDITS {
         let text = format!("{text} {number}");
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(EDIT_INTERVAL);
         fs::write(from.join("edited"), &text).context("editing")?;
         let start = Instant::now();
         while fs::read_to_string(to.join("edited")).ok().as_ref() != Some(&text) {
-            anyhow::ensure!(start.elapsed() < SHORT, "nobody has seen `{text}` within {SHORT:?}");
-            std::thread::sleep(LOOK);
+            anyhow::ensure!(
+                start.elapsed() < SHORT,
+                "the edit `{text}` did not arrive within {SHORT:?}"
+            );
+            std::thread::sleep(POLL_INTERVAL);
         }
         took.push(start.elapsed());
     }

@@ -1,5 +1,5 @@
-//! A project folder into an empty sandbox, beside programs that copy it over ssh; into a second one; and one
-//! edit later.
+//! Initial sync of a project folder, compared with tools that copy it over ssh. Also measures a
+//! sync into a second sandbox, and a sync after one edit.
 
 use std::fs;
 use std::process::Command;
@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
 
+use super::baselines::{self, Baseline, RSYNC, TAR, Timing, UNISON, UPDATE};
 use super::folders::{self, Folder};
-use super::peers::{self, Peer, RSYNC, TAR, Took, UNISON, UPDATE};
 use super::{Bench, LOSSY, NODE, ROUND_TRIPS, pair};
 use crate::Row;
 use crate::stats::median;
@@ -21,40 +21,40 @@ const GOAL_LOSSY_S: [f64; 2] = [2.5, 3.5];
 const GOAL_BIG_S: [f64; 2] = [19.0, 25.0];
 const GOAL_AGAIN: Duration = Duration::from_millis(400);
 
-/// Edited between commands.
+/// The file that is edited between commands.
 const NOTE: &str = "note";
 
-/// What was seen on one link, in seconds.
-struct Seen {
+/// Results on one link. Times are in seconds.
+struct Results {
     ours: f64,
-    /// Megabytes that it sent, with all headers.
+    /// Megabytes sent, including headers.
     sent_mb: f64,
-    /// A command that sees one edit.
+    /// Time for a command after one edit.
     edit: f64,
-    peers: Vec<(&'static str, Took)>,
+    baselines: Vec<(&'static str, Timing)>,
 }
 
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let work = bench.fleet.laptop.root().join("work");
     let sources = folders::sources(&work.join("sources"))?;
     let big = folders::big(&work.join("big"))?;
-    let all = [RSYNC, TAR, UNISON].into_iter().filter(Peer::is_here).collect::<Vec<_>>();
-    let clear = bench.on_each(0, |bench| look(bench, &sources, &all, bench.runs))?;
+    let all = [RSYNC, TAR, UNISON].into_iter().filter(Baseline::is_installed).collect::<Vec<_>>();
+    let clear = bench.on_each(0, |bench| sample_link(bench, &sources, &all, bench.runs))?;
     let again = again(bench, &sources)?;
     let emulated = emulated(bench, &sources)?;
     let fast = [RSYNC, TAR];
-    let lossy = bench.on_each(LOSSY, |bench| look(bench, &sources, &fast, bench.runs))?;
-    let big = bench.on_each(LOSSY, |bench| look(bench, &big, &fast, bench.few_runs()))?;
+    let lossy = bench.on_each(LOSSY, |bench| sample_link(bench, &sources, &fast, bench.runs))?;
+    let big = bench.on_each(LOSSY, |bench| sample_link(bench, &big, &fast, bench.few_runs()))?;
     let edits = bench.on_each(0, |bench| edit_by_rsync(bench, &sources))?;
     let mut first_copy = first(
         "10,000 source files into an empty sandbox and a first command, 20 / 80 ms",
-        "≤ 1.7 / 2.2 s, and ahead of all peers",
+        "≤ 1.7 / 2.2 s, and faster than all baselines",
         &clear,
         GOAL_S,
     );
     let (mb, sent) = (sources.bytes as f64 / 1e6, clear[0].sent_mb);
     first_copy.measured += &format!("; {mb:.1} MB, {sent:.1} on the link");
-    if !UNISON.is_here() {
+    if !UNISON.is_installed() {
         first_copy.measured += "; unison is not installed";
     }
     Ok(vec![
@@ -72,7 +72,12 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-fn look(bench: &Bench<'_>, folder: &Folder, peers: &[Peer], runs: usize) -> anyhow::Result<Seen> {
+fn sample_link(
+    bench: &Bench<'_>,
+    folder: &Folder,
+    baselines: &[Baseline],
+    runs: usize,
+) -> anyhow::Result<Results> {
     let before = bench.sent()?.bytes;
     let unseen = |_| {
         bench.fleet.empty_chunk_store(NODE);
@@ -81,29 +86,29 @@ fn look(bench: &Bench<'_>, folder: &Folder, peers: &[Peer], runs: usize) -> anyh
     let runs = (0..runs).map(unseen).collect::<anyhow::Result<Vec<_>>>()?;
     let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / runs.len() as f64;
     let (first, edits): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
-    let peers = peers.iter().map(|peer| Ok((peer.name, peer.copy(bench, folder)?)));
-    Ok(Seen {
+    let baselines = baselines.iter().map(|peer| Ok((peer.name, peer.copy(bench, folder)?)));
+    Ok(Results {
         ours: median(&first).as_secs_f64(),
         sent_mb,
         edit: median(&edits).as_secs_f64(),
-        peers: peers.collect::<anyhow::Result<_>>()?,
+        baselines: baselines.collect::<anyhow::Result<_>>()?,
     })
 }
 
-/// What the first command in an empty sandbox takes, and one that sees an edit.
+/// Times the first command in an empty sandbox, and a command after an edit.
 fn ours(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration, Duration)> {
     folders::sandbox(&bench.fleet.laptop, &folder.path, NAME, SIZE);
     two_commands(bench, folder)
 }
 
-/// The same once in a microVM.
+/// Runs the benchmark once in a microVM.
 fn emulated(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Row> {
-    bench.become_like(ROUND_TRIPS[0], 0);
+    bench.shape_link(ROUND_TRIPS[0], 0);
     bench.fleet.empty_chunk_store(NODE);
     folders::isolated_by("vm", &bench.fleet.laptop, &folder.path, NAME, ["1", "512m", "1g"]);
     let (first, edit) = two_commands(bench, folder)?;
     Ok(Row {
-        what: "the same files into a microVM, once, 20 ms; then a command that sees an edit",
+        label: "the same files into a microVM, once, 20 ms; then a command that sees an edit",
         goal: Row::NO_GOAL,
         measured: format!("{:.1} s; {:.2} s", first.as_secs_f64(), edit.as_secs_f64()),
         met: true,
@@ -125,58 +130,58 @@ fn two_commands(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration,
     Ok(took)
 }
 
-/// The same files into a second sandbox of their folder: the node has them in its chunk store.
+/// Syncs the same files into a second sandbox, when the node has them in its chunk store.
 fn again(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Row> {
-    bench.become_like(ROUND_TRIPS[0], 0);
+    bench.shape_link(ROUND_TRIPS[0], 0);
     ours(bench, folder)?;
     let before = bench.sent()?.bytes;
     let runs = (0..bench.runs).map(|_| Ok(ours(bench, folder)?.0));
     let took = median(&runs.collect::<anyhow::Result<Vec<_>>>()?);
     let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / bench.runs as f64;
     Ok(Row {
-        what: "the same files into a second sandbox of the folder, 20 ms",
+        label: "the same files into a second sandbox of the folder, 20 ms",
         goal: "≤ 0.4 s",
         measured: format!("{:.2} s; {sent_mb:.1} MB on the link", took.as_secs_f64()),
         met: took <= GOAL_AGAIN,
     })
 }
 
-/// An edit by hand: rsync once more after it, then the command by ssh.
+/// Times the manual workflow after an edit: rsync, then the command over ssh.
 fn edit_by_rsync(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<f64> {
-    let to = peers::arrived(bench);
+    let to = baselines::destination(bench);
     let copied = Command::new("cp").arg("-a").args([&folder.path, &to]).status()?;
     anyhow::ensure!(copied.success(), "cp: {copied}");
     fs::write(folder.path.join(NOTE), "edited again")?;
     Ok(UPDATE.copy(bench, folder)?.seconds)
 }
 
-fn first(what: &'static str, goal: &'static str, seen: &[Seen; 2], goals: [f64; 2]) -> Row {
-    let beside = seen[0].peers.iter().zip(&seen[1].peers);
-    let beside = beside.map(|((name, near), (_, far))| format!("{name} {near} / {far}"));
-    let ahead = |(seen, goal): (&Seen, f64)| {
-        seen.ours <= seen.peers.iter().map(|(_, took)| took.seconds).fold(goal, f64::min)
+fn first(label: &'static str, goal: &'static str, results: &[Results; 2], goals: [f64; 2]) -> Row {
+    let compared = results[0].baselines.iter().zip(&results[1].baselines);
+    let compared = compared.map(|((name, near), (_, far))| format!("{name} {near} / {far}"));
+    let ahead = |(results, goal): (&Results, f64)| {
+        results.ours <= results.baselines.iter().map(|(_, took)| took.seconds).fold(goal, f64::min)
     };
     Row {
-        what,
+        label,
         goal,
         measured: format!(
             "{} s ({})",
-            pair(seen, |seen| format!("{:.1}", seen.ours)),
-            beside.collect::<Vec<_>>().join(", ")
+            pair(results, |results| format!("{:.1}", results.ours)),
+            compared.collect::<Vec<_>>().join(", ")
         ),
-        met: seen.iter().zip(goals).all(ahead),
+        met: results.iter().zip(goals).all(ahead),
     }
 }
 
-fn edit(seen: &[Seen; 2], rsync: &[f64; 2]) -> Row {
+fn edit(results: &[Results; 2], rsync: &[f64; 2]) -> Row {
     Row {
-        what: "there: a command that sees an edit made just before",
-        goal: "ahead of `rsync -az` and `ssh`",
+        label: "a command directly after an edit among those files",
+        goal: "faster than `rsync -az` and `ssh`",
         measured: format!(
             "{} s ({})",
-            pair(seen, |seen| format!("{:.2}", seen.edit)),
+            pair(results, |results| format!("{:.2}", results.edit)),
             pair(rsync, |seconds| format!("{seconds:.2}"))
         ),
-        met: seen.iter().zip(rsync).all(|(seen, rsync)| seen.edit < *rsync),
+        met: results.iter().zip(rsync).all(|(results, rsync)| results.edit < *rsync),
     }
 }

@@ -1,4 +1,4 @@
-//! Folders of files that go in, and empty sandboxes for them.
+//! Test folders, and empty sandboxes to sync them into.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,21 +8,22 @@ use towline_end_to_end::Cluster;
 use towline_end_to_end::cluster::BOOT;
 
 const SOURCES: usize = 10_000;
-/// What they have together, and how far the first of them may be ahead of their share.
+/// Total size of the source files, and the slack allowed above a proportional share while choosing
+/// them.
 const SOURCES_BYTES: u64 = 97_600_000;
-const AHEAD_BYTES: u64 = 300_000;
+const SLACK_BYTES: u64 = 300_000;
 const BIG: usize = 200_000_000;
-/// Small files that share a directory.
-const TOGETHER: usize = 25;
+/// Number of small files per directory.
+const FILES_PER_DIR: usize = 25;
 
-/// A folder that goes in.
+/// A folder to sync.
 pub(super) struct Folder {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
 }
 
-/// The first files of this machine's crates: real sources, which whoever builds this has. Which crates those
-/// are differs, so files are passed over that would make the folder larger than the one that the goals are for.
+/// Builds a folder of real source files from the Cargo registry. The installed crates vary, so
+/// files are skipped if they would make the folder larger than the one that the goals assume.
 pub(super) fn sources(to: &Path) -> anyhow::Result<Folder> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
@@ -41,12 +42,12 @@ fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
         let name = entry.file_name();
-        // What git ignores would stay here, and so would secrets; crates have test keys.
-        let stays = [".gitignore", ".pem", ".key"].iter();
-        if *left == 0 || stays.into_iter().any(|end| name.to_string_lossy().ends_with(end)) {
+        // Skip ignore files and test keys, which would exclude files from the sync.
+        let excluded = [".gitignore", ".pem", ".key"].iter();
+        if *left == 0 || excluded.into_iter().any(|end| name.to_string_lossy().ends_with(end)) {
             continue;
         }
-        let share = SOURCES_BYTES / SOURCES as u64 * (SOURCES - *left) as u64 + AHEAD_BYTES;
+        let share = SOURCES_BYTES / SOURCES as u64 * (SOURCES - *left) as u64 + SLACK_BYTES;
         let (from, to) = (entry.path(), to.join(name));
         if entry.file_type()?.is_dir() {
             copy(&from, &to, folder, left)?;
@@ -58,7 +59,7 @@ fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow
     Ok(())
 }
 
-/// One file that cannot be compressed.
+/// Builds a folder with one incompressible file.
 pub(super) fn big(path: &Path) -> anyhow::Result<Folder> {
     fs::create_dir_all(path)?;
     let mut bytes = vec![0; BIG];
@@ -71,11 +72,11 @@ pub(super) fn big(path: &Path) -> anyhow::Result<Folder> {
     Ok(Folder { path: path.to_owned(), bytes: BIG as u64 })
 }
 
-/// So many small files. Written, since hard links would be followed in a way of their own.
+/// Writes `count` small files. Hard links would be quicker, but sync treats them specially.
 pub(super) fn small(path: &Path, count: usize) -> anyhow::Result<()> {
     for number in 0..count {
-        let directory = path.join((number / TOGETHER).to_string());
-        if number % TOGETHER == 0 {
+        let directory = path.join((number / FILES_PER_DIR).to_string());
+        if number % FILES_PER_DIR == 0 {
             fs::create_dir_all(&directory)?;
         }
         fs::write(directory.join(number.to_string()), format!("file {number}\n"))?;
@@ -83,12 +84,12 @@ pub(super) fn small(path: &Path, count: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes an empty sandbox for a folder, with these CPUs, this memory and this disk.
+/// Creates an empty `process` sandbox for a folder. `size` is CPUs, memory and disk.
 pub(super) fn sandbox(laptop: &Cluster, folder: &Path, name: &str, size: [&str; 3]) {
     isolated_by("process", laptop, folder, name, size);
 }
 
-/// The same with any isolation.
+/// Like [`sandbox`], with the given isolation.
 pub(super) fn isolated_by(
     isolation: &str,
     laptop: &Cluster,

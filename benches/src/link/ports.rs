@@ -1,5 +1,5 @@
-//! A published port, `ssh -L`, and TCP straight to the node; and who gets how much of a link that ours
-//! shares with TCP.
+//! A published port, compared with `ssh -L` and direct TCP to the node. Also measures fairness when
+//! Towline shares the link with a TCP flow.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
@@ -15,13 +15,13 @@ use crate::Row;
 use crate::stats::median;
 
 const NAME: &str = "ports";
-/// Of the server in the sandbox, published under the same number.
+/// Port of the server in the sandbox, published under the same number.
 const OURS: u16 = 7777;
-/// Of the same server on the node itself, and where `ssh -L` has it.
+/// Port of the same server on the node, and the local port of its `ssh -L` forward.
 const DIRECT: u16 = 7778;
 const FORWARDED: u16 = 7779;
 const LOOPBACK: &str = "127.0.0.1";
-/// Says a line at once. Who answers gets bytes without end.
+/// Sends a newline immediately, and an endless stream if the client replies.
 const SERVER: [&str; 4] = ["busybox", "sh", "-c", "echo; read -r more && exec cat /dev/zero"];
 const WINDOW: Duration = Duration::from_secs(5);
 const SHARED: Duration = Duration::from_secs(60);
@@ -30,19 +30,19 @@ const GOAL_SHARE: f64 = 0.97;
 const GOAL_LOSSY_MBIT: [f64; 2] = [80.0, 55.0];
 const GOAL_REPLY: Duration = Duration::from_millis(2);
 
-/// Connections that are made for a first reply only.
+/// Number of connections that measure only the time to first byte.
 const REPLIES: usize = 15;
 
-/// Connections to a server.
+/// Measurements of one path to a server.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
-    /// Without what the server itself takes: it starts a program for each connection.
+    /// Time to first byte, less the time that the server takes to spawn a process per connection.
     reply: Duration,
     mbit: f64,
 }
 
-/// What was seen on one link.
-struct Seen {
+/// Results on one link.
+struct Results {
     ours: Sample,
     direct: Sample,
     ssh: Sample,
@@ -57,23 +57,24 @@ impl Drop for Server {
     }
 }
 
-/// What each server gives alone.
+/// Measures each path on its own.
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     with_servers(bench, || {
-        let clear = bench.on_each(0, |bench| look(bench, REPLIES))?;
-        // Where packets are lost, what `ssh -L` still sends for a closed connection holds up the next
-        // for long.
-        let lossy = bench.on_each(LOSSY, |bench| look(bench, 0))?;
+        let clear = bench.on_each(0, |bench| sample_link(bench, REPLIES))?;
+        // Skip the time to first byte on a lossy link: `ssh -L` delays a new connection with data
+        // of the closed one.
+        let lossy = bench.on_each(LOSSY, |bench| sample_link(bench, 0))?;
         Ok(vec![throughput(&clear), reply(&clear), with_loss(&lossy)])
     })
 }
 
-/// Ours and TCP at the same time.
+/// Measures Towline and TCP concurrently.
 pub(super) fn share_a_link(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     with_servers(bench, || Ok(vec![fairness(&bench.on_each(0, shares)?)]))
 }
 
-/// Has a server in a sandbox, one on its node, and that through `ssh -L`, while it measures.
+/// Runs `measure` with a server in a sandbox, one on the node, and an `ssh -L` forward to the
+/// latter.
 fn with_servers(
     bench: &Bench<'_>,
     measure: impl FnOnce() -> anyhow::Result<Vec<Row>>,
@@ -90,15 +91,15 @@ fn with_servers(
     let _forward = Server(bench.ssh.forward(&forward).spawn()?);
     wait_for("all three servers", SHORT, || {
         let all = [(LOOPBACK, OURS), (bench.ssh.address(), DIRECT), (LOOPBACK, FORWARDED)];
-        all.iter().all(|at| ask(bench, LAPTOP, *at, Duration::ZERO).is_ok()).then_some(())
+        all.iter().all(|at| download(bench, LAPTOP, *at, Duration::ZERO).is_ok()).then_some(())
     });
     let measured = measure();
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     measured
 }
 
-/// Connects and reads for so long: how long the first byte took, and how many came in a second.
-fn ask(
+/// Connects and reads for `window`. Returns the time to first byte and the rate in Mbit/s.
+fn download(
     bench: &Bench<'_>,
     from: &str,
     at: (&str, u16),
@@ -122,34 +123,34 @@ fn ask(
     })
 }
 
-/// The median of so many first replies.
+/// Returns the median time to first byte over `replies` connections.
 fn first_reply(
     bench: &Bench<'_>,
     from: &str,
     at: (&str, u16),
     replies: usize,
 ) -> io::Result<Duration> {
-    let replies = (0..replies).map(|_| Ok(ask(bench, from, at, Duration::ZERO)?.0));
+    let replies = (0..replies).map(|_| Ok(download(bench, from, at, Duration::ZERO)?.0));
     Ok(median(&replies.collect::<io::Result<Vec<_>>>()?))
 }
 
-fn look(bench: &Bench<'_>, replies: usize) -> anyhow::Result<Seen> {
+fn sample_link(bench: &Bench<'_>, replies: usize) -> anyhow::Result<Results> {
     let server = first_reply(bench, NODE, (LOOPBACK, DIRECT), replies)?;
     let sample = |at, runs| -> io::Result<Sample> {
         let reply = first_reply(bench, LAPTOP, at, replies)?.saturating_sub(server);
-        let rates = (0..runs).map(|_| Ok(ask(bench, LAPTOP, at, WINDOW)?.1));
+        let rates = (0..runs).map(|_| Ok(download(bench, LAPTOP, at, WINDOW)?.1));
         let mut rates = rates.collect::<io::Result<Vec<_>>>()?;
         rates.sort_by(f64::total_cmp);
         Ok(Sample { reply, mbit: rates[rates.len() / 2] })
     };
-    Ok(Seen {
+    Ok(Results {
         ours: sample((LOOPBACK, OURS), bench.runs)?,
         direct: sample((bench.ssh.address(), DIRECT), 1)?,
         ssh: sample((LOOPBACK, FORWARDED), 1)?,
     })
 }
 
-/// What ours and TCP get of a link that both use: of a few runs the least fair one.
+/// Returns the rates of Towline and TCP in the least fair of a few runs.
 fn shares(bench: &Bench<'_>) -> anyhow::Result<[f64; 2]> {
     let runs = (0..bench.few_runs()).map(|_| share(bench));
     let mut runs = runs.collect::<anyhow::Result<Vec<_>>>()?;
@@ -158,62 +159,64 @@ fn shares(bench: &Bench<'_>) -> anyhow::Result<[f64; 2]> {
     Ok(runs[0])
 }
 
-/// Both at the same time.
+/// Returns the rates of concurrent Towline and TCP transfers.
 fn share(bench: &Bench<'_>) -> anyhow::Result<[f64; 2]> {
     std::thread::scope(|scope| {
-        let theirs = scope.spawn(|| ask(bench, LAPTOP, (bench.ssh.address(), DIRECT), SHARED));
-        let ours = ask(bench, LAPTOP, (LOOPBACK, OURS), SHARED)?.1;
+        let theirs = scope.spawn(|| download(bench, LAPTOP, (bench.ssh.address(), DIRECT), SHARED));
+        let ours = download(bench, LAPTOP, (LOOPBACK, OURS), SHARED)?.1;
         let theirs = theirs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         Ok([ours, theirs.1])
     })
 }
 
-/// What was seen of all three servers.
-fn beside(seen: &[Seen; 2], unit: &str, show: impl Fn(Sample) -> String) -> String {
-    let each = |of: fn(&Seen) -> Sample| pair(seen, |seen| show(of(seen)));
+/// Formats the results of all three paths.
+fn format_all(results: &[Results; 2], unit: &str, show: impl Fn(Sample) -> String) -> String {
+    let each = |of: fn(&Results) -> Sample| pair(results, |results| show(of(results)));
     format!(
         "{} {unit} (direct {}, `ssh -L` {})",
-        each(|seen| seen.ours),
-        each(|seen| seen.direct),
-        each(|seen| seen.ssh)
+        each(|results| results.ours),
+        each(|results| results.direct),
+        each(|results| results.ssh)
     )
 }
 
-fn throughput(seen: &[Seen; 2]) -> Row {
+fn throughput(results: &[Results; 2]) -> Row {
     Row {
-        what: "a published port, 20 / 80 ms",
+        label: "a published port, 20 / 80 ms",
         goal: "≥ 0.97 × direct TCP",
-        measured: beside(seen, "Mbit/s", |sample| format!("{:.0}", sample.mbit)),
-        met: seen.iter().all(|seen| seen.ours.mbit >= GOAL_SHARE * seen.direct.mbit),
+        measured: format_all(results, "Mbit/s", |sample| format!("{:.0}", sample.mbit)),
+        met: results.iter().all(|results| results.ours.mbit >= GOAL_SHARE * results.direct.mbit),
     }
 }
 
-fn reply(seen: &[Seen; 2]) -> Row {
-    let in_time = |(seen, round_trip_ms): (&Seen, u64)| {
-        seen.ours.reply <= Duration::from_millis(round_trip_ms) + GOAL_REPLY
+fn reply(results: &[Results; 2]) -> Row {
+    let in_time = |(results, round_trip_ms): (&Results, u64)| {
+        results.ours.reply <= Duration::from_millis(round_trip_ms) + GOAL_REPLY
     };
     Row {
-        what: "there: connect and first reply",
+        label: "a published port: connect and first byte",
         goal: "≤ a round trip and 2 ms",
-        measured: beside(seen, "ms", |sample| format!("{:.1}", sample.reply.as_secs_f64() * 1e3)),
-        met: seen.iter().zip(ROUND_TRIPS).all(in_time),
+        measured: format_all(results, "ms", |sample| {
+            format!("{:.1}", sample.reply.as_secs_f64() * 1e3)
+        }),
+        met: results.iter().zip(ROUND_TRIPS).all(in_time),
     }
 }
 
-fn with_loss(seen: &[Seen; 2]) -> Row {
+fn with_loss(results: &[Results; 2]) -> Row {
     Row {
-        what: "the same with 1 % of packets lost",
+        label: "the same with 1 % of packets lost",
         goal: "≥ 80 / 55 Mbit/s",
-        measured: beside(seen, "Mbit/s", |sample| format!("{:.1}", sample.mbit)),
-        met: seen.iter().zip(GOAL_LOSSY_MBIT).all(|(seen, goal)| seen.ours.mbit >= goal),
+        measured: format_all(results, "Mbit/s", |sample| format!("{:.1}", sample.mbit)),
+        met: results.iter().zip(GOAL_LOSSY_MBIT).all(|(results, goal)| results.ours.mbit >= goal),
     }
 }
 
-fn fairness(seen: &[[f64; 2]; 2]) -> Row {
+fn fairness(results: &[[f64; 2]; 2]) -> Row {
     Row {
-        what: "ours beside one TCP connection with Cubic, for a minute: the least fair run",
-        goal: "neither has more than twice the other's",
-        measured: pair(seen, |[ours, theirs]| format!("{ours:.0} and {theirs:.0}")) + " Mbit/s",
-        met: seen.iter().all(|[ours, theirs]| *ours <= 2.0 * theirs && *theirs <= 2.0 * ours),
+        label: "sharing the link with one TCP Cubic flow for a minute: least fair run",
+        goal: "neither gets more than twice the other's rate",
+        measured: pair(results, |[ours, theirs]| format!("{ours:.0} and {theirs:.0}")) + " Mbit/s",
+        met: results.iter().all(|[ours, theirs]| *ours <= 2.0 * theirs && *theirs <= 2.0 * ours),
     }
 }

@@ -1,5 +1,5 @@
-//! What strangers can send, as functions of bytes. `tests/fuzz` drives them with libFuzzer; the kept
-//! corpus is replayed by `make test`. A target fails by panicking.
+//! Fuzz targets for every parser of untrusted input. `tests/fuzz` drives them with libFuzzer, and
+//! `make test` replays the checked-in corpus. A target fails by panicking.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use towline_proto::mux::terms::Terms;
 use towline_proto::mux::{End, Mux, Read, WINDOW};
 use towline_proto::v1;
 
-/// Frames of any stream, and each message that a frame can hold.
+/// Fuzzes the frame decoder and every message type that a frame can hold.
 pub fn frames(bytes: &[u8]) {
     let mut buffer = BytesMut::from(bytes);
     while let Ok(Some(frame)) = frame::decode(&mut buffer) {
@@ -41,13 +41,13 @@ pub fn frames(bytes: &[u8]) {
     }
 }
 
-/// What a hostile guest can say: its answer to the preamble, the multiplexer, and the messages on the
-/// control stream.
+/// Fuzzes a guest's side of the guest link: the preamble reply, the multiplexer and the control
+/// stream.
 pub fn guest_messages(bytes: &[u8]) {
-    guest_answer(bytes);
+    preamble_reply(bytes);
     let mut mux = Mux::new(End::Host, Terms::new(WINDOW));
-    for piece in bytes.chunks(61) {
-        if mux.receive(Bytes::copy_from_slice(piece)).is_err() {
+    for chunk in bytes.chunks(61) {
+        if mux.receive(Bytes::copy_from_slice(chunk)).is_err() {
             break;
         }
         let mut out = BytesMut::new();
@@ -62,30 +62,30 @@ pub fn guest_messages(bytes: &[u8]) {
     towline_node_agent::guests::fuzz_control(bytes);
 }
 
-/// The guest knows marker and nonce: what it may forge begins with them, and its terms are its own.
-fn guest_answer(bytes: &[u8]) {
+/// Fuzzes the preamble reply. A guest knows the marker and nonce, and chooses its own terms.
+fn preamble_reply(bytes: &[u8]) {
     let mut scan = HostScan::new(&[Marker::BOOT], b"nonce of fuzzing");
     let mut mux = Mux::new(End::Host, Terms::new(WINDOW));
     let Ok(stream) = mux.open(towline_proto::mux::Priority::Bulk) else { return };
-    for piece in bytes.chunks(61) {
-        let Ok(session) = scan.push(Bytes::copy_from_slice(piece)) else { return };
+    for chunk in bytes.chunks(61) {
+        let Ok(session) = scan.push(Bytes::copy_from_slice(chunk)) else { return };
         if let Some(terms) = scan.terms() {
             mux.agree(terms);
         }
         if mux.receive(session).is_err() {
             return;
         }
-        let _full_or_ended = mux.write(stream, piece);
+        let _full_or_ended = mux.write(stream, chunk);
         mux.transmit(&mut BytesMut::new(), 64 << 10);
     }
 }
 
-/// What somebody who became the node agent can ask of the helper, one request after the other: what is
-/// done is one of the verbs, with what was listed, within bounds.
+/// Fuzzes the helper with a sequence of requests from a compromised node agent. Every accepted
+/// request must be a known operation, on an allowed program, within limits.
 pub fn helper_requests(bytes: &[u8]) {
     let mut table = Table::new(vec!["/usr/bin/vmm".into()], (1000, 2), BTreeMap::new(), None);
     for (now, packet) in (1..).zip(bytes.split(|&byte| byte == b'\n')) {
-        // As many descriptors as it speaks of.
+        // Supply as many descriptors as the request declares.
         let parse = |descriptors| Request::parse(packet, descriptors);
         let request = parse(0).or_else(|error| match error {
             Malformed::Descriptors { wanted, .. } => parse(wanted),
@@ -116,55 +116,59 @@ pub fn helper_requests(bytes: &[u8]) {
     }
 }
 
-/// Index, manifest and config of an OCI image layout.
+/// Fuzzes the index, manifest and config of an OCI image layout.
 pub fn oci_documents(bytes: &[u8]) {
     towline_images::fuzzing::oci_document(bytes);
 }
 
-/// What a registry says besides documents: challenges, refusals, ranges; and references as typed.
+/// Fuzzes a registry's challenges, error bodies and ranges, and image references.
 pub fn registry_answers(bytes: &[u8]) {
     towline_images::fuzzing::registry_answer(bytes);
 }
 
-/// `manifest.json` of a `docker save` archive, and the laptop's docker configuration.
+/// Fuzzes the `manifest.json` of a `docker save` archive, and the client's Docker configuration.
 pub fn docker_documents(bytes: &[u8]) {
     towline_images::fuzzing::docker_manifest(bytes);
     let Ok(config) = towline_client::registry_login::Config::parse(bytes) else { return };
     for (registry, repository) in [("docker.io", "library/x"), ("quay.io", "team/x"), ("", "")] {
         drop(config.stored(registry, repository));
         let helper = config.helper(registry);
-        assert!(helper.is_none_or(|program| !program.contains('/')), "a helper is no path");
+        assert!(
+            helper.is_none_or(|program| !program.contains('/')),
+            "a helper's name has no slash"
+        );
     }
 }
 
-/// A layer's tar archive, normalised into a sink.
+/// Fuzzes the normalisation of a layer's tar archive.
 pub fn layer_archives(bytes: &[u8]) {
     towline_images::fuzzing::layer_archive(bytes);
 }
 
-/// What a guest tells of its files for `tow save`.
+/// Fuzzes the file entries that a guest sends for `tow save`.
 pub fn layer_streams(bytes: &[u8]) {
     towline_images::fuzzing::layer_stream(bytes);
 }
 
-/// A guest's FUSE requests to the local image, and the manifest that a restarted node agent reads.
+/// Fuzzes a guest's FUSE requests to the local image, and the manifest that a restarted node agent
+/// reads.
 pub fn fuse_requests(bytes: &[u8]) {
     towline_images::fuzzing::fuse_request(bytes);
     towline_images::fuzzing::local_manifest(bytes);
 }
 
-/// What a guest can ask of the network, and the file that its questions end up in.
+/// Fuzzes a guest's egress requests, and the feed file that records them.
 pub fn egress(bytes: &[u8]) {
     towline_node_agent::egress::fuzz(bytes);
     towline_node_agent::feed::fuzz_file(bytes);
 }
 
-/// What a hostile guest can send as changed files.
+/// Fuzzes the file sync messages from a guest.
 pub fn sync_frames(bytes: &[u8]) {
     towline_filesync::wire::fuzz(bytes);
 }
 
-/// A forwarded connection's frames, from either end.
+/// Fuzzes a forwarded connection's frames, from either end.
 pub fn tcp_frames(bytes: &[u8]) {
     let mut state = Durable::default();
     if state.attach(0).is_err() {
@@ -177,12 +181,12 @@ pub fn tcp_frames(bytes: &[u8]) {
             drop(state.attach(received_offset));
         }
         drop(state.on_frame(&frame));
-        assert!(state.held() <= TCP_FIRST_WINDOW + 4, "no more than was granted is held");
+        assert!(state.held() <= TCP_FIRST_WINDOW + 4, "buffered data stays within the window");
         while state.next_outgoing().is_some() {}
     }
 }
 
-/// An archive that a sandbox sends to `tow cp`: nothing beside its destination is touched.
+/// Fuzzes the archive that a sandbox sends to `tow cp`. Nothing outside the destination may change.
 pub fn copy_archives(bytes: &[u8]) {
     let Ok(outer) = tempfile::tempdir() else { return };
     let inner = outer.path().join("destination");
@@ -194,16 +198,16 @@ pub fn copy_archives(bytes: &[u8]) {
     let place = Place { root, only: None, directory_only: false };
     drop(unpack(bytes, &place, None));
     let beside = std::fs::read_dir(outer.path()).into_iter().flatten().count();
-    assert_eq!(beside, 1, "nothing is made beside the destination");
-    assert!(!inner.join(".tow-stage").exists(), "nothing half-made is left");
+    assert_eq!(beside, 1, "nothing is created outside the destination");
+    assert!(!inner.join(".tow-stage").exists(), "the staging directory is removed");
 }
 
-/// Packets that the workload sends to the outside, as the guest agent takes them from its device.
+/// Fuzzes the workload's outbound packets, as the guest agent reads them from its TUN device.
 pub fn workload_packets(bytes: &[u8]) {
     towline_guest_agent::net::fuzzing::packets(bytes);
 }
 
-/// Messages to the sandbox's resolver.
+/// Fuzzes DNS queries to the sandbox's resolver.
 pub fn dns_questions(bytes: &[u8]) {
     towline_guest_agent::net::fuzzing::question(bytes);
 }

@@ -1,4 +1,4 @@
-//! Every kept input of every fuzz target, and each of them cut and changed a little.
+//! Replays the corpus of every fuzz target, with truncated and mutated variants of each input.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ fn replay(name: &str, target: fn(&[u8])) {
             target(&changed);
         }
     }
-    assert!(inputs > 0, "{} holds inputs", folder.display());
+    assert!(inputs > 0, "{} has no inputs", folder.display());
 }
 
 macro_rules! replays {

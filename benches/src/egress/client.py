@@ -1,4 +1,4 @@
-# Measures a path to serve.py; prints seconds: of a download, of an upload, and of the median connect.
+# Client for serve.py. Prints the seconds taken by a download, an upload and the median connect.
 # argv: address, port, bytes, connects.
 import json
 import socket

@@ -1,4 +1,4 @@
-//! The peer of `tow exec`: an OpenSSH server, for this run only.
+//! Baseline for `tow exec`: a temporary OpenSSH server.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use towline_end_to_end::lan::Lan;
 use towline_end_to_end::run::wait_for;
 
-/// Gives root a shell that reads no start-up file: those of some machines take half a second.
+/// Gives root a shell without start-up files, which take half a second on some machines.
 const WITH_PLAIN_SHELL: &str = r#"mount --bind "$0" /etc/passwd && exec "$@""#;
 
 /// A running sshd.
@@ -18,17 +18,17 @@ pub(crate) struct Ssh<'a> {
     folder: PathBuf,
     address: String,
     port: u16,
-    /// Where callers are, if not on this machine's own network.
+    /// The emulated machine from which clients connect, if any.
     laptop: Option<(&'a Lan, &'a str)>,
 }
 
 impl<'a> Ssh<'a> {
-    /// Starts one on loopback with keys of its own, UsePAM no and UseDNS no.
+    /// Starts a server on loopback with fresh keys, `UsePAM no` and `UseDNS no`.
     pub(crate) fn start(folder: &Path) -> anyhow::Result<Self> {
         Self::serve(folder, "127.0.0.1", Command::new("/usr/sbin/sshd"), None)
     }
 
-    /// The same on one machine of a network, for callers on another.
+    /// Starts a server on the emulated machine `node`, for clients on `laptop`.
     pub(crate) fn between(
         folder: &Path,
         lan: &'a Lan,
@@ -53,7 +53,7 @@ impl<'a> Ssh<'a> {
     ) -> anyhow::Result<Self> {
         let folder = folder.join("ssh");
         std::fs::create_dir_all(&folder)?;
-        // Where sshd insists on its privilege separation folder; only root's sshd needs it.
+        // sshd requires its privilege separation directory, but only when it runs as root.
         drop(std::fs::create_dir_all("/run/sshd"));
         for key in ["host", "user"] {
             let status = Command::new("ssh-keygen")
@@ -81,21 +81,21 @@ impl<'a> Ssh<'a> {
             .spawn()
             .context("starting sshd")?;
         let ssh = Self { server, folder, address: address.to_owned(), port, laptop };
-        wait_for("sshd to answer", Duration::from_secs(20), || {
-            let asked = ssh.command("true").stderr(Stdio::null()).status();
-            asked.is_ok_and(|status| status.success()).then_some(())
+        wait_for("sshd to accept connections", Duration::from_secs(20), || {
+            let status_result = ssh.command("true").stderr(Stdio::null()).status();
+            status_result.is_ok_and(|status| status.success()).then_some(())
         });
         Ok(ssh)
     }
 
-    /// `ssh ADDRESS COMMAND`.
-    pub(crate) fn command(&self, what: &str) -> Command {
+    /// Returns the command `ssh ADDRESS COMMAND`.
+    pub(crate) fn command(&self, remote_command: &str) -> Command {
         let mut command = self.program();
-        command.args([&self.address, what]).stdin(Stdio::null());
+        command.args([&self.address, remote_command]).stdin(Stdio::null());
         command
     }
 
-    /// `ssh -N -L FORWARD ADDRESS`.
+    /// Returns the command `ssh -N -L FORWARD ADDRESS`.
     pub(crate) fn forward(&self, forward: &str) -> Command {
         let mut command = self.program();
         command.args(["-N", "-L", forward, &self.address]).stdin(Stdio::null());
@@ -111,7 +111,7 @@ impl<'a> Ssh<'a> {
         command
     }
 
-    /// What `ssh` is given before the address, which [`Self::address`] tells.
+    /// Returns the `ssh` options that precede [`Self::address`].
     pub(crate) fn options(&self) -> String {
         format!(
             "-F /dev/null -o StrictHostKeyChecking=no -o BatchMode=yes -o UserKnownHostsFile=/dev/null \

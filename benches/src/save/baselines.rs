@@ -1,5 +1,5 @@
-//! The same change as others make an image or an archive of it. Those that are not installed are
-//! left out, and said to be.
+//! Baseline tools that make an image or archive of the same change. Missing tools are reported as
+//! skipped.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,22 +10,22 @@ use towline_end_to_end::cluster::in_path;
 
 use crate::pull;
 
-/// One thread of `tar | zstd`, with the level that we use.
+/// Times single-threaded `tar | zstd` at Towline's compression level.
 pub(super) fn pack(changed: &Path, root: &Path) -> anyhow::Result<Duration> {
     let out = std::fs::File::create(root.join("packed.tar.zst"))?;
     let start = Instant::now();
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(changed).args(["-cf", "-", "."]).stdout(Stdio::piped());
     let mut tar = tar.spawn().context("tar")?;
-    let pipe = tar.stdout.take().context("a pipe")?;
+    let pipe = tar.stdout.take().context("missing pipe")?;
     let zstd =
         Command::new("zstd").args(["-3", "-T1", "-q", "-c"]).stdin(pipe).stdout(out).status();
-    anyhow::ensure!(zstd.context("zstd is needed")?.success(), "zstd failed");
+    anyhow::ensure!(zstd.context("zstd is required")?.success(), "zstd failed");
     anyhow::ensure!(tar.wait()?.success(), "tar failed");
     Ok(start.elapsed())
 }
 
-/// A bundle of the image with the change.
+/// A umoci bundle of the image with the change.
 pub(super) struct Umoci {
     layout: PathBuf,
     bundle: PathBuf,
@@ -41,7 +41,7 @@ impl Umoci {
             return Ok(None);
         }
         let umoci = Self { layout: root.join("tagged"), bundle: root.join("bundle") };
-        // It knows images by their names only.
+        // umoci addresses images only by tag.
         let mut named = Command::new("skopeo");
         named.args(["copy", "--quiet", "--insecure-policy"]).arg(format!("oci:{}", base.display()));
         pull::run(named.arg(format!("oci:{}", umoci.image("base"))))?;
@@ -67,7 +67,7 @@ impl Umoci {
     }
 }
 
-/// A container of the image with the change, in a store of its own.
+/// A buildah container of the image with the change, in its own store.
 pub(super) struct Buildah {
     store: PathBuf,
     container: String,
@@ -108,7 +108,7 @@ impl Buildah {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "what is not measured is said")]
+#[expect(clippy::print_stderr, reason = "skipped benchmarks are reported")]
 fn installed(peer: &str) -> bool {
     let installed = in_path(peer);
     if !installed {

@@ -1,5 +1,5 @@
-//! How long nothing can be changed when the leader dies or hands over, and how long the sandboxes of a dead
-//! node are nowhere.
+//! Failover: write unavailability after a leader crash or a leadership transfer, and the time to
+//! reschedule the sandboxes of failed nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,12 +16,13 @@ use super::{MEMBERS, create, key, leader, members, put_image};
 use crate::Row;
 use crate::stats::{median, ms, percentile};
 
-const DEATHS: usize = 15;
+const CRASHES: usize = 15;
 const NODES: usize = 40;
-/// Fewer than a third, so that it is not taken for the network's fault.
+/// Number of nodes that fail. It is below a third, so that the failure is not treated as a network
+/// partition.
 const LOST: usize = 8;
 const SANDBOXES: usize = 400;
-const PATIENCE: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<Row>> {
     let fleet = members(bin_dir)?;
@@ -31,51 +32,51 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
         put_image(&mut leader(&fleet).await?.1).await?;
         anyhow::Ok(hollow)
     })?;
-    let (mut deaths, mut hand_overs) = (Vec::new(), Vec::new());
-    for _ in 0..DEATHS {
+    let (mut crashes, mut hand_overs) = (Vec::new(), Vec::new());
+    for _ in 0..CRASHES {
         fleet.until_caught_up(MEMBERS.len());
         hand_overs.push(runtime.block_on(hand_over(&fleet))?);
         let (name, _) = runtime.block_on(leader(&fleet))?;
         let began = Instant::now();
         fleet.kill(name);
-        runtime.block_on(until_changed(&fleet))?;
-        deaths.push(began.elapsed());
+        runtime.block_on(until_write_succeeds(&fleet))?;
+        crashes.push(began.elapsed());
         fleet.start_member(name);
     }
     fleet.until_caught_up(MEMBERS.len());
     let moved = runtime.block_on(lose_nodes(&fleet, &mut hollow))?;
-    let (half, most) = (median(&deaths), percentile(&deaths, 0.99));
+    let (p50, p99) = (median(&crashes), percentile(&crashes, 0.99));
     let handed = median(&hand_overs);
-    let (moved_half, moved_most) = (median(&moved), percentile(&moved, 0.99));
+    let (moved_p50, moved_p99) = (median(&moved), percentile(&moved, 0.99));
     Ok(vec![
         Row {
-            what: "the leader is killed: until the next change is acknowledged",
+            label: "leader crash: time until the next acknowledged write",
             goal: "p50 ≤ 1.5 s, p99 ≤ 3 s",
-            measured: format!("p50 {}, longest of {DEATHS} {}", ms(half), ms(most)),
-            met: half <= Duration::from_millis(1500) && most <= Duration::from_secs(3),
+            measured: format!("p50 {}, longest of {CRASHES} {}", ms(p50), ms(p99)),
+            met: p50 <= Duration::from_millis(1500) && p99 <= Duration::from_secs(3),
         },
         Row {
-            what: "the leader hands over: until the next change is acknowledged",
+            label: "leadership transfer: time until the next acknowledged write",
             goal: "≤ 100 ms",
             measured: ms(handed),
             met: handed <= Duration::from_millis(100),
         },
         Row {
-            what: "8 of 40 nodes die: until a sandbox of theirs is placed anew, with leases",
+            label: "8 of 40 nodes fail: time to reschedule a sandbox, with leases",
             goal: "p99 ≤ 15 s",
             measured: format!(
                 "p50 {}, p99 {} ({} sandboxes)",
-                ms(moved_half),
-                ms(moved_most),
+                ms(moved_p50),
+                ms(moved_p99),
                 moved.len()
             ),
-            met: moved_most <= Duration::from_secs(15),
+            met: moved_p99 <= Duration::from_secs(15),
         },
     ])
 }
 
-/// Makes a sandbox, at whichever member takes it.
-async fn until_changed(fleet: &Fleet) -> anyhow::Result<()> {
+/// Creates a sandbox, trying each member until one succeeds.
+async fn until_write_succeeds(fleet: &Fleet) -> anyhow::Result<()> {
     let (request, began) = (create(), Instant::now());
     for member in MEMBERS.into_iter().cycle() {
         if let Ok(channel) = rpc::connect_unix(&fleet.admin_socket(member)).await {
@@ -85,7 +86,7 @@ async fn until_changed(fleet: &Fleet) -> anyhow::Result<()> {
                 return Ok(());
             }
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "nothing can be changed any more");
+        anyhow::ensure!(began.elapsed() < RECOVERY_TIMEOUT, "no member accepts writes");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Ok(())
@@ -93,17 +94,17 @@ async fn until_changed(fleet: &Fleet) -> anyhow::Result<()> {
 
 async fn hand_over(fleet: &Fleet) -> anyhow::Result<Duration> {
     let (name, mut client) = leader(fleet).await?;
-    until_changed(fleet).await?;
+    until_write_succeeds(fleet).await?;
     let next = MEMBERS.into_iter().find(|member| *member != name).unwrap_or_default();
     let change = v1::MemberChange::Lead.into();
     let request = v1::ChangeMemberRequest { idempotency_key: key(), name: next.to_owned(), change };
     let began = Instant::now();
     client.change_member(request).await?;
-    until_changed(fleet).await?;
+    until_write_succeeds(fleet).await?;
     Ok(began.elapsed())
 }
 
-/// Cuts nodes off and gives how long each of their sandboxes waited for another one.
+/// Stops some nodes and returns the time taken to reschedule each of their sandboxes.
 async fn lose_nodes(fleet: &Fleet, hollow: &mut Hollow) -> anyhow::Result<Vec<Duration>> {
     let (_, mut client) = leader(fleet).await?;
     let mut on: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
@@ -111,7 +112,7 @@ async fn lose_nodes(fleet: &Fleet, hollow: &mut Hollow) -> anyhow::Result<Vec<Du
         let mut request = create();
         let spec = request.spec.get_or_insert_default();
         spec.set_on_node_loss(v1::OnNodeLoss::Replace);
-        // So large that a node holds few.
+        // Use a large shape, so that the sandboxes spread over many nodes.
         let shape = v1::Shape {
             memory_mib: super::hollow::CAPACITY.memory_mib / 16,
             ..spec.shape.unwrap_or_default()
@@ -126,13 +127,13 @@ async fn lose_nodes(fleet: &Fleet, hollow: &mut Hollow) -> anyhow::Result<Vec<Du
         .map(|node| node.id.clone())
         .collect();
     on.retain(|_, node| dead.contains(node));
-    anyhow::ensure!(!on.is_empty(), "the nodes that die have no sandbox");
+    anyhow::ensure!(!on.is_empty(), "the nodes chosen to fail have no sandboxes");
     let mut events = client.watch(v1::WatchRequest { after_revision: 0 }).await?.into_inner();
     let began = Instant::now();
     hollow.lose(LOST);
     let mut moved = Vec::new();
     while !on.is_empty() {
-        let event = tokio::time::timeout(PATIENCE, events.next()).await?;
+        let event = tokio::time::timeout(RECOVERY_TIMEOUT, events.next()).await?;
         let Some(Event::Changed(sandbox)) = event.transpose()?.and_then(|event| event.event) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! How long a typed key takes to appear while a large upload runs on the same link.
+//! Keystroke echo latency during a bulk upload on the same link.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -19,32 +19,32 @@ const NAME: &str = "keys";
 const ROUND_TRIP_MS: u64 = 20;
 const GOAL: Duration = Duration::from_millis(ROUND_TRIP_MS + 8);
 const KEYS: usize = 300;
-/// Between two keys: somebody types fast.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Until an upload has found its rate.
+/// Interval between keys, like fast typing.
+const KEY_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for the upload to reach a steady rate.
 const SETTLE: Duration = Duration::from_secs(5);
 const SINK: &str = "cat > /dev/null";
 
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let laptop = &bench.fleet.laptop;
     create(laptop, NAME, &[]).map_err(anyhow::Error::msg)?;
-    bench.become_like(ROUND_TRIP_MS, 0);
-    // The next daemon's link begins on this network, as those of ssh do: one that was on others before takes
-    // up to 20 seconds to know it.
+    bench.shape_link(ROUND_TRIP_MS, 0);
+    // Restart the daemon, so that its connection starts on this network like ssh's. An older
+    // connection takes up to 20 seconds to adapt.
     laptop.find(&["tow", "daemon"]).iter().for_each(Process::kill);
     let folder = laptop.root().join("work");
     let exec = |command: &[&str]| {
         laptop.tow_command(&folder, ["exec", "--no-sync", NAME, "--"].iter().chain(command))
     };
-    let ours = beside(&mut exec(&["sh", "-c", SINK]), &mut exec(&["cat"]))?;
-    let ssh = beside(&mut bench.ssh.command(SINK), &mut bench.ssh.command("cat"))?;
+    let ours = echo_during_upload(&mut exec(&["sh", "-c", SINK]), &mut exec(&["cat"]))?;
+    let ssh = echo_during_upload(&mut bench.ssh.command(SINK), &mut bench.ssh.command("cat"))?;
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     let p99 = percentile(&ours, 0.99);
     Ok(vec![Row {
-        what: "a key's echo beside an upload without end, 20 ms",
+        label: "keystroke echo during a bulk upload, 20 ms",
         goal: "p99 ≤ a round trip and 8 ms",
         measured: format!(
-            "p50 {}, p99 {} (`ssh` beside `ssh`: {}, {})",
+            "p50 {}, p99 {} (both over `ssh`: {}, {})",
             ms(median(&ours)),
             ms(p99),
             ms(median(&ssh)),
@@ -54,7 +54,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     }])
 }
 
-fn beside(upload: &mut Command, cat: &mut Command) -> anyhow::Result<Vec<Duration>> {
+fn echo_during_upload(upload: &mut Command, cat: &mut Command) -> anyhow::Result<Vec<Duration>> {
     let zeros = File::open("/dev/zero").context("opening /dev/zero")?;
     let mut upload = upload.stdin(zeros).stdout(Stdio::null()).spawn()?;
     std::thread::sleep(SETTLE);
@@ -62,28 +62,28 @@ fn beside(upload: &mut Command, cat: &mut Command) -> anyhow::Result<Vec<Duratio
     let still_runs = upload.try_wait()?.is_none();
     upload.kill()?;
     upload.wait()?;
-    anyhow::ensure!(still_runs, "the upload ended by itself");
+    anyhow::ensure!(still_runs, "the upload exited early");
     typed
 }
 
 fn typed(cat: &mut Command) -> anyhow::Result<Vec<Duration>> {
     let mut child = cat.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut keys = child.stdin.take().context("a pipe")?;
-    let mut screen = child.stdout.take().context("a pipe")?;
-    let (tell, shown) = mpsc::channel();
+    let mut keys = child.stdin.take().context("missing pipe")?;
+    let mut screen = child.stdout.take().context("missing pipe")?;
+    let (sender, echoes) = mpsc::channel();
     std::thread::spawn(
         move || {
-            while screen.read_exact(&mut [0]).is_ok() && tell.send(()).is_ok() {}
+            while screen.read_exact(&mut [0]).is_ok() && sender.send(()).is_ok() {}
         },
     );
     let mut took = Vec::new();
-    // The first one waits for the command's start.
+    // The first sample includes the command's start and is discarded.
     for _ in 0..=KEYS {
         let start = Instant::now();
         keys.write_all(b"x")?;
-        shown.recv_timeout(SHORT).context("waiting for a key's echo")?;
+        echoes.recv_timeout(SHORT).context("waiting for a key's echo")?;
         took.push(start.elapsed());
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(KEY_INTERVAL);
     }
     child.kill()?;
     child.wait()?;

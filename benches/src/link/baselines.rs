@@ -1,4 +1,5 @@
-//! Programs that copy the same folder over ssh: each runs once, on the laptop, until it ends or is stopped.
+//! Baseline tools that copy the same folder over ssh. Each runs once on the laptop, until it
+//! finishes or times out.
 
 use std::fmt;
 use std::fs;
@@ -15,23 +16,23 @@ use towline_end_to_end::run::wait_for;
 use super::folders::Folder;
 use super::{Bench, LAPTOP};
 
-/// When a peer is stopped. What it would have taken is reckoned from what had arrived.
-const LIMIT: Duration = Duration::from_secs(20);
+/// Timeout of a baseline. Its full time is then extrapolated from the bytes copied.
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) const RSYNC: Peer = Peer {
+pub(super) const RSYNC: Baseline = Baseline {
     name: "`rsync -az`",
     program: "rsync",
     script: r#"rsync -az -e "$ssh" "$from/" "$at:$to/""#,
 };
 
-pub(super) const TAR: Peer = Peer {
+pub(super) const TAR: Baseline = Baseline {
     name: "`tar \\| zstd \\| ssh`",
     program: "zstd",
     script: r#"tar -c -C "$from" . | zstd -3 | $ssh "$at" "zstd -d | tar -x -C $to""#,
 };
 
-/// Both ends forget what they knew: it would take the folder that went away for one that was emptied.
-pub(super) const UNISON: Peer = Peer {
+/// Clears unison's state on both ends first, or it would treat the removed copy as a deletion.
+pub(super) const UNISON: Baseline = Baseline {
     name: "`unison`",
     program: "unison",
     script: r#"rm -rf "$to.unison" && mkdir "$to.unison" && export UNISON="$to.unison/here" &&
@@ -39,45 +40,45 @@ pub(super) const UNISON: Peer = Peer {
             -servercmd "UNISON=$to.unison/there unison""#,
 };
 
-/// Brings a copy up to date, and runs a command beside it.
-pub(super) const UPDATE: Peer = Peer {
+/// Updates an existing copy, then runs a command over ssh.
+pub(super) const UPDATE: Baseline = Baseline {
     name: "`rsync -az` and `ssh`",
     program: "rsync",
     script: r#"rsync -az -e "$ssh" "$from/" "$at:$to/" && $ssh "$at" true"#,
 };
 
-/// One of them.
+/// A baseline tool.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Peer {
-    /// As the table calls it.
+pub(super) struct Baseline {
+    /// Name in the table.
     pub(super) name: &'static str,
     program: &'static str,
-    /// Copies `$from` to `$to` at the address `$at`, which `$ssh` reaches.
+    /// Shell script that copies `$from` to `$to` on the host `$at`, using the command `$ssh`.
     script: &'static str,
 }
 
-/// How long one took.
+/// Time taken by a baseline.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Took {
+pub(super) struct Timing {
     pub(super) seconds: f64,
     stopped: bool,
 }
 
-impl fmt::Display for Took {
+impl fmt::Display for Timing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{:.1}", if self.stopped { "~" } else { "" }, self.seconds)
     }
 }
 
-impl Peer {
-    /// Whether it is installed.
-    pub(super) fn is_here(&self) -> bool {
+impl Baseline {
+    /// Returns whether the tool is installed.
+    pub(super) fn is_installed(&self) -> bool {
         in_path(self.program)
     }
 
-    /// Copies a folder, and removes the copy.
-    pub(super) fn copy(&self, bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Took> {
-        let to = arrived(bench);
+    /// Times a copy of the folder, then removes the copy.
+    pub(super) fn copy(&self, bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Timing> {
+        let to = destination(bench);
         fs::create_dir_all(&to)?;
         let mut command = bench.lan().command(LAPTOP, "sh");
         command.args(["-c", self.script]).env("from", &folder.path).env("to", &to);
@@ -86,7 +87,7 @@ impl Peer {
         let start = Instant::now();
         let mut child = command.spawn()?;
         let mut ended = None;
-        while ended.is_none() && start.elapsed() < LIMIT {
+        while ended.is_none() && start.elapsed() < COPY_TIMEOUT {
             std::thread::sleep(Duration::from_millis(5));
             ended = child.try_wait()?;
         }
@@ -99,19 +100,24 @@ impl Peer {
                 seconds *= folder.bytes as f64 / size_of(&to)?.max(1) as f64;
             }
         }
-        // The far end of one that was stopped may still write.
-        wait_for("its copy to go", SHORT, || fs::remove_dir_all(&to).ok());
-        Ok(Took { seconds, stopped: ended.is_none() })
+        // Retry, because the remote end of a killed tool may still be writing.
+        wait_for("the copy to be removed", SHORT, || fs::remove_dir_all(&to).ok());
+        Ok(Timing { seconds, stopped: ended.is_none() })
     }
 }
 
-/// Where copies go.
-pub(super) fn arrived(bench: &Bench<'_>) -> PathBuf {
+/// Returns the destination of the copies.
+pub(super) fn destination(bench: &Bench<'_>) -> PathBuf {
     bench.fleet.laptop.root().join("arrived")
 }
 
 fn size_of(folder: &Path) -> anyhow::Result<u64> {
-    let said = Command::new("du").arg("-sb").arg(folder).output()?.stdout;
-    let said = String::from_utf8_lossy(&said);
-    said.split_whitespace().next().context("what du says")?.parse().context("a size")
+    let output = Command::new("du").arg("-sb").arg(folder).output()?.stdout;
+    let output = String::from_utf8_lossy(&output);
+    output
+        .split_whitespace()
+        .next()
+        .context("du printed nothing")?
+        .parse()
+        .context("parsing the output of du")
 }

@@ -1,5 +1,5 @@
-//! A link that goes away for a while: how soon a command, a terminal, a forwarded connection and the folder go on
-//! when it is back, and whether all that was said meanwhile arrives, once.
+//! Link outage: the time for a command, a terminal, a forwarded connection and file sync to resume,
+//! and whether all data sent during the outage arrives exactly once.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -19,39 +19,39 @@ use super::{Bench, LAPTOP, ROUND_TRIPS, folders};
 use crate::Row;
 
 const NAME: &str = "away";
-/// Of the server in the sandbox, published under the same number.
+/// Port of the echo server in the sandbox, published under the same number.
 const PORT: u16 = 7780;
-/// Between two words.
-const PAUSE: Duration = Duration::from_millis(100);
-/// So long everybody talks before the link goes, and after it is back.
-const AROUND: Duration = Duration::from_secs(5);
-/// Where nothing tells the laptop that it is back, and where a new address does.
-const GOAL: (Duration, &str) = (Duration::from_secs(1), "≤ 1 s, 0 bytes lost or doubled");
-const GOAL_TOLD: (Duration, &str) = (
+/// Interval between messages.
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
+/// Duration of the traffic before and after the outage.
+const TRAFFIC_DURATION: Duration = Duration::from_secs(5);
+/// Goals for an outage that ends unannounced, and for one that ends with an address change.
+const GOAL: (Duration, &str) = (Duration::from_secs(1), "≤ 1 s, 0 bytes lost or duplicated");
+const GOAL_NEW_ADDRESS: (Duration, &str) = (
     Duration::from_millis(ROUND_TRIPS[0] + 200),
-    "≤ a round trip and 200 ms, 0 bytes lost or doubled",
+    "≤ a round trip and 200 ms, 0 bytes lost or duplicated",
 );
-/// Says back what is typed, once it has said that it will.
+/// Prints a dot when it is ready, then echoes its input on a raw terminal.
 const RAW: &str = "busybox stty raw -echo && echo -n . && exec cat";
-/// The laptop leaves its network, and gets another address in the next.
+/// Commands that move the laptop to another network with a new address.
 const LEAVE: &str = "ip address flush dev eth0";
 const ARRIVE: &str = "ip address add 11.78.0.99/24 dev eth0";
 
-/// Somebody in the sandbox who says back what is said.
+/// A stream to an echo process in the sandbox.
 struct Echo {
     to: Box<dyn Write>,
-    said: Vec<u8>,
-    heard: mpsc::Receiver<(Instant, Vec<u8>)>,
+    sent: Vec<u8>,
+    received: mpsc::Receiver<(Instant, Vec<u8>)>,
 }
 
-/// What one absence did to the command, the terminal, the connection and the folder.
-struct Seen {
-    /// When they were heard again; `None`: never.
+/// Effect of one outage on the command, the terminal, the connection and the folder.
+struct Results {
+    /// Time until each resumed, or `None` if it never did.
     after: [Option<Duration>; 4],
     wrong_bytes: usize,
 }
 
-/// The laptop has another address afterwards: this must be the last part.
+/// Must be the last benchmark, because it changes the laptop's address.
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let laptop = &bench.fleet.laptop;
     let port = PORT.to_string();
@@ -61,42 +61,42 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let folder = laptop.root().join("work").join(NAME);
     folders::small(&folder, 100)?;
     let attached = Attached::new(bench, &folder, "away-files", ["1", "128m", "1g"])?;
-    bench.become_like(ROUND_TRIPS[0], 0);
-    let same = look(bench, &attached, false)?;
-    let other = look(bench, &attached, true)?;
+    bench.shape_link(ROUND_TRIPS[0], 0);
+    let same = run_outage(bench, &attached, false)?;
+    let other = run_outage(bench, &attached, true)?;
     attached.end();
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
-    let what = "all packets are lost, and then none: a command / a terminal / a forwarded connection / the folder go on";
-    let moved = "the same where the laptop has no address, and then another one";
-    Ok(vec![row(bench, what, GOAL, &same), row(bench, moved, GOAL_TOLD, &other)])
+    let label = "recovery from total packet loss: command / terminal / forwarded connection / sync";
+    let moved = "the same when the laptop loses its address and gets a new one";
+    Ok(vec![row(bench, label, GOAL, &same), row(bench, moved, GOAL_NEW_ADDRESS, &other)])
 }
 
-fn look(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow::Result<Seen> {
+fn run_outage(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow::Result<Results> {
     let (first, command) = exec(bench, &[NAME, "--", "sh", "-c", "echo -n . && exec cat"])?;
     let (second, terminal) = exec(bench, &["-t", NAME, "--", "sh", "-c", RAW])?;
     let connection = wait_for("the server", SHORT, || connect(bench).ok());
     let mut all = [command, terminal, Echo::new(connection.try_clone()?, connection)];
-    talk(&mut all, AROUND);
+    send_for(&mut all, TRAFFIC_DURATION);
     match moves {
         true => on_laptop(bench, LEAVE)?,
         false => bench.lan().become_like(Link { lost_permille: 1000, ..Link::default() }),
     }
     let edited = format!("edited-{moves}");
-    fs::write(attached.here.join(&edited), &edited)?;
-    talk(&mut all, bench.away);
+    fs::write(attached.local.join(&edited), &edited)?;
+    send_for(&mut all, bench.away);
     match moves {
         true => on_laptop(bench, ARRIVE)?,
-        false => bench.become_like(ROUND_TRIPS[0], 0),
+        false => bench.shape_link(ROUND_TRIPS[0], 0),
     }
-    let (back, there) = (Instant::now(), attached.there.join(&edited));
+    let (back, remote) = (Instant::now(), attached.remote.join(&edited));
     let folder = std::thread::spawn(move || {
-        while fs::read_to_string(&there).ok().as_ref() != Some(&edited) {
+        while fs::read_to_string(&remote).ok().as_ref() != Some(&edited) {
             SHORT.checked_sub(back.elapsed())?;
             std::thread::sleep(Duration::from_millis(2));
         }
         Some(back.elapsed())
     });
-    talk(&mut all, AROUND);
+    send_for(&mut all, TRAFFIC_DURATION);
     let ended = all.map(|echo| echo.end(back));
     for mut tow in [first, second] {
         tow.kill()?;
@@ -104,18 +104,18 @@ fn look(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow::Resu
     }
     let [command, terminal, connection] = ended.map(|(after, _)| after);
     let after = [command, terminal, connection, folder.join().ok().flatten()];
-    Ok(Seen { after, wrong_bytes: ended.iter().map(|(_, wrong)| wrong).sum() })
+    Ok(Results { after, wrong_bytes: ended.iter().map(|(_, wrong)| wrong).sum() })
 }
 
-/// A command in the sandbox, once it has said its first byte.
+/// Starts a command in the sandbox and waits for its first byte.
 fn exec(bench: &Bench<'_>, arguments: &[&str]) -> anyhow::Result<(Child, Echo)> {
     let laptop = &bench.fleet.laptop;
     let exec = ["exec", "--no-sync"].iter().chain(arguments);
     let mut command = laptop.tow_command(&laptop.root().join("work"), exec);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut tow = command.spawn()?;
-    let (keys, mut screen) = tow.stdin.take().zip(tow.stdout.take()).context("two pipes")?;
-    screen.read_exact(&mut [0]).context("the command's first byte")?;
+    let (keys, mut screen) = tow.stdin.take().zip(tow.stdout.take()).context("missing pipes")?;
+    screen.read_exact(&mut [0]).context("reading the command's first byte")?;
     Ok((tow, Echo::new(keys, screen)))
 }
 
@@ -125,7 +125,7 @@ fn on_laptop(bench: &Bench<'_>, script: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A connection to the server, once that answers.
+/// Connects to the echo server and checks that it responds.
 fn connect(bench: &Bench<'_>) -> io::Result<TcpStream> {
     bench.lan().on(LAPTOP, || {
         let mut stream = TcpStream::connect(("127.0.0.1", PORT))?;
@@ -137,64 +137,70 @@ fn connect(bench: &Bench<'_>) -> io::Result<TcpStream> {
     })
 }
 
-/// Says something to each every now and then, for so long.
-fn talk(all: &mut [Echo], lasts: Duration) {
+/// Sends messages on all streams for the duration `lasts`.
+fn send_for(all: &mut [Echo], lasts: Duration) {
     let start = Instant::now();
     while start.elapsed() < lasts {
-        all.iter_mut().for_each(Echo::say);
-        std::thread::sleep(PAUSE);
+        all.iter_mut().for_each(Echo::send);
+        std::thread::sleep(SEND_INTERVAL);
     }
 }
 
 impl Echo {
     fn new(to: impl Write + 'static, mut from: impl Read + Send + 'static) -> Self {
-        let (tell, heard) = mpsc::channel();
+        let (sender, received) = mpsc::channel();
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(length @ 1..) = from.read(&mut buffer) {
-                if tell.send((Instant::now(), buffer[..length].to_vec())).is_err() {
+                if sender.send((Instant::now(), buffer[..length].to_vec())).is_err() {
                     break;
                 }
             }
         });
-        Self { to: Box::new(to), said: Vec::new(), heard }
+        Self { to: Box::new(to), sent: Vec::new(), received }
     }
 
-    /// Says how much was said before, so that no word comes twice.
-    fn say(&mut self) {
-        let word = format!("{}\n", self.said.len());
-        // Whoever does not take it is not heard again either, which is told.
+    /// Sends the number of bytes sent so far, which makes each message unique.
+    fn send(&mut self) {
+        let word = format!("{}\n", self.sent.len());
+        // A stream that fails here also stops echoing, which the result reports.
         if self.to.write_all(word.as_bytes()).is_ok() {
-            self.said.extend_from_slice(word.as_bytes());
+            self.sent.extend_from_slice(word.as_bytes());
         }
     }
 
-    /// How long after this moment it was heard again, and how many bytes are not as they were said.
+    /// Returns the time from `back` to the next echo, and the number of bytes lost or duplicated.
     fn end(self, back: Instant) -> (Option<Duration>, usize) {
-        let (mut heard, mut after) = (Vec::new(), None);
-        while heard.len() < self.said.len() {
-            let Ok((at, bytes)) = self.heard.recv_timeout(SHORT) else { break };
+        let (mut received, mut after) = (Vec::new(), None);
+        while received.len() < self.sent.len() {
+            let Ok((at, bytes)) = self.received.recv_timeout(SHORT) else { break };
             after = after.or_else(|| at.checked_duration_since(back));
-            heard.extend(bytes);
+            received.extend(bytes);
         }
-        let alike = self.said.iter().zip(&heard).take_while(|(said, heard)| said == heard).count();
-        (after, self.said.len().max(heard.len()) - alike)
+        let matching =
+            self.sent.iter().zip(&received).take_while(|(sent, received)| sent == received).count();
+        (after, self.sent.len().max(received.len()) - matching)
     }
 }
 
-fn row(bench: &Bench<'_>, what: &'static str, goal: (Duration, &'static str), seen: &Seen) -> Row {
+fn row(
+    bench: &Bench<'_>,
+    label: &'static str,
+    goal: (Duration, &'static str),
+    results: &Results,
+) -> Row {
     let seconds = |after: Duration| format!("{:.2} s", after.as_secs_f64());
-    let after = seen.after.map(|after| after.map_or_else(|| "never".to_owned(), seconds));
+    let after = results.after.map(|after| after.map_or_else(|| "never".to_owned(), seconds));
     let in_time = |after: &Option<Duration>| after.is_some_and(|after| after <= goal.0);
     Row {
-        what,
+        label,
         goal: goal.1,
         measured: format!(
-            "after {} ({} min away), {} bytes lost or doubled",
+            "after {} ({} min outage), {} bytes lost or duplicated",
             after.join(" / "),
             bench.away.as_secs() / 60,
-            seen.wrong_bytes
+            results.wrong_bytes
         ),
-        met: seen.after.iter().all(in_time) && seen.wrong_bytes == 0,
+        met: results.after.iter().all(in_time) && results.wrong_bytes == 0,
     }
 }
