@@ -153,7 +153,7 @@ const ESTALE: i32 = 116;
 
 impl Guest {
     fn call(&self, opcode: u32, node: u64, body: &[u8]) -> Result<Vec<u8>, i32> {
-        let reply = self.0.handle(&request(opcode, node, body)).expect("an answer");
+        let reply = self.0.handle(&request(opcode, node, body)).expect("a reply");
         assert_eq!(u32_at(&reply, 0) as usize, reply.len());
         assert_eq!(u64_at(&reply, 8), 77);
         match i32::from_le_bytes(reply[4..8].try_into().unwrap()) {
