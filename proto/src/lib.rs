@@ -4,6 +4,7 @@
 //! does IO, reads a clock or draws a random number. Versioning: fields are added, never reused; a
 //! reader ignores what it does not know, except commands in the replicated log.
 
+pub mod backoff;
 mod desired;
 pub mod durable;
 pub mod frame;

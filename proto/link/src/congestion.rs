@@ -25,21 +25,21 @@
 //! `tests/congestion` plays it on simulated links, beside Cubic. Decisions 0029 and 0040 say more.
 
 mod capacity;
-mod chance;
 pub(crate) mod controller;
 mod cubic;
 mod delays;
 mod delivery;
-mod level;
+mod path_change;
+mod random_loss;
 
 use std::time::Duration;
 
 use capacity::{Capacity, Round};
-use chance::Chance;
 use cubic::Cubic;
 use delays::Delays;
 use delivery::Delivery;
-use level::Level;
+use path_change::PathChangeDetector;
+use random_loss::RandomLossEstimator;
 
 /// Sent at once on a new path, in packets; quinn paces them.
 pub(crate) const INITIAL_PACKETS: u16 = 32;
@@ -79,8 +79,8 @@ pub struct Congestion {
     contended: bool,
     delivery: Delivery,
     delays: Delays,
-    chance: Chance,
-    level: Level,
+    chance: RandomLossEstimator,
+    level: PathChangeDetector,
     capacity: Capacity,
     /// The window at the start and while contended.
     cubic: Cubic,
@@ -128,8 +128,8 @@ impl Congestion {
             contended: false,
             delivery: Delivery::default(),
             delays: Delays::default(),
-            chance: Chance::default(),
-            level: Level::default(),
+            chance: RandomLossEstimator::default(),
+            level: PathChangeDetector::default(),
             capacity: Capacity::default(),
             cubic: Cubic::new(f64::from(INITIAL_PACKETS) * mtu),
             rounds: 0,

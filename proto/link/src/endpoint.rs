@@ -24,15 +24,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::around::{self, PACKET_MAX};
-use crate::authority::CaCertificate;
 use crate::congestion::controller::Factory;
-use crate::identity::Role;
-use crate::peer::Peer;
 use crate::relay::{self, Relay, Relayed};
-use crate::revoked::Revoked;
 use crate::stream::{LinkStream, Priority};
-use crate::tls::{
+use crate::tcp_fallback::{self, PACKET_MAX};
+use towline_rpc::authority::CaCertificate;
+use towline_rpc::identity::Role;
+use towline_rpc::peer::Peer;
+use towline_rpc::revoked::Revoked;
+use towline_rpc::tls::{
     self, ALPN_LINK, ALPN_RELAY, CertStore, ClientAuth, SERVER_NAME, TlsError, Trust,
 };
 
@@ -171,7 +171,7 @@ impl LinkServer {
             match listen_around(&endpoint) {
                 Ok((listener, link)) => {
                     let tls = TlsAcceptor::from(tls);
-                    drop(around.spawn(around::serve(listener, tls, link, relay)));
+                    drop(around.spawn(tcp_fallback::serve(listener, tls, link, relay)));
                     break endpoint;
                 }
                 // Any port will do whose number is free for both.
@@ -344,7 +344,7 @@ impl LinkClient {
         let port = self.endpoint.local_addr().map_err(|e| broken(node, &e))?.port();
         let asked = relay::ask(node, &Arc::clone(&self.relay).into()).await;
         let stream = asked.map_err(|e| broken(node, &e))?;
-        let here = around::carry_from(stream, port).await.map_err(|e| broken(node, &e))?;
+        let here = tcp_fallback::carry_from(stream, port).await.map_err(|e| broken(node, &e))?;
         let link = check_name(self.connect_directly(here).await?, Some(&node.node))?;
         tracing::info!(%node, "link through a relay: this is slower");
         Ok(link)
@@ -387,7 +387,7 @@ impl LinkClient {
     async fn connect_around(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
         let port = self.endpoint.local_addr().map_err(|e| broken(address, &e))?.port();
         let began = Instant::now();
-        let dialled = around::dial(address, &Arc::clone(&self.around).into(), port).await;
+        let dialled = tcp_fallback::dial(address, &Arc::clone(&self.around).into(), port).await;
         let dialled = dialled.map_err(|e| broken(address, &e))?;
         // The network may only just have come up: UDP needs less time than this took.
         let again = self.connect_directly(address);

@@ -23,12 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::around;
-use crate::authority::CaCertificate;
-use crate::identity::Role;
-use crate::retry::{Backoff, RetryPolicy};
-use crate::tls::{self, ALPN_RELAY, CertStore, ClientConfig, TlsError, Trust};
+use crate::tcp_fallback;
 pub(crate) use server::Relay;
+use towline_rpc::authority::CaCertificate;
+use towline_rpc::identity::Role;
+use towline_rpc::retry::{RetryPolicy, RetrySchedule};
+use towline_rpc::tls::{self, ALPN_RELAY, CertStore, ClientConfig, TlsError, Trust};
 
 /// Relays that one node may wait at.
 pub const RELAYS_MAX: usize = 3;
@@ -122,7 +122,7 @@ pub(crate) async fn wait_at(relay: String, tls: TlsConnector, link: SocketAddr) 
 
 /// Keeps one connection waiting: when a laptop takes it, another follows at once.
 async fn keep_waiting(relay: &str, tls: &TlsConnector, link: SocketAddr, is_lost: &AtomicBool) {
-    let (mut backoff, mut laptops) = (Backoff::new(PAUSES), JoinSet::new());
+    let (mut backoff, mut laptops) = (RetrySchedule::new(PAUSES), JoinSet::new());
     loop {
         while laptops.try_join_next().is_some() {}
         if laptops.len() >= LAPTOPS_MAX {
@@ -135,16 +135,16 @@ async fn keep_waiting(relay: &str, tls: &TlsConnector, link: SocketAddr, is_lost
                 }
                 let since = Instant::now();
                 if let Ok(stream) = until_asked(stream).await {
-                    backoff = Backoff::new(PAUSES);
+                    backoff = RetrySchedule::new(PAUSES);
                     laptops.spawn(async move {
-                        let Err(error) = around::carry_to(link, stream).await;
+                        let Err(error) = tcp_fallback::carry_to(link, stream).await;
                         tracing::debug!(%error, "link by a relay ended");
                     });
                     continue;
                 }
                 // A relay that was well until now has been restarted, or lets nobody wait for ever.
                 if since.elapsed() > PAUSES.longest {
-                    backoff = Backoff::new(PAUSES);
+                    backoff = RetrySchedule::new(PAUSES);
                 }
             }
             Err(error) => {
@@ -168,7 +168,7 @@ async fn until_asked(mut stream: TlsStream<TcpStream>) -> io::Result<TlsStream<T
 
 /// Comes to a relay: a laptop with the name of the node that it wants, a node with none, to wait.
 async fn come(relay: &str, tls: &TlsConnector, wanted: &str) -> io::Result<TlsStream<TcpStream>> {
-    let mut stream = around::connect(relay, tls).await?;
+    let mut stream = tcp_fallback::connect(relay, tls).await?;
     keep_alive(stream.get_ref().0)?;
     let mut request = vec![u8::try_from(wanted.len()).map_err(io::Error::other)?];
     request.extend_from_slice(wanted.as_bytes());

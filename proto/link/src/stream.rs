@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 pub use quinn::RecvStream as LinkRecv;
 use quinn::VarInt;
 use tokio::io::AsyncWrite;
+use towline_proto::mux;
 use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::stream_open::Kind;
 use towline_streams::{FrameReader, FrameWriter};
@@ -72,6 +73,16 @@ impl Priority {
                 | Kind::Forward(_),
             )
             | None => Self::Control,
+        }
+    }
+
+    /// Returns the corresponding priority on the guest link, which has fewer levels.
+    pub fn on_guest_link(self) -> mux::Priority {
+        match self {
+            Self::Bulk | Self::SyncMeta => mux::Priority::Bulk,
+            Self::Demand => mux::Priority::Demand,
+            Self::Tcp | Self::Exec => mux::Priority::Interactive,
+            Self::Control => mux::Priority::Control,
         }
     }
 }

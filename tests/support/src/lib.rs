@@ -1,5 +1,8 @@
 //! Helpers shared by the tests of several crates.
 
+#[cfg(feature = "rpc")]
+pub mod certificates;
+
 use std::fs::read_to_string;
 
 /// Returns whether a test may try forbidden addresses: its network namespace must have no route

@@ -6,12 +6,24 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-proto", "proto", &[]),
     ("towline-filesync", "proto/filesync", &["towline-proto"]),
     ("towline-streams", "proto/streams", &["towline-proto"]),
-    ("towline-link", "proto/link", &["towline-proto", "towline-streams"]),
+    ("towline-telemetry", "proto/telemetry", &[]),
+    ("towline-rpc", "proto/rpc", &["towline-proto", "towline-telemetry"]),
+    (
+        "towline-link",
+        "proto/link",
+        &["towline-proto", "towline-rpc", "towline-streams", "towline-telemetry"],
+    ),
     ("towline-control-core", "control-plane/core", &["towline-proto"]),
     (
         "towline-control-plane",
         "control-plane",
-        &["towline-control-core", "towline-link", "towline-proto"],
+        &[
+            "towline-control-core",
+            "towline-link",
+            "towline-rpc",
+            "towline-telemetry",
+            "towline-proto",
+        ],
     ),
     ("towline-node-core", "node-agent/core", &["towline-proto"]),
     (
@@ -30,6 +42,8 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-filesync",
             "towline-images",
             "towline-link",
+            "towline-rpc",
+            "towline-telemetry",
             "towline-streams",
             "towline-proto",
         ],
@@ -37,7 +51,15 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-client",
         "client",
-        &["towline-link", "towline-streams", "towline-filesync", "towline-images", "towline-proto"],
+        &[
+            "towline-link",
+            "towline-rpc",
+            "towline-telemetry",
+            "towline-streams",
+            "towline-filesync",
+            "towline-images",
+            "towline-proto",
+        ],
     ),
     (
         "towline-simulator",
@@ -47,7 +69,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-compat", "tests/compat", &["*"]),
     ("towline-end-to-end", "tests/end-to-end", &["*"]),
     ("towline-fuzz-targets", "tests/fuzz-targets", &["*"]),
-    ("towline-test-support", "tests/support", &[]),
+    ("towline-test-support", "tests/support", &["towline-proto", "towline-rpc"]),
     ("towline-tidy", "tests/tidy", &[]),
     ("towline-benches", "benches", &["*"]),
 ];

@@ -17,7 +17,7 @@ pub fn workspace_root() -> PathBuf {
 /// Where the committed code lies, relative to the root.
 pub const MESSAGES_DIR: &str = "proto/src/generated";
 /// Where the committed services lie.
-pub const SERVICES_DIR: &str = "proto/link/src/generated";
+pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
 const SECRET: [&str; 2] = [".towline.v1.MemberKeys", ".towline.v1.RegistryCredentials"];

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use super::{ABSENT, FULL, WAITING, YES, keep_alive};
-use crate::identity::Role;
-use crate::peer::Peer;
-use crate::revoked::{self, Revoked};
-use crate::tls::ALPN_RELAY;
+use towline_rpc::identity::Role;
+use towline_rpc::peer::Peer;
+use towline_rpc::revoked::{self, Revoked};
+use towline_rpc::tls::ALPN_RELAY;
 
 /// Connections at once, of nodes that wait and of laptops.
 const CONNECTIONS_MAX: usize = 2048;

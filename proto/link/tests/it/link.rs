@@ -4,17 +4,17 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::common::{HOUR, authority, good, leaf};
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
-use towline_link::authority::CertificateAuthority;
 use towline_link::endpoint::{LinkClient, LinkConnection, LinkServer};
-use towline_link::identity::Role;
 use towline_link::stream::{LinkStream, Priority, RESET_BROKEN};
 use towline_proto::frame::{Frame, FrameKind};
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::identity::Role;
+use towline_test_support::certificates::{HOUR, authority, good, leaf};
 
 /// A node that sends every frame back, and resets a stream that says `break`.
 struct Node {

@@ -1,7 +1,5 @@
-//! Integration tests of TLS, QUIC, relays and congestion control. One binary, because each link costs seconds.
+//! Integration tests of QUIC, relays and congestion control, in one binary to save link time.
 
-mod common;
 mod congestion;
 mod link;
-mod mutual_tls;
 mod relay;

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::common::{authority, good, named};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,15 +13,16 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use towline_link::authority::CertificateAuthority;
 use towline_link::endpoint::{LinkClient, LinkConnection, LinkError, LinkServer};
-use towline_link::identity::Role;
 use towline_link::relay::Relayed;
-use towline_link::revoked::Revoked;
 use towline_link::stream::{LinkStream, Priority};
-use towline_link::tls::{self, ALPN_LINK, ALPN_RELAY, CertStore, ClientAuth, SERVER_NAME, Trust};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{Revocation, TokenRole};
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::identity::Role;
+use towline_rpc::revoked::Revoked;
+use towline_rpc::tls::{self, ALPN_LINK, ALPN_RELAY, CertStore, ClientAuth, SERVER_NAME, Trust};
+use towline_test_support::certificates::{authority, good, named};
 
 /// A relay, and who is shut out.
 struct Relay {

@@ -104,7 +104,7 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt;
 
     use super::*;
-    use crate::trace::{self, Step};
+    use crate::trace::{self, Span};
 
     /// Keeps what would be exported.
     #[derive(Debug, Clone, Default)]
@@ -126,11 +126,11 @@ mod tests {
         let kept = Kept::default();
         let logs = SdkLoggerProvider::builder().with_log_processor(kept.clone()).build();
         let subscriber = tracing_subscriber::registry().with(Records::new(logs.logger("test")));
-        let step = Step::asked("test", "");
+        let span = Span::with_remote_parent("test", "");
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(node = "a", count = 3_u64, "silent");
             tracing::info!(target: "h2::client", "the exporter's own");
-            step.of(async { tracing::info!("asked") }).now_or_never()
+            span.instrument(async { tracing::info!("asked") }).now_or_never()
         });
         let kept = kept.0.lock().unwrap();
         let [first, second] = &kept[..] else { panic!("two lines: {kept:?}") };
@@ -141,6 +141,6 @@ mod tests {
         assert_eq!(fields.collect::<Vec<_>>(), wanted);
         assert!(first.trace_context().is_none());
         let named = second.trace_context().expect("the step").span_id.to_string();
-        assert!(step.traceparent().contains(&named));
+        assert!(span.traceparent().contains(&named));
     }
 }

@@ -5,13 +5,13 @@ const PACKETS_MAX: f64 = 10_000.0;
 const FADES_EVERY_S: f64 = 30.0;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Chance {
+pub(super) struct RandomLossEstimator {
     packets: f64,
     lost: f64,
     faded_at: f64,
 }
 
-impl Chance {
+impl RandomLossEstimator {
     pub(super) fn arrived(&mut self, packets: f64) {
         self.packets += packets;
         if self.packets > PACKETS_MAX {

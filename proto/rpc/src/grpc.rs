@@ -26,19 +26,19 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 use tower::layer::layer_fn;
 
+use crate::generated::control_plane_client;
+pub use crate::generated::control_plane_server::{ControlPlane, ControlPlaneServer};
+pub use crate::generated::node_uplink_client::NodeUplinkClient;
+pub use crate::generated::node_uplink_server::{NodeUplink, NodeUplinkServer};
+pub use crate::generated::replication_client::ReplicationClient;
+pub use crate::generated::replication_server::{Replication, ReplicationServer};
 use crate::peer::Peer;
 use crate::retry::insist;
-use crate::rpc_generated::control_plane_client;
-pub use crate::rpc_generated::control_plane_server::{ControlPlane, ControlPlaneServer};
-pub use crate::rpc_generated::node_uplink_client::NodeUplinkClient;
-pub use crate::rpc_generated::node_uplink_server::{NodeUplink, NodeUplinkServer};
-pub use crate::rpc_generated::replication_client::ReplicationClient;
-pub use crate::rpc_generated::replication_server::{Replication, ReplicationServer};
-use traced::Answering;
-pub use traced::Asking;
+pub use traced::TracedChannel;
+use traced::TracedService;
 
 /// A client of the control plane, whose requests name the step of a trace that they are asked from.
-pub type ControlPlaneClient<C> = control_plane_client::ControlPlaneClient<Asking<C>>;
+pub type ControlPlaneClient<C> = control_plane_client::ControlPlaneClient<TracedChannel<C>>;
 
 /// Largest gRPC message either side accepts: a page of 1000 sandboxes with long environments.
 pub const MESSAGE_MAX: usize = 16 << 20;
@@ -113,7 +113,7 @@ pub async fn serve(
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(H2_STREAMS_MAX)
-        .layer(layer_fn(Answering::<Routes>))
+        .layer(layer_fn(TracedService::<Routes>))
         .add_routes(routes)
         .serve_with_incoming_shutdown(ReceiverStream::new(incoming), shutdown)
         .await
@@ -251,7 +251,7 @@ pub async fn connect(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, 
 
 /// As [`connect`], for a connection that carries something every moment: that it is dead is seen
 /// within seconds.
-pub async fn connect_closely(
+pub async fn connect_with_fast_keepalive(
     endpoint: &str,
     tls: Arc<ClientConfig>,
 ) -> Result<Channel, RpcTransportError> {
@@ -317,7 +317,7 @@ pub async fn connect_unix(path: &Path) -> Result<Channel, RpcTransportError> {
 
 /// A client of the control plane with our message bounds.
 pub fn control_plane(channel: Channel) -> ControlPlaneClient<Channel> {
-    ControlPlaneClient::new(Asking(channel))
+    ControlPlaneClient::new(TracedChannel(channel))
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX)
 }

@@ -6,17 +6,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use crate::common::{HOUR, authority, good, leaf};
 use tokio::net::{TcpListener, UnixListener};
-use towline_link::authority::CertificateAuthority;
-use towline_link::enroll::{self, JoinToken};
-use towline_link::identity::{Identity, LeafKey, Role};
-use towline_link::peer::Peer;
-use towline_link::rpc::{self, Listener, Routes};
-use towline_link::status::RpcError;
-use towline_link::tls::{self, ALPN_H2, CertStore, ClientAuth, Trust};
 use towline_proto::ids::TokenId;
 use towline_proto::v1::*;
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::enroll::{self, JoinToken};
+use towline_rpc::grpc::{self, Listener, Routes};
+use towline_rpc::identity::{Identity, LeafKey, Role};
+use towline_rpc::peer::Peer;
+use towline_rpc::status::RpcError;
+use towline_rpc::tls::{self, ALPN_H2, CertStore, ClientAuth, Trust};
+use towline_test_support::certificates::{HOUR, authority, good, leaf};
 
 /// A control plane that enrols, says who is asking, and refuses the rest.
 struct Fake {
@@ -43,7 +43,7 @@ macro_rules! unserved {
 }
 
 #[tonic::async_trait]
-impl rpc::ControlPlane for Fake {
+impl grpc::ControlPlane for Fake {
     type WatchSandboxStream = tokio_stream::Empty<Result<Sandbox, tonic::Status>>;
     type WatchStream = tokio_stream::Empty<Result<WatchEvent, tonic::Status>>;
 
@@ -144,8 +144,8 @@ async fn serve(ca: &Arc<CertificateAuthority>, store: &CertStore, auth: ClientAu
     let fake = Fake { ca: Arc::clone(ca), seen: Arc::clone(&seen) };
     let mut task = tokio::task::JoinSet::new();
     task.spawn(async move {
-        let routes = Routes::new(rpc::control_plane_server(fake));
-        rpc::serve(Listener::Tcp(listener, config), routes, std::future::pending()).await.unwrap();
+        let routes = Routes::new(grpc::control_plane_server(fake));
+        grpc::serve(Listener::Tcp(listener, config), routes, std::future::pending()).await.unwrap();
     });
     Server { endpoint, seen, _task: task }
 }
@@ -158,8 +158,8 @@ async fn ask(
     role: Role,
 ) -> Result<ClusterStatus, String> {
     let config = tls::client_config(client, trust, role, &[ALPN_H2]).unwrap();
-    let channel = rpc::connect(&server.endpoint, config).await.map_err(chain)?;
-    let answer = rpc::control_plane(channel).get_cluster_status(GetClusterStatusRequest {}).await;
+    let channel = grpc::connect(&server.endpoint, config).await.map_err(chain)?;
+    let answer = grpc::control_plane(channel).get_cluster_status(GetClusterStatusRequest {}).await;
     answer.map(tonic::Response::into_inner).map_err(|e| RpcError::from(e).to_string())
 }
 
@@ -292,13 +292,13 @@ async fn a_unix_socket_tells_the_uid_and_errors_keep_their_text() {
     let fake = Fake { ca, seen: Arc::clone(&seen) };
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let server = tokio::spawn(async move {
-        let routes = Routes::new(rpc::control_plane_server(fake));
-        rpc::serve(Listener::Unix(listener), routes, async {
+        let routes = Routes::new(grpc::control_plane_server(fake));
+        grpc::serve(Listener::Unix(listener), routes, async {
             let _ = stopped.await;
         })
         .await
     });
-    let mut client = rpc::control_plane(rpc::connect_unix(&path).await.unwrap());
+    let mut client = grpc::control_plane(grpc::connect_unix(&path).await.unwrap());
     client.get_cluster_status(GetClusterStatusRequest {}).await.unwrap();
     let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&path).unwrap());
     assert_eq!(seen.lock().unwrap()[0].uid, Some(uid));
@@ -361,7 +361,7 @@ fn a_requests_own_wishes_are_ignored() {
     let request = parameters.serialize_request(&key).unwrap().pem().unwrap();
     let identity = Identity::new("cluster_a", Role::User, "mallory").unwrap();
     let pem = ca.issue(&request, &identity, SystemTime::now(), HOUR).unwrap();
-    let info = towline_link::identity::CertificateInfo::from_pem(&pem).unwrap();
+    let info = towline_rpc::identity::CertificateInfo::from_pem(&pem).unwrap();
     assert_eq!(info.identity, identity);
     let (_, der) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
     let certificate = der.parse_x509().unwrap();

@@ -19,7 +19,7 @@ const CLEARLY_S: f64 = 0.002;
 
 /// The last rounds, the newest first.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Level(VecDeque<Round>);
+pub(super) struct PathChangeDetector(VecDeque<Round>);
 
 #[derive(Debug, Clone, Copy)]
 struct Round {
@@ -30,7 +30,7 @@ struct Round {
     load: f64,
 }
 
-impl Level {
+impl PathChangeDetector {
     /// A round has ended.
     pub(super) fn note(&mut self, late: f64, bytes: f64) {
         let load = self.0.front().map_or(bytes, |before| before.bytes.min(bytes));

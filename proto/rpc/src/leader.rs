@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 
+use crate::grpc;
 use crate::members::Members;
-use crate::retry::{Backoff, RetryPolicy};
-use crate::rpc;
+use crate::retry::{RetryPolicy, RetrySchedule};
 use crate::status::RpcError;
 use crate::tls::ClientConfig;
 
 /// Makes the call, again after each failure that may pass. It must be safe to repeat. `members` says
 /// afterwards who answered last.
-pub async fn ask_leader<T, F>(
+pub async fn call_leader<T, F>(
     members: &mut Members,
     tls: &Arc<ClientConfig>,
     policy: RetryPolicy,
@@ -22,10 +22,10 @@ pub async fn ask_leader<T, F>(
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let mut backoff = Backoff::new(policy);
+    let mut backoff = RetrySchedule::new(policy);
     loop {
         let endpoint = members.current().to_owned();
-        let error = match rpc::connect(&endpoint, Arc::clone(tls)).await {
+        let error = match grpc::connect(&endpoint, Arc::clone(tls)).await {
             Ok(channel) => match call(channel).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) => RpcError::from(status),

@@ -16,14 +16,14 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 /// The header of a request that names the step which it is asked from.
-pub(crate) const TRACEPARENT: &str = "traceparent";
+pub const TRACEPARENT: &str = "traceparent";
 /// Longest that is taken from others: W3C's has 55 characters, and later versions of it may have more.
 const TRACEPARENT_MAX: usize = 128;
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 
 /// Has steps exported from now on, by whoever is named first.
-pub(crate) fn record(by: &SdkTracerProvider) {
+pub fn record(by: &SdkTracerProvider) {
     let _ = TRACER.set(by.tracer("towline"));
 }
 
@@ -40,23 +40,23 @@ pub fn traceparent() -> String {
 /// One step of a request. It ends when this is dropped.
 #[derive(Debug, Default)]
 #[must_use = "a step ends when it is dropped"]
-pub struct Step(Option<Context>);
+pub struct Span(Option<Context>);
 
-impl Step {
+impl Span {
     /// What is asked from the step that `traceparent` names; where it names none, a trace begins.
-    pub fn asked(name: &str, traceparent: &str) -> Self {
+    pub fn with_remote_parent(name: &str, traceparent: &str) -> Self {
         let Some(tracer) = TRACER.get() else { return Self(None) };
         Self::begin(tracer, name, SpanKind::Server, &named(traceparent))
     }
 
     /// A part of this one.
-    pub fn part(&self, name: &str) -> Self {
+    pub fn child(&self, name: &str) -> Self {
         let (Some(tracer), Some(whole)) = (TRACER.get(), &self.0) else { return Self(None) };
         Self::begin(tracer, name, SpanKind::Internal, whole)
     }
 
     /// A part of the step that is being done; nothing where there is none.
-    pub fn here(name: &str) -> Self {
+    pub fn child_of_current(name: &str) -> Self {
         let Some(tracer) = TRACER.get() else { return Self(None) };
         let whole = Context::current();
         if !whole.has_active_span() {
@@ -71,7 +71,7 @@ impl Step {
     }
 
     /// Says more about it.
-    pub fn with(self, key: &'static str, value: impl Display) -> Self {
+    pub fn with_attribute(self, key: &'static str, value: impl Display) -> Self {
         if let Some(context) = &self.0 {
             context.span().set_attribute(KeyValue::new(key, value.to_string()));
         }
@@ -79,7 +79,7 @@ impl Step {
     }
 
     /// Says that it came to nothing.
-    pub fn failed(&self, why: impl Display) {
+    pub fn set_error(&self, why: impl Display) {
         if let Some(context) = &self.0 {
             context.span().set_status(Status::error(why.to_string()));
         }
@@ -91,7 +91,7 @@ impl Step {
     }
 
     /// Does the work as this step: what is asked of others on the way names it.
-    pub fn of<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+    pub fn instrument<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
         match &self.0 {
             Some(context) => Either::Left(work.with_context(context.clone())),
             None => Either::Right(work),
@@ -99,7 +99,7 @@ impl Step {
     }
 }
 
-impl Drop for Step {
+impl Drop for Span {
     fn drop(&mut self) {
         if let Some(context) = &self.0 {
             context.span().end();
@@ -138,30 +138,30 @@ mod tests {
     #[test]
     fn what_is_asked_is_of_the_askers_trace() {
         record(&SdkTracerProvider::builder().build());
-        let asker = Step::asked("laptop", "").traceparent();
-        let step = Step::asked("node", &asker);
-        let part = step.part("boot").with("cpus", 2);
-        let names = [asker, step.traceparent(), part.traceparent()];
-        let [asker, step, part] = names.each_ref().map(|name| parts(name));
-        assert!(asker.0 == step.0 && step.0 == part.0, "one trace");
-        assert!(asker.1 != step.1 && step.1 != part.1, "three steps");
+        let asker = Span::with_remote_parent("laptop", "").traceparent();
+        let span = Span::with_remote_parent("node", &asker);
+        let part = span.child("boot").with_attribute("cpus", 2);
+        let names = [asker, span.traceparent(), part.traceparent()];
+        let [asker, span, part] = names.each_ref().map(|name| parts(name));
+        assert!(asker.0 == span.0 && span.0 == part.0, "one trace");
+        assert!(asker.1 != span.1 && span.1 != part.1, "three steps");
         for nonsense in ["", "00-12-34-01", "0".repeat(1 << 20).as_str()] {
-            assert_ne!(parts(&Step::asked("node", nonsense).traceparent()).0, asker.0);
+            assert_ne!(parts(&Span::with_remote_parent("node", nonsense).traceparent()).0, asker.0);
         }
     }
 
     #[tokio::test]
     async fn a_step_is_named_only_while_it_is_done() {
         record(&SdkTracerProvider::builder().build());
-        let step = Step::asked("laptop", "");
-        let seen = step.of(async {
+        let span = Span::with_remote_parent("laptop", "");
+        let seen = span.instrument(async {
             tokio::task::yield_now().await;
-            (traceparent(), Step::here("part").traceparent())
+            (traceparent(), Span::child_of_current("part").traceparent())
         });
         let (seen, part) = seen.await;
-        assert_eq!(seen, step.traceparent());
+        assert_eq!(seen, span.traceparent());
         assert!(parts(&part).0 == parts(&seen).0 && part != seen);
-        assert_eq!(traceparent() + &Step::here("nothing").traceparent(), "");
-        assert_eq!(Step::default().part("nothing").traceparent(), "");
+        assert_eq!(traceparent() + &Span::child_of_current("nothing").traceparent(), "");
+        assert_eq!(Span::default().child("nothing").traceparent(), "");
     }
 }

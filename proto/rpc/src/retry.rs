@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::time::Instant;
+use towline_proto::backoff::Backoff;
 
 use crate::status::RpcError;
 
@@ -34,23 +35,22 @@ impl Default for RetryPolicy {
 
 /// The waits between attempts.
 #[derive(Debug)]
-pub struct Backoff {
-    policy: RetryPolicy,
+pub struct RetrySchedule {
+    backoff: Backoff,
     until: Instant,
-    next: Duration,
 }
 
-impl Backoff {
+impl RetrySchedule {
     /// Starts now.
     pub fn new(policy: RetryPolicy) -> Self {
-        Self { policy, until: Instant::now() + policy.deadline, next: policy.first }
+        let backoff = Backoff::new(policy.first, policy.longest);
+        Self { backoff, until: Instant::now() + policy.deadline }
     }
 
     /// How long to wait before the next attempt, at least `at_least`; `None` when the deadline
     /// leaves no room for one.
     pub fn next(&mut self, at_least: Duration) -> Option<Duration> {
-        let wait = jitter(self.next).max(at_least);
-        self.next = (self.next * 2).min(self.policy.longest);
+        let wait = jitter(self.backoff.next_delay()).max(at_least);
         (Instant::now() + wait < self.until).then_some(wait)
     }
 }
@@ -125,7 +125,7 @@ where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T, RpcError>>,
 {
-    let mut backoff = Backoff::new(policy);
+    let mut backoff = RetrySchedule::new(policy);
     loop {
         let error = match call().await {
             Ok(answer) => {

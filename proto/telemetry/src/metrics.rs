@@ -18,22 +18,25 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
-use crate::rpc::RpcTransportError;
-
 /// A process that does not answer within this time is not well.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// After this a connection is closed, once its request is answered; who wants more opens another.
 const CONNECTION_MAX: Duration = Duration::from_secs(120);
 
+/// A failure of the metrics server.
+#[derive(Debug, thiserror::Error)]
+#[error("the metrics server stopped")]
+pub struct ServeError(#[source] pub tonic::transport::Error);
+
 type Labels = [(&'static str, String); 1];
 
 /// What a process says of itself.
 #[derive(Debug)]
-pub struct Condition {
+pub struct Report {
     /// Why it is not well, if it is not.
     pub unwell: Option<String>,
     /// What it counts.
-    pub figures: Figures,
+    pub figures: Metrics,
 }
 
 /// Serves until `stop` is ready. `ask` has two seconds for its answer; its error says why there is none.
@@ -41,10 +44,10 @@ pub async fn serve<A, F>(
     listener: TcpListener,
     ask: A,
     stop: impl Future<Output = ()>,
-) -> Result<(), RpcTransportError>
+) -> Result<(), ServeError>
 where
     A: Fn() -> F + Clone + Send + Sync + 'static,
-    F: Future<Output = Result<Condition, String>> + Send + 'static,
+    F: Future<Output = Result<Report, String>> + Send + 'static,
 {
     let (of_figures, of_health) = (ask.clone(), ask);
     let router = axum::Router::new()
@@ -56,15 +59,13 @@ where
         .add_routes(router.into())
         .serve_with_incoming_shutdown(TcpListenerStream::new(listener), stop)
         .await
-        .map_err(RpcTransportError::Serve)
+        .map_err(ServeError)
 }
 
 type Refusal = (StatusCode, String);
 
-async fn figures(
-    asked: impl Future<Output = Result<Condition, String>>,
-) -> Result<String, Refusal> {
-    let Figures(registry) = condition(asked).await?.figures;
+async fn figures(asked: impl Future<Output = Result<Report, String>>) -> Result<String, Refusal> {
+    let Metrics(registry) = condition(asked).await?.figures;
     let mut text = String::new();
     let encoded = encode(&mut text, &registry);
     encoded.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
@@ -72,14 +73,12 @@ async fn figures(
 }
 
 async fn health(
-    asked: impl Future<Output = Result<Condition, String>>,
+    asked: impl Future<Output = Result<Report, String>>,
 ) -> Result<&'static str, Refusal> {
     condition(asked).await?.unwell.map_or(Ok("ok\n"), |why| Err(unavailable(&why)))
 }
 
-async fn condition(
-    asked: impl Future<Output = Result<Condition, String>>,
-) -> Result<Condition, Refusal> {
+async fn condition(asked: impl Future<Output = Result<Report, String>>) -> Result<Report, Refusal> {
     match tokio::time::timeout(ANSWER_MAX, asked).await {
         Ok(answer) => answer.map_err(|why| unavailable(&why)),
         Err(_) => Err(unavailable(&format!("no answer within {} s", ANSWER_MAX.as_secs()))),
@@ -92,24 +91,24 @@ fn unavailable(why: &str) -> Refusal {
 
 /// Figures by name; `towline_` is put before each.
 #[derive(Debug)]
-pub struct Figures(Registry);
+pub struct Metrics(Registry);
 
-impl Default for Figures {
+impl Default for Metrics {
     fn default() -> Self {
         Self(Registry::with_prefix("towline"))
     }
 }
 
-impl Figures {
+impl Metrics {
     /// Adds what may rise and fall.
-    pub fn one(&mut self, name: &str, help: &str, value: u64) {
+    pub fn gauge(&mut self, name: &str, help: &str, value: u64) {
         let gauge: Gauge = Gauge::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         self.0.register(name, help, gauge);
     }
 
     /// The same for several, told apart by a label.
-    pub fn by(
+    pub fn gauge_family(
         &mut self,
         name: &str,
         help: &str,
@@ -125,7 +124,7 @@ impl Figures {
     }
 
     /// Adds sums that only ever rise, told apart by a label; `_total` is put after the name.
-    pub fn sums_by(
+    pub fn counter_family(
         &mut self,
         name: &str,
         help: &str,
@@ -191,15 +190,15 @@ mod tests {
 
     use super::*;
 
-    fn unwell() -> Condition {
-        let mut figures = Figures::default();
-        figures.one("session", "Help", 1);
-        figures.by("free", "Help", "resource", resources(1, 2, 3));
-        figures.sums_by("link_bytes", "Help", "direction", [("in".to_owned(), 5)]);
+    fn unwell() -> Report {
+        let mut figures = Metrics::default();
+        figures.gauge("session", "Help", 1);
+        figures.gauge_family("free", "Help", "resource", resources(1, 2, 3));
+        figures.counter_family("link_bytes", "Help", "direction", [("in".to_owned(), 5)]);
         let starts = Outcomes::new(|| histogram(Duration::from_millis(10), 3));
         starts.count("warm", Duration::from_millis(15));
         figures.outcomes("start", "Help", &starts);
-        Condition { unwell: Some("nobody leads".to_owned()), figures }
+        Report { unwell: Some("nobody leads".to_owned()), figures }
     }
 
     async fn ask(address: SocketAddr, path: &str) -> String {

@@ -27,7 +27,7 @@ pub struct Peer {
 
 impl Peer {
     /// Reads the chain that a handshake accepted; no chain is a peer without an identity.
-    pub(crate) fn from_chain(
+    pub fn from_chain(
         chain: Option<&[CertificateDer<'_>]>,
         address: SocketAddr,
     ) -> Result<Self, IdentityError> {

@@ -11,10 +11,10 @@ use towline_proto::ids::TokenId;
 use towline_proto::v1::{EnrollRequest, EnrollResponse, RenewCertificateRequest};
 
 use crate::authority::CaCertificate;
+use crate::grpc::{self, RpcTransportError};
 use crate::identity::{Identity, IdentityError, LeafKey, Role};
 use crate::members::Members;
-use crate::retry::{Backoff, RetryPolicy};
-use crate::rpc::{self, RpcTransportError};
+use crate::retry::{RetryPolicy, RetrySchedule};
 use crate::status::RpcError;
 use crate::tls::{self, ALPN_H2, CertStore, TlsError, Trust};
 
@@ -138,14 +138,14 @@ pub async fn enroll_with(
     former_pem: &str,
 ) -> Result<Enrolled, EnrollError> {
     let tls = tls::client_config(None, Trust::Pin(token.pin), Role::Member, &[ALPN_H2])?;
-    let channel = rpc::connect(endpoint, tls).await?;
+    let channel = grpc::connect(endpoint, tls).await?;
     let request = EnrollRequest {
         token: token.to_string(),
         csr_pem: key.csr_pem()?,
         name: name.into(),
         former_pem: former_pem.into(),
     };
-    let answer = rpc::control_plane(channel).enroll(request).await.map_err(RpcError::from)?;
+    let answer = grpc::control_plane(channel).enroll(request).await.map_err(RpcError::from)?;
     let EnrollResponse { certificate_pem, ca_pem, identity, cluster_id: _, members } =
         answer.into_inner();
     let ca = CaCertificate::from_pem(&ca_pem)?;
@@ -171,7 +171,7 @@ pub async fn enroll_at_leader(
     };
     let key = LeafKey::generate()?;
     let mut members = Members::new(first, others.iter().cloned());
-    let mut backoff = Backoff::new(RetryPolicy::default());
+    let mut backoff = RetrySchedule::new(RetryPolicy::default());
     let mut unreached = 0;
     loop {
         let endpoint = members.current().to_owned();
@@ -201,7 +201,7 @@ pub async fn renew(channel: Channel, key_pem: &str) -> Result<(String, Vec<Strin
     let csr_pem = LeafKey::from_pem(key_pem)?.csr_pem()?;
     let request = RenewCertificateRequest { csr_pem };
     let answer =
-        rpc::control_plane(channel).renew_certificate(request).await.map_err(RpcError::from)?;
+        grpc::control_plane(channel).renew_certificate(request).await.map_err(RpcError::from)?;
     let answer = answer.into_inner();
     Ok((answer.certificate_pem, answer.members))
 }
@@ -222,8 +222,8 @@ pub async fn renew_ended(
     let mut endpoint = endpoint.to_owned();
     let mut followed = false;
     loop {
-        let channel = rpc::connect(&endpoint, tls.clone()).await?;
-        let answer = rpc::control_plane(channel).enroll(request.clone()).await;
+        let channel = grpc::connect(&endpoint, tls.clone()).await?;
+        let answer = grpc::control_plane(channel).enroll(request.clone()).await;
         match answer.map_err(RpcError::from) {
             Ok(answer) => {
                 let answer = answer.into_inner();

@@ -22,7 +22,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::relay::Relay;
-use crate::tls::SERVER_NAME;
+use towline_rpc::tls::SERVER_NAME;
 
 /// Longest packet of a link.
 pub(crate) const PACKET_MAX: u16 = 6500;

@@ -9,16 +9,16 @@ use http::{HeaderValue, Request, Response};
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::trace::{self, Step, TRACEPARENT};
+use towline_telemetry::trace::{self, Span, TRACEPARENT};
 
 /// Longest name of a step: what strangers ask for may be anything.
 const NAME_MAX: usize = 100;
 
 /// The client's part, around its channel.
 #[derive(Debug, Clone)]
-pub struct Asking<C>(pub(super) C);
+pub struct TracedChannel<C>(pub(super) C);
 
-impl<C, B> Service<Request<B>> for Asking<C>
+impl<C, B> Service<Request<B>> for TracedChannel<C>
 where
     C: Service<Request<B>>,
 {
@@ -43,11 +43,11 @@ where
 
 /// The server's part, around its services.
 #[derive(Debug, Clone)]
-pub(super) struct Answering<S>(pub(super) S);
+pub(super) struct TracedService<S>(pub(super) S);
 
 type Answered<R, E> = Pin<Box<dyn Future<Output = Result<Response<R>, E>> + Send>>;
 
-impl<S, B, R> Service<Request<B>> for Answering<S>
+impl<S, B, R> Service<Request<B>> for TracedService<S>
 where
     S: Service<Request<B>, Response = Response<R>>,
     S::Error: 'static,
@@ -66,26 +66,26 @@ where
         if !trace::is_recorded() {
             return Either::Right(self.0.call(request));
         }
-        let step = step_of(&request);
-        Either::Left(Box::pin(answered(step, self.0.call(request))))
+        let span = step_of(&request);
+        Either::Left(Box::pin(answered(span, self.0.call(request))))
     }
 }
 
-fn step_of<B>(request: &Request<B>) -> Step {
+fn step_of<B>(request: &Request<B>) -> Span {
     let asker = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok());
     let name: String = request.uri().path().chars().skip(1).take(NAME_MAX).collect();
-    Step::asked(&name, asker.unwrap_or_default())
+    Span::with_remote_parent(&name, asker.unwrap_or_default())
 }
 
 /// A stream is answered when it begins.
 async fn answered<R, E>(
-    step: Step,
+    span: Span,
     answer: impl Future<Output = Result<Response<R>, E>>,
 ) -> Result<Response<R>, E> {
-    let answer = step.of(answer).await;
+    let answer = span.instrument(answer).await;
     let refused = answer.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
     if let Some(status) = refused.filter(|status| status.code() != Code::Ok) {
-        step.failed(status.message());
+        span.set_error(status.message());
     }
     answer
 }
@@ -106,10 +106,10 @@ mod tests {
             tokio::task::yield_now().await;
             Ok::<_, Infallible>(Response::new(trace::traceparent()))
         });
-        let mut client = Asking(Answering(service));
-        let step = Step::asked("laptop", "");
-        let answer = step.of(async { client.call(Request::new(())).await }).await;
-        let (asker, answer) = (step.traceparent(), answer.unwrap().into_body());
+        let mut client = TracedChannel(TracedService(service));
+        let span = Span::with_remote_parent("laptop", "");
+        let answer = span.instrument(async { client.call(Request::new(())).await }).await;
+        let (asker, answer) = (span.traceparent(), answer.unwrap().into_body());
         assert_eq!(&asker[3..35], &answer[3..35], "one trace");
         assert_ne!(&asker[36..52], &answer[36..52], "a step of its own");
     }

@@ -1,21 +1,20 @@
 //! A cluster's certificates for tests.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-#![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::time::{Duration, SystemTime};
 
-use towline_link::authority::CertificateAuthority;
-use towline_link::identity::{Identity, LeafKey, Role};
-use towline_link::tls::CertStore;
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::identity::{Identity, LeafKey, Role};
+use towline_rpc::tls::CertStore;
 
-pub(crate) const HOUR: Duration = Duration::from_secs(3600);
+pub const HOUR: Duration = Duration::from_secs(3600);
 
-pub(crate) fn authority(cluster: &str) -> CertificateAuthority {
+pub fn authority(cluster: &str) -> CertificateAuthority {
     CertificateAuthority::create(cluster, SystemTime::now()).unwrap()
 }
 
 /// A leaf of `ca` that says it is of `cluster`, valid for `life` from `from` on.
-pub(crate) fn leaf(
+pub fn leaf(
     ca: &CertificateAuthority,
     cluster: &str,
     role: Role,
@@ -26,7 +25,7 @@ pub(crate) fn leaf(
 }
 
 /// A good leaf with this name.
-pub(crate) fn named(ca: &CertificateAuthority, role: Role, name: &str) -> CertStore {
+pub fn named(ca: &CertificateAuthority, role: Role, name: &str) -> CertStore {
     let identity = Identity::new(ca.certificate().cluster(), role, name).unwrap();
     issue(ca, &identity, SystemTime::now(), HOUR)
 }
@@ -42,6 +41,6 @@ fn issue(
     CertStore::new(&pem, &key.to_pem(), ca.certificate()).unwrap()
 }
 
-pub(crate) fn good(ca: &CertificateAuthority, role: Role) -> CertStore {
+pub fn good(ca: &CertificateAuthority, role: Role) -> CertStore {
     leaf(ca, ca.certificate().cluster(), role, SystemTime::now(), HOUR)
 }
