@@ -1,10 +1,10 @@
-//! How connections share simulated links: ours beside Cubic, and beside one of ours that began later.
-//! Prints the tables of docs/performance.md, the same on every machine:
+//! Prints the fairness tables of docs/performance.md: Towline's controller against Cubic, and
+//! against a later flow of its own, on simulated links. The output is deterministic.
 //!
 //!     cargo run --release -p towline-link --example fairness
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "the tables are what it is for")]
-#![allow(dead_code, reason = "the tests of the controller ask the link for more")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "prints tables")]
+#![allow(dead_code, reason = "the tests use more of the simulator")]
 
 #[path = "../tests/it/congestion/cubic.rs"]
 mod cubic;
@@ -16,10 +16,10 @@ use link::{Kind, Link, first_minute};
 const MTU: u16 = 1452;
 const RATES: [f64; 4] = [1.0, 10.0, 100.0, 500.0];
 const ROUND_TRIPS_MS: [f64; 4] = [1.0, 5.0, 20.0, 80.0];
-/// In shares of what is on the link itself.
+/// Queue sizes as multiples of the bandwidth-delay product.
 const QUEUES: [(f64, &str); 2] = [(0.5, "shallow"), (4.0, "deep")];
 const LOSSES: [f64; 3] = [0.0, 1.0, 5.0];
-/// The second one begins later, as it does in life.
+/// Start time of the second flow.
 const LATER_S: f64 = 3.0;
 
 fn main() {
@@ -61,7 +61,7 @@ fn cell(link: &Link, other: Kind) -> String {
     if matches!(other, Kind::Ours) || link.loss_percent == 0.0 {
         return shares;
     }
-    // It cannot use half of such a link, whoever is beside it.
+    // Cubic cannot use half of a lossy link, so show the rate of two Cubic flows for comparison.
     let cubics = beside(other);
     format!("{shares} ({})", shown(cubics[0].midpoint(cubics[1])))
 }

@@ -1,11 +1,15 @@
 //! Paths that release 476c286 exported from this crate.
 
+use std::time::Duration;
+
 pub use towline_rpc::generated as rpc_generated;
-pub use towline_rpc::{authority, config_file, details, identity, members, peer, status};
+pub use towline_rpc::{authority, config_file, details, identity, members, peer, status, ticket};
 pub use towline_telemetry::logging as telemetry;
 
+use crate::congestion::Congestion;
+
 pub mod enroll {
-    pub use towline_rpc::enroll::*;
+    pub use towline_rpc::enroll::{renew_expired as renew_ended, *};
 }
 
 pub mod leader {
@@ -36,7 +40,7 @@ pub mod retry {
 }
 
 pub mod revoked {
-    pub use towline_rpc::revoked::*;
+    pub use towline_rpc::revoked::{wait_until_revoked as refusal, *};
 }
 
 pub mod rpc {
@@ -45,14 +49,37 @@ pub mod rpc {
     };
 }
 
-pub mod ticket {
-    pub use towline_rpc::ticket::*;
-}
-
 pub mod tls {
-    pub use towline_rpc::tls::*;
+    pub use towline_rpc::tls::{verify_expired as former, *};
 }
 
 pub mod trace {
     pub use towline_telemetry::trace::{Span as Step, *};
+}
+
+#[doc(hidden)]
+impl Congestion {
+    pub fn sent(&mut self, now: Duration, bytes: u64) {
+        self.on_sent(now, bytes);
+    }
+
+    pub fn arrived(&mut self, now: Duration, sent: Duration, bytes: u64, limited: bool) {
+        self.on_ack(now, sent, bytes, limited);
+    }
+
+    pub fn told_arrivals(&mut self, now: Duration, in_flight: u64) {
+        self.on_end_acks(now, in_flight);
+    }
+
+    pub fn lost(&mut self, now: Duration, sent: Duration, bytes: u64) {
+        self.on_loss(now, sent, bytes);
+    }
+
+    pub fn marked(&mut self, now: Duration, sent: Duration) {
+        self.on_ecn(now, sent);
+    }
+
+    pub fn silent(&mut self) {
+        self.on_persistent_congestion();
+    }
 }

@@ -1,31 +1,33 @@
-//! Congestion control: how many bytes may be on their way.
+//! Delay-based congestion control that tolerates random loss.
 //!
-//! Cubic, which quinn brings, takes each lost packet for a full queue: where 1 % is lost by chance, it
-//! uses a tenth of the link. This controller also looks at what chance does not do: a queue that grows
-//! makes every packet later, and loses none before it is full.
+//! quinn's Cubic treats every lost packet as congestion, so at 1 % random loss it uses a tenth of
+//! the link. This controller also measures delay: a growing queue delays every packet and drops
+//! none until it is full, whereas random loss adds no delay.
 //!
 //! ```text
-//! Start ── the rate grows no more, or a queue ──► Steady ◄──► Drain (every ten seconds, a round trip)
-//!   ▲                                               │  alone ◄── the drained queue is empty
-//!   └────────── nothing arrives any more ───────────┘  contended ◄── it fills without us
+//! Start ── rate plateaus, or a queue forms ──► Steady ◄──► Drain (one RTT every ten seconds)
+//!   ▲                                            │  alone     ◄── the drain empties the queue
+//!   └────────── persistent congestion ───────────┘  contended ◄── other flows fill the queue
 //! ```
 //!
-//! - **Alone**, the window is what the path holds (delivery rate × shortest round trip, as BBR measures
-//!   them) and a few packets whose queue shows when the rate changes (TCP Vegas). With the square root
-//!   of the path as their number, several such connections share a link equally, and the queue stays
+//! - **Alone**, the window is the bandwidth-delay product (BDP: delivery rate × minimum RTT, as in
+//!   BBR) plus a few queued packets that reveal rate changes (as in TCP Vegas). Their number is the
+//!   square root of the BDP, so that several such flows share a link equally and the queue stays
 //!   below a few milliseconds.
-//! - **Contended**, others fill the queue, and who did not would get nothing: the window grows and
-//!   shrinks as Cubic's does (RFC 9438), but not for losses that chance explains. That alone is not fair: paced
-//!   packets slip into a full queue where TCP's bursts are lost. So it measures what the link carries for
-//!   all, and takes more than half of that only where the others leave it.
-//! - **Drain** halves what is on its way. It shows the path's own delay, and whether a queue is ours.
-//! - A delay that is the same whatever is sent is no queue: the path has become longer, and is measured anew.
+//! - **Contended**, other flows fill the queue and would starve a delay-based flow. The window then
+//!   follows Cubic (RFC 9438), ignoring losses that the random loss rate explains. That alone is
+//!   unfair, since paced packets fit into a full queue that drops TCP's bursts. So the controller
+//!   estimates the link's capacity and takes more than half only if other flows leave it unused.
+//! - **Drain** halves the bytes in flight, to measure the base RTT and find who fills the queue.
+//! - Extra delay that does not vary with load is a path change, and restarts the measurements.
 //!
-//! It decides from what it is told, without a clock or sockets; [`controller`] puts it into quinn.
+//! The algorithm has no clock or sockets; `controller` adapts it to quinn. The tests run it against
+//! Cubic on simulated links. See decisions 0029 and 0040. [`Algorithm`] selects Cubic instead.
 //! `tests/congestion` plays it on simulated links, beside Cubic. Decisions 0029 and 0040 say more.
 
+mod algorithm;
 mod capacity;
-pub(crate) mod controller;
+mod controller;
 mod cubic;
 mod delays;
 mod delivery;
@@ -34,6 +36,7 @@ mod random_loss;
 
 use std::time::Duration;
 
+pub use algorithm::{Algorithm, CONGESTION_VARIABLE, UnknownAlgorithm};
 use capacity::{Capacity, Round};
 use cubic::Cubic;
 use delays::Delays;
@@ -41,71 +44,75 @@ use delivery::Delivery;
 use path_change::PathChangeDetector;
 use random_loss::RandomLossEstimator;
 
-/// Sent at once on a new path, in packets; quinn paces them.
+/// Initial window in packets. quinn paces them.
 pub(crate) const INITIAL_PACKETS: u16 = 32;
-const LEAST_PACKETS: f64 = 4.0;
-/// After nothing arrived any more.
-const AGAIN_PACKETS: f64 = 8.0;
-/// A queue drained so often shows the path's own delay.
-const DRAIN_EVERY_S: f64 = 10.0;
-/// A share of the path's rate that is lost again so soon after others seemed gone: they were not.
-const DOUBT_S: f64 = 15.0;
-/// The shortest round trip is believed for so long without being seen again.
-const FLOOR_AGE_MAX_S: f64 = 60.0;
-/// A radio or a processor that wakes up makes a round later by up to so much.
-const WAKING_S: f64 = 0.03;
-/// Lost packets that are sent on top of what the path holds, at most this share.
-const MADE_UP_MAX: f64 = 0.06;
-/// A share of lost packets that is not mistaken: a few of a full queue pass for chance.
+const MIN_PACKETS: f64 = 4.0;
+/// Window after persistent congestion, in packets.
+const RESTART_PACKETS: f64 = 8.0;
+/// Interval between drains, which measure the base RTT.
+const DRAIN_INTERVAL_S: f64 = 10.0;
+/// Period after leaving contended mode in which a drop in rate means that the other flows are still
+/// there.
+const PROBATION_S: f64 = 15.0;
+/// Age at which the minimum RTT expires unless it is observed again.
+const MIN_RTT_EXPIRY_S: f64 = 60.0;
+/// Extra delay that a radio or CPU waking from sleep can add to a round.
+const WAKEUP_DELAY_S: f64 = 0.03;
+/// Highest random loss rate that the window compensates for.
+const COMPENSATED_LOSS_MAX: f64 = 0.06;
+/// Random loss rate from which the path counts as lossy. Lower rates may be misclassified overflow.
 const LOSSY: f64 = 0.02;
-/// Of a link that others want, too. A little more than half: each overflow takes some away.
+/// Highest share of a contended link's capacity. Slightly over half, because each overflow reduces
+/// it.
 const SHARE_MAX: f64 = 0.55;
-/// Who has less grows three times as fast, for so long after the others came: Cubic takes minutes to make room.
-const SHARE_LEAST: f64 = 0.42;
+/// Below this share of capacity, the window grows three times as fast during the first `NEWCOMER_S`
+/// of contention. Cubic takes minutes to yield otherwise.
+const SHARE_CATCH_UP: f64 = 0.42;
 const NEWCOMER_S: f64 = 30.0;
-/// Who has less is not alone, though a drain empties the queue.
+/// Below this share of link capacity, stay in contended mode even if a drain empties the queue.
 const SHARE_ALONE: f64 = 0.75;
-/// A round that measures the link is lighter by this share at most.
-const LIGHTER_MAX: f64 = 0.2;
+/// Largest fraction by which a capacity probe reduces the load.
+const PROBE_REDUCTION_MAX: f64 = 0.2;
 
-/// Sends, arrivals and losses in, a window out. Bytes and seconds are floats: what counts are their
-/// quotients.
+/// The controller's state: computes a congestion window from sends, acknowledgements and losses.
+/// Bytes and seconds are floats, since mostly their ratios matter.
 #[derive(Debug, Clone)]
 pub struct Congestion {
     mtu: f64,
     in_flight: f64,
     phase: Phase,
-    /// Others fill the queue, too.
+    /// Whether other flows also fill the queue.
     contended: bool,
     delivery: Delivery,
     delays: Delays,
-    chance: RandomLossEstimator,
-    level: PathChangeDetector,
+    random_loss: RandomLossEstimator,
+    path_change: PathChangeDetector,
     capacity: Capacity,
-    /// The window at the start and while contended.
+    /// The window in the start phase and in contended mode.
     cubic: Cubic,
     rounds: u64,
     /// The round in which the phase became steady.
     steady_since: u64,
-    /// The application had less to send than it was allowed to.
+    /// Whether this round was application-limited.
     limited: bool,
-    /// The round before this one was a trickle.
-    has_rested: bool,
-    /// Packets lost in this round by a queue, as it seems.
+    /// Whether the previous round was nearly idle.
+    was_idle: bool,
+    /// Packets lost in this round that appear to be queue overflow.
     round_lost: f64,
-    /// Packets sent before were answered already.
+    /// Time of the last window reduction. Losses of packets sent before it are ignored.
     cut_at: f64,
     drained_at: f64,
-    /// When the others came, and when they were gone.
+    /// Times at which contended mode was last entered and left.
     contended_at: f64,
     alone_at: f64,
-    /// Rounds in a row with a queue that is not ours.
-    strange_rounds: u32,
-    /// The highest rate, in bytes per second: of the start, since the last drain, and seen alone.
+    /// Consecutive rounds with more queueing than this flow explains.
+    foreign_queue_rounds: u32,
+    /// Highest rates in bytes per second: in the start phase, since the last drain, and while
+    /// alone.
     start_rate: f64,
     best_rate: f64,
     alone_rate: f64,
-    /// Rounds of the start without a higher rate.
+    /// Rounds of the start phase without rate growth.
     full_rounds: u32,
 }
 
@@ -113,12 +120,12 @@ pub struct Congestion {
 enum Phase {
     Start,
     Steady,
-    /// Until when, once less is on its way.
+    /// Holds the end time of the drain, once the bytes in flight have fallen.
     Drain(Option<f64>),
 }
 
 impl Congestion {
-    /// Of a new path, whose packets have `mtu` bytes.
+    /// Creates a controller for a new path with packets of `mtu` bytes.
     pub fn new(mtu: u16) -> Self {
         let mtu = f64::from(mtu);
         Self {
@@ -128,20 +135,20 @@ impl Congestion {
             contended: false,
             delivery: Delivery::default(),
             delays: Delays::default(),
-            chance: RandomLossEstimator::default(),
-            level: PathChangeDetector::default(),
+            random_loss: RandomLossEstimator::default(),
+            path_change: PathChangeDetector::default(),
             capacity: Capacity::default(),
             cubic: Cubic::new(f64::from(INITIAL_PACKETS) * mtu),
             rounds: 0,
             steady_since: 0,
             limited: false,
-            has_rested: false,
+            was_idle: false,
             round_lost: 0.0,
             cut_at: -1.0,
             drained_at: 0.0,
             contended_at: 0.0,
             alone_at: f64::MIN,
-            strange_rounds: 0,
+            foreign_queue_rounds: 0,
             start_rate: 0.0,
             best_rate: 0.0,
             alone_rate: 0.0,
@@ -149,227 +156,236 @@ impl Congestion {
         }
     }
 
-    /// Bytes that may be on their way.
+    /// Returns the congestion window in bytes.
     pub fn window(&self) -> f64 {
         let window = match self.phase {
             _ if !self.delays.known() => self.cubic.window,
             Phase::Start if self.rounds > 2 => {
                 let initial = f64::from(INITIAL_PACKETS) * self.mtu;
-                self.cubic.window.min((2.0 * self.held() + self.extra()).max(initial))
+                self.cubic.window.min((2.0 * self.bdp() + self.queue_allowance()).max(initial))
             }
             Phase::Start => self.cubic.window,
-            Phase::Steady if self.contended => self.contending() - self.capacity.left_out(),
-            Phase::Steady => self.filling(),
-            Phase::Drain(_) => self.held() / 2.0,
+            Phase::Steady if self.contended => {
+                self.contended_window() - self.capacity.window_reduction()
+            }
+            Phase::Steady => self.uncontended_window(),
+            Phase::Drain(_) => self.bdp() / 2.0,
         };
-        window.max(LEAST_PACKETS * self.mtu)
+        window.max(MIN_PACKETS * self.mtu)
     }
 
-    /// The path takes packets of another size.
+    /// Updates the path's MTU.
     pub fn set_mtu(&mut self, mtu: u16) {
         self.mtu = f64::from(mtu);
     }
 
-    /// Bytes were sent.
-    pub fn sent(&mut self, now: Duration, bytes: u64) {
+    /// Records sent bytes.
+    pub fn on_sent(&mut self, now: Duration, bytes: u64) {
         self.delivery.sent(now.as_secs_f64(), self.in_flight);
         self.in_flight += float(bytes);
     }
 
-    /// A packet arrived that was `sent` then. `limited`: the application has nothing more to send.
-    pub fn arrived(&mut self, now: Duration, sent: Duration, bytes: u64, limited: bool) {
+    /// Records the acknowledgement of a packet sent at `sent`. `limited` is true if the sender is
+    /// application-limited.
+    pub fn on_ack(&mut self, now: Duration, sent: Duration, bytes: u64, limited: bool) {
         let (now, sent, bytes) = (now.as_secs_f64(), sent.as_secs_f64(), float(bytes));
         self.in_flight = (self.in_flight - bytes).max(0.0);
         self.delivery.arrived(now, sent, bytes);
-        let believed = self.delays.floor;
-        self.delays.seen(now, now - sent);
-        if believed < f64::MAX && self.delays.floor < 0.95 * believed - 0.000_5 {
-            self.chance.forget(); // there was a queue when it was thought to be empty
+        let previous_min_rtt = self.delays.min_rtt;
+        self.delays.on_sample(now, now - sent);
+        if previous_min_rtt < f64::MAX && self.delays.min_rtt < 0.95 * previous_min_rtt - 0.000_5 {
+            self.random_loss.reset(); // the earlier samples included queueing
         }
         if self.no_queue() {
-            self.chance.arrived(bytes / self.mtu);
+            self.random_loss.arrived(bytes / self.mtu);
         }
         self.limited |= limited;
         match self.phase {
             _ if limited => {}
             Phase::Start => self.cubic.window += bytes,
             Phase::Steady if self.contended && self.cubic.window < self.ceiling() => {
-                self.cubic.grow(now + self.delays.floor, bytes, self.mtu);
+                self.cubic.grow(now + self.delays.min_rtt, bytes, self.mtu);
             }
             Phase::Steady | Phase::Drain(_) => {}
         }
     }
 
-    /// All packets that one message acknowledges were told; so many bytes are still on their way.
-    pub fn told_arrivals(&mut self, now: Duration, in_flight: u64) {
+    /// Finishes processing one ACK frame, after which `in_flight` bytes remain outstanding.
+    pub fn on_end_acks(&mut self, now: Duration, in_flight: u64) {
         let now = now.as_secs_f64();
         self.in_flight = float(in_flight);
-        if self.delivery.measure(now, self.delays.floor) {
+        if self.delivery.measure(now, self.delays.min_rtt) {
             self.end_round(now);
         }
-        self.chance.fade(now);
-        self.delays.fade(now);
+        self.random_loss.decay(now);
+        self.delays.decay(now);
     }
 
-    /// Packets were lost, the last of which was `sent` then.
-    pub fn lost(&mut self, now: Duration, sent: Duration, bytes: u64) {
+    /// Records lost packets, the last of which was sent at `sent`.
+    pub fn on_loss(&mut self, now: Duration, sent: Duration, bytes: u64) {
         let (now, sent, bytes) = (now.as_secs_f64(), sent.as_secs_f64(), float(bytes));
         self.in_flight = (self.in_flight - bytes).max(0.0);
         if self.no_queue() {
-            self.chance.lost(bytes / self.mtu);
+            self.random_loss.lost(bytes / self.mtu);
             return;
         }
-        if !self.answers(sent) {
+        if !self.is_new_congestion(sent) {
             return;
         }
         self.round_lost += bytes / self.mtu;
         let packets = self.in_flight.max(self.delivery.last_round()) / self.mtu;
-        let by_chance = match self.phase {
-            // It doubles until something overflows.
+        let random_losses = match self.phase {
+            // The window doubles each round until the queue overflows.
             Phase::Start => 3.0 + 0.08 * packets,
-            Phase::Steady | Phase::Drain(_) => self.chance.at_most(packets),
+            Phase::Steady | Phase::Drain(_) => self.random_loss.at_most(packets),
         };
-        if self.round_lost > by_chance {
-            self.give_way(now);
+        if self.round_lost > random_losses {
+            self.on_overflow(now);
         }
     }
 
-    /// A router marked packets instead of losing them (ECN).
-    pub fn marked(&mut self, now: Duration, sent: Duration) {
-        if self.answers(sent.as_secs_f64()) {
-            self.give_way(now.as_secs_f64());
+    /// Records ECN congestion marks.
+    pub fn on_ecn(&mut self, now: Duration, sent: Duration) {
+        if self.is_new_congestion(sent.as_secs_f64()) {
+            self.on_overflow(now.as_secs_f64());
         }
     }
 
-    /// Nothing arrived for several round trips: whatever was known of the path is old.
-    pub fn silent(&mut self) {
+    /// Handles persistent congestion by discarding the rate estimates and restarting.
+    pub fn on_persistent_congestion(&mut self) {
         self.phase = Phase::Start;
         self.contended = false;
-        self.cubic.window = AGAIN_PACKETS * self.mtu;
-        self.delivery.forget();
+        self.cubic.window = RESTART_PACKETS * self.mtu;
+        self.delivery.reset();
         self.capacity = Capacity::default();
         (self.start_rate, self.full_rounds) = (0.0, 0);
     }
 
-    /// Whether a loss is news: not of a queue that a smaller window empties already.
-    fn answers(&self, sent: f64) -> bool {
+    /// Returns whether a loss is a new congestion event, not one that a smaller window already
+    /// addresses.
+    fn is_new_congestion(&self, sent: f64) -> bool {
         sent > self.cut_at && (self.phase == Phase::Start || self.rounds >= self.steady_since + 3)
     }
 
-    /// A queue overflowed.
-    fn give_way(&mut self, now: f64) {
+    /// Reduces the window after a queue overflow.
+    fn on_overflow(&mut self, now: f64) {
         self.cut_at = now;
         self.round_lost = 0.0;
         if self.phase == Phase::Start {
             self.end_start(now);
             return;
         }
-        self.capacity.disturb();
-        self.level.forget(); // a queue that is full is level, too
-        // Not the window of a drain or of a light round: that is small for a moment only.
-        let window = if self.contended { self.contending() } else { self.filling() };
+        self.capacity.cancel_probe();
+        self.path_change.reset(); // a full queue also has constant delay
+        // Avoid `window()`, which is briefly small during a drain or a capacity probe.
+        let window =
+            if self.contended { self.contended_window() } else { self.uncontended_window() };
         self.cubic.shrink(now, window, self.mtu);
         if !self.contended {
-            self.contend(now);
+            self.enter_contended(now);
         }
     }
 
-    /// Its window is twice what the path takes: too much to contend with later.
+    /// Leaves the start phase. Its window is twice the BDP, too large to reuse in contended mode.
     fn end_start(&mut self, now: f64) {
         if self.delays.known() {
-            self.cubic.hold(now, 1.25 * self.held() + self.extra());
+            self.cubic.hold(now, 1.25 * self.bdp() + self.queue_allowance());
         }
-        self.settle();
+        self.enter_steady();
     }
 
-    fn settle(&mut self) {
+    fn enter_steady(&mut self) {
         self.phase = Phase::Steady;
-        self.capacity.disturb();
+        self.capacity.cancel_probe();
         self.steady_since = self.rounds;
     }
 
-    /// With the window of before: the others gave up nothing while we made room for them.
-    fn join_others(&mut self, now: f64) {
+    /// Enters contended mode with the previous window: the other flows did not back off while this
+    /// one yielded.
+    fn resume_contended(&mut self, now: f64) {
         self.cubic.hold(now, self.cubic.window);
-        self.contend(now);
+        self.enter_contended(now);
     }
 
-    fn contend(&mut self, now: f64) {
+    fn enter_contended(&mut self, now: f64) {
         self.contended = true;
         self.contended_at = now;
-        self.capacity.disturb();
-        self.strange_rounds = 0;
+        self.capacity.cancel_probe();
+        self.foreign_queue_rounds = 0;
         self.drained_at = now;
         self.delays.expect_dip(now, f64::MAX);
     }
 
-    /// What the path holds without a queue.
-    fn held(&self) -> f64 {
-        self.delivery.rate() * self.delays.floor
+    /// Returns the bandwidth-delay product.
+    fn bdp(&self) -> f64 {
+        self.delivery.rate() * self.delays.min_rtt
     }
 
-    fn extra(&self) -> f64 {
-        (self.held() / self.mtu).sqrt().max(LEAST_PACKETS) * self.mtu
+    fn queue_allowance(&self) -> f64 {
+        (self.bdp() / self.mtu).sqrt().max(MIN_PACKETS) * self.mtu
     }
 
-    /// Fills the path and a little of its queue, whatever chance takes away and however late the
-    /// other end tells of arrivals.
-    fn filling(&self) -> f64 {
-        // So many are lost where the queue has no room for the spread.
-        let overflows = self.chance.share() > 2.0 * MADE_UP_MAX;
+    /// Returns the window that fills the path plus a short queue, compensating for random loss and
+    /// delayed acknowledgements.
+    fn uncontended_window(&self) -> f64 {
+        // Loss this high means that the queue has no room for the ACK spread.
+        let overflows = self.random_loss.share() > 2.0 * COMPENSATED_LOSS_MAX;
         let spread = if overflows { 0.0 } else { self.delays.spread };
-        self.delivery.rate() * (self.delays.floor + spread) / self.arriving() + self.extra()
+        self.delivery.rate() * (self.delays.min_rtt + spread) / self.delivered_fraction()
+            + self.queue_allowance()
     }
 
-    /// The share of packets that chance leaves, as far as the others are made up for.
-    fn arriving(&self) -> f64 {
-        1.0 - self.chance.share().min(MADE_UP_MAX)
+    /// Returns the fraction of packets that survive random loss, within the compensation limit.
+    fn delivered_fraction(&self) -> f64 {
+        1.0 - self.random_loss.share().min(COMPENSATED_LOSS_MAX)
     }
 
-    fn contending(&self) -> f64 {
+    fn contended_window(&self) -> f64 {
         self.cubic.window.min(self.ceiling())
     }
 
     fn ceiling(&self) -> f64 {
-        self.half().min(self.as_tcp())
+        self.fair_share_limit().min(self.lossy_limit())
     }
 
-    /// Where much is lost, TCP's window is a few packets (Mathis et al., 1997), too few to measure a link by.
-    /// No more than that, or what TCP leaves.
-    fn as_tcp(&self) -> f64 {
-        let lost = self.chance.share();
+    /// Returns the window limit on a lossy path: TCP's window (Mathis et al., 1997) or the capacity
+    /// TCP leaves unused, whichever is larger. TCP's few packets are too few to estimate capacity
+    /// from.
+    fn lossy_limit(&self) -> f64 {
+        let lost = self.random_loss.share();
         if lost < LOSSY {
             return f64::MAX;
         }
-        ((1.5 / lost).sqrt() * self.mtu).max(self.filling())
+        ((1.5 / lost).sqrt() * self.mtu).max(self.uncontended_window())
     }
 
-    /// Half of the link, or what the others leave of it.
-    fn half(&self) -> f64 {
-        // A link that seems to carry less than it has just done was measured through the pauses of a busy peer.
+    /// Returns the window for half of the link's capacity, or for the part that other flows leave
+    /// unused.
+    fn fair_share_limit(&self) -> f64 {
+        // An estimate below the current delivery rate was distorted by the pauses of a busy peer.
         let capacity = self.capacity.rate().filter(|capacity| *capacity > self.delivery.rate());
         let Some(capacity) = capacity else { return f64::MAX };
-        // What is lost counts as load and waits in no queue: the link seems faster by as much.
-        let half = SHARE_MAX * capacity * self.arriving() * self.delays.mean;
-        // Without the spread: here that is the queue of the others.
-        half.max(self.held() / self.arriving() + self.extra())
+        // Lost packets count as load but never queue, which inflates the estimate by the loss rate.
+        let half = SHARE_MAX * capacity * self.delivered_fraction() * self.delays.mean;
+        // Leave out the ACK spread, which here reflects the other flows' queue.
+        half.max(self.bdp() / self.delivered_fraction() + self.queue_allowance())
     }
 
-    /// Whether a rate is known to be below this share of the link.
+    /// Returns whether `rate` is known to be below `share` of the link's capacity.
     fn has_less_than(&self, share: f64, rate: f64) -> bool {
         self.capacity.rate().is_some_and(|capacity| rate < share * capacity)
     }
 
-    /// As far as the last packet saw.
+    /// Returns whether the last acknowledged packet met no significant queue.
     fn no_queue(&self) -> bool {
         self.delays.queue() <= self.short_queue()
     }
 
-    /// A queue not longer than this loses no packets.
+    /// Returns the queueing delay up to which a queue is assumed not to drop packets.
     fn short_queue(&self) -> f64 {
         let short = (self.delays.longest_queue() / 4.0).max(0.000_2);
         match self.phase {
-            Phase::Start => short.min(0.000_5 + self.delays.floor / 32.0),
+            Phase::Start => short.min(0.000_5 + self.delays.min_rtt / 32.0),
             Phase::Steady | Phase::Drain(_) => short,
         }
     }
@@ -378,71 +394,75 @@ impl Congestion {
         self.rounds += 1;
         let rate = self.delivery.end_round(self.limited);
         let steady = self.phase == Phase::Steady && self.rounds > self.steady_since + 4;
-        // QUIC tells of every second packet. Who has little to send makes pauses himself.
+        // QUIC acknowledges every second packet. An application-limited sender causes its own gaps.
         let usual = if self.limited { f64::MAX } else { 2.0 * self.mtu / self.delivery.rate() };
         let least = self.delays.end_round(steady, usual);
-        let queue = least - self.delays.floor;
-        if self.trickles() {
-            self.capacity = Capacity::default(); // the link may be another one when there is more to send
+        let queue = least - self.delays.min_rtt;
+        if self.is_nearly_idle() {
+            self.capacity = Capacity::default(); // the path may change while idle
         } else {
-            self.level.note(queue, self.delivery.last_round());
+            self.path_change.record(queue, self.delivery.last_round());
         }
         match self.phase {
-            _ if self.is_longer() || self.wakes_elsewhere(queue) => self.start_again(now, least),
+            _ if self.path_is_longer() || self.slower_after_idle(queue) => self.restart(now, least),
             Phase::Start => self.start_round(now, rate, queue),
             Phase::Steady if self.contended => self.contended_round(now, queue),
             Phase::Steady => self.alone_round(now, rate, queue),
             Phase::Drain(None) => {
-                if self.in_flight <= (0.6 * self.held()).max((LEAST_PACKETS + 1.0) * self.mtu) {
-                    self.phase = Phase::Drain(Some(now + self.delays.floor / 2.0));
+                if self.in_flight <= (0.6 * self.bdp()).max((MIN_PACKETS + 1.0) * self.mtu) {
+                    self.phase = Phase::Drain(Some(now + self.delays.min_rtt / 2.0));
                 }
             }
             Phase::Drain(Some(until)) if now >= until => self.drained(now, rate, least),
             Phase::Drain(Some(_)) => {}
         }
         self.round_lost = 0.0;
-        self.has_rested = self.trickles();
+        self.was_idle = self.is_nearly_idle();
         self.limited = false;
     }
 
-    /// Of a single packet the other end tells late: a trickle says nothing of a queue.
-    fn trickles(&self) -> bool {
-        self.limited && self.delivery.last_round() <= LEAST_PACKETS * self.mtu
+    /// Returns whether the round was nearly idle. Single packets get delayed ACKs, so their RTT
+    /// does not indicate a queue.
+    fn is_nearly_idle(&self) -> bool {
+        self.limited && self.delivery.last_round() <= MIN_PACKETS * self.mtu
     }
 
-    /// Whether what looks like a queue is another route, a VPN or another cell.
-    fn is_longer(&self) -> bool {
+    /// Returns whether the extra delay comes from a path change (route, VPN or cell) and not from a
+    /// queue.
+    fn path_is_longer(&self) -> bool {
         let rate = self.alone_rate.max(self.delivery.rate());
-        !self.trickles() && self.level.is_no_queue(rate)
+        !self.is_nearly_idle() && self.path_change.is_no_queue(rate)
     }
 
-    /// Whether the first round after a rest takes twice as long as the path did. Be it another path or the queue
-    /// of others: the window of before is of no use, and would take many seconds to grow.
-    fn wakes_elsewhere(&self, queue: f64) -> bool {
-        self.has_rested && !self.trickles() && queue > self.delays.floor.max(WAKING_S)
+    /// Returns whether the first round after an idle period takes twice the base RTT. Whether the
+    /// cause is a new path or other flows, the old window is unsuitable and would take many seconds
+    /// to grow.
+    fn slower_after_idle(&self, queue: f64) -> bool {
+        self.was_idle && !self.is_nearly_idle() && queue > self.delays.min_rtt.max(WAKEUP_DELAY_S)
     }
 
-    /// Finds out what a path of this delay holds, from what it has just carried.
-    fn start_again(&mut self, now: f64, floor: f64) {
-        let window = self.held().max(self.delivery.last_round());
-        self.silent();
+    /// Restarts with a new base RTT, from the amount just delivered.
+    fn restart(&mut self, now: f64, min_rtt: f64) {
+        let window = self.bdp().max(self.delivery.last_round());
+        self.on_persistent_congestion();
         self.cubic.window = window.max(self.cubic.window);
-        self.delays.set_floor(now, floor);
-        self.delays.expect_dip(now, floor);
-        self.level.forget();
-        (self.strange_rounds, self.best_rate, self.drained_at) = (0, 0.0, now);
+        self.delays.set_min_rtt(now, min_rtt);
+        self.delays.expect_dip(now, min_rtt);
+        self.path_change.reset();
+        (self.foreign_queue_rounds, self.best_rate, self.drained_at) = (0, 0.0, now);
     }
 
-    /// A single late round can be a hiccup of a wireless link.
+    /// Ends a round of the start phase. One late round does not end the phase, as it may be
+    /// wireless jitter.
     fn start_round(&mut self, now: f64, rate: f64, queue: f64) {
         if self.limited {
-            return; // a trickle says nothing of what the path holds
+            return; // an application-limited round does not measure the BDP
         }
         let grew = rate >= 1.25 * self.start_rate;
         if grew {
             self.start_rate = rate;
         }
-        if queue > (self.delays.floor / 4.0).max(0.004) {
+        if queue > (self.delays.min_rtt / 4.0).max(0.004) {
             self.full_rounds += 2;
         } else if grew {
             self.full_rounds = 0;
@@ -456,65 +476,68 @@ impl Congestion {
 
     fn alone_round(&mut self, now: f64, rate: f64, queue: f64) {
         self.alone_rate = self.alone_rate.max(rate);
-        let ours = (self.delays.floor / 4.0).min(0.01) + 0.001 + 8.0 * self.mtu / self.alone_rate;
-        if !self.trickles() {
-            self.strange_rounds = if queue > ours { self.strange_rounds + 1 } else { 0 };
+        let ours = (self.delays.min_rtt / 4.0).min(0.01) + 0.001 + 8.0 * self.mtu / self.alone_rate;
+        if !self.is_nearly_idle() {
+            self.foreign_queue_rounds =
+                if queue > ours { self.foreign_queue_rounds + 1 } else { 0 };
         }
-        let (rate, fell) = (self.delivery.rate(), self.has_fallen());
-        let doubt = now - self.alone_at < DOUBT_S;
-        if self.strange_rounds >= 4 || fell && doubt {
-            self.join_others(now);
-        } else if self.drain_due(now, DRAIN_EVERY_S) || fell && now - self.drained_at > 1.0 {
+        let (rate, fell) = (self.delivery.rate(), self.rate_has_fallen());
+        let on_probation = now - self.alone_at < PROBATION_S;
+        if self.foreign_queue_rounds >= 4 || fell && on_probation {
+            self.resume_contended(now);
+        } else if self.drain_due(now, DRAIN_INTERVAL_S) || fell && now - self.drained_at > 1.0 {
             self.phase = Phase::Drain(None);
         }
         self.best_rate = self.best_rate.max(rate);
     }
 
-    fn has_fallen(&self) -> bool {
+    fn rate_has_fallen(&self) -> bool {
         self.delivery.rate() < 0.7 * self.best_rate
     }
 
     fn contended_round(&mut self, now: f64, queue: f64) {
         let round = Round { load: self.delivery.last_load(), round_trip: self.delays.mean };
-        let spare = round.load * (queue / round.round_trip).min(LIGHTER_MAX);
+        let spare = round.load * (queue / round.round_trip).min(PROBE_REDUCTION_MAX);
         self.capacity.end_round(round, if spare >= self.mtu { spare } else { 0.0 });
         let is_new = now - self.contended_at < NEWCOMER_S && !self.limited;
-        if is_new && self.has_less_than(SHARE_LEAST, self.cubic.window / round.round_trip) {
+        if is_new && self.has_less_than(SHARE_CATCH_UP, self.cubic.window / round.round_trip) {
             self.cubic.skip(2.0 * round.round_trip);
         }
-        let every = (30.0 * self.delays.smoothed).max(DRAIN_EVERY_S);
+        let every = (30.0 * self.delays.smoothed).max(DRAIN_INTERVAL_S);
         let is_due = self.drain_due(now, every) || now - self.drained_at > 2.0 * every;
-        // With less on its way it shows whether what has come so suddenly is a queue at all.
-        let is_sudden = !self.trickles() && self.level.has_jumped();
-        if is_due || is_sudden && now - self.alone_at > DOUBT_S {
+        // A drain shows whether a sudden rise in delay is a queue at all.
+        let is_sudden = !self.is_nearly_idle() && self.path_change.has_jumped();
+        if is_due || is_sudden && now - self.alone_at > PROBATION_S {
             self.phase = Phase::Drain(None);
         }
     }
 
-    /// Connections that see each other's drains do the next together, and see the path's own delay.
+    /// Returns whether a drain is due. Flows that observe each other's drains synchronise the next
+    /// one, so all measure the base RTT.
     fn drain_due(&self, now: f64, every: f64) -> bool {
         now - self.delays.dip_at > every && now - self.drained_at > 5.0
     }
 
     fn drained(&mut self, now: f64, rate: f64, least: f64) {
-        // A quarter of a deep queue is not empty: others keep as much in it while we drain.
-        let short = self.short_queue().min(self.delays.floor / 4.0).max(0.001);
-        let empty = least - self.delays.floor < short;
+        // A quarter of a deep queue is not empty: other flows can keep that much queued during a
+        // drain.
+        let short = self.short_queue().min(self.delays.min_rtt / 4.0).max(0.001);
+        let empty = least - self.delays.min_rtt < short;
         self.drained_at = now;
         self.delays.expect_dip(now, least);
-        self.settle();
-        if !self.contended && !empty && self.has_fallen() {
-            // Who took this delay for the path's own would yield to the others for good.
-            return self.join_others(now);
+        self.enter_steady();
+        if !self.contended && !empty && self.rate_has_fallen() {
+            // Taking this delay as the base RTT would yield to the other flows permanently.
+            return self.resume_contended(now);
         }
-        if !self.contended || now - self.delays.floor_at > FLOOR_AGE_MAX_S {
-            self.delays.set_floor(now, least);
+        if !self.contended || now - self.delays.min_rtt_at > MIN_RTT_EXPIRY_S {
+            self.delays.set_min_rtt(now, least);
         }
         if !self.contended {
             self.alone_rate = self.delivery.rate();
         } else if empty && !self.has_less_than(SHARE_ALONE, self.delivery.rate()) {
             self.contended = false;
-            self.strange_rounds = 0;
+            self.foreign_queue_rounds = 0;
             self.alone_at = now;
             self.alone_rate = rate.max(self.delivery.rate() / 2.0);
         } else {
@@ -533,19 +556,19 @@ fn float(bytes: u64) -> f64 {
 mod tests {
     use super::*;
 
-    /// Single packets on a path of 20 ms. QUIC lets the other end wait 25 ms before it tells of one.
+    /// Sends single packets on a 20 ms path. QUIC allows the peer to delay each ACK by 25 ms.
     #[test]
-    fn a_trickle_whose_arrivals_are_told_late_is_no_sign_of_others() {
+    fn delayed_acks_of_an_idle_flow_do_not_indicate_contention() {
         for limited in [true, false] {
             let mut congestion = Congestion::new(1452);
-            congestion.settle();
+            congestion.enter_steady();
             congestion.alone_rate = 10e6;
             for packet in 0..8 {
                 let sent = Duration::from_millis(100 * packet);
-                let told = sent + Duration::from_millis(if packet == 0 { 20 } else { 45 });
-                congestion.sent(sent, 80);
-                congestion.arrived(told, sent, 80, limited);
-                congestion.told_arrivals(told, 0);
+                let acked = sent + Duration::from_millis(if packet == 0 { 20 } else { 45 });
+                congestion.on_sent(sent, 80);
+                congestion.on_ack(acked, sent, 80, limited);
+                congestion.on_end_acks(acked, 0);
             }
             assert_eq!(congestion.contended, !limited);
         }

@@ -1,8 +1,9 @@
-//! The link: one QUIC connection per laptop and node, mutual TLS, many streams.
+//! QUIC endpoints and transport parameters. A link is one connection between a client and a node,
+//! with mutual TLS and many streams.
 //!
-//! The transport's numbers and why they are so are in this file. The invariant that keeps a lossy
-//! transfer from killing the connection: no stream's window is over 2 MB, so a full-size packet
-//! cannot open more gaps than quinn-proto bears (1024). Larger paths are filled by more streams.
+//! Invariant: no stream's window exceeds 2 MB, so full-size packets cannot open more gaps in a
+//! stream than quinn-proto allows (1024), which would close the connection during a lossy transfer.
+//! Paths with a larger bandwidth-delay product are filled by using more streams.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::congestion::controller::Factory;
+use crate::congestion::Algorithm;
 use crate::relay::{self, Relay, Relayed};
 use crate::stream::{LinkStream, Priority};
 use crate::tcp_fallback::{self, PACKET_MAX};
@@ -36,159 +37,183 @@ use towline_rpc::tls::{
     self, ALPN_LINK, ALPN_RELAY, CertStore, ClientAuth, SERVER_NAME, TlsError, Trust,
 };
 
-/// See the file's comment: must stay at or below 2 MB.
+/// Flow control window of a stream. Must not exceed 2 MB; see the module documentation.
 const STREAM_WINDOW: u32 = 2_000_000;
-/// What a connection may hold unread, and unacknowledged.
+/// Limit on a connection's unread bytes, and on its unacknowledged bytes.
 const CONNECTION_WINDOW: u32 = 32 << 20;
-/// quinn's 100 stalls a forwarded browser.
+/// Limit on concurrent streams. quinn's default of 100 stalls a browser on a forwarded port.
 const STREAMS_MAX: u32 = 4096;
-/// A laptop asleep for longer opens a new connection and resumes by offsets.
+/// Idle timeout. A client that sleeps longer opens a new connection and resumes its streams by
+/// offset.
 const IDLE_TIMEOUT_MS: u32 = 30_000;
-const KEEP_ALIVE: Duration = Duration::from_secs(8);
-/// Removed all loss on loopback; the kernel gives what `net.core.rmem_max` allows.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(8);
+/// UDP socket buffer size, large enough to avoid loss on loopback. The kernel caps it at
+/// `net.core.rmem_max`.
 const UDP_BUFFER: usize = 4 << 20;
-/// Ten GSO segments of it stay under 64 KiB; over [`PACKET_MAX`] sends fail and look like loss.
+/// MTU on loopback. Ten GSO segments stay under 64 KiB; above [`PACKET_MAX`], sends fail and look
+/// like loss.
 const LOOPBACK_MTU: u16 = 6000;
-/// Datagrams carry only probes, which nobody reads: quinn drops the oldest.
+/// Datagram receive buffer size. Datagrams carry only probes, which are never read; quinn drops the
+/// oldest.
 const PROBES_BUFFER: usize = 16 << 10;
-/// Bound on a handshake.
+/// Timeout for a QUIC handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// QUIC sends what was lost again after one, three and seven seconds. Who has heard nothing for so long begins
-/// anew beside that, and is answered this soon after a network came back.
-const ANOTHER_AFTER: Duration = Duration::from_millis(500);
-/// Together they say something this often for five seconds. More would only burden a node that is slow.
+/// Interval between hedged connection attempts. QUIC retransmits only after one, three and seven
+/// seconds; hedging connects sooner once the network is back.
+const HEDGE_INTERVAL: Duration = Duration::from_millis(500);
+/// Limit on concurrent attempts. With their retransmissions they send a packet per interval for
+/// five seconds; more would only burden a slow node.
 const ATTEMPTS_MAX: usize = 4;
-/// A node that has not answered by then may be one that UDP does not reach: TCP is tried as well.
-const HEAD_START: Duration = Duration::from_secs(1);
-/// Least time for UDP once TCP has got through.
-const SECOND_CHANCE: Duration = Duration::from_millis(100);
-/// Ports that are tried where any will do, until one is free for UDP and TCP.
+/// Time for which UDP is tried alone before the TCP fallback starts.
+const UDP_HEAD_START: Duration = Duration::from_secs(1);
+/// Minimum time for a last UDP attempt after TCP has connected.
+const UDP_RETRY_TIMEOUT: Duration = Duration::from_millis(100);
+/// Number of ephemeral ports to try in search of one that is free for both UDP and TCP.
 const PORT_TRIES: u32 = 16;
-/// Connection attempts that a node keeps waiting; more are refused.
+/// Limit on a node's pending connection attempts. Further attempts are refused.
 const INCOMING_MAX: usize = 256;
 
-/// Says why a link could not be had.
+/// A failure to establish a link.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// A certificate or key is bad.
+    /// A certificate or key is invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No UDP socket.
+    /// The UDP socket could not be opened.
     #[error("could not open a UDP socket at {address}")]
     Bind {
-        /// Where.
+        /// The local address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// No port for TCP, without which nobody can be relayed.
+    /// The TCP port that a relay needs could not be bound.
     #[error("could not listen at {address} over TCP, which a relay needs")]
     Relay {
-        /// Where.
+        /// The local address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The node's name has no address.
+    /// The node's host name could not be resolved.
     #[error("could not find the address of node `{endpoint}`")]
     Resolve {
-        /// What was looked up.
+        /// The endpoint that was looked up.
         endpoint: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The connection could not be made or broke.
+    /// The connection could not be established or was lost.
     #[error("no link to {address}: {reason}")]
     Connection {
-        /// The other end.
+        /// The remote address.
         address: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
-fn broken(address: impl ToString, reason: &impl ToString) -> LinkError {
+fn connection_error(address: impl ToString, reason: &impl ToString) -> LinkError {
     LinkError::Connection { address: address.to_string(), reason: reason.to_string() }
 }
 
-/// A node's side.
+/// Options of a [`LinkServer`].
+#[derive(Debug, Clone)]
+pub struct ServerOptions {
+    /// Enables relaying, with this revocation list. Defaults to `None`.
+    pub relay: Option<watch::Receiver<Revoked>>,
+    /// The congestion controller. Defaults to [`Algorithm::from_env`].
+    pub congestion: Algorithm,
+}
+
+impl Default for ServerOptions {
+    fn default() -> Self {
+        Self { relay: None, congestion: Algorithm::from_env() }
+    }
+}
+
+/// A node's endpoint, which accepts links.
 #[derive(Debug)]
 pub struct LinkServer {
     endpoint: Endpoint,
     loopback: Arc<ServerConfig>,
-    /// Lets in who comes over TCP, and by relays.
-    around: JoinSet<()>,
+    /// Tasks that serve the TCP fallback and the connections to relays.
+    fallback: JoinSet<()>,
 }
 
 impl LinkServer {
-    /// Listens, over TCP as well; must be called inside a tokio runtime.
+    /// Listens on UDP and on the same TCP port. Must be called inside a tokio runtime.
     pub fn bind(
         address: SocketAddr,
         store: &CertStore,
         ca: &CaCertificate,
     ) -> Result<Self, LinkError> {
-        Self::listen(address, store, ca, None)
+        Self::bind_with(address, store, ca, ServerOptions::default())
     }
 
-    /// Does the same, and leads laptops to nodes that wait here. Whoever is said to be shut out is refused.
+    /// Like [`Self::bind`], and also relays clients to nodes that register with it. Rejects the
+    /// peers in `revoked`.
     pub fn bind_relay(
         address: SocketAddr,
         store: &CertStore,
         ca: &CaCertificate,
         revoked: watch::Receiver<Revoked>,
     ) -> Result<Self, LinkError> {
-        Self::listen(address, store, ca, Some(Relay::new(revoked)))
+        let options = ServerOptions { relay: Some(revoked), ..ServerOptions::default() };
+        Self::bind_with(address, store, ca, options)
     }
 
-    fn listen(
+    /// Like [`Self::bind`], with explicit options.
+    pub fn bind_with(
         address: SocketAddr,
         store: &CertStore,
         ca: &CaCertificate,
-        relay: Option<Relay>,
+        options: ServerOptions,
     ) -> Result<Self, LinkError> {
+        let relay = options.relay.map(Relay::new);
         let tls = tls::server_config(store, ca, ClientAuth::Required, &[ALPN_LINK])?;
         let crypto = QuicServerConfig::try_from(Arc::clone(&tls));
-        let crypto = crypto.map_err(|e| broken(address, &e))?;
+        let crypto = crypto.map_err(|e| connection_error(address, &e))?;
         let mut config = ServerConfig::with_crypto(Arc::new(crypto));
         config.max_incoming(INCOMING_MAX);
-        config.transport_config(Arc::new(transport(false)));
+        config.transport_config(Arc::new(transport(false, options.congestion)));
         let mut loopback = config.clone();
-        loopback.transport_config(Arc::new(transport(true)));
+        loopback.transport_config(Arc::new(transport(true, options.congestion)));
         let tls = match &relay {
             Some(_) => {
                 tls::server_config(store, ca, ClientAuth::Required, &[ALPN_LINK, ALPN_RELAY])?
             }
             None => tls,
         };
-        let mut around = JoinSet::new();
+        let mut fallback = JoinSet::new();
         let mut tries = if address.port() == 0 { PORT_TRIES } else { 1 };
         let endpoint = loop {
             let endpoint = endpoint(address, Some(config.clone()))?;
             tries -= 1;
-            match listen_around(&endpoint) {
+            match listen_tcp(&endpoint) {
                 Ok((listener, link)) => {
                     let tls = TlsAcceptor::from(tls);
-                    drop(around.spawn(tcp_fallback::serve(listener, tls, link, relay)));
+                    drop(fallback.spawn(tcp_fallback::serve(listener, tls, link, relay)));
                     break endpoint;
                 }
-                // Any port will do whose number is free for both.
+                // Try another ephemeral port, which may be free for both protocols.
                 Err(_) if tries > 0 => {}
                 Err(source) if relay.is_some() => return Err(LinkError::Relay { address, source }),
                 Err(error) => {
-                    let why = "only laptops that UDP reaches come here: TCP has no such port free";
+                    let why = "TCP fallback is disabled: could not bind the TCP port";
                     tracing::warn!(%address, %error, why);
                     break endpoint;
                 }
             }
         };
-        Ok(Self { endpoint, loopback: Arc::new(loopback), around })
+        Ok(Self { endpoint, loopback: Arc::new(loopback), fallback })
     }
 
-    /// Keeps connections waiting at these relays, `host:port`, by which laptops come that cannot dial this
-    /// node. They are to be told of [`Relayed`] as its address.
+    /// Keeps standby connections open to the given relays (`host:port`), for clients that cannot
+    /// dial this node. The node should advertise a [`Relayed`] address.
     pub fn wait_at(
         &mut self,
         relays: &[String],
@@ -196,55 +221,56 @@ impl LinkServer {
         ca: &CaCertificate,
     ) -> Result<(), LinkError> {
         let tls = TlsConnector::from(relay::client_config(store, ca)?);
-        let link = self.local_addr().map_err(|e| broken("this node", &e))?;
+        let link = self.local_addr().map_err(|e| connection_error("this node", &e))?;
         for relay in relays {
-            let waiting = relay::wait_at(relay.clone(), tls.clone(), from_here(link));
-            drop(self.around.spawn(waiting));
+            let waiting = relay::stand_by(relay.clone(), tls.clone(), dialable_address(link));
+            drop(self.fallback.spawn(waiting));
         }
         Ok(())
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
 
-    /// The next attempt to connect, to be finished in a task of its own; `None` after
-    /// [`Self::close`]. Cancel-safe.
+    /// Waits for the next connection attempt, which should be finished in its own task. Returns
+    /// `None` after [`Self::close`]. Cancel-safe.
     pub async fn accept(&self) -> Option<LinkHandshake> {
         let incoming = self.endpoint.accept().await?;
-        let near = incoming.remote_address().ip().to_canonical().is_loopback();
-        Some(LinkHandshake { incoming, loopback: near.then(|| Arc::clone(&self.loopback)) })
+        let loopback = incoming.remote_address().ip().to_canonical().is_loopback();
+        Some(LinkHandshake { incoming, loopback: loopback.then(|| Arc::clone(&self.loopback)) })
     }
 
-    /// Ends every connection.
+    /// Closes all connections.
     pub fn close(&self, reason: &str) {
         self.endpoint.close(CLOSE_GOING_AWAY, reason.as_bytes());
     }
 
-    /// Waits until the peers have been told, at most two seconds.
+    /// Waits up to two seconds for the peers to be notified of the close.
     pub async fn wait_closed(&self) {
         let _ = timeout(Duration::from_secs(2), self.endpoint.wait_idle()).await;
     }
 }
 
-/// Listens for TCP at the link's port; gives the link's address on this machine, too.
-fn listen_around(endpoint: &Endpoint) -> io::Result<(tokio::net::TcpListener, SocketAddr)> {
+/// Listens for TCP on the endpoint's port. Also returns the address at which this machine reaches
+/// the endpoint.
+fn listen_tcp(endpoint: &Endpoint) -> io::Result<(tokio::net::TcpListener, SocketAddr)> {
     let address = endpoint.local_addr()?;
     let listener = std::net::TcpListener::bind(address)?;
     listener.set_nonblocking(true)?;
-    Ok((tokio::net::TcpListener::from_std(listener)?, from_here(address)))
+    Ok((tokio::net::TcpListener::from_std(listener)?, dialable_address(address)))
 }
 
-/// Where this machine itself reaches what listens there.
-fn from_here(mut address: SocketAddr) -> SocketAddr {
+/// Replaces an unspecified listening address with loopback.
+fn dialable_address(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     address
 }
 
-/// An attempt to connect, not yet authenticated.
+/// An incoming connection attempt, not yet authenticated.
 #[derive(Debug)]
 pub struct LinkHandshake {
     incoming: Incoming,
@@ -252,36 +278,52 @@ pub struct LinkHandshake {
 }
 
 impl LinkHandshake {
-    /// Finishes the handshake: the peer holds a certificate of the cluster, or this fails.
+    /// Completes the handshake. Fails unless the peer has a certificate of this cluster.
     pub async fn finish(self) -> Result<LinkConnection, LinkError> {
         let address = self.incoming.remote_address();
         let connecting = match self.loopback {
             Some(config) => self.incoming.accept_with(config),
             None => self.incoming.accept(),
         };
-        let connecting = connecting.map_err(|e| broken(address, &e))?;
+        let connecting = connecting.map_err(|e| connection_error(address, &e))?;
         let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
             .await
-            .map_err(|_| broken(address, &"the handshake timed out"))?
-            .map_err(|e| broken(address, &e))?;
+            .map_err(|_| connection_error(address, &"the handshake timed out"))?
+            .map_err(|e| connection_error(address, &e))?;
         LinkConnection::new(connection)
     }
 }
 
-/// A laptop's side: one socket for all nodes.
+/// Options of a [`LinkClient`].
+#[derive(Debug, Clone, Copy)]
+pub struct ClientOptions {
+    /// Time without a packet after which a connection is closed. Defaults to 30 seconds.
+    pub idle_timeout: Duration,
+    /// The congestion controller. Defaults to [`Algorithm::from_env`].
+    pub congestion: Algorithm,
+}
+
+impl Default for ClientOptions {
+    fn default() -> Self {
+        let idle_timeout = Duration::from_millis(IDLE_TIMEOUT_MS.into());
+        Self { idle_timeout, congestion: Algorithm::from_env() }
+    }
+}
+
+/// A client's endpoint: one socket for all nodes.
 #[derive(Debug)]
 pub struct LinkClient {
     endpoint: Endpoint,
-    near: ClientConfig,
-    far: ClientConfig,
-    around: Arc<tls::ClientConfig>,
+    loopback: ClientConfig,
+    remote: ClientConfig,
+    fallback: Arc<tls::ClientConfig>,
     relay: Arc<tls::ClientConfig>,
 }
 
 impl LinkClient {
     /// Opens the socket; must be called inside a tokio runtime.
     pub fn new(store: &CertStore, ca: &CaCertificate) -> Result<Self, LinkError> {
-        Self::with_idle_timeout(store, ca, Duration::from_millis(IDLE_TIMEOUT_MS.into()))
+        Self::with_options(store, ca, ClientOptions::default())
     }
 
     /// Like [`Self::new`], but a connection ends after `idle` without a packet. QUIC uses the
@@ -291,33 +333,45 @@ impl LinkClient {
         ca: &CaCertificate,
         idle: Duration,
     ) -> Result<Self, LinkError> {
+        let options = ClientOptions { idle_timeout: idle, ..ClientOptions::default() };
+        Self::with_options(store, ca, options)
+    }
+
+    /// Like [`Self::new`], with explicit options.
+    pub fn with_options(
+        store: &CertStore,
+        ca: &CaCertificate,
+        options: ClientOptions,
+    ) -> Result<Self, LinkError> {
+        let ClientOptions { idle_timeout: idle, congestion } = options;
         let idle_timeout =
-            quinn::IdleTimeout::try_from(idle).map_err(|e| broken("any node", &e))?;
+            quinn::IdleTimeout::try_from(idle).map_err(|e| connection_error("any node", &e))?;
         let trust = Trust::Ca(ca.clone());
         let tls = tls::client_config(Some(store), trust, Role::Node, &[ALPN_LINK])?;
-        let around = Arc::clone(&tls);
-        let crypto = QuicClientConfig::try_from(tls).map_err(|e| broken("any node", &e))?;
+        let fallback = Arc::clone(&tls);
+        let crypto =
+            QuicClientConfig::try_from(tls).map_err(|e| connection_error("any node", &e))?;
         let crypto: Arc<QuicClientConfig> = Arc::new(crypto);
         let config = |loopback| {
-            let mut transport = transport(loopback);
+            let mut transport = transport(loopback, congestion);
             transport
                 .max_idle_timeout(Some(idle_timeout))
-                .keep_alive_interval(Some(KEEP_ALIVE.min(idle / 3)))
-                // Nodes open nothing towards laptops.
+                .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL.min(idle / 3)))
+                // Nodes never open streams to clients.
                 .max_concurrent_bidi_streams(VarInt::from_u32(0));
             let mut config = ClientConfig::new(Arc::clone(&crypto) as _);
             config.transport_config(Arc::new(transport));
             config
         };
-        let (near, far) = (config(true), config(false));
+        let (loopback, remote) = (config(true), config(false));
         let relay = relay::client_config(store, ca)?;
         let endpoint = endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), None)
             .or_else(|_| endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), None))?;
-        Ok(Self { endpoint, near, far, around, relay })
+        Ok(Self { endpoint, loopback, remote, fallback, relay })
     }
 
-    /// Connects to a node at `host:port`, trying each of its addresses, or to one that is [`Relayed`].
-    /// With a `name` the node's certificate must have it.
+    /// Connects to a node at `host:port`, trying each resolved address, or at a [`Relayed`]
+    /// address. If `name` is given, the node's certificate must carry it.
     pub async fn connect(
         &self,
         node: &str,
@@ -329,7 +383,7 @@ impl LinkClient {
         }
         let resolve = |source| LinkError::Resolve { endpoint: node.into(), source };
         let addresses = tokio::net::lookup_host(node).await.map_err(resolve)?;
-        let mut last = resolve(io::Error::other("it has no address"));
+        let mut last = resolve(io::Error::other("the name resolves to no address"));
         for address in addresses {
             match self.connect_to(address).await {
                 Ok(connection) => return check_name(connection, name),
@@ -339,59 +393,61 @@ impl LinkClient {
         Err(last)
     }
 
-    /// Connects by a relay, which is not trusted: the node itself must answer.
+    /// Connects through a relay. The relay is untrusted, so the node's name is verified end to end.
     async fn connect_relayed(&self, node: &Relayed) -> Result<LinkConnection, LinkError> {
-        let port = self.endpoint.local_addr().map_err(|e| broken(node, &e))?.port();
-        let asked = relay::ask(node, &Arc::clone(&self.relay).into()).await;
-        let stream = asked.map_err(|e| broken(node, &e))?;
-        let here = tcp_fallback::carry_from(stream, port).await.map_err(|e| broken(node, &e))?;
-        let link = check_name(self.connect_directly(here).await?, Some(&node.node))?;
+        let port = self.endpoint.local_addr().map_err(|e| connection_error(node, &e))?.port();
+        let connected = relay::connect(node, &Arc::clone(&self.relay).into()).await;
+        let stream = connected.map_err(|e| connection_error(node, &e))?;
+        let proxy = tcp_fallback::spawn_client_proxy(stream, port)
+            .await
+            .map_err(|e| connection_error(node, &e))?;
+        let link = check_name(self.connect_directly(proxy).await?, Some(&node.node))?;
         tracing::info!(%node, "link through a relay: this is slower");
         Ok(link)
     }
 
-    /// Connects over UDP or, where no answer comes, over TCP: whichever is there first.
+    /// Connects over UDP and, if that gets no quick reply, races it against the TCP fallback.
     async fn connect_to(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
-        let direct = self.connect_insistently(address);
+        let direct = self.connect_hedged(address);
         tokio::pin!(direct);
-        if let Ok(result) = timeout(HEAD_START, &mut direct).await {
+        if let Ok(result) = timeout(UDP_HEAD_START, &mut direct).await {
             return result;
         }
-        let around = self.connect_around(address);
-        tokio::pin!(around);
+        let fallback = self.connect_over_tcp(address);
+        tokio::pin!(fallback);
         tokio::select! {
             result = &mut direct => match result {
                 Ok(link) => Ok(link),
-                Err(error) => around.await.map_err(|_| error),
+                Err(error) => fallback.await.map_err(|_| error),
             },
-            result = &mut around => match result {
+            result = &mut fallback => match result {
                 Ok(link) => Ok(link),
                 Err(_) => direct.await,
             },
         }
     }
 
-    /// Attempts beside each other, until one ends.
-    async fn connect_insistently(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
+    /// Starts staggered connection attempts and returns the first result.
+    async fn connect_hedged(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
         let mut attempts = FuturesUnordered::new();
         loop {
             if attempts.len() < ATTEMPTS_MAX {
                 attempts.push(self.connect_directly(address));
             }
-            if let Ok(Some(result)) = timeout(ANOTHER_AFTER, attempts.next()).await {
+            if let Ok(Some(result)) = timeout(HEDGE_INTERVAL, attempts.next()).await {
                 return result;
             }
         }
     }
 
-    async fn connect_around(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
-        let port = self.endpoint.local_addr().map_err(|e| broken(address, &e))?.port();
+    async fn connect_over_tcp(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
+        let port = self.endpoint.local_addr().map_err(|e| connection_error(address, &e))?.port();
         let began = Instant::now();
-        let dialled = tcp_fallback::dial(address, &Arc::clone(&self.around).into(), port).await;
-        let dialled = dialled.map_err(|e| broken(address, &e))?;
-        // The network may only just have come up: UDP needs less time than this took.
+        let dialled = tcp_fallback::dial(address, &Arc::clone(&self.fallback).into(), port).await;
+        let dialled = dialled.map_err(|e| connection_error(address, &e))?;
+        // The network may have only just come up. If UDP works, it needs less time than TCP took.
         let again = self.connect_directly(address);
-        if let Ok(Ok(link)) = timeout(began.elapsed().max(SECOND_CHANCE), again).await {
+        if let Ok(Ok(link)) = timeout(began.elapsed().max(UDP_RETRY_TIMEOUT), again).await {
             return Ok(link);
         }
         let link = self.connect_directly(dialled).await?;
@@ -400,20 +456,22 @@ impl LinkClient {
     }
 
     async fn connect_directly(&self, address: SocketAddr) -> Result<LinkConnection, LinkError> {
-        let near = address.ip().to_canonical().is_loopback();
-        let config = if near { &self.near } else { &self.far };
+        let loopback = address.ip().to_canonical().is_loopback();
+        let config = if loopback { &self.loopback } else { &self.remote };
         let connecting = self
             .endpoint
             .connect_with(config.clone(), address, SERVER_NAME)
-            .map_err(|e| broken(address, &e))?;
+            .map_err(|e| connection_error(address, &e))?;
         let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
             .await
-            .map_err(|_| broken(address, &"no answer; is its port open, for UDP or TCP?"))?
-            .map_err(|e| broken(address, &e))?;
+            .map_err(|_| {
+                connection_error(address, &"no answer; is its port open, for UDP or TCP?")
+            })?
+            .map_err(|e| connection_error(address, &e))?;
         LinkConnection::new(connection)
     }
 
-    /// Ends every connection and tells the peers, waiting at most two seconds.
+    /// Closes all connections and waits up to two seconds for the peers to be notified.
     pub async fn close(&self) {
         self.endpoint.close(CLOSE_DONE, b"");
         let _ = timeout(Duration::from_secs(2), self.endpoint.wait_idle()).await;
@@ -426,17 +484,17 @@ fn check_name(link: LinkConnection, name: Option<&str>) -> Result<LinkConnection
         Some(name) if got != Some(name) => {
             let reason = format!("it is node `{}`, not `{name}`", got.unwrap_or("?"));
             link.close(CLOSE_REFUSED, "another node was expected");
-            Err(broken(link.connection.remote_address(), &reason))
+            Err(connection_error(link.connection.remote_address(), &reason))
         }
         _ => Ok(link),
     }
 }
 
-/// Closed because nothing is left to do.
+/// Close code: the connection is no longer needed.
 pub const CLOSE_DONE: VarInt = VarInt::from_u32(0);
-/// Closed because this end goes away; connect again.
+/// Close code: this endpoint is shutting down, and the peer should reconnect.
 pub const CLOSE_GOING_AWAY: VarInt = VarInt::from_u32(1);
-/// Closed because this end refuses the other.
+/// Close code: the peer was rejected.
 pub const CLOSE_REFUSED: VarInt = VarInt::from_u32(2);
 
 /// An authenticated link. Clones are the same connection.
@@ -453,65 +511,65 @@ impl LinkConnection {
             .peer_identity()
             .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let peer = Peer::from_chain(chain.as_deref().map(Vec::as_slice), address)
-            .map_err(|e| broken(address, &e))?;
+            .map_err(|e| connection_error(address, &e))?;
         if peer.identity.is_none() {
-            return Err(broken(address, &"the peer has no certificate"));
+            return Err(connection_error(address, &"the peer has no certificate"));
         }
         Ok(Self { connection, peer: Arc::new(peer) })
     }
 
-    /// Who is at the other end; its identity and key are always known.
+    /// Returns the peer. Its identity and key are always present.
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Opens a stream. Nothing is sent until something is written. Waits while the peer's bound on
-    /// streams is met.
+    /// Opens a stream. Nothing is sent until the first write. Waits while the peer's stream limit
+    /// is reached.
     pub async fn open(&self, priority: Priority) -> io::Result<LinkStream> {
         let (send, receive) = self.connection.open_bi().await?;
         Ok(LinkStream::new(receive, send, priority))
     }
 
-    /// The next stream that the peer opened. Cancel-safe. Answers travel with
-    /// [`Priority::default`] until `set_priority`.
+    /// Accepts the next stream opened by the peer. Cancel-safe. Replies have [`Priority::default`]
+    /// until `set_priority` is called.
     pub async fn accept(&self) -> io::Result<LinkStream> {
         let (send, receive) = self.connection.accept_bi().await?;
         Ok(LinkStream::new(receive, send, Priority::default()))
     }
 
-    /// Sends something that the peer acknowledges at once if it is there, also while QUIC's own
-    /// timers have backed off after a silence.
+    /// Sends an ack-eliciting datagram, which a live peer acknowledges at once even if QUIC's
+    /// retransmission timers have backed off.
     pub fn probe(&self) {
         let _ = self.connection.send_datagram(Bytes::from_static(b"?"));
     }
 
-    /// Whether it has ended.
+    /// Returns whether the connection is closed.
     pub fn is_closed(&self) -> bool {
         self.connection.close_reason().is_some()
     }
 
-    /// Waits for its end and says why.
+    /// Waits until the connection is closed and returns the reason.
     pub async fn closed(&self) -> ConnectionError {
         self.connection.closed().await
     }
 
-    /// Ends it, with all its streams.
+    /// Closes the connection and all its streams.
     pub fn close(&self, code: VarInt, reason: &str) {
         self.connection.close(code, reason.as_bytes());
     }
 
-    /// The smoothed round-trip time.
+    /// Returns the smoothed round-trip time.
     pub fn rtt(&self) -> Duration {
         self.connection.rtt()
     }
 
-    /// Packets, bytes and losses so far.
+    /// Returns packet, byte and loss counters.
     pub fn stats(&self) -> quinn::ConnectionStats {
         self.connection.stats()
     }
 }
 
-fn transport(loopback: bool) -> TransportConfig {
+fn transport(loopback: bool, congestion: Algorithm) -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport
         .stream_receive_window(STREAM_WINDOW.into())
@@ -530,8 +588,8 @@ fn transport(loopback: bool) -> TransportConfig {
             .mtu_discovery_config(Some(discovery))
             .initial_rtt(Duration::from_millis(10));
     } else {
-        // On loopback there is no link to share, and its round trips are too short to tell of a queue.
-        transport.congestion_controller_factory(Arc::new(Factory));
+        // Loopback has no bottleneck to share, and its RTT is too short to reveal a queue.
+        transport.congestion_controller_factory(congestion.factory());
     }
     transport
 }
@@ -542,7 +600,7 @@ fn endpoint(address: SocketAddr, server: Option<ServerConfig>) -> Result<Endpoin
         if address.is_ipv6() && address.ip().is_unspecified() {
             socket.set_only_v6(false)?;
         }
-        // Less than asked for only costs speed.
+        // Smaller buffers only reduce throughput.
         let _ = socket.set_recv_buffer_size(UDP_BUFFER);
         let _ = socket.set_send_buffer_size(UDP_BUFFER);
         socket.bind(&address.into())?;
@@ -551,4 +609,60 @@ fn endpoint(address: SocketAddr, server: Option<ServerConfig>) -> Result<Endpoin
         Endpoint::new(config, server, socket.into(), Arc::new(quinn::TokioRuntime))
     };
     make().map_err(|source| LinkError::Bind { address, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use towline_test_support::certificates::{authority, good};
+
+    use super::*;
+    use crate::congestion::CONGESTION_VARIABLE;
+
+    /// Connects over loopback with the configuration for remote peers. Returns whether the server
+    /// and the client use Cubic.
+    async fn uses_cubic(server: ServerOptions, client: ClientOptions) -> [bool; 2] {
+        let ca = authority("cluster_a");
+        let (node, user) = (good(&ca, Role::Node), good(&ca, Role::User));
+        let address = (Ipv4Addr::LOCALHOST, 0).into();
+        let server = LinkServer::bind_with(address, &node, ca.certificate(), server).unwrap();
+        let mut client = LinkClient::with_options(&user, ca.certificate(), client).unwrap();
+        client.loopback = client.remote.clone();
+        let accept = async {
+            let handshake = server.accept().await.unwrap();
+            LinkHandshake { loopback: None, ..handshake }.finish().await
+        };
+        let links = tokio::join!(accept, client.connect_directly(server.local_addr().unwrap()));
+        [links.0, links.1].map(|link| {
+            let controller = link.unwrap().connection.congestion_state();
+            controller.into_any().is::<quinn::congestion::Cubic>()
+        })
+    }
+
+    #[tokio::test]
+    async fn each_endpoint_uses_the_controller_in_its_options() {
+        let server = |congestion| ServerOptions { relay: None, congestion };
+        let client = |congestion| ClientOptions { congestion, ..ClientOptions::default() };
+        let (own, cubic) = (Algorithm::Towline, Algorithm::Cubic);
+        assert_eq!(uses_cubic(server(cubic), client(own)).await, [true, false]);
+        assert_eq!(uses_cubic(server(own), client(cubic)).await, [false, true]);
+    }
+
+    /// Runs itself in a child process for each value, because the environment is process-wide.
+    #[tokio::test]
+    async fn the_environment_selects_the_default_controller() {
+        const NAME: &str = "endpoint::tests::the_environment_selects_the_default_controller";
+        if let Some(value) = std::env::var_os(CONGESTION_VARIABLE) {
+            let cubic = uses_cubic(ServerOptions::default(), ClientOptions::default()).await;
+            assert_eq!(cubic, [value == "cubic"; 2]);
+            return;
+        }
+        for value in ["cubic", "", "unknown"] {
+            let mut child = Command::new(std::env::current_exe().unwrap());
+            child.args(["--exact", NAME]).env(CONGESTION_VARIABLE, value);
+            let stdout = String::from_utf8(child.output().unwrap().stdout).unwrap();
+            assert!(stdout.contains("ok. 1 passed"), "`{value}`: {stdout}");
+        }
+    }
 }

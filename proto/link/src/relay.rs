@@ -1,9 +1,9 @@
-//! The way to nodes that nobody can dial, as behind a translator of addresses: they keep connections waiting at
-//! a relay, which is another node, and laptops ask for them there by name.
+//! Relaying to nodes that cannot be dialled, such as those behind NAT. Such a node keeps standby
+//! connections open to a relay, which is another node, and clients request it there by name.
 //!
-//! What a relay copies are a link's packets, carried as `around` carries them. The two ends of that link prove
-//! to each other who they are, so a relay reads nothing and passes for nobody. It leads to who waits at it and
-//! nowhere else, and speaks only with those who hold a certificate of the cluster.
+//! The relay copies QUIC packets, framed as in the TCP fallback. The link's two ends authenticate
+//! each other, so a relay can neither read the traffic nor impersonate a node. It forwards only to
+//! nodes that registered with it, and accepts only peers with a certificate of the cluster.
 
 mod server;
 
@@ -30,46 +30,45 @@ use towline_rpc::identity::Role;
 use towline_rpc::retry::{RetryPolicy, RetrySchedule};
 use towline_rpc::tls::{self, ALPN_RELAY, CertStore, ClientConfig, TlsError, Trust};
 
-/// Relays that one node may wait at.
+/// Limit on relays per node.
 pub const RELAYS_MAX: usize = 3;
-/// Connections that a node keeps waiting at each: laptops that come at once.
-const WAITING: usize = 4;
-/// Laptops that come by one of them, one after the other, and are there at once.
-const LAPTOPS_MAX: usize = 64;
-/// The next relay is asked, too, when one has not answered by then.
+/// Standby connections per relay, and so the number of clients that can connect simultaneously.
+const STANDBY_CONNECTIONS: usize = 4;
+/// Limit on active clients per standby slot.
+const CLIENTS_MAX: usize = 64;
+/// Delay before the next relay is tried in parallel.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// Bound on a relay's answer: longer than it looks for a node.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Pauses before a relay that is gone is tried again. There is no deadline: it comes back some time.
-const PAUSES: RetryPolicy = RetryPolicy {
+/// Timeout for a relay's reply. Longer than the time for which the relay waits for a node.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Backoff for reconnecting to a relay. The deadline is effectively infinite.
+const RECONNECT_POLICY: RetryPolicy = RetryPolicy {
     first: Duration::from_millis(100),
     longest: Duration::from_secs(10),
     deadline: Duration::from_secs(10 * 365 * 24 * 3600),
 };
-/// How often, and how many times without an answer, the kernel asks whether a quiet connection's other end is
-/// there: often enough for whatever translates its addresses.
-const PROBE_AFTER: Duration = Duration::from_secs(30);
-const PROBE_AGAIN: Duration = Duration::from_secs(10);
-const PROBES_MAX: u32 = 3;
+/// TCP keepalive settings, frequent enough to keep NAT mappings alive.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 3;
 
-/// What a relay answers, and a node that is asked for, each in one byte.
-const YES: u8 = 0;
-/// No such node waits here.
+/// One-byte reply from a relay or a requested node: success.
+const OK: u8 = 0;
+/// Reply: the node has no standby connection at this relay.
 const ABSENT: u8 = 1;
-/// Too many laptops come by here.
+/// Reply: the relay has reached its client limit.
 const FULL: u8 = 2;
 
-/// The address of a node that waits at relays: `NAME@HOST:PORT`, with more relays behind commas.
+/// The address of a node behind relays: `NAME@HOST:PORT`, with further relays separated by commas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relayed {
-    /// The node's name, as its certificate has it.
+    /// The node's name, as in its certificate.
     pub node: String,
     /// The relays' `host:port`.
     pub relays: Vec<String>,
 }
 
 impl Relayed {
-    /// Reads an address that a node announced; `None` for one that is dialled itself.
+    /// Parses a node's advertised address. Returns `None` for a direct address.
     pub fn read(endpoint: &str) -> Option<Self> {
         let (node, relays) = endpoint.split_once('@')?;
         let relays = relays.split(',').take(RELAYS_MAX).map(str::to_owned).collect();
@@ -83,7 +82,7 @@ impl fmt::Display for Relayed {
     }
 }
 
-/// How nodes and laptops speak with a relay, which must be a node itself.
+/// Returns the TLS configuration for connecting to a relay, which must have the node role.
 pub(crate) fn client_config(
     store: &CertStore,
     ca: &CaCertificate,
@@ -91,18 +90,21 @@ pub(crate) fn client_config(
     tls::client_config(Some(store), Trust::Ca(ca.clone()), Role::Node, &[ALPN_RELAY])
 }
 
-/// The laptop's end: a connection that leads to the node, by whichever relay is there first.
-pub(crate) async fn ask(node: &Relayed, tls: &TlsConnector) -> io::Result<TlsStream<TcpStream>> {
+/// Connects a client to `node` through the first relay that succeeds.
+pub(crate) async fn connect(
+    node: &Relayed,
+    tls: &TlsConnector,
+) -> io::Result<TlsStream<TcpStream>> {
     let mut tries = JoinSet::new();
     for (before, relay) in (0u32..).zip(node.relays.iter().cloned()) {
         let (name, tls) = (node.node.clone(), tls.clone());
         tries.spawn(async move {
             sleep(HEAD_START * before).await;
-            let came = come(&relay, &tls, &name).await;
-            came.map_err(|error| io::Error::new(error.kind(), format!("relay {relay}: {error}")))
+            let result = send_request(&relay, &tls, &name).await;
+            result.map_err(|error| io::Error::new(error.kind(), format!("relay {relay}: {error}")))
         });
     }
-    let mut last = io::Error::other("no relay was asked");
+    let mut last = io::Error::other("no relay is configured");
     while let Some(tried) = tries.join_next().await {
         match tried {
             Ok(Ok(stream)) => return Ok(stream),
@@ -113,82 +115,88 @@ pub(crate) async fn ask(node: &Relayed, tls: &TlsConnector) -> io::Result<TlsStr
     Err(last)
 }
 
-/// The node's end: keeps connections waiting at a relay, for ever, and carries what comes by them to the
-/// `link`, which listens on this machine.
-pub(crate) async fn wait_at(relay: String, tls: TlsConnector, link: SocketAddr) {
+/// Keeps a node's standby connections open at `relay` forever, and proxies their traffic to the
+/// local QUIC endpoint `link`.
+pub(crate) async fn stand_by(relay: String, tls: TlsConnector, link: SocketAddr) {
     let is_lost = AtomicBool::new(false);
-    join_all((0..WAITING).map(|_| keep_waiting(&relay, &tls, link, &is_lost))).await;
+    join_all((0..STANDBY_CONNECTIONS).map(|_| maintain_standby(&relay, &tls, link, &is_lost)))
+        .await;
 }
 
-/// Keeps one connection waiting: when a laptop takes it, another follows at once.
-async fn keep_waiting(relay: &str, tls: &TlsConnector, link: SocketAddr, is_lost: &AtomicBool) {
-    let (mut backoff, mut laptops) = (RetrySchedule::new(PAUSES), JoinSet::new());
+/// Maintains one standby connection, replacing it as soon as a client takes it.
+async fn maintain_standby(relay: &str, tls: &TlsConnector, link: SocketAddr, is_lost: &AtomicBool) {
+    let (mut backoff, mut clients) = (RetrySchedule::new(RECONNECT_POLICY), JoinSet::new());
     loop {
-        while laptops.try_join_next().is_some() {}
-        if laptops.len() >= LAPTOPS_MAX {
-            laptops.join_next().await;
+        while clients.try_join_next().is_some() {}
+        if clients.len() >= CLIENTS_MAX {
+            clients.join_next().await;
         }
-        match come(relay, tls, "").await {
+        match send_request(relay, tls, "").await {
             Ok(stream) => {
                 if is_lost.swap(false, Ordering::Relaxed) {
-                    tracing::info!(relay, "the relay is back, and leads laptops here");
+                    tracing::info!(relay, "reconnected to the relay");
                 }
                 let since = Instant::now();
-                if let Ok(stream) = until_asked(stream).await {
-                    backoff = RetrySchedule::new(PAUSES);
-                    laptops.spawn(async move {
-                        let Err(error) = tcp_fallback::carry_to(link, stream).await;
-                        tracing::debug!(%error, "link by a relay ended");
+                if let Ok(stream) = wait_for_client(stream).await {
+                    backoff = RetrySchedule::new(RECONNECT_POLICY);
+                    clients.spawn(async move {
+                        let Err(error) = tcp_fallback::proxy_to_endpoint(link, stream).await;
+                        tracing::debug!(%error, "relayed link ended");
                     });
                     continue;
                 }
-                // A relay that was well until now has been restarted, or lets nobody wait for ever.
-                if since.elapsed() > PAUSES.longest {
-                    backoff = RetrySchedule::new(PAUSES);
+                // The connection was healthy for a while: the relay restarted or expired it.
+                if since.elapsed() > RECONNECT_POLICY.longest {
+                    backoff = RetrySchedule::new(RECONNECT_POLICY);
                 }
             }
             Err(error) => {
                 if !is_lost.swap(true, Ordering::Relaxed) {
                     let hint = "is it up, with `relay = true` in its node-agent.toml?";
-                    tracing::warn!(relay, %error, hint, "the relay leads no laptops here");
+                    tracing::warn!(relay, %error, hint, "could not connect to the relay");
                 }
             }
         }
-        sleep(backoff.next(Duration::ZERO).unwrap_or(PAUSES.longest)).await;
+        sleep(backoff.next(Duration::ZERO).unwrap_or(RECONNECT_POLICY.longest)).await;
     }
 }
 
-/// Waits until a laptop asks for this node, and says that it is still there.
-async fn until_asked(mut stream: TlsStream<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
+/// Waits until a client requests this node, then confirms that the node is alive.
+async fn wait_for_client(mut stream: TlsStream<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
     stream.read_u8().await?;
-    stream.write_u8(YES).await?;
+    stream.write_u8(OK).await?;
     stream.flush().await?;
     Ok(stream)
 }
 
-/// Comes to a relay: a laptop with the name of the node that it wants, a node with none, to wait.
-async fn come(relay: &str, tls: &TlsConnector, wanted: &str) -> io::Result<TlsStream<TcpStream>> {
+/// Connects to a relay and sends a request: a client names the node it wants, and a node sends an
+/// empty name to stand by.
+async fn send_request(
+    relay: &str,
+    tls: &TlsConnector,
+    wanted: &str,
+) -> io::Result<TlsStream<TcpStream>> {
     let mut stream = tcp_fallback::connect(relay, tls).await?;
     keep_alive(stream.get_ref().0)?;
     let mut request = vec![u8::try_from(wanted.len()).map_err(io::Error::other)?];
     request.extend_from_slice(wanted.as_bytes());
     stream.write_all(&request).await?;
     stream.flush().await?;
-    let answer = timeout(ANSWER_MAX, stream.read_u8()).await??;
+    let answer = timeout(REPLY_TIMEOUT, stream.read_u8()).await??;
     match answer {
-        YES => Ok(stream),
-        ABSENT => Err(io::Error::other(format!("node `{wanted}` does not wait there"))),
-        FULL => Err(io::Error::other("too many laptops come by it; try again later")),
+        OK => Ok(stream),
+        ABSENT => Err(io::Error::other(format!("node `{wanted}` is not connected to this relay"))),
+        FULL => Err(io::Error::other("too many clients; try again later")),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
-/// Has a connection that is quiet for long remembered on its way, and ended when its other end is gone.
+/// Enables TCP keepalive, which preserves NAT mappings and detects a dead peer.
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     let probes = TcpKeepalive::new()
-        .with_time(PROBE_AFTER)
-        .with_interval(PROBE_AGAIN)
-        .with_retries(PROBES_MAX);
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_PROBES);
     SockRef::from(stream).set_tcp_keepalive(&probes)
 }
 
@@ -197,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_address_with_a_name_is_a_relays() {
+    fn only_an_address_with_a_node_name_is_relayed() {
         for dialled in ["10.0.0.1:7443", "[fe80::1%2]:7443", "gpu1.corp:7443"] {
             assert_eq!(Relayed::read(dialled), None);
         }

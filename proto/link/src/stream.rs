@@ -1,7 +1,7 @@
-//! Streams of a link: a framed reader and writer over one QUIC stream each way.
+//! Link streams: a frame reader and a frame writer on one bidirectional QUIC stream.
 //!
-//! A stream's first frame is OPEN. A [`LinkSend`] that is dropped without `finish` (`shutdown`)
-//! resets the stream, so that a peer never takes a broken one for one that ended.
+//! A stream's first frame is OPEN. Dropping a [`LinkSend`] without `finish` (`shutdown`) resets the
+//! stream, so the peer never mistakes a broken stream for a complete one.
 
 use std::io;
 use std::pin::Pin;
@@ -16,33 +16,33 @@ use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::stream_open::Kind;
 use towline_streams::{FrameReader, FrameWriter};
 
-/// The stream's other side (guest, process, `tow`) went away.
+/// Reset code: the stream's source or destination (guest, process or `tow`) went away.
 pub const RESET_BROKEN: VarInt = VarInt::from_u32(1);
-/// Nobody wants it any more.
+/// Reset code: the stream is no longer needed.
 pub const RESET_CANCELLED: VarInt = VarInt::from_u32(2);
-/// The first frame was not one that this end serves.
+/// Reset code: the first frame is not supported by this endpoint.
 pub const RESET_UNKNOWN: VarInt = VarInt::from_u32(3);
 
-/// Who goes first when a link is full; higher goes first.
+/// The send priority of a stream on a congested link. Higher values are sent first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Packs, archives.
+    /// Bulk transfers such as packs and archives.
     Bulk = 10,
     /// Forwarded connections and datagrams.
     Tcp = 60,
-    /// What changed.
+    /// File sync metadata.
     SyncMeta = 80,
-    /// A file that somebody waits for.
+    /// File reads that a process is blocked on.
     Demand = 90,
     /// Terminals and processes.
     #[default]
     Exec = 100,
-    /// Pings, lists.
+    /// Control messages such as pings and listings.
     Control = 120,
 }
 
 impl Priority {
-    /// The priority of a stream that is opened so.
+    /// Returns the priority for a kind of stream.
     pub fn of(kind: Option<&Kind>) -> Self {
         match kind {
             Some(Kind::Exec(_)) => Self::Exec,
@@ -90,9 +90,9 @@ impl Priority {
 /// Both directions of a stream.
 #[derive(Debug)]
 pub struct LinkStream {
-    /// What the peer sends.
+    /// The receiving half.
     pub reader: FrameReader<LinkRecv>,
-    /// What the peer is sent.
+    /// The sending half.
     pub writer: FrameWriter<LinkSend>,
 }
 
@@ -103,13 +103,13 @@ impl LinkStream {
         Self { reader: FrameReader::new(receive), writer: FrameWriter::new(send) }
     }
 
-    /// The bare streams, for splicing, and the bytes that were read and not yet taken.
+    /// Returns the raw streams, for splicing, and the bytes already buffered by the reader.
     pub fn into_io(self) -> (LinkRecv, BytesMut, LinkSend) {
         let (receive, rest) = self.reader.into_parts();
         (receive, rest, self.writer.into_inner())
     }
 
-    /// Gives the stream up both ways; the peer sees the code instead of an orderly end.
+    /// Aborts both directions. The peer sees `code` instead of a normal end.
     pub fn reset(self, code: VarInt) {
         let (mut receive, _, send) = self.into_io();
         let _ = receive.stop(code);
@@ -117,7 +117,7 @@ impl LinkStream {
     }
 }
 
-/// What the peer is sent.
+/// The sending half of a stream.
 #[derive(Debug)]
 pub struct LinkSend {
     inner: quinn::SendStream,
@@ -125,23 +125,24 @@ pub struct LinkSend {
 }
 
 impl LinkSend {
-    /// Changes what this end sends first. A stream that has ended already is left alone.
+    /// Changes the send priority. Has no effect on a closed stream.
     pub fn set_priority(&self, priority: Priority) {
         let _ = self.inner.set_priority(priority as i32);
     }
 
-    /// Sends a piece of bytes without copying it.
+    /// Sends a chunk without copying it.
     pub async fn write_chunk(&mut self, chunk: Bytes) -> io::Result<()> {
         Ok(self.inner.write_chunk(chunk).await?)
     }
 
-    /// Gives it up: what was not yet sent is not sent, and the peer sees the code.
+    /// Aborts the stream. Unsent data is discarded and the peer sees `code`.
     pub fn reset(mut self, code: VarInt) {
         self.finished = true;
         let _ = self.inner.reset(code);
     }
 
-    /// Waits until the peer has everything, or wants nothing more. Only after `shutdown`.
+    /// Waits until the peer has acknowledged all data or stopped the stream. Call it only after
+    /// `shutdown`.
     pub async fn acknowledged(&self) -> io::Result<()> {
         self.inner.stopped().await?;
         Ok(())

@@ -1,10 +1,10 @@
-//! The way round a network that drops UDP, as many offices' do: the link's packets over TLS over TCP, to
-//! the node's port of the same number.
+//! Fallback for networks that block UDP: QUIC packets are tunnelled over TLS and TCP to the same
+//! port number on the node.
 //!
-//! Each end carries them between that connection and a UDP socket of its own machine, so the link itself
-//! knows nothing of it, and is as safe as ever: the TLS outside only keeps strangers from the node's
-//! end, and looks to a firewall like what it lets pass. One lost packet holds up all streams here, so this is
-//! never used where UDP gets through.
+//! Each end proxies between the TCP connection and a local UDP socket, so QUIC is unaware of the
+//! tunnel and its security is unchanged. The outer TLS only keeps unauthenticated peers away from
+//! the node's proxy and looks ordinary to firewalls. TCP adds head-of-line blocking across all
+//! streams, so the fallback is used only when UDP fails.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,103 +24,106 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::relay::Relay;
 use towline_rpc::tls::SERVER_NAME;
 
-/// Longest packet of a link.
+/// Maximum size of a QUIC packet on a link.
 pub(crate) const PACKET_MAX: u16 = 6500;
-/// Bytes of packets that are written or read at once.
+/// Size of one batched read or write, in bytes.
 const BATCH: usize = 64 << 10;
-/// What TCP may hold unsent: more would only be a queue that keystrokes wait in.
+/// `TCP_NOTSENT_LOWAT`. A longer send queue would only delay interactive traffic.
 const UNSENT_MAX: u32 = 128 << 10;
-/// A link that lives sends and hears something more often than that.
-const IDLE_MAX: Duration = Duration::from_secs(25);
-/// Bound on the outer handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// Laptops that come this way at once, and connections that have not said yet that they are one.
-const LAPTOPS_MAX: usize = 256;
+/// Idle timeout of a tunnel. A live link has traffic in both directions more often than this.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Timeout for the outer TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits on concurrent tunnels and on connections that have not yet authenticated.
+const CLIENTS_MAX: usize = 256;
 const HANDSHAKES_MAX: usize = 512;
-/// After a failure to accept, as when there are no descriptors left.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Delay after a failed accept, such as when out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The node's end: carries what comes to the `link`, which listens on this machine, for ever. Who comes for
-/// other nodes is the `relay`'s.
+/// Runs the node's end forever, proxying each tunnel to the local QUIC endpoint `link`. Passes
+/// relay connections to `relay`.
 pub(crate) async fn serve(
     listener: TcpListener,
     tls: TlsAcceptor,
     link: SocketAddr,
     mut relay: Option<Relay>,
 ) {
-    let (mut handshakes, mut laptops) = (JoinSet::new(), JoinSet::new());
+    let (mut handshakes, mut clients) = (JoinSet::new(), JoinSet::new());
     let mut oldest = VecDeque::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 let Ok((stream, address)) = accepted else {
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
                 let tls = tls.clone();
                 oldest.push_back(handshakes.spawn(async move {
                     prepare(&stream)?;
-                    let stream = timeout(HANDSHAKE_MAX, tls.accept(stream)).await??;
+                    let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
                     io::Result::Ok((stream, address))
                 }));
-                // Strangers who say nothing keep nobody out.
-                if oldest.len() > HANDSHAKES_MAX && let Some(stranger) = oldest.pop_front() {
-                    stranger.abort();
+                // Evict the oldest handshake, so that silent connections cannot lock clients out.
+                if oldest.len() > HANDSHAKES_MAX && let Some(stalled) = oldest.pop_front() {
+                    stalled.abort();
                 }
             }
             Some(done) = handshakes.join_next() => {
                 oldest.retain(|handshake: &AbortHandle| !handshake.is_finished());
                 let Ok(Ok((stream, address))) = done else { continue };
-                if let Some(relay) = &mut relay && Relay::is_meant(&stream) {
+                if let Some(relay) = &mut relay && Relay::is_relay_connection(&stream) {
                     relay.serve(stream, address);
                     continue;
                 }
-                if laptops.len() >= LAPTOPS_MAX {
-                    tracing::warn!(%address, LAPTOPS_MAX, "too many laptops over TCP, one was refused");
+                if clients.len() >= CLIENTS_MAX {
+                    tracing::warn!(%address, LAPTOPS_MAX = CLIENTS_MAX, "too many clients over TCP; connection refused");
                     continue;
                 }
-                tracing::info!(%address, "a laptop tries TCP: UDP did not answer at once");
-                laptops.spawn(async move {
-                    let Err(error) = carry_to(link, stream).await;
+                tracing::info!(%address, "client is trying the TCP fallback");
+                clients.spawn(async move {
+                    let Err(error) = proxy_to_endpoint(link, stream).await;
                     tracing::debug!(%address, %error, "link over TCP ended");
                 });
             }
-            Some(_) = laptops.join_next() => {}
+            Some(_) = clients.join_next() => {}
         }
     }
 }
 
-/// The laptop's end: gives the address here at which the node answers from now on, to the link's socket of
-/// this port.
+/// Opens a tunnel to `node` for the client's QUIC socket on `port`. Returns the local UDP address
+/// that stands in for the node.
 pub(crate) async fn dial(
     node: SocketAddr,
     tls: &TlsConnector,
     port: u16,
 ) -> io::Result<SocketAddr> {
-    carry_from(connect(node, tls).await?, port).await
+    spawn_client_proxy(connect(node, tls).await?, port).await
 }
 
-/// The same for a connection that leads to the node already.
-pub(crate) async fn carry_from(stream: TlsStream<TcpStream>, port: u16) -> io::Result<SocketAddr> {
+/// Like [`dial`], for a connection that already leads to the node.
+pub(crate) async fn spawn_client_proxy(
+    stream: TlsStream<TcpStream>,
+    port: u16,
+) -> io::Result<SocketAddr> {
     let other = stream.get_ref().0.peer_addr()?;
-    let packets = packets_with((Ipv4Addr::LOCALHOST, port).into()).await?;
+    let packets = connect_udp((Ipv4Addr::LOCALHOST, port).into()).await?;
     let here = packets.local_addr()?;
     tokio::spawn(async move {
-        let Err(error) = carry(stream, &packets).await;
+        let Err(error) = proxy(stream, &packets).await;
         tracing::debug!(%other, %error, "link over TCP ended");
     });
     Ok(here)
 }
 
-/// Carries packets between a connection and the `link`, which listens on this machine.
-pub(crate) async fn carry_to<S>(link: SocketAddr, stream: S) -> io::Result<Infallible>
+/// Proxies packets between `stream` and the local QUIC endpoint `link`.
+pub(crate) async fn proxy_to_endpoint<S>(link: SocketAddr, stream: S) -> io::Result<Infallible>
 where
     S: AsyncRead + AsyncWrite,
 {
-    carry(stream, &packets_with(link).await?).await
+    proxy(stream, &connect_udp(link).await?).await
 }
 
-/// Connects to a node's port for TCP.
+/// Opens a TLS connection to a node's TCP port.
 pub(crate) async fn connect(
     node: impl ToSocketAddrs,
     tls: &TlsConnector,
@@ -131,7 +134,7 @@ pub(crate) async fn connect(
         prepare(&stream)?;
         tls.connect(name, stream).await
     };
-    timeout(HANDSHAKE_MAX, stream).await?
+    timeout(HANDSHAKE_TIMEOUT, stream).await?
 }
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {
@@ -139,8 +142,8 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_MAX)
 }
 
-/// A socket that hears only this one.
-async fn packets_with(other: SocketAddr) -> io::Result<UdpSocket> {
+/// Returns a UDP socket connected to `other`.
+async fn connect_udp(other: SocketAddr) -> io::Result<UdpSocket> {
     let any = match other {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, 0)),
@@ -150,8 +153,9 @@ async fn packets_with(other: SocketAddr) -> io::Result<UdpSocket> {
     Ok(packets)
 }
 
-/// Carries packets both ways, each behind its length in two bytes, until either side fails or falls silent.
-async fn carry<S>(stream: S, packets: &UdpSocket) -> io::Result<Infallible>
+/// Proxies packets in both directions, each with a two-byte length prefix, until an error or the
+/// idle timeout.
+async fn proxy<S>(stream: S, packets: &UdpSocket) -> io::Result<Infallible>
 where
     S: AsyncRead + AsyncWrite,
 {
@@ -160,30 +164,30 @@ where
     let out = async {
         let mut batch = Vec::with_capacity(BATCH);
         loop {
-            timeout(IDLE_MAX, packets.readable()).await??;
-            take_packets(packets, &mut batch)?;
+            timeout(IDLE_TIMEOUT, packets.readable()).await??;
+            fill_batch(packets, &mut batch)?;
             write.write_all(&batch).await?;
             write.flush().await?;
         }
     };
-    let back = async {
+    let inbound = async {
         let mut packet = [0; PACKET_MAX as usize];
         loop {
-            let len = timeout(IDLE_MAX, read.read_u16()).await??;
+            let len = timeout(IDLE_TIMEOUT, read.read_u16()).await??;
             let packet = packet.get_mut(..usize::from(len)).ok_or(io::ErrorKind::InvalidData)?;
-            timeout(IDLE_MAX, read.read_exact(packet)).await??;
-            // One that is lost here is sent again, as on any way.
+            timeout(IDLE_TIMEOUT, read.read_exact(packet)).await??;
+            // QUIC retransmits a packet that is dropped here.
             let _ = packets.send(packet).await;
         }
     };
     tokio::select! {
         ended = out => ended,
-        ended = back => ended,
+        ended = inbound => ended,
     }
 }
 
-/// Takes the packets that are there, as many as fit.
-fn take_packets(packets: &UdpSocket, batch: &mut Vec<u8>) -> io::Result<()> {
+/// Fills `batch` with as many pending packets as fit.
+fn fill_batch(packets: &UdpSocket, batch: &mut Vec<u8>) -> io::Result<()> {
     const HEADER: usize = 2;
     batch.clear();
     while batch.len() + HEADER + usize::from(PACKET_MAX) <= BATCH {

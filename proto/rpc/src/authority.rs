@@ -1,8 +1,8 @@
-//! The cluster's certificate authority: made once, by the control plane's first start, and kept in
-//! a 0700 directory. It turns public keys into short-lived certificates.
+//! The cluster's certificate authority (CA). The control plane creates it on first start and stores
+//! it in a 0700 directory. It issues short-lived certificates for public keys.
 //!
-//! Who may have which identity is the caller's decision. The invariant: a request's own wishes
-//! (names, usages, validity) never reach the certificate.
+//! The caller decides which identity to grant. Invariant: names, key usages and validity from a
+//! signing request never reach the certificate.
 
 use std::fs;
 use std::io::{self, Write};
@@ -19,39 +19,40 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::identity::{
-    Identity, IdentityError, Role, certificate_der, check_name, hex, make, sha256, uri_names,
+    Identity, IdentityError, Role, certificate_der, check_name, generation_error, hex, sha256,
+    uri_names,
 };
 
-/// Life of the authority's own certificate: ten years.
+/// Lifetime of the CA certificate: ten years.
 pub const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// How far a certificate is dated back, for clocks that are behind.
+/// Amount by which certificates are backdated, to tolerate slow clocks.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 const CERTIFICATE_FILE: &str = "ca.pem";
 const KEY_FILE: &str = "ca.key";
 
-/// Says why the authority could not be made, kept or read.
+/// A failure to create, store or load the CA.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// Its certificate, key or a request is bad.
+    /// The certificate, key or signing request is invalid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A file could not be used.
-    #[error("could not use `{path}`")]
+    /// A file could not be read or written.
+    #[error("could not access `{path}`")]
     File {
-        /// Which one.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Others could read the key.
+    /// The key file is accessible to other users.
     #[error("`{0}` can be read by others: make it private with chmod 600")]
     NotPrivate(PathBuf),
 }
 
-/// The cluster's certificate, without its key: what everybody trusts.
+/// The CA certificate without its key: the cluster's trust anchor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaCertificate {
     der: CertificateDer<'static>,
@@ -59,12 +60,12 @@ pub struct CaCertificate {
 }
 
 impl CaCertificate {
-    /// Reads it from PEM.
+    /// Parses a PEM certificate.
     pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
         Self::from_der(certificate_der(pem)?)
     }
 
-    /// Reads it from DER; its one URI name is `spiffe://<cluster>`.
+    /// Parses a DER certificate, whose only URI name must be `spiffe://<cluster>`.
     pub fn from_der(der: CertificateDer<'static>) -> Result<Self, IdentityError> {
         let (_, parsed) = X509Certificate::from_der(&der)
             .map_err(|e| IdentityError::Parse { what: "CA certificate", reason: e.to_string() })?;
@@ -76,29 +77,29 @@ impl CaCertificate {
         if !parsed.is_ca() {
             return Err(IdentityError::Parse {
                 what: "CA certificate",
-                reason: "it is not an authority's".into(),
+                reason: "not a CA certificate".into(),
             });
         }
         Ok(Self { der, cluster })
     }
 
-    /// The certificate as DER.
+    /// Returns the certificate as DER.
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// The cluster's id, as text.
+    /// Returns the cluster id.
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// Hexadecimal SHA-256 of the certificate: what join tokens carry.
+    /// Returns the certificate's hexadecimal SHA-256, as carried in join tokens.
     pub fn pin(&self) -> String {
         hex(&sha256(&self.der))
     }
 }
 
-/// The authority with its key.
+/// The CA with its private key.
 pub struct CertificateAuthority {
     certificate: CaCertificate,
     certificate_pem: String,
@@ -112,31 +113,32 @@ impl std::fmt::Debug for CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// Makes the authority of a new cluster; `cluster_id` is printed as `cluster_…`.
+    /// Creates the CA of a new cluster. `cluster_id` has the form `cluster_…`.
     pub fn create(cluster_id: &str, now: SystemTime) -> Result<Self, AuthorityError> {
         check_name(cluster_id)?;
-        let key = KeyPair::generate().map_err(|e| make("CA key", &e))?;
+        let key = KeyPair::generate().map_err(|e| generation_error("CA key", &e))?;
         let mut parameters = parameters(&format!("spiffe://{cluster_id}"), now, CA_LIFE)?;
         parameters.distinguished_name.push(DnType::CommonName, format!("Towline {cluster_id}"));
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = parameters.self_signed(&key).map_err(|e| make("CA certificate", &e))?;
+        let certificate =
+            parameters.self_signed(&key).map_err(|e| generation_error("CA certificate", &e))?;
         Self::from_pem(&certificate.pem(), key)
     }
 
-    /// The authority of another member's PEM texts.
+    /// Loads a CA from the PEM certificate and key shared by another member.
     pub fn shared(certificate_pem: &str, key_pem: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::from_pem(key_pem)
             .map_err(|e| IdentityError::Parse { what: "CA key", reason: e.to_string() })?;
         Self::from_pem(certificate_pem, key)
     }
 
-    /// Its key as PEM: for another member, and nobody else.
+    /// Returns the private key as PEM. Share it only with other members.
     pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
     }
 
-    /// Reads the authority that [`Self::save`] wrote.
+    /// Loads a CA written by [`Self::save`].
     pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
         let key_path = dir.join(KEY_FILE);
         let certificate_pem = read(&dir.join(CERTIFICATE_FILE))?;
@@ -155,8 +157,8 @@ impl CertificateAuthority {
         write_private(&dir.join(CERTIFICATE_FILE), &self.certificate_pem)
     }
 
-    /// Issues a certificate for the public key of a request; whatever else the request asks for is
-    /// ignored.
+    /// Issues a certificate for the public key of a signing request. All other fields of the
+    /// request are ignored.
     pub fn issue(
         &self,
         csr_pem: &str,
@@ -178,21 +180,21 @@ impl CertificateAuthority {
         parameters.use_authority_key_identifier_extension = true;
         let certificate = parameters
             .signed_by(&request.public_key, &self.issuer)
-            .map_err(|e| make("certificate", &e))?;
+            .map_err(|e| generation_error("certificate", &e))?;
         Ok(certificate.pem())
     }
 
-    /// Its certificate.
+    /// Returns the CA certificate.
     pub fn certificate(&self) -> &CaCertificate {
         &self.certificate
     }
 
-    /// Its certificate as PEM.
+    /// Returns the CA certificate as PEM.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// Hexadecimal SHA-256 of its certificate.
+    /// Returns the CA certificate's hexadecimal SHA-256.
     pub fn pin(&self) -> String {
         self.certificate.pin()
     }
@@ -213,7 +215,7 @@ fn parameters(
     let mut serial = [0u8; 16];
     SystemRandom::new().fill(&mut serial).map_err(|_| IdentityError::Make {
         what: "serial number",
-        reason: "the system has no random numbers".into(),
+        reason: "the system random number generator failed".into(),
     })?;
     serial[0] &= 0x7f; // a positive number
     let uri = uri.try_into().map_err(|_| IdentityError::Uri(uri.into()))?;
@@ -226,7 +228,7 @@ fn parameters(
     Ok(parameters)
 }
 
-/// Writes a file that only its owner may read, whole or not at all.
+/// Atomically writes a file that only its owner can read.
 pub fn write_private(path: &Path, text: &str) -> Result<(), AuthorityError> {
     let new = path.with_extension("new");
     let write = || -> io::Result<()> {

@@ -1,7 +1,7 @@
-//! Joining a cluster by token, and renewing what was got: the client's part.
+//! The client side of enrollment: joining a cluster with a token, and renewing the certificate.
 //!
-//! A token is `tow1.<token id>.<secret>.<pin>`; the pin names the one CA that is trusted with it,
-//! so the secret is never shown to a stranger.
+//! A token has the form `tow1.<token id>.<secret>.<pin>`. The pin identifies the only CA to trust,
+//! so the secret is never sent to a server outside the cluster.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,23 +20,23 @@ use crate::tls::{self, ALPN_H2, CertStore, TlsError, Trust};
 
 const PREFIX: &str = "tow1";
 
-/// Says why joining or renewing failed.
+/// A failure to enroll or to renew a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
-    /// Not a token.
+    /// The join token is malformed.
     #[error("this is not a join token: tow1.<id>.<secret>.<pin> is expected")]
     Token,
-    /// A key, request or certificate is bad.
+    /// A key, signing request or certificate is invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No connection to the control plane, or not the token's one.
+    /// The control plane is unreachable or does not match the token's pin.
     #[error(transparent)]
     Transport(#[from] RpcTransportError),
-    /// The control plane refused.
+    /// The control plane rejected the request.
     #[error("the control plane refused: {0}")]
     Refused(#[from] RpcError),
-    /// The answer is not of the cluster that the token is for.
-    #[error("the answer carries another CA than the token's")]
+    /// The CA in the response does not match the token's pin.
+    #[error("the server's CA does not match the join token")]
     OtherCa,
 }
 
@@ -49,9 +49,9 @@ impl From<IdentityError> for EnrollError {
 /// A join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Which one.
+    /// The token's id.
     pub id: TokenId,
-    /// What proves that the holder was given it.
+    /// The bearer secret.
     pub secret: String,
     /// SHA-256 of the CA certificate.
     pub pin: [u8; 32],
@@ -89,18 +89,19 @@ impl std::str::FromStr for JoinToken {
     }
 }
 
-/// What a process needs to be somebody in a cluster; the PEM texts go to files, the key's 0600.
+/// The credentials obtained by enrolling. The caller stores the PEM texts in files, the key with
+/// mode 0600.
 #[derive(Clone)]
 pub struct Enrolled {
-    /// Who it is now.
+    /// The granted identity.
     pub identity: Identity,
-    /// Its certificate.
+    /// The issued certificate.
     pub certificate_pem: String,
-    /// Its key.
+    /// The private key.
     pub key_pem: String,
-    /// The cluster's CA.
+    /// The cluster's CA certificate.
     pub ca_pem: String,
-    /// The same, read.
+    /// The parsed form of `ca_pem`.
     pub ca: CaCertificate,
     /// `host:port` of the control plane's members.
     pub members: Vec<String>,
@@ -113,13 +114,13 @@ impl fmt::Debug for Enrolled {
 }
 
 impl Enrolled {
-    /// The certificate and key, ready for TLS.
+    /// Returns the certificate and key in the form TLS needs.
     pub fn store(&self) -> Result<CertStore, TlsError> {
         CertStore::new(&self.certificate_pem, &self.key_pem, &self.ca)
     }
 }
 
-/// Exchanges a token for a certificate of a key that is made here and never leaves.
+/// Exchanges a token for a certificate. The key is generated locally and never sent.
 pub async fn enroll(
     endpoint: &str,
     token: &JoinToken,
@@ -128,8 +129,8 @@ pub async fn enroll(
     enroll_with(endpoint, token, name, &LeafKey::generate()?, "").await
 }
 
-/// As [`enroll`], for a key that is there already: whoever asks again with the same one is known by it. A
-/// node adds the certificate that it had for this key; else that is empty.
+/// Like [`enroll`], with an existing key, by which the control plane recognises a repeated request.
+/// `former_pem` is a node's previous certificate for this key, or empty.
 pub async fn enroll_with(
     endpoint: &str,
     token: &JoinToken,
@@ -155,19 +156,19 @@ pub async fn enroll_with(
     let identity = identity.parse()?;
     let key_pem = key.to_pem();
     let enrolled = Enrolled { identity, certificate_pem, key_pem, ca_pem, ca, members };
-    enrolled.store()?; // the key must be the certificate's
+    enrolled.store()?; // checks that the key matches the certificate
     Ok(enrolled)
 }
 
-/// As [`enroll`], at whichever of the endpoints, or of whom they name, leads; with that one's
-/// address. An election is waited for, members that cannot be reached are not.
+/// Like [`enroll`], but finds the leader among `endpoints`, following redirects, and also returns
+/// its address. Waits for an election, but not for unreachable members.
 pub async fn enroll_at_leader(
     endpoints: &[String],
     token: &JoinToken,
     name: &str,
 ) -> Result<(String, Enrolled), EnrollError> {
     let Some((first, others)) = endpoints.split_first() else {
-        return Err(RpcError::Invalid("no member to join was named".into()).into());
+        return Err(RpcError::Invalid("no member address was given".into()).into());
     };
     let key = LeafKey::generate()?;
     let mut members = Members::new(first, others.iter().cloned());
@@ -194,9 +195,11 @@ pub async fn enroll_at_leader(
     }
 }
 
-/// Renews the certificate of a connection that shows the old one, for the same key, so that
-/// tickets bound to it stay good. Returns the new certificate, which the caller stores and replaces,
-/// and where the control plane's members are now.
+/// Renews the certificate that `channel` authenticated with. The key stays the same, so tickets
+/// bound to it remain valid.
+///
+/// Returns the new certificate, which the caller must store and install, and the members' current
+/// addresses.
 pub async fn renew(channel: Channel, key_pem: &str) -> Result<(String, Vec<String>), EnrollError> {
     let csr_pem = LeafKey::from_pem(key_pem)?.csr_pem()?;
     let request = RenewCertificateRequest { csr_pem };
@@ -206,8 +209,9 @@ pub async fn renew(channel: Channel, key_pem: &str) -> Result<(String, Vec<Strin
     Ok((answer.certificate_pem, answer.members))
 }
 
-/// As [`renew`], for a certificate that is over: no connection can show it, so the request does.
-pub async fn renew_ended(
+/// Like [`renew`], for an expired certificate. It cannot authenticate a connection, so it is sent
+/// in the request.
+pub async fn renew_expired(
     endpoint: &str,
     ca: &CaCertificate,
     key_pem: &str,
@@ -243,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_round_trip_and_strangers_are_refused() {
+    fn tokens_round_trip_and_malformed_ones_are_rejected() {
         let token =
             JoinToken { id: TokenId::from_bytes([3; 16]), secret: "s3cret-_".into(), pin: [9; 32] };
         let text = token.to_string();

@@ -1,7 +1,7 @@
-//! gRPC over mutual TLS and over Unix sockets: serving, connecting, and the generated services.
+//! gRPC servers and clients over mutual TLS and Unix sockets.
 //!
-//! What a service knows of its caller is the [`Peer`] in the request's extensions, put there by
-//! the connection and by nothing that a caller can write.
+//! A service identifies its caller by the [`Peer`] in the request's extensions. The transport sets
+//! it; request data cannot influence it.
 
 mod traced;
 
@@ -33,61 +33,63 @@ pub use crate::generated::node_uplink_server::{NodeUplink, NodeUplinkServer};
 pub use crate::generated::replication_client::ReplicationClient;
 pub use crate::generated::replication_server::{Replication, ReplicationServer};
 use crate::peer::Peer;
-use crate::retry::insist;
+use crate::retry::hedge;
 pub use traced::TracedChannel;
 use traced::TracedService;
 
-/// A client of the control plane, whose requests name the step of a trace that they are asked from.
+/// A control plane client that propagates the current trace span.
 pub type ControlPlaneClient<C> = control_plane_client::ControlPlaneClient<TracedChannel<C>>;
 
 /// Largest gRPC message either side accepts: a page of 1000 sandboxes with long environments.
 pub const MESSAGE_MAX: usize = 16 << 20;
 
-/// The same between members: what they replicate is longer than the requests that it came from.
-const REPLICATION_MAX: usize = 4 * MESSAGE_MAX;
+/// Largest gRPC message between members. Replicated entries are larger than the requests they came
+/// from.
+const REPLICATION_MESSAGE_MAX: usize = 4 * MESSAGE_MAX;
 
-/// A connection that shows no sign of life for this long is asked for one, and given this long.
+/// Idle time before an HTTP/2 ping, and the timeout for its reply.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same between members, who say something all the time.
-const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Keepalive settings between members, whose connections are never idle.
+const FAST_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bound on one handshake, and on how many are under way at once.
+/// Timeout for one TLS handshake, and the limit on concurrent handshakes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKES_MAX: usize = 256;
 
-/// Bound on connecting, name resolution and handshake together.
+/// Timeout for name resolution, connecting and the handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// TCP asks again after one, three and seven seconds. A person is answered this soon after a network came back.
-const ANOTHER_AFTER: Duration = Duration::from_millis(400);
+/// Interval between hedged connection attempts. TCP retransmits only after one, three and seven
+/// seconds; hedging connects sooner once the network is back.
+const HEDGE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Streams that one connection may have open.
+/// Limit on concurrent streams per connection.
 const H2_STREAMS_MAX: u32 = 1024;
 
-/// Says why a connection could not be made or a listener stopped.
+/// A failure to connect or to serve.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcTransportError {
-    /// Not `host:port`.
+    /// The endpoint is not of the form `host:port`.
     #[error("`{0}` is not an address: host:port is expected")]
     Endpoint(String),
-    /// Nobody there, or not who was expected.
+    /// The server is unreachable or failed authentication.
     #[error("could not connect to `{endpoint}`")]
     Connect {
-        /// Where.
+        /// The server's address.
         endpoint: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: tonic::transport::Error,
     },
-    /// The server ended with an error.
+    /// The server stopped with an error.
     #[error("serving stopped")]
     Serve(#[source] tonic::transport::Error),
 }
 
-/// Where a server listens.
+/// A server's listening socket.
 #[derive(Debug)]
 pub enum Listener {
     /// TCP with TLS.
@@ -96,8 +98,8 @@ pub enum Listener {
     Unix(UnixListener),
 }
 
-/// Serves until `shutdown` is ready and the calls under way have ended, or are dropped with the
-/// future.
+/// Serves until `shutdown` completes and in-flight calls have finished. Dropping the future cancels
+/// them.
 pub async fn serve(
     listener: Listener,
     routes: Routes,
@@ -124,15 +126,15 @@ type Accepted = mpsc::Sender<io::Result<PeerStream>>;
 
 async fn accept_tcp(listener: TcpListener, tls: Arc<ServerConfig>, accepted: Accepted) {
     let acceptor = TlsAcceptor::from(tls);
-    let room = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     let mut handshakes = JoinSet::new();
     loop {
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let tcp = tokio::select! {
             tcp = listener.accept() => tcp,
             () = accepted.closed() => return,
         };
-        let Some(tcp) = survive(tcp.map(|(tcp, _)| tcp)).await else { continue };
+        let Some(tcp) = tolerate_accept_error(tcp.map(|(tcp, _)| tcp)).await else { continue };
         while handshakes.try_join_next().is_some() {}
         let (acceptor, accepted) = (acceptor.clone(), accepted.clone());
         handshakes.spawn(async move {
@@ -164,7 +166,7 @@ async fn accept_unix(listener: UnixListener, accepted: Accepted) {
             unix = listener.accept() => unix,
             () = accepted.closed() => return,
         };
-        let Some(unix) = survive(unix.map(|(unix, _)| unix)).await else { continue };
+        let Some(unix) = tolerate_accept_error(unix.map(|(unix, _)| unix)).await else { continue };
         let Ok(credentials) = unix.peer_cred() else { continue };
         let peer = Peer { uid: Some(credentials.uid()), ..Peer::default() };
         if accepted.send(Ok(PeerStream { io: Box::new(unix), peer })).await.is_err() {
@@ -173,8 +175,9 @@ async fn accept_unix(listener: UnixListener, accepted: Accepted) {
     }
 }
 
-/// A failed accept (out of descriptors, a peer that left already) is not the listener's end.
-async fn survive<T>(accepted: io::Result<T>) -> Option<T> {
+/// Logs a failed accept (out of descriptors, connection aborted) and pauses, so that the listener
+/// can continue.
+async fn tolerate_accept_error<T>(accepted: io::Result<T>) -> Option<T> {
     match accepted {
         Ok(stream) => Some(stream),
         Err(error) => {
@@ -188,7 +191,7 @@ async fn survive<T>(accepted: io::Result<T>) -> Option<T> {
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// A connection and who is at its other end.
+/// A connection with its authenticated peer.
 struct PeerStream {
     io: Box<dyn Io>,
     peer: Peer,
@@ -242,23 +245,24 @@ impl AsyncWrite for PeerStream {
     }
 }
 
-/// Connects to `host:port` and says so when nobody, or somebody else, is there. The channel
-/// connects again by itself when it is used after a break; its clients should be made by
+/// Connects to `host:port`. Fails if the server is unreachable or has the wrong identity.
+///
+/// The channel reconnects on its next use after a failure. Create clients for it with
 /// [`control_plane`] or [`node_uplink`].
 pub async fn connect(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
     dial(target(endpoint)?, endpoint, tls).await
 }
 
-/// As [`connect`], for a connection that carries something every moment: that it is dead is seen
-/// within seconds.
+/// Like [`connect`], but detects a dead connection within seconds. Meant for connections with
+/// constant traffic.
 pub async fn connect_with_fast_keepalive(
     endpoint: &str,
     tls: Arc<ClientConfig>,
 ) -> Result<Channel, RpcTransportError> {
     let target = target(endpoint)?
-        .connect_timeout(CLOSE_TIMEOUT)
-        .http2_keep_alive_interval(CLOSE_INTERVAL)
-        .keep_alive_timeout(CLOSE_TIMEOUT);
+        .connect_timeout(FAST_KEEPALIVE_TIMEOUT)
+        .http2_keep_alive_interval(FAST_KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(FAST_KEEPALIVE_TIMEOUT);
     dial(target, endpoint, tls).await
 }
 
@@ -274,12 +278,11 @@ async fn dial(
         .map_err(|source| RpcTransportError::Connect { endpoint: endpoint.into(), source })
 }
 
-/// As [`connect`], but the first call connects: a server that is down is that call's
-/// `Unreachable`. For laptops, whose networks come and go: where nothing answers, it asks again sooner
-/// than TCP would.
+/// Like [`connect`], but connects on the first call, which fails with `Unreachable` if the server
+/// is down. Connection attempts are hedged, for clients on unreliable networks.
 pub fn connect_lazy(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
     let target = target(endpoint)?;
-    let connector = tls_connector(endpoint.to_owned(), tls, ANOTHER_AFTER);
+    let connector = tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL);
     Ok(target.connect_with_connector_lazy(tower::service_fn(connector)))
 }
 
@@ -289,13 +292,13 @@ type Connecting = Pin<Box<dyn Future<Output = io::Result<TlsIo>> + Send>>;
 fn tls_connector(
     address: String,
     tls: Arc<ClientConfig>,
-    another_after: Duration,
+    hedge_interval: Duration,
 ) -> impl FnMut(http::Uri) -> Connecting + Clone + Send + 'static {
     move |_| {
         let (address, connector) = (address.clone(), TlsConnector::from(Arc::clone(&tls)));
         Box::pin(async move {
             let addresses: Vec<_> = tokio::net::lookup_host(&address).await?.collect();
-            let tcp = insist(another_after, || TcpStream::connect(&addresses[..])).await?;
+            let tcp = hedge(hedge_interval, || TcpStream::connect(&addresses[..])).await?;
             connect_tls(tcp, connector).await.map(TokioIo::new)
         })
     }
@@ -315,42 +318,42 @@ pub async fn connect_unix(path: &Path) -> Result<Channel, RpcTransportError> {
     })
 }
 
-/// A client of the control plane with our message bounds.
+/// Returns a control plane client with Towline's message size limits.
 pub fn control_plane(channel: Channel) -> ControlPlaneClient<Channel> {
     ControlPlaneClient::new(TracedChannel(channel))
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// A client of the nodes' uplink with our message bounds.
+/// Returns a node uplink client with Towline's message size limits.
 pub fn node_uplink(channel: Channel) -> NodeUplinkClient<Channel> {
     NodeUplinkClient::new(channel)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// A client of another member with our message bounds.
+/// Returns a replication client with Towline's message size limits.
 pub fn replication(channel: Channel) -> ReplicationClient<Channel> {
     ReplicationClient::new(channel)
-        .max_decoding_message_size(REPLICATION_MAX)
-        .max_encoding_message_size(REPLICATION_MAX)
+        .max_decoding_message_size(REPLICATION_MESSAGE_MAX)
+        .max_encoding_message_size(REPLICATION_MESSAGE_MAX)
 }
 
-/// A service for other members with our message bounds, for [`Routes`].
+/// Wraps a replication service for [`Routes`], with Towline's message size limits.
 pub fn replication_server<S: Replication>(service: S) -> ReplicationServer<S> {
     ReplicationServer::new(service)
-        .max_decoding_message_size(REPLICATION_MAX)
-        .max_encoding_message_size(REPLICATION_MAX)
+        .max_decoding_message_size(REPLICATION_MESSAGE_MAX)
+        .max_encoding_message_size(REPLICATION_MESSAGE_MAX)
 }
 
-/// A control plane service with our message bounds, for [`Routes`].
+/// Wraps a control plane service for [`Routes`], with Towline's message size limits.
 pub fn control_plane_server<S: ControlPlane>(service: S) -> ControlPlaneServer<S> {
     ControlPlaneServer::new(service)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// A node uplink service with our message bounds, for [`Routes`].
+/// Wraps a node uplink service for [`Routes`], with Towline's message size limits.
 pub fn node_uplink_server<S: NodeUplink>(service: S) -> NodeUplinkServer<S> {
     NodeUplinkServer::new(service)
         .max_decoding_message_size(MESSAGE_MAX)

@@ -1,8 +1,8 @@
-//! Who a process is: a URI in its certificate, `spiffe://<cluster>/<role>/<name>`, and the key
-//! pair that goes with it.
+//! Identities and their keys. An identity is the URI `spiffe://<cluster>/<role>/<name>` in a
+//! certificate.
 //!
-//! Leaves issuing to `authority` and checking to `tls`. A name is a safe file name and URI segment
-//! by construction, so that whoever has an [`Identity`] may print it and use it in paths.
+//! `authority` issues certificates and `tls` verifies them. Names are validated on construction, so
+//! an [`Identity`] is safe to print and to use in paths and URIs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,21 +18,21 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 /// Longest name in an identity.
 pub const NAME_MAX: usize = 64;
 
-/// What a process may be in a cluster.
+/// The role of an identity in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Somebody with a laptop.
+    /// A user of sandboxes.
     User,
     /// A machine that runs sandboxes.
     Node,
     /// A member of the control plane.
     Member,
-    /// Somebody who may change the cluster itself.
+    /// An administrator of the cluster.
     Operator,
 }
 
 impl Role {
-    /// The URI's segment.
+    /// Returns the role's URI segment.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::User => "user",
@@ -49,41 +49,41 @@ impl fmt::Display for Role {
     }
 }
 
-/// Says what is wrong with an identity, certificate or key.
+/// An invalid identity, certificate or key.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Not `spiffe://<cluster>/<role>/<name>`.
+    /// The URI is not `spiffe://<cluster>/<role>/<name>`.
     #[error(
         "`{0}` is not an identity: spiffe://<cluster>/<user|node|member|operator>/<name> is expected"
     )]
     Uri(String),
-    /// Not a name that certificates may carry.
+    /// The name is not allowed in a certificate.
     #[error(
         "`{0}` is not a name: 1 to {NAME_MAX} characters of a-z A-Z 0-9 . _ - are allowed, beginning with a letter or digit"
     )]
     Name(String),
-    /// The bytes are not the PEM or DER that they should be.
+    /// The PEM or DER encoding is invalid.
     #[error("the {what} cannot be read: {reason}")]
     Parse {
-        /// Which one.
+        /// The kind of object being parsed.
         what: &'static str,
-        /// The parser's words.
+        /// The parser's error message.
         reason: String,
     },
-    /// A certificate without exactly one identity in its URI names.
+    /// The certificate does not have exactly one URI name.
     #[error("the certificate names {0} identities instead of one")]
     NotOne(usize),
-    /// Making a key, request or certificate failed.
-    #[error("could not make the {what}: {reason}")]
+    /// Generating a key, signing request or certificate failed.
+    #[error("could not generate the {what}: {reason}")]
     Make {
-        /// What was to be made.
+        /// The kind of object being generated.
         what: &'static str,
-        /// The library's words.
+        /// The library's error message.
         reason: String,
     },
 }
 
-/// Who a certificate says its holder is.
+/// The identity of a certificate's holder.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
     cluster: String,
@@ -92,30 +92,30 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Makes an identity of checked parts.
+    /// Creates an identity, validating its parts.
     pub fn new(cluster: &str, role: Role, name: &str) -> Result<Self, IdentityError> {
         check_name(cluster)?;
         check_name(name)?;
         Ok(Self { cluster: cluster.into(), role, name: name.into() })
     }
 
-    /// The cluster's id, as text.
+    /// Returns the cluster id.
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// What it may be.
+    /// Returns the role.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// The last segment.
+    /// Returns the name, the URI's last segment.
     pub fn name(&self) -> &str {
         &self.name
     }
 }
 
-/// Refuses what is not a safe name.
+/// Checks that `name` is safe as a file name and URI segment.
 pub fn check_name(name: &str) -> Result<(), IdentityError> {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     let first = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
@@ -154,21 +154,21 @@ impl FromStr for Identity {
     }
 }
 
-/// What is read from a leaf certificate.
+/// The relevant fields of a leaf certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateInfo {
-    /// Its one identity.
+    /// The holder's identity.
     pub identity: Identity,
-    /// SHA-256 of its SubjectPublicKeyInfo: what tickets are bound to.
+    /// SHA-256 of the SubjectPublicKeyInfo, to which tickets are bound.
     pub spki_sha256: [u8; 32],
-    /// Valid from here on.
+    /// Start of the validity period.
     pub not_before: SystemTime,
-    /// Valid until here.
+    /// End of the validity period.
     pub not_after: SystemTime,
 }
 
 impl CertificateInfo {
-    /// Reads a certificate. It does not check who signed it: `tls` does.
+    /// Parses a certificate without verifying its signature; `tls` does that.
     pub fn from_der(der: &[u8]) -> Result<Self, IdentityError> {
         let (_, certificate) = X509Certificate::from_der(der)
             .map_err(|e| IdentityError::Parse { what: "certificate", reason: e.to_string() })?;
@@ -183,24 +183,25 @@ impl CertificateInfo {
         })
     }
 
-    /// Reads the first certificate of a PEM text.
+    /// Parses the first certificate in a PEM text.
     pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
         Self::from_der(&certificate_der(pem)?)
     }
 
-    /// When half of its life is over: the time to renew it. It may be dated back further than it lives.
+    /// Returns the time to renew: halfway through the lifetime. The lifetime is capped, because a
+    /// certificate can be backdated by more than it lasts.
     pub fn half_life(&self) -> SystemTime {
         let life = self.not_after.duration_since(self.not_before).unwrap_or_default();
         self.not_after - life.min(LEAF_LIFE) / 2
     }
 }
 
-/// SHA-256 of the SubjectPublicKeyInfo of a PEM certificate.
+/// Returns the SHA-256 of a PEM certificate's SubjectPublicKeyInfo.
 pub fn spki_sha256(certificate_pem: &str) -> Result<[u8; 32], IdentityError> {
     Ok(CertificateInfo::from_pem(certificate_pem)?.spki_sha256)
 }
 
-/// The same of the key that a PEM request is for, and was signed with.
+/// Verifies a PEM signing request's signature and returns the SHA-256 of its SubjectPublicKeyInfo.
 pub fn csr_spki_sha256(csr_pem: &str) -> Result<[u8; 32], IdentityError> {
     let request = rcgen::CertificateSigningRequestParams::from_pem(csr_pem).map_err(|e| {
         IdentityError::Parse { what: "certificate signing request", reason: e.to_string() }
@@ -227,7 +228,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Lower-case hexadecimal, as pins are printed.
+/// Encodes bytes as lower-case hexadecimal, the format of pins.
 pub fn hex(bytes: &[u8]) -> String {
     use fmt::Write;
     let mut text = String::with_capacity(bytes.len() * 2);
@@ -251,33 +252,35 @@ impl fmt::Debug for LeafKey {
 }
 
 impl LeafKey {
-    /// Draws a new one from the system's random numbers.
+    /// Generates a key from the system random number generator.
     pub fn generate() -> Result<Self, IdentityError> {
-        rcgen::KeyPair::generate().map(Self).map_err(|e| make("key", &e))
+        rcgen::KeyPair::generate().map(Self).map_err(|e| generation_error("key", &e))
     }
 
-    /// Reads one from PKCS #8 PEM.
+    /// Parses a key from PKCS #8 PEM.
     pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
         rcgen::KeyPair::from_pem(pem)
             .map(Self)
             .map_err(|e| IdentityError::Parse { what: "private key", reason: e.to_string() })
     }
 
-    /// The key as PKCS #8 PEM: keep it in a 0600 file.
+    /// Returns the key as PKCS #8 PEM. Store it with mode 0600.
     pub fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// A certificate signing request. Only its public key counts: the issuer decides the identity.
+    /// Returns a certificate signing request. The issuer uses only its public key and chooses the
+    /// identity.
     pub fn csr_pem(&self) -> Result<String, IdentityError> {
         let mut parameters = rcgen::CertificateParams::default();
         parameters.distinguished_name = rcgen::DistinguishedName::new();
-        let request = parameters.serialize_request(&self.0).map_err(|e| make("request", &e))?;
-        request.pem().map_err(|e| make("request", &e))
+        let request =
+            parameters.serialize_request(&self.0).map_err(|e| generation_error("request", &e))?;
+        request.pem().map_err(|e| generation_error("request", &e))
     }
 }
 
-pub(crate) fn make(what: &'static str, error: &rcgen::Error) -> IdentityError {
+pub(crate) fn generation_error(what: &'static str, error: &rcgen::Error) -> IdentityError {
     IdentityError::Make { what, reason: error.to_string() }
 }
 
@@ -294,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_identity_is_refused() {
+    fn malformed_identities_are_rejected() {
         for uri in [
             "",
             "spiffe://",

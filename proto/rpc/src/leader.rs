@@ -1,4 +1,4 @@
-//! One call to whoever leads the control plane: from member to member until one answers or refuses.
+//! Calls to the control plane's leader, with failover between members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use crate::retry::{RetryPolicy, RetrySchedule};
 use crate::status::RpcError;
 use crate::tls::ClientConfig;
 
-/// Makes the call, again after each failure that may pass. It must be safe to repeat. `members` says
-/// afterwards who answered last.
+/// Makes an idempotent call, retrying transient errors and following leader redirects. Afterwards,
+/// `members` points to the member that answered last.
 pub async fn call_leader<T, F>(
     members: &mut Members,
     tls: &Arc<ClientConfig>,
@@ -35,7 +35,7 @@ where
         if !error.may_retry() {
             return Err(error);
         }
-        tracing::debug!(endpoint, %error, "asking another member");
+        tracing::debug!(endpoint, %error, "trying another member");
         members.failed(&error);
         let Some(pause) = backoff.next(Duration::ZERO) else { return Err(error) };
         tokio::time::sleep(pause).await;

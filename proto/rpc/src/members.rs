@@ -1,12 +1,12 @@
-//! Which member of the control plane to ask: the one that answered last, the one that another says
-//! leads, else the next that is known.
+//! Selection of the control plane member to call: the last one that answered, the leader named in a
+//! redirect, or else the next known member.
 
 use crate::status::RpcError;
 
-/// Endpoints that are kept in mind; the oldest is forgotten for a new one.
+/// Limit on known endpoints. The oldest is evicted first.
 const KNOWN_MAX: usize = 16;
 
-/// The members that somebody knows, and whom to ask now.
+/// The known members of the control plane, and the one to call next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Members {
     endpoints: Vec<String>,
@@ -14,49 +14,49 @@ pub struct Members {
 }
 
 impl Members {
-    /// The first is asked first; the others are `host:port`, too.
+    /// Creates a list of `host:port` endpoints that starts at `first`.
     pub fn new(first: &str, others: impl IntoIterator<Item = String>) -> Self {
         let mut members = Self { endpoints: vec![first.to_owned()], current: 0 };
         members.learn(others);
         members
     }
 
-    /// Keeps more members in mind.
+    /// Adds endpoints to the list.
     pub fn learn(&mut self, endpoints: impl IntoIterator<Item = String>) {
         for endpoint in endpoints {
-            self.place_of(&endpoint);
+            self.find_or_insert(&endpoint);
         }
     }
 
-    /// Whom to ask.
+    /// Returns the endpoint to call next.
     pub fn current(&self) -> &str {
         &self.endpoints[self.current]
     }
 
-    /// This one is asked next; whether that is another than before.
+    /// Selects `endpoint` for the next call. Returns whether the selection changed.
     pub fn prefer(&mut self, endpoint: &str) -> bool {
         let before = self.current().to_owned();
-        self.current = self.place_of(endpoint);
+        self.current = self.find_or_insert(endpoint);
         before != endpoint
     }
 
-    /// How many are known.
+    /// Returns the number of known members.
     pub fn count(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// The member that is asked now gave this error: says whom to ask next. A refusal is an answer,
-    /// and changes nothing.
+    /// Selects the next member after the current one returned `error`. Only redirects and
+    /// connection failures change the selection.
     pub fn failed(&mut self, error: &RpcError) {
         let next = (self.current + 1) % self.endpoints.len();
         self.current = match error {
-            RpcError::Elsewhere { ask: Some(leader), .. } => self.place_of(leader),
+            RpcError::Elsewhere { ask: Some(leader), .. } => self.find_or_insert(leader),
             RpcError::Elsewhere { ask: None, .. } | RpcError::Unreachable(_) => next,
             _ => self.current,
         };
     }
 
-    fn place_of(&mut self, endpoint: &str) -> usize {
+    fn find_or_insert(&mut self, endpoint: &str) -> usize {
         if let Some(found) = self.endpoints.iter().position(|known| known == endpoint) {
             return found;
         }
@@ -75,20 +75,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whom_to_ask_follows_what_members_say() {
+    fn selection_follows_redirects_and_failures() {
         let mut members = Members::new("a:1", ["b:1", "a:1"].map(String::from));
         assert_eq!((members.current(), members.count()), ("a:1", 2));
         members.failed(&RpcError::refused("no room"));
-        assert_eq!(members.current(), "a:1", "a refusal is an answer");
+        assert_eq!(members.current(), "a:1", "a rejection does not fail over");
         members.failed(&RpcError::Unreachable("gone".into()));
         assert_eq!(members.current(), "b:1");
-        let elsewhere = |ask: Option<&str>| RpcError::Elsewhere {
+        let not_leader = |ask: Option<&str>| RpcError::Elsewhere {
             reason: "no".into(),
             ask: ask.map(Into::into),
         };
-        members.failed(&elsewhere(Some("c:1")));
+        members.failed(&not_leader(Some("c:1")));
         assert_eq!(members.current(), "c:1");
-        members.failed(&elsewhere(None));
+        members.failed(&not_leader(None));
         assert_eq!(members.current(), "a:1");
         assert!(members.prefer("b:1") && !members.prefer("b:1"));
         members.learn((0..100).map(|n| format!("n{n}:1")));

@@ -1,4 +1,4 @@
-//! What is known of the other end of a connection, as its transport proved it.
+//! The remote end of a connection, as authenticated by the transport.
 
 use std::net::SocketAddr;
 use std::time::SystemTime;
@@ -8,25 +8,26 @@ use rustls_pki_types::CertificateDer;
 use crate::authority::CLOCK_SKEW;
 use crate::identity::{CertificateInfo, Identity, IdentityError};
 
-/// The other end. Services find it in a request's extensions: `request.extensions().get::<Peer>()`.
+/// An authenticated peer. Services get it with `request.extensions().get::<Peer>()`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// From its certificate; `None` over a Unix socket, or from a client that came to enrol.
+    /// The certificate's identity. `None` on a Unix socket and for a client that is enrolling.
     pub identity: Option<Identity>,
-    /// SHA-256 of its certificate's SubjectPublicKeyInfo.
+    /// SHA-256 of the certificate's SubjectPublicKeyInfo.
     pub spki_sha256: Option<[u8; 32]>,
-    /// When its certificate begins: some minutes before it was issued.
+    /// Start of the certificate's validity, some minutes before it was issued.
     pub not_before: Option<SystemTime>,
-    /// When its certificate ends: a session must not outlive it.
+    /// End of the certificate's validity. A session must not outlive it.
     pub not_after: Option<SystemTime>,
-    /// The user at the other end of a Unix socket.
+    /// The peer's uid on a Unix socket.
     pub uid: Option<u32>,
-    /// Where it comes from; `None` over a Unix socket.
+    /// The remote address. `None` on a Unix socket.
     pub address: Option<SocketAddr>,
 }
 
 impl Peer {
-    /// Reads the chain that a handshake accepted; no chain is a peer without an identity.
+    /// Reads a certificate chain, which a TLS handshake must already have verified. Without a
+    /// chain, the peer has no identity.
     pub fn from_chain(
         chain: Option<&[CertificateDer<'_>]>,
         address: SocketAddr,
@@ -42,7 +43,7 @@ impl Peer {
         Ok(peer)
     }
 
-    /// When its certificate was issued.
+    /// Returns the time at which the certificate was issued.
     pub fn issued_at(&self) -> Option<SystemTime> {
         self.not_before.map(|not_before| not_before + CLOCK_SKEW)
     }

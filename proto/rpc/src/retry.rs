@@ -1,7 +1,7 @@
-//! Trying again: exponential back-off with full jitter, up to a deadline, and within a budget that
-//! keeps many callers from turning a slow server into a dead one.
+//! Retries with exponential backoff, jitter and a deadline. A retry budget keeps many callers from
+//! overloading a slow server.
 //!
-//! Only calls that are safe to repeat come here: reads, and mutations with an idempotency key.
+//! Use this only for idempotent calls: reads, and mutations with an idempotency key.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -12,14 +12,14 @@ use towline_proto::backoff::Backoff;
 
 use crate::status::RpcError;
 
-/// How to try again.
+/// The delays and deadline for retrying a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// Most that the first wait takes.
+    /// Upper bound of the first delay.
     pub first: Duration,
-    /// Most that any wait takes.
+    /// Upper bound of any delay.
     pub longest: Duration,
-    /// No attempt begins later than this after the first.
+    /// Time after the first attempt beyond which no attempt starts.
     pub deadline: Duration,
 }
 
@@ -33,7 +33,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// The waits between attempts.
+/// The delays between the attempts of one call: a [`Backoff`] with jitter and a deadline.
 #[derive(Debug)]
 pub struct RetrySchedule {
     backoff: Backoff,
@@ -41,37 +41,37 @@ pub struct RetrySchedule {
 }
 
 impl RetrySchedule {
-    /// Starts now.
+    /// Creates a schedule whose deadline counts from now.
     pub fn new(policy: RetryPolicy) -> Self {
         let backoff = Backoff::new(policy.first, policy.longest);
         Self { backoff, until: Instant::now() + policy.deadline }
     }
 
-    /// How long to wait before the next attempt, at least `at_least`; `None` when the deadline
-    /// leaves no room for one.
+    /// Returns the delay before the next attempt, no shorter than `at_least`, or `None` if it would
+    /// pass the deadline.
     pub fn next(&mut self, at_least: Duration) -> Option<Duration> {
         let wait = jitter(self.backoff.next_delay()).max(at_least);
         (Instant::now() + wait < self.until).then_some(wait)
     }
 }
 
-/// Between half of `most` and all of it.
+/// Returns a random duration between half of `most` and `most`.
 fn jitter(most: Duration) -> Duration {
     let mut random = [0u8; 2];
-    // Without random numbers every caller waits the longest: slower, not wrong.
+    // Without randomness, fall back to the longest delay.
     if SystemRandom::new().fill(&mut random).is_err() {
         return most;
     }
     most / 2 + (most / 2) * u32::from(u16::from_be_bytes(random)) / u32::from(u16::MAX)
 }
 
-/// Tokens for attempts beyond the first: each success earns a tenth, each repeat costs one.
+/// A token bucket for retries. A retry costs one token and a success earns a tenth.
 #[derive(Debug)]
 pub struct RetryBudget {
     tenths: AtomicU32,
 }
 
-/// Repeats that a caller may make in a burst.
+/// Capacity of the budget, in tenths of a token.
 const BUDGET_MAX_TENTHS: u32 = 1000;
 
 impl Default for RetryBudget {
@@ -81,14 +81,14 @@ impl Default for RetryBudget {
 }
 
 impl RetryBudget {
-    /// Takes a token; false when there is none left.
+    /// Takes a token. Returns false if none is left.
     pub fn withdraw(&self) -> bool {
         self.tenths
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |t| t.checked_sub(10))
             .is_ok()
     }
 
-    /// Notes a success.
+    /// Records a success.
     pub fn deposit(&self) {
         let _ = self.tenths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |t| {
             Some((t + 1).min(BUDGET_MAX_TENTHS))
@@ -96,9 +96,9 @@ impl RetryBudget {
     }
 }
 
-/// Makes an attempt, and beside it a new one whenever nothing was heard for so long. The first one stays, for a
-/// peer that is further away; whichever ends first counts.
-pub(crate) async fn insist<F: Future>(every: Duration, attempt: impl Fn() -> F) -> F::Output {
+/// Runs `attempt`, and a fresh concurrent attempt at each interval `every` until one completes. The
+/// first attempt is never cancelled, so a distant peer can still answer it.
+pub(crate) async fn hedge<F: Future>(every: Duration, attempt: impl Fn() -> F) -> F::Output {
     let first = attempt();
     let others = async {
         tokio::time::sleep(every).await;
@@ -115,7 +115,8 @@ pub(crate) async fn insist<F: Future>(every: Duration, attempt: impl Fn() -> F) 
     }
 }
 
-/// Calls until it succeeds, fails for good, or deadline or budget are used up; then the last error.
+/// Repeats `call` until it succeeds, fails permanently, or exhausts the deadline or budget. Returns
+/// the last error on failure.
 pub async fn retry<T, F, Fut>(
     policy: RetryPolicy,
     budget: &RetryBudget,
@@ -142,7 +143,7 @@ where
             return Err(error);
         }
         let Some(wait) = backoff.next(at_least) else { return Err(error) };
-        tracing::debug!(%error, wait_ms = wait.as_millis(), "trying again");
+        tracing::debug!(%error, wait_ms = wait.as_millis(), "retrying");
         tokio::time::sleep(wait).await;
     }
 }
@@ -152,8 +153,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_attempt_may_take_long_and_need_not_be_waited_for() {
-        // Only one is answered, once four were made.
+    async fn either_the_first_or_a_hedged_attempt_can_win() {
+        // Only one attempt completes, and only after four have started.
         for answered in [0, 3] {
             let made = std::cell::Cell::new(0);
             let attempt = || async {
@@ -163,8 +164,8 @@ mod tests {
                 }
                 number
             };
-            let insisting = insist(Duration::from_millis(5), attempt);
-            let ended = tokio::time::timeout(Duration::from_secs(60), insisting).await;
+            let hedged = hedge(Duration::from_millis(5), attempt);
+            let ended = tokio::time::timeout(Duration::from_secs(60), hedged).await;
             assert_eq!(ended, Ok(answered));
         }
     }
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_may_help_is_tried_again() {
+    async fn only_retryable_errors_are_retried() {
         let budget = RetryBudget::default();
         let gone = || RpcError::Unreachable("x".into());
         assert_eq!(attempts(&budget, quick(), gone(), 4).await, (4, true));
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_budget_ends_it() {
+    async fn an_empty_budget_stops_retries() {
         let budget = RetryBudget { tenths: AtomicU32::new(25) };
         let gone = RpcError::Unreachable("x".into());
         assert_eq!(attempts(&budget, quick(), gone, 100).await, (3, false));

@@ -1,7 +1,7 @@
-//! The vocabulary of errors between our processes, as gRPC statuses and back, with the text kept.
+//! RPC errors and their conversion to and from gRPC statuses, preserving the message.
 //!
-//! A service turns its own error into an [`RpcError`] and that into a `tonic::Status`; a client
-//! turns the status back. Only [`RpcError::may_retry`] decides whether to try again.
+//! A service converts its own error to an [`RpcError`] and that to a `tonic::Status`; the client
+//! converts it back. [`RpcError::may_retry`] alone decides whether a call is retried.
 
 use std::time::Duration;
 
@@ -9,59 +9,59 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 const RETRY_AFTER: &str = "towline-retry-after-ms";
-/// `host:port` of the member to ask instead.
-const ASK: &str = "towline-ask";
+/// Metadata key with the leader's `host:port`. Its presence marks a not-leader error.
+const LEADER_HINT: &str = "towline-ask";
 
-/// Why a call did not do what was asked.
+/// The failure of an RPC.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
-    /// There is no such thing.
+    /// The resource does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// Understood, and refused; the text says what would change that.
+    /// The request is valid but was rejected. The message names the remedy.
     #[error("{reason}")]
     Refused {
-        /// Why.
+        /// The error message.
         reason: String,
     },
-    /// Not now; the same call may succeed later.
+    /// The server is temporarily unable to handle the call.
     #[error("{reason}")]
     Busy {
-        /// Why.
+        /// The error message.
         reason: String,
-        /// When to try again.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
-    /// Nothing was done: another member of the control plane leads.
+    /// Not the leader: this member did nothing, and the call should go to the leader.
     #[error("{reason}")]
     Elsewhere {
-        /// Why.
+        /// The error message.
         reason: String,
-        /// `host:port` of the one that leads, where it is known.
+        /// The leader's `host:port`, if known.
         ask: Option<String>,
     },
-    /// The request itself is wrong.
+    /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// The caller did not prove who it is, or may not do this.
+    /// The caller is not authenticated or not authorised.
     #[error("{0}")]
     Unauthenticated(String),
-    /// A fault on the other side.
+    /// An internal error on the server.
     #[error("{0}")]
     Internal(String),
-    /// No answer: the other side cannot be reached or went away. Whether the call was carried out
-    /// is unknown, so only calls with an idempotency key are tried again.
+    /// The server could not be reached or the connection broke. The call may have taken effect, so
+    /// mutations are retried only with an idempotency key.
     #[error("{0}")]
     Unreachable(String),
 }
 
 impl RpcError {
-    /// A refusal.
+    /// Creates a [`Self::Refused`] error.
     pub fn refused(reason: impl Into<String>) -> Self {
         Self::Refused { reason: reason.into() }
     }
 
-    /// Whether the same call may succeed later.
+    /// Returns whether the same call may succeed later.
     pub fn may_retry(&self) -> bool {
         match self {
             Self::Busy { .. } | Self::Elsewhere { .. } | Self::Unreachable(_) => true,
@@ -89,7 +89,9 @@ impl From<RpcError> for Status {
             RpcError::Elsewhere { ask, .. } => {
                 let mut status = Status::unavailable(text);
                 let ask = ask.unwrap_or_default().parse();
-                status.metadata_mut().insert(ASK, ask.unwrap_or(MetadataValue::from_static("")));
+                status
+                    .metadata_mut()
+                    .insert(LEADER_HINT, ask.unwrap_or(MetadataValue::from_static("")));
                 status
             }
             RpcError::Invalid(_) => Status::invalid_argument(text),
@@ -102,13 +104,13 @@ impl From<RpcError> for Status {
 
 impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
-        let text = text_of(&status);
+        let text = full_message(&status);
         let retry_after = status
             .metadata()
             .get(RETRY_AFTER)
             .and_then(|value| value.to_str().ok()?.parse().ok())
             .map(Duration::from_millis);
-        if let Some(ask) = status.metadata().get(ASK) {
+        if let Some(ask) = status.metadata().get(LEADER_HINT) {
             let ask = ask.to_str().ok().filter(|ask| !ask.is_empty()).map(str::to_owned);
             return Self::Elsewhere { reason: text, ask };
         }
@@ -125,8 +127,8 @@ impl From<Status> for RpcError {
             Code::Unauthenticated | Code::PermissionDenied => Self::Unauthenticated(text),
             Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Self::Unreachable(text),
             Code::Internal | Code::Unknown | Code::DataLoss | Code::Ok => {
-                // A connection that broke under a call is reported as Unknown or Internal, with
-                // the transport's error as source; the other side's own words have none.
+                // tonic reports a connection that broke during a call as Unknown or Internal, with
+                // the transport error as source. A status sent by the server has no source.
                 if std::error::Error::source(&status).is_some() {
                     Self::Unreachable(text)
                 } else {
@@ -137,14 +139,14 @@ impl From<Status> for RpcError {
     }
 }
 
-/// The status's text; where a transport failed, with the causes that tonic hides behind it.
-fn text_of(status: &Status) -> String {
+/// Returns the status message, followed by the source chain of a transport failure.
+fn full_message(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        let words = error.to_string();
-        if !text.contains(&words) {
-            text = if text.is_empty() { words } else { format!("{text}: {words}") };
+        let cause = error.to_string();
+        if !text.contains(&cause) {
+            text = if text.is_empty() { cause } else { format!("{text}: {cause}") };
         }
         source = error.source();
     }
@@ -156,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_error_survives_the_wire() {
+    fn every_error_round_trips_through_a_status() {
         let text = || "no node has 64 GiB free; the größte has 48 GiB".to_owned();
         for error in [
             RpcError::NotFound(text()),

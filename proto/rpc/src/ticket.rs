@@ -1,9 +1,8 @@
-//! Tickets: the short-lived, signed right of one client to reach one sandbox, or the image store,
-//! of one node. The control plane signs, the node checks without asking anybody.
+//! Tickets: short-lived, signed grants that let one client reach one sandbox, or the image store,
+//! on one node. The control plane signs them and the node verifies them offline.
 //!
-//! Whether the epoch is the current one only the node knows: [`CheckedTicket::epoch`] is its
-//! affair. Everything else is checked here, and a ticket that was checked is the only way to a
-//! [`CheckedTicket`].
+//! The node must compare [`CheckedTicket::epoch`] with the current epoch itself.
+//! [`TicketVerifier::verify`] checks everything else.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,45 +19,45 @@ use crate::identity::{Identity, sha256};
 /// How far the control plane's clock may be ahead of the node's.
 const CLOCK_SKEW_S: u64 = 60;
 
-/// Largest encoded ticket: it travels in front of each stream.
+/// Size limit of an encoded ticket, which is sent at the start of every stream.
 pub const TICKET_BYTES_MAX: usize = 4096;
 
-/// Bytes of a key's id.
+/// Length of a key id in bytes.
 const KEY_ID_LEN: usize = 8;
 
-/// Says why a ticket is not good here and now.
+/// The reason why a ticket was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TicketError {
-    /// There is none.
+    /// No ticket was sent.
     #[error("the stream carries no ticket")]
     Missing,
-    /// Not a ticket at all.
+    /// The ticket cannot be decoded.
     #[error("the ticket cannot be read: {0}")]
     Malformed(&'static str),
-    /// Signed by a key that this node was not told of.
-    #[error("the ticket is signed by an unknown key: the node may not have heard of a new one yet")]
+    /// The signing key is unknown to this node.
+    #[error("the ticket is signed by an unknown key: the node may not have received a new key yet")]
     UnknownKey,
-    /// The signature is not that key's.
+    /// The signature is invalid.
     #[error("the ticket's signature is wrong")]
     Signature,
-    /// Of another cluster.
-    #[error("the ticket is of another cluster")]
+    /// The ticket belongs to another cluster.
+    #[error("the ticket is for another cluster")]
     Cluster,
-    /// For another node.
+    /// The ticket is for another node.
     #[error("the ticket is for another node: the sandbox has moved")]
     Node,
-    /// Shown by somebody else than it was made for.
-    #[error("the ticket was made for another client certificate")]
+    /// The ticket is bound to another client's key.
+    #[error("the ticket was issued for another client certificate")]
     Client,
-    /// Over.
+    /// The ticket expired this many seconds ago.
     #[error("the ticket expired {0} s ago")]
     Expired(u64),
-    /// Longer than tickets may live.
-    #[error("the ticket would live for longer than tickets may")]
+    /// The ticket's lifetime exceeds the limit.
+    #[error("the ticket's lifetime exceeds the limit")]
     TooLong,
 }
 
-/// Signs tickets.
+/// A ticket signing key.
 pub struct TicketSigner {
     key: Ed25519KeyPair,
     pkcs8: Vec<u8>,
@@ -71,32 +70,32 @@ impl fmt::Debug for TicketSigner {
 }
 
 impl TicketSigner {
-    /// Draws a new key from the system's random numbers.
+    /// Generates a key from the system random number generator.
     pub fn generate() -> Result<Self, TicketError> {
         let document = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
-            .map_err(|_| TicketError::Malformed("the system has no random numbers"))?;
+            .map_err(|_| TicketError::Malformed("the system random number generator failed"))?;
         Self::from_pkcs8(document.as_ref())
     }
 
-    /// Takes a key that [`Self::pkcs8`] gave.
+    /// Loads a key returned by [`Self::pkcs8`].
     pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, TicketError> {
         let key = Ed25519KeyPair::from_pkcs8(pkcs8)
             .map_err(|_| TicketError::Malformed("the signing key is not an Ed25519 PKCS #8 key"))?;
         Ok(Self { key, pkcs8: pkcs8.to_vec() })
     }
 
-    /// The key, to be kept in a 0600 file.
+    /// Returns the private key. Store it with mode 0600.
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    /// What nodes need to check its tickets.
+    /// Returns the public key with which nodes verify tickets.
     pub fn public_key(&self) -> TicketKey {
         let public = self.key.public_key().as_ref().to_vec();
         TicketKey { key_id: key_id(&public), ed25519_public: public }
     }
 
-    /// Signs a ticket; the answer is an encoded `SignedTicket`.
+    /// Signs a ticket and returns the encoded `SignedTicket`.
     pub fn sign(&self, ticket: &Ticket) -> Vec<u8> {
         let ticket = ticket.encode_to_vec();
         let signature = self.key.sign(&ticket).as_ref().to_vec();
@@ -104,7 +103,7 @@ impl TicketSigner {
     }
 }
 
-/// What a ticket opens.
+/// The resource to which a ticket grants access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TicketTarget {
     /// Streams of one sandbox.
@@ -116,44 +115,45 @@ pub enum TicketTarget {
 /// A ticket that passed every check but the epoch's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedTicket {
-    /// What it opens.
+    /// The resource to which the ticket grants access.
     pub target: TicketTarget,
-    /// The placement it was made for: a node refuses any but the current one.
+    /// The epoch of the sandbox's placement. The node must reject any but the current one.
     pub epoch: u64,
-    /// Whose it is.
+    /// The holder's identity.
     pub identity: Identity,
-    /// When it ends.
+    /// The expiry time.
     pub not_after_unix_s: u64,
-    /// For a removal of images: [`keep_digest`] of those that stay; else empty.
+    /// For image garbage collection, the [`keep_digest`] of the images to retain. Otherwise empty.
     pub keep_sha256: Vec<u8>,
 }
 
-/// Digest of a list of images as a ticket names it.
+/// Returns the digest by which a ticket refers to a list of images to retain.
 pub fn keep_digest(keep: &[String]) -> Vec<u8> {
     sha256(keep.join("\n").as_bytes()).to_vec()
 }
 
-/// Who checks a ticket, and on which connection.
+/// The node, connection and time against which a ticket is verified.
 #[derive(Debug, Clone, Copy)]
 pub struct TicketContext<'a> {
-    /// The cluster, as text.
+    /// The cluster id.
     pub cluster_id: &'a str,
-    /// The node that checks.
+    /// The verifying node.
     pub node_id: NodeId,
-    /// The connection's client certificate.
+    /// SHA-256 of the public key in the connection's client certificate.
     pub client_spki_sha256: &'a [u8; 32],
-    /// The time.
+    /// The current time.
     pub now_unix_s: u64,
 }
 
-/// Checks tickets against the keys that the control plane announced.
+/// A verifier for tickets signed with the keys that the control plane announced.
 #[derive(Debug, Clone, Default)]
 pub struct TicketVerifier {
     keys: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl TicketVerifier {
-    /// Takes the keys of `NodeRegistered`. A key whose id is not its digest is left out.
+    /// Creates a verifier from the keys in `NodeRegistered`. Skips keys whose id does not match
+    /// their digest.
     pub fn new(keys: &[TicketKey]) -> Self {
         let keys = keys
             .iter()
@@ -163,7 +163,7 @@ impl TicketVerifier {
         Self { keys }
     }
 
-    /// Checks an encoded `SignedTicket`.
+    /// Verifies an encoded `SignedTicket`.
     pub fn verify(
         &self,
         signed: &[u8],
@@ -179,18 +179,16 @@ impl TicketVerifier {
         if ticket.client_key_sha256 != context.client_spki_sha256 {
             return Err(TicketError::Client);
         }
-        check_life(ticket.not_after_unix_s, context.now_unix_s)?;
+        check_expiry(ticket.not_after_unix_s, context.now_unix_s)?;
         let target = if ticket.sandbox_id.is_empty() {
             TicketTarget::Images
         } else {
             let id = SandboxId::try_from(ticket.sandbox_id.as_slice())
-                .map_err(|_| TicketError::Malformed("its sandbox id has not 16 bytes"))?;
+                .map_err(|_| TicketError::Malformed("the sandbox id is not 16 bytes long"))?;
             TicketTarget::Sandbox(id)
         };
-        let identity = ticket
-            .identity
-            .parse()
-            .map_err(|_| TicketError::Malformed("its identity is not one"))?;
+        let identity =
+            ticket.identity.parse().map_err(|_| TicketError::Malformed("invalid identity"))?;
         Ok(CheckedTicket {
             target,
             epoch: ticket.epoch,
@@ -205,20 +203,20 @@ impl TicketVerifier {
             return Err(TicketError::Missing);
         }
         if signed.len() > TICKET_BYTES_MAX {
-            return Err(TicketError::Malformed("it is too long"));
+            return Err(TicketError::Malformed("too long"));
         }
         let signed = SignedTicket::decode(signed)
-            .map_err(|_| TicketError::Malformed("it is not a SignedTicket"))?;
+            .map_err(|_| TicketError::Malformed("not a SignedTicket"))?;
         let key = self.keys.get(&signed.key_id).ok_or(TicketError::UnknownKey)?;
         UnparsedPublicKey::new(&ED25519, key)
             .verify(&signed.ticket, &signed.signature)
             .map_err(|_| TicketError::Signature)?;
         Ticket::decode(signed.ticket.as_slice())
-            .map_err(|_| TicketError::Malformed("what was signed is not a Ticket"))
+            .map_err(|_| TicketError::Malformed("the payload is not a Ticket"))
     }
 }
 
-fn check_life(not_after: u64, now: u64) -> Result<(), TicketError> {
+fn check_expiry(not_after: u64, now: u64) -> Result<(), TicketError> {
     if not_after <= now {
         return Err(TicketError::Expired(now - not_after));
     }
@@ -268,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_ticket_opens_its_sandbox() {
+    fn a_valid_ticket_grants_its_target() {
         let signer = TicketSigner::generate().unwrap();
         let again = TicketSigner::from_pkcs8(signer.pkcs8()).unwrap();
         let checked = verify(&again, &signer.sign(&ticket())).unwrap();
@@ -306,11 +304,11 @@ mod tests {
     fn a_changed_byte_anywhere_is_refused() {
         let signer = TicketSigner::generate().unwrap();
         let signed = signer.sign(&ticket());
-        for place in 0..signed.len() {
+        for index in 0..signed.len() {
             for flip in [1, 0x80] {
                 let mut changed = signed.clone();
-                changed[place] ^= flip;
-                assert!(verify(&signer, &changed).is_err(), "byte {place} ^ {flip}");
+                changed[index] ^= flip;
+                assert!(verify(&signer, &changed).is_err(), "byte {index} ^ {flip}");
             }
         }
         for len in 0..signed.len() {

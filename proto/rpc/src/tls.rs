@@ -1,9 +1,10 @@
-//! The one place that configures TLS: 1.3 only, ring, mutual, chains to the cluster's own CA.
+//! All TLS configuration: TLS 1.3 only, the ring provider, and mutual authentication against the
+//! cluster's CA.
 //!
-//! A server is known by its role, not by a host name: nobody asks a DNS about trust. A client that
-//! holds only a join token trusts the one CA whose digest the token carries (servers always send
-//! their CA with their chain). There is no trust on first use and no session resumption, so an
-//! expired certificate ends with its connections' lives.
+//! A server is verified by its role, not its host name, so trust never depends on DNS. A client
+//! with only a join token trusts the CA whose digest the token carries; servers always send the CA
+//! in their chain. There is no trust on first use and no session resumption, so an expired
+//! certificate cannot start a new connection.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
@@ -34,19 +35,20 @@ use crate::identity::{
 pub const ALPN_H2: &[u8] = b"h2";
 /// ALPN of the link.
 pub const ALPN_LINK: &[u8] = b"towline/1";
-/// ALPN of what a relay is asked.
+/// ALPN of the relay protocol.
 pub const ALPN_RELAY: &[u8] = b"towline-relay/1";
 
-/// The server name that clients send; servers are known by role, so it only has to be a name.
+/// The server name (SNI) that clients send. It is a placeholder, since servers are verified by
+/// role.
 pub const SERVER_NAME: &str = "towline";
 
-/// Says why a configuration could not be made.
+/// A failure to build a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A certificate or key is bad.
+    /// A certificate or key is invalid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// rustls refused.
+    /// rustls rejected the certificate or key.
     #[error("the certificate and key cannot be used together: {0}")]
     Rustls(#[from] Error),
     /// A pin is not 64 hexadecimal digits.
@@ -54,8 +56,8 @@ pub enum TlsError {
     Pin(String),
 }
 
-/// A process's own certificate and key, shared by every configuration made from it and replaced
-/// without a restart: new handshakes use the new one.
+/// A process's own certificate and key, shared by all configurations built from it. They can be
+/// replaced at run time; new handshakes use the replacement.
 #[derive(Debug, Clone)]
 pub struct CertStore {
     current: Arc<RwLock<Current>>,
@@ -68,7 +70,7 @@ struct Current {
 }
 
 impl CertStore {
-    /// Takes a leaf certificate, its key and the CA that issued it, each as PEM.
+    /// Creates a store from a PEM leaf certificate, its PEM key and the issuing CA.
     pub fn new(certificate_pem: &str, key_pem: &str, ca: &CaCertificate) -> Result<Self, TlsError> {
         let current = Current::load(certificate_pem, key_pem, ca)?;
         Ok(Self { current: Arc::new(RwLock::new(current)) })
@@ -86,12 +88,12 @@ impl CertStore {
         Ok(())
     }
 
-    /// What the certificate in use says.
+    /// Returns the fields of the current certificate.
     pub fn info(&self) -> CertificateInfo {
         self.read().info
     }
 
-    /// Whether it is time to renew.
+    /// Returns whether the certificate is due for renewal.
     pub fn wants_renewal(&self, now: SystemTime) -> bool {
         now >= self.info().half_life()
     }
@@ -129,41 +131,42 @@ impl ResolvesClientCert for CertStore {
     }
 }
 
-/// Which CA a client trusts.
+/// The CA that a client trusts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trust {
-    /// This one.
+    /// A known CA certificate.
     Ca(CaCertificate),
-    /// The one with this SHA-256, which a join token carried.
+    /// The CA certificate with this SHA-256, taken from a join token.
     Pin([u8; 32]),
 }
 
 impl Trust {
-    /// Reads a token's pin.
+    /// Parses a join token's hexadecimal pin.
     pub fn from_pin(hex: &str) -> Result<Self, TlsError> {
         let wrong = || TlsError::Pin(hex.chars().take(80).collect());
         if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(wrong());
         }
         let mut pin = [0u8; 32];
-        for (place, byte) in pin.iter_mut().enumerate() {
-            let digits = &hex[2 * place..2 * place + 2];
+        for (index, byte) in pin.iter_mut().enumerate() {
+            let digits = &hex[2 * index..2 * index + 2];
             *byte = u8::from_str_radix(digits, 16).map_err(|_| wrong())?;
         }
         Ok(Self::Pin(pin))
     }
 }
 
-/// Whether a client must show a certificate.
+/// A server's requirement for client certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// Every client must.
+    /// Every client must present a certificate.
     Required,
-    /// A client may come without one (to enrol); one that is shown must be good all the same.
+    /// A client may connect without a certificate, to enroll. A presented certificate must still be
+    /// valid.
     Optional,
 }
 
-/// A server's configuration.
+/// Builds a server configuration.
 pub fn server_config(
     store: &CertStore,
     ca: &CaCertificate,
@@ -182,8 +185,8 @@ pub fn server_config(
     Ok(Arc::new(config))
 }
 
-/// A client's configuration: the server must chain to `trust` and have the role `server`. Without
-/// a store the client shows no certificate, which only `Enroll` accepts.
+/// Builds a client configuration. The server must chain to `trust` and have the role `server`.
+/// Without a store the client presents no certificate, which only `Enroll` accepts.
 pub fn client_config(
     store: Option<&CertStore>,
     trust: Trust,
@@ -206,7 +209,8 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
-/// ring, with AES-128-GCM first: 1.5 times as fast as ChaCha20 where there is AES-NI.
+/// Returns the ring provider with AES-128-GCM preferred: with AES-NI it is 1.5 times as fast as
+/// ChaCha20.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider
@@ -222,18 +226,19 @@ fn refuse(reason: impl Into<String>) -> Error {
     CertificateError::Other(OtherError(Arc::new(Reason(reason.into())))).into()
 }
 
-/// Reads the identity of a certificate whose chain has been checked, and checks its cluster.
+/// Returns the identity in a verified certificate, after checking that it belongs to the CA's
+/// cluster.
 fn identity_of(der: &CertificateDer<'_>, ca: &CaCertificate) -> Result<Identity, Error> {
     let info = CertificateInfo::from_der(der).map_err(|e| refuse(e.to_string()))?;
     if info.identity.cluster() != ca.cluster() {
-        return Err(refuse(format!("{} is not of {}", info.identity, ca.cluster())));
+        return Err(refuse(format!("{} does not belong to {}", info.identity, ca.cluster())));
     }
     Ok(info.identity)
 }
 
-/// What a certificate of this cluster says that may be over by now, if the request is for the same key.
-/// Certificates are shown to everybody: only their key proves something.
-pub fn former(
+/// Verifies a possibly expired certificate of this cluster, and that the signing request is for the
+/// same key. Certificates are public, so only possession of the key proves the identity.
+pub fn verify_expired(
     certificate_pem: &str,
     csr_pem: &str,
     ca: &CaCertificate,
@@ -314,7 +319,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// webpki's verifier, and an identity of this cluster besides.
+/// webpki's verifier, plus a check that the identity belongs to this cluster.
 #[derive(Debug)]
 struct ClientVerifier {
     chain: Arc<dyn ClientCertVerifier>,

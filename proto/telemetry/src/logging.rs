@@ -1,5 +1,7 @@
-//! Logs to stderr by `TOWLINE_LOG`, as text or JSON; and where `OTEL_EXPORTER_OTLP_ENDPOINT` names an OTLP
-//! collector, the same lines and the steps of requests (`trace.rs`) to that. Otherwise no exporter exists.
+//! Process-wide logging to stderr, as text or JSON, filtered by `TOWLINE_LOG`.
+//!
+//! If `OTEL_EXPORTER_OTLP_ENDPOINT` is set, log records and [`trace`] spans are also exported to
+//! that OTLP collector. Otherwise no exporter is created.
 
 mod records;
 
@@ -16,26 +18,26 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::trace;
-use records::Records;
+use records::OtlpLayer;
 
-/// Which log lines to show: `debug`, `towline_link=trace,info` and the like.
+/// Environment variable with the log filter, such as `debug` or `towline_link=trace,info`.
 pub const LOG_VARIABLE: &str = "TOWLINE_LOG";
-/// How they are written: `text` (the default), or `json`, an object a line.
+/// Environment variable with the log format: `text` (the default) or `json`, one object per line.
 pub const FORMAT_VARIABLE: &str = "TOWLINE_LOG_FORMAT";
 const OTLP_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
-/// Bound on sending what is left at the end.
+/// Timeout for flushing the exporter at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Holds the exporter; [`Telemetry::shutdown`] sends what is left.
+/// Owner of the exporter. [`Telemetry::shutdown`] flushes it.
 #[derive(Debug)]
-#[must_use = "what was not yet sent is lost without shutdown"]
+#[must_use = "unflushed telemetry is lost without `shutdown`"]
 pub struct Telemetry {
     exporter: Option<Exporter>,
 }
 
-/// The exporter has threads and a runtime of its own, so that it can still send when the process's
-/// runtime has ended.
+/// The OTLP exporter. It has its own threads and runtime, so it can flush after the process's
+/// runtime has stopped.
 #[derive(Debug)]
 struct Exporter {
     spans: SdkTracerProvider,
@@ -51,12 +53,12 @@ impl Drop for Exporter {
     }
 }
 
-/// Starts logging and tracing of a server, showing `info` by default. Call it once.
+/// Initialises logging and tracing for a server, at level `info` by default. Call it once.
 pub fn init(service: &str) -> Telemetry {
     init_at(service, "info")
 }
 
-/// As [`init`], with another default; what a log filter cannot be read from is said and ignored.
+/// Like [`init`], with another default filter. An invalid filter is ignored with a warning.
 pub fn init_at(service: &str, default: &str) -> Telemetry {
     let wanted = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| default.into());
     let (filter, bad) = match EnvFilter::try_new(&wanted) {
@@ -71,24 +73,28 @@ pub fn init_at(service: &str, default: &str) -> Telemetry {
     };
     let mut outputs = vec![lines(format == "json", colour, std::io::stderr)];
     if let Some(exporter) = &exporter {
-        outputs.push(Records::new(exporter.logs.logger("towline")).boxed());
+        outputs.push(OtlpLayer::new(exporter.logs.logger("towline")).boxed());
         trace::record(&exporter.spans);
     }
-    // A second call (in a test, say) keeps the first one's subscriber.
+    // A second call, as in tests, leaves the first subscriber in place.
     let _ = tracing_subscriber::registry().with(outputs.with_filter(filter)).try_init();
     if let Some(error) = bad {
         tracing::warn!(%error, variable = LOG_VARIABLE, "log filter ignored");
     }
     if !matches!(format.as_str(), "" | "text" | "json") {
-        tracing::warn!(format, variable = FORMAT_VARIABLE, "unknown log format: text or json");
+        tracing::warn!(
+            format,
+            variable = FORMAT_VARIABLE,
+            "unknown log format; expected text or json"
+        );
     }
     if let Some(error) = failed {
-        tracing::warn!(%error, variable = OTLP_VARIABLE, "nothing is exported");
+        tracing::warn!(%error, variable = OTLP_VARIABLE, "OTLP export is disabled");
     }
     Telemetry { exporter }
 }
 
-/// What writes log lines.
+/// Returns the layer that formats and writes log lines.
 fn lines<W>(json: bool, colour: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>
 where
     W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
@@ -101,8 +107,8 @@ where
 }
 
 impl Telemetry {
-    /// Sends what is left, for at most two seconds. Blocks: call it last, outside async code or in
-    /// `spawn_blocking`.
+    /// Flushes the exporter, for at most two seconds. Blocks: call it last, outside async code or
+    /// in `spawn_blocking`.
     pub fn shutdown(self) {
         let Some(exporter) = &self.exporter else { return };
         let until = Instant::now() + FLUSH_TIMEOUT;
@@ -150,11 +156,11 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what is written.
+    /// A writer that captures its output.
     #[derive(Debug, Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<u8>>>);
+    struct Capture(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Kept {
+    impl io::Write for Capture {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -165,20 +171,20 @@ mod tests {
     }
 
     fn written(json: bool) -> String {
-        let kept = Kept::default();
-        let writer = kept.clone();
+        let capture = Capture::default();
+        let writer = capture.clone();
         let lines = lines(json, false, move || writer.clone());
         let subscriber = tracing_subscriber::registry().with(lines);
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(sandbox = "two\nlines", "it \"failed\"");
         });
-        let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(capture.0.lock().unwrap().clone()).unwrap();
         assert!(text.ends_with('\n'), "{text}");
         text
     }
 
     #[test]
-    fn json_lines_are_one_object_each_whatever_they_say() {
+    fn json_logs_have_one_escaped_object_per_line() {
         let line = written(true);
         assert_eq!(line.lines().count(), 1, "{line}");
         assert!(line.starts_with('{') && line.ends_with("}\n"), "{line}");
@@ -186,6 +192,6 @@ mod tests {
         for part in [level, sandbox, r#""message":"it \"failed\"""#] {
             assert!(line.contains(part), "no `{part}` in {line}");
         }
-        assert!(written(false).contains(" WARN "), "text is for people");
+        assert!(written(false).contains(" WARN "), "the text format");
     }
 }

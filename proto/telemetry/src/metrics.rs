@@ -1,7 +1,7 @@
-//! What operators watch of a process: figures for Prometheus (`/metrics`), and whether it is well
-//! (`/healthz`), over plain HTTP, where the configuration asks for it.
+//! A plain HTTP server for Prometheus metrics (`/metrics`) and health checks (`/healthz`).
 //!
-//! Figures are counted when they are asked for; only durations are kept. Which there are is left to each process.
+//! Each process defines its own metrics. Values are collected on every scrape; only histograms are
+//! stored between scrapes.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
-/// A process that does not answer within this time is not well.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// After this a connection is closed, once its request is answered; who wants more opens another.
-const CONNECTION_MAX: Duration = Duration::from_secs(120);
+/// Timeout for collecting a report. A slower process counts as unhealthy.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Age at which a connection is closed, after its current request has been answered.
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(120);
 
 /// A failure of the metrics server.
 #[derive(Debug, thiserror::Error)]
@@ -30,42 +30,45 @@ pub struct ServeError(#[source] pub tonic::transport::Error);
 
 type Labels = [(&'static str, String); 1];
 
-/// What a process says of itself.
+/// A process's health and metrics at the time of a scrape.
 #[derive(Debug)]
 pub struct Report {
-    /// Why it is not well, if it is not.
+    /// The reason why the process is unhealthy, or `None` if it is healthy.
     pub unwell: Option<String>,
-    /// What it counts.
+    /// The current metrics.
     pub figures: Metrics,
 }
 
-/// Serves until `stop` is ready. `ask` has two seconds for its answer; its error says why there is none.
+/// Serves until `stop` completes. `collect` runs for each request; if it fails or takes over two
+/// seconds, the response is 503 with the reason.
 pub async fn serve<A, F>(
     listener: TcpListener,
-    ask: A,
+    collect: A,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError>
 where
     A: Fn() -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Result<Report, String>> + Send + 'static,
 {
-    let (of_figures, of_health) = (ask.clone(), ask);
+    let (for_metrics, for_health) = (collect.clone(), collect);
     let router = axum::Router::new()
-        .route("/metrics", get(move || figures(of_figures())))
-        .route("/healthz", get(move || health(of_health())));
+        .route("/metrics", get(move || render_metrics(for_metrics())))
+        .route("/healthz", get(move || health(for_health())));
     Server::builder()
         .accept_http1(true)
-        .max_connection_age(CONNECTION_MAX)
+        .max_connection_age(MAX_CONNECTION_AGE)
         .add_routes(router.into())
         .serve_with_incoming_shutdown(TcpListenerStream::new(listener), stop)
         .await
         .map_err(ServeError)
 }
 
-type Refusal = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
-async fn figures(asked: impl Future<Output = Result<Report, String>>) -> Result<String, Refusal> {
-    let Metrics(registry) = condition(asked).await?.figures;
+async fn render_metrics(
+    report: impl Future<Output = Result<Report, String>>,
+) -> Result<String, ErrorResponse> {
+    let Metrics(registry) = await_report(report).await?.figures;
     let mut text = String::new();
     let encoded = encode(&mut text, &registry);
     encoded.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
@@ -73,23 +76,25 @@ async fn figures(asked: impl Future<Output = Result<Report, String>>) -> Result<
 }
 
 async fn health(
-    asked: impl Future<Output = Result<Report, String>>,
-) -> Result<&'static str, Refusal> {
-    condition(asked).await?.unwell.map_or(Ok("ok\n"), |why| Err(unavailable(&why)))
+    report: impl Future<Output = Result<Report, String>>,
+) -> Result<&'static str, ErrorResponse> {
+    await_report(report).await?.unwell.map_or(Ok("ok\n"), |why| Err(unavailable(&why)))
 }
 
-async fn condition(asked: impl Future<Output = Result<Report, String>>) -> Result<Report, Refusal> {
-    match tokio::time::timeout(ANSWER_MAX, asked).await {
+async fn await_report(
+    report: impl Future<Output = Result<Report, String>>,
+) -> Result<Report, ErrorResponse> {
+    match tokio::time::timeout(COLLECT_TIMEOUT, report).await {
         Ok(answer) => answer.map_err(|why| unavailable(&why)),
-        Err(_) => Err(unavailable(&format!("no answer within {} s", ANSWER_MAX.as_secs()))),
+        Err(_) => Err(unavailable(&format!("no answer within {} s", COLLECT_TIMEOUT.as_secs()))),
     }
 }
 
-fn unavailable(why: &str) -> Refusal {
+fn unavailable(why: &str) -> ErrorResponse {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
 }
 
-/// Figures by name; `towline_` is put before each.
+/// A set of metrics. Every name gets the prefix `towline_`.
 #[derive(Debug)]
 pub struct Metrics(Registry);
 
@@ -100,14 +105,14 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Adds what may rise and fall.
+    /// Adds a gauge.
     pub fn gauge(&mut self, name: &str, help: &str, value: u64) {
         let gauge: Gauge = Gauge::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         self.0.register(name, help, gauge);
     }
 
-    /// The same for several, told apart by a label.
+    /// Adds a gauge with one series for each value of `label`.
     pub fn gauge_family(
         &mut self,
         name: &str,
@@ -116,14 +121,14 @@ impl Metrics {
         values: impl IntoIterator<Item = (String, u64)>,
     ) {
         let family: Family<Labels, Gauge> = Family::default();
-        for (word, value) in values {
+        for (label_value, value) in values {
             let value = i64::try_from(value).unwrap_or(i64::MAX);
-            family.get_or_create(&[(label, word)]).set(value);
+            family.get_or_create(&[(label, label_value)]).set(value);
         }
         self.0.register(name, help, family);
     }
 
-    /// Adds sums that only ever rise, told apart by a label; `_total` is put after the name.
+    /// Adds a counter with one series for each value of `label`. The name gets the suffix `_total`.
     pub fn counter_family(
         &mut self,
         name: &str,
@@ -132,24 +137,25 @@ impl Metrics {
         values: impl IntoIterator<Item = (String, u64)>,
     ) {
         let family: Family<Labels, Counter> = Family::default();
-        for (word, value) in values {
-            family.get_or_create(&[(label, word)]).inc_by(value);
+        for (label_value, value) in values {
+            family.get_or_create(&[(label, label_value)]).inc_by(value);
         }
         self.0.register(name, help, family);
     }
 
-    /// Adds how long something took; `_seconds` is put after the name.
+    /// Adds a duration histogram. The name gets the suffix `_seconds`.
     pub fn durations(&mut self, name: &str, help: &str, durations: &Histogram) {
         self.0.register_with_unit(name, help, Unit::Seconds, durations.clone());
     }
 
-    /// The same by what became of it.
+    /// Adds a duration histogram with one series for each outcome. The name gets the suffix
+    /// `_seconds`.
     pub fn outcomes(&mut self, name: &str, help: &str, outcomes: &Outcomes) {
         self.0.register_with_unit(name, help, Unit::Seconds, outcomes.0.clone());
     }
 }
 
-/// What there is of each resource, under the names and in the units of all figures.
+/// Returns resource amounts as label values and numbers, in the base units that all metrics use.
 pub fn resources(cpus: u64, memory_mib: u64, disk_mib: u64) -> Vec<(String, u64)> {
     let bytes = |mib: u64| mib.saturating_mul(1 << 20);
     vec![
@@ -159,24 +165,24 @@ pub fn resources(cpus: u64, memory_mib: u64, disk_mib: u64) -> Vec<(String, u64)
     ]
 }
 
-/// How long something took, by what became of it.
+/// Duration histograms, labelled by outcome.
 #[derive(Debug, Clone)]
 pub struct Outcomes(Family<Labels, Histogram, fn() -> Histogram>);
 
 impl Outcomes {
-    /// Nothing yet; each outcome gets a histogram like this.
+    /// Creates an empty family. `like` creates the histogram of each new outcome.
     pub fn new(like: fn() -> Histogram) -> Self {
         Self(Family::new_with_constructor(like))
     }
 
-    /// Counts one.
+    /// Records one observation.
     pub fn count(&self, outcome: &str, took: Duration) {
         let histogram = self.0.get_or_create(&[("outcome", outcome.to_owned())]);
         histogram.observe(took.as_secs_f64());
     }
 }
 
-/// A histogram of durations: so many bounds, each twice the one before.
+/// Returns a duration histogram with `bounds` buckets, each twice as wide as the previous one.
 pub fn histogram(first: Duration, bounds: u16) -> Histogram {
     Histogram::new(exponential_buckets(first.as_secs_f64(), 2.0, bounds))
 }
@@ -198,10 +204,10 @@ mod tests {
         let starts = Outcomes::new(|| histogram(Duration::from_millis(10), 3));
         starts.count("warm", Duration::from_millis(15));
         figures.outcomes("start", "Help", &starts);
-        Report { unwell: Some("nobody leads".to_owned()), figures }
+        Report { unwell: Some("no leader".to_owned()), figures }
     }
 
-    async fn ask(address: SocketAddr, path: &str) -> String {
+    async fn get_path(address: SocketAddr, path: &str) -> String {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: it\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -211,14 +217,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn figures_have_units_and_who_is_unwell_says_why() {
+    async fn metrics_have_units_and_an_unhealthy_process_reports_the_reason() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, || async { Ok(unwell()) }, std::future::pending()));
-        let health = ask(address, "/healthz").await;
+        let health = get_path(address, "/healthz").await;
         assert!(health.starts_with("HTTP/1.1 503"), "{health}");
-        assert!(health.ends_with("nobody leads\n"), "{health}");
-        let figures = ask(address, "/metrics").await;
+        assert!(health.ends_with("no leader\n"), "{health}");
+        let figures = get_path(address, "/metrics").await;
         assert!(figures.starts_with("HTTP/1.1 200"), "{figures}");
         for line in [
             "towline_session 1",

@@ -1,8 +1,8 @@
-//! The steps of a request through all processes, as spans of one trace: whoever asks another says which step
-//! it asks from, by W3C's `traceparent`.
+//! Distributed tracing. A request's spans in all processes form one trace, linked by the W3C
+//! `traceparent` header.
 //!
-//! Where nothing is exported (`telemetry.rs`) a step is nothing, and making one costs a look at one word.
-//! Steps are no `tracing` spans, because connections that are made on the way would keep those open.
+//! Without an exporter a [`Span`] is a no-op and costs one atomic load. These are not `tracing`
+//! spans, because connections opened while handling a request would keep those open.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -15,62 +15,64 @@ use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
-/// The header of a request that names the step which it is asked from.
+/// The W3C header that identifies the caller's span.
 pub const TRACEPARENT: &str = "traceparent";
-/// Longest that is taken from others: W3C's has 55 characters, and later versions of it may have more.
+/// Longest `traceparent` accepted from a peer. Version 00 has 55 characters; later versions may
+/// have more.
 const TRACEPARENT_MAX: usize = 128;
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 
-/// Has steps exported from now on, by whoever is named first.
+/// Starts recording spans through the given provider. Only the first call has an effect.
 pub fn record(by: &SdkTracerProvider) {
     let _ = TRACER.set(by.tracer("towline"));
 }
 
-/// Whether steps are exported.
+/// Returns whether spans are being recorded.
 pub fn is_recorded() -> bool {
     TRACER.get().is_some()
 }
 
-/// Names the step that is being done, for whoever is asked next; empty where there is none.
+/// Returns the `traceparent` of the current span, or an empty string if there is none.
 pub fn traceparent() -> String {
-    if is_recorded() { Context::map_current(name_of) } else { String::new() }
+    if is_recorded() { Context::map_current(format_traceparent) } else { String::new() }
 }
 
-/// One step of a request. It ends when this is dropped.
+/// One operation in a trace. The span ends when it is dropped; the default span is a no-op.
 #[derive(Debug, Default)]
-#[must_use = "a step ends when it is dropped"]
+#[must_use = "a span ends when it is dropped"]
 pub struct Span(Option<Context>);
 
 impl Span {
-    /// What is asked from the step that `traceparent` names; where it names none, a trace begins.
+    /// Starts a server span under the remote span `traceparent`. Starts a new trace if that is
+    /// empty or invalid.
     pub fn with_remote_parent(name: &str, traceparent: &str) -> Self {
         let Some(tracer) = TRACER.get() else { return Self(None) };
-        Self::begin(tracer, name, SpanKind::Server, &named(traceparent))
+        Self::begin(tracer, name, SpanKind::Server, &parse_traceparent(traceparent))
     }
 
-    /// A part of this one.
+    /// Starts a child of this span.
     pub fn child(&self, name: &str) -> Self {
-        let (Some(tracer), Some(whole)) = (TRACER.get(), &self.0) else { return Self(None) };
-        Self::begin(tracer, name, SpanKind::Internal, whole)
+        let (Some(tracer), Some(parent)) = (TRACER.get(), &self.0) else { return Self(None) };
+        Self::begin(tracer, name, SpanKind::Internal, parent)
     }
 
-    /// A part of the step that is being done; nothing where there is none.
+    /// Starts a child of the current span. Returns a no-op span if there is no current span.
     pub fn child_of_current(name: &str) -> Self {
         let Some(tracer) = TRACER.get() else { return Self(None) };
-        let whole = Context::current();
-        if !whole.has_active_span() {
+        let parent = Context::current();
+        if !parent.has_active_span() {
             return Self(None);
         }
-        Self::begin(tracer, name, SpanKind::Internal, &whole)
+        Self::begin(tracer, name, SpanKind::Internal, &parent)
     }
 
-    fn begin(tracer: &SdkTracer, name: &str, kind: SpanKind, whole: &Context) -> Self {
+    fn begin(tracer: &SdkTracer, name: &str, kind: SpanKind, parent: &Context) -> Self {
         let span = tracer.span_builder(name.to_owned()).with_kind(kind);
-        Self(Some(whole.with_span(tracer.build_with_context(span, whole))))
+        Self(Some(parent.with_span(tracer.build_with_context(span, parent))))
     }
 
-    /// Says more about it.
+    /// Adds an attribute.
     pub fn with_attribute(self, key: &'static str, value: impl Display) -> Self {
         if let Some(context) = &self.0 {
             context.span().set_attribute(KeyValue::new(key, value.to_string()));
@@ -78,19 +80,20 @@ impl Span {
         self
     }
 
-    /// Says that it came to nothing.
+    /// Marks the span as failed.
     pub fn set_error(&self, why: impl Display) {
         if let Some(context) = &self.0 {
             context.span().set_status(Status::error(why.to_string()));
         }
     }
 
-    /// Names it, for whoever is asked next; empty where it is nothing.
+    /// Returns this span's `traceparent`, or an empty string for a no-op span.
     pub fn traceparent(&self) -> String {
-        self.0.as_ref().map(name_of).unwrap_or_default()
+        self.0.as_ref().map(format_traceparent).unwrap_or_default()
     }
 
-    /// Does the work as this step: what is asked of others on the way names it.
+    /// Makes this the current span while `work` runs, so that outgoing requests carry it as their
+    /// parent.
     pub fn instrument<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
         match &self.0 {
             Some(context) => Either::Left(work.with_context(context.clone())),
@@ -107,8 +110,8 @@ impl Drop for Span {
     }
 }
 
-/// The step that another process has named.
-fn named(traceparent: &str) -> Context {
+/// Parses a remote span's `traceparent`.
+fn parse_traceparent(traceparent: &str) -> Context {
     if traceparent.len() > TRACEPARENT_MAX {
         return Context::new();
     }
@@ -116,7 +119,7 @@ fn named(traceparent: &str) -> Context {
     TraceContextPropagator::new().extract_with_context(&Context::new(), &headers)
 }
 
-fn name_of(context: &Context) -> String {
+fn format_traceparent(context: &Context) -> String {
     let span = context.span();
     let span = span.span_context();
     match span.is_valid() {
@@ -129,29 +132,32 @@ fn name_of(context: &Context) -> String {
 mod tests {
     use super::*;
 
-    /// The trace and the step in it.
+    /// Splits a `traceparent` into its trace id and span id.
     fn parts(traceparent: &str) -> (&str, &str) {
         assert_eq!(traceparent.len(), 55, "{traceparent}");
         (&traceparent[3..35], &traceparent[36..52])
     }
 
     #[test]
-    fn what_is_asked_is_of_the_askers_trace() {
+    fn spans_join_the_trace_of_their_remote_parent() {
         record(&SdkTracerProvider::builder().build());
-        let asker = Span::with_remote_parent("laptop", "").traceparent();
-        let span = Span::with_remote_parent("node", &asker);
+        let caller = Span::with_remote_parent("laptop", "").traceparent();
+        let span = Span::with_remote_parent("node", &caller);
         let part = span.child("boot").with_attribute("cpus", 2);
-        let names = [asker, span.traceparent(), part.traceparent()];
-        let [asker, span, part] = names.each_ref().map(|name| parts(name));
-        assert!(asker.0 == span.0 && span.0 == part.0, "one trace");
-        assert!(asker.1 != span.1 && span.1 != part.1, "three steps");
+        let names = [caller, span.traceparent(), part.traceparent()];
+        let [caller, span, part] = names.each_ref().map(|name| parts(name));
+        assert!(caller.0 == span.0 && span.0 == part.0, "one trace");
+        assert!(caller.1 != span.1 && span.1 != part.1, "three spans");
         for nonsense in ["", "00-12-34-01", "0".repeat(1 << 20).as_str()] {
-            assert_ne!(parts(&Span::with_remote_parent("node", nonsense).traceparent()).0, asker.0);
+            assert_ne!(
+                parts(&Span::with_remote_parent("node", nonsense).traceparent()).0,
+                caller.0
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_step_is_named_only_while_it_is_done() {
+    async fn a_span_is_current_only_inside_the_instrumented_future() {
         record(&SdkTracerProvider::builder().build());
         let span = Span::with_remote_parent("laptop", "");
         let seen = span.instrument(async {

@@ -1,4 +1,4 @@
-//! [`Congestion`] behind quinn's trait.
+//! Adapter from [`Congestion`] to quinn's controller trait.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -9,50 +9,50 @@ use quinn_proto::RttEstimator;
 
 use super::{Congestion, INITIAL_PACKETS};
 
-/// Makes a controller for each path.
+/// A factory that creates a controller for each path.
 #[derive(Debug)]
 pub(crate) struct Factory;
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let initial_window = u64::from(INITIAL_PACKETS) * u64::from(mtu);
-        Box::new(OnPath { since: now, initial_window, congestion: Congestion::new(mtu) })
+        Box::new(PathController { since: now, initial_window, congestion: Congestion::new(mtu) })
     }
 }
 
 #[derive(Debug, Clone)]
-struct OnPath {
+struct PathController {
     since: Instant,
     initial_window: u64,
     congestion: Congestion,
 }
 
-impl OnPath {
+impl PathController {
     fn time(&self, at: Instant) -> Duration {
         at.saturating_duration_since(self.since)
     }
 }
 
-impl Controller for OnPath {
+impl Controller for PathController {
     fn on_sent(&mut self, now: Instant, bytes: u64, _last: u64) {
-        self.congestion.sent(self.time(now), bytes);
+        self.congestion.on_sent(self.time(now), bytes);
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, limited: bool, _: &RttEstimator) {
-        self.congestion.arrived(self.time(now), self.time(sent), bytes, limited);
+        self.congestion.on_ack(self.time(now), self.time(sent), bytes, limited);
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, _limited: bool, _largest: Option<u64>) {
-        self.congestion.told_arrivals(self.time(now), in_flight);
+        self.congestion.on_end_acks(self.time(now), in_flight);
     }
 
-    /// Without lost bytes it tells of marks (ECN).
+    /// Handles loss, or ECN marks if `lost` is zero.
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, lost: u64) {
         let (now, sent) = (self.time(now), self.time(sent));
         match lost {
-            _ if persistent => self.congestion.silent(),
-            0 => self.congestion.marked(now, sent),
-            lost => self.congestion.lost(now, sent, lost),
+            _ if persistent => self.congestion.on_persistent_congestion(),
+            0 => self.congestion.on_ecn(now, sent),
+            lost => self.congestion.on_loss(now, sent, lost),
         }
     }
 

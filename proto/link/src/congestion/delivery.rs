@@ -1,12 +1,13 @@
-//! How fast data arrives: draft-cheng-iccrg-delivery-rate-estimation, and the best of ten rounds.
+//! Delivery rate estimation (draft-cheng-iccrg-delivery-rate-estimation), with a maximum filter
+//! over ten rounds.
 
 use std::collections::VecDeque;
 
 const ROUNDS: usize = 10;
-/// Sends on their way that are remembered; older ones give no sample.
+/// Limit on tracked sends. Older sends yield no sample.
 const SENDS_MAX: usize = 20_000;
 
-/// What was known when packets were sent.
+/// The delivery state at the time of a send.
 #[derive(Debug, Clone, Copy)]
 struct Send {
     at: f64,
@@ -18,28 +19,31 @@ struct Send {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Delivery {
-    /// Bytes that arrived, when the last did, and when the newest packet of them was sent.
+    /// Total bytes delivered, the time of the last delivery, and the send time of the newest
+    /// delivered packet.
     delivered: f64,
     delivered_at: f64,
     newest_at: f64,
     sends: VecDeque<Send>,
-    /// Of the newest packet in the acknowledgement that is being told.
+    /// The send state of the newest packet in the ACK frame being processed.
     sample: Option<Send>,
-    /// A round ends when something arrives that was sent after the one before ended.
+    /// Bytes delivered when this round began. A round ends when a packet sent during it is
+    /// acknowledged.
     round_since: f64,
     last_round: f64,
     round_rate: f64,
     rates: VecDeque<f64>,
-    /// What was on its way when they were sent: summed over the bytes of this round, and the mean of the last.
+    /// Bytes in flight at send time: summed over this round's bytes, and the mean of the last
+    /// round.
     round_load: f64,
     last_load: f64,
 }
 
 impl Delivery {
-    /// `in_flight`: the bytes that were on their way before.
+    /// Records a send. `in_flight` excludes the bytes being sent.
     pub(super) fn sent(&mut self, now: f64, in_flight: f64) {
         if in_flight <= 0.0 {
-            // The time until now says nothing about the path.
+            // Idle time must not count towards a sample.
             (self.delivered_at, self.newest_at) = (now, now);
         }
         if self.sends.len() == SENDS_MAX {
@@ -61,19 +65,19 @@ impl Delivery {
         }
     }
 
-    /// Takes a sample when all arrivals of an acknowledgement are told. True: a round has ended.
-    pub(super) fn measure(&mut self, now: f64, floor: f64) -> bool {
+    /// Takes a rate sample at the end of an ACK frame. Returns true if a round has ended.
+    pub(super) fn measure(&mut self, now: f64, min_rtt: f64) -> bool {
         let Some(send) = self.sample.take() else { return false };
-        // The slower of the two: neither a burst of packets nor one of acknowledgements is the path.
+        // Use the longer interval, so that neither send bursts nor ACK bursts inflate the rate.
         let took = (now - send.delivered_at).max(send.at - send.newest_at);
         self.newest_at = send.at;
-        if took > 0.0 && took >= 0.9 * floor {
+        if took > 0.0 && took >= 0.9 * min_rtt {
             self.round_rate = self.round_rate.max((self.delivered - send.delivered) / took);
         }
         send.delivered >= self.round_since
     }
 
-    /// Its rate. Where the application was the limit, a lower one says nothing.
+    /// Ends a round and returns its rate. An application-limited round can only raise the estimate.
     pub(super) fn end_round(&mut self, limited: bool) -> f64 {
         let rate = self.round_rate;
         if !limited || rate >= self.rate() {
@@ -89,22 +93,22 @@ impl Delivery {
         rate
     }
 
-    /// Bytes per second.
+    /// Returns the delivery rate in bytes per second.
     pub(super) fn rate(&self) -> f64 {
         self.rates.iter().copied().fold(self.round_rate, f64::max)
     }
 
-    /// Bytes that arrived in the last round.
+    /// Returns the bytes delivered in the last round.
     pub(super) fn last_round(&self) -> f64 {
         self.last_round
     }
 
-    /// Bytes that were on their way with those, in the mean.
+    /// Returns the mean bytes in flight when the last round's packets were sent.
     pub(super) fn last_load(&self) -> f64 {
         self.last_load
     }
 
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.rates.clear();
         self.round_rate = 0.0;
     }

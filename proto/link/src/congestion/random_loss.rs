@@ -1,14 +1,14 @@
-//! How many packets a path loses by chance: those that were lost while there was no queue.
+//! Estimates a path's random loss rate from the packets lost while there was no queue.
 
-/// The memory, in packets and seconds.
+/// The counts are halved at this many packets, and at this interval.
 const PACKETS_MAX: f64 = 10_000.0;
-const FADES_EVERY_S: f64 = 30.0;
+const DECAY_INTERVAL_S: f64 = 30.0;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct RandomLossEstimator {
     packets: f64,
     lost: f64,
-    faded_at: f64,
+    decayed_at: f64,
 }
 
 impl RandomLossEstimator {
@@ -24,14 +24,14 @@ impl RandomLossEstimator {
         self.lost += packets;
     }
 
-    pub(super) fn fade(&mut self, now: f64) {
-        if now - self.faded_at > FADES_EVERY_S {
-            self.faded_at = now;
+    pub(super) fn decay(&mut self, now: f64) {
+        if now - self.decayed_at > DECAY_INTERVAL_S {
+            self.decayed_at = now;
             self.halve();
         }
     }
 
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         (self.packets, self.lost) = (0.0, 0.0);
     }
 
@@ -40,12 +40,12 @@ impl RandomLossEstimator {
         self.lost /= 2.0;
     }
 
-    /// The share that is lost, as far as it is sure: a standard deviation below what was seen.
+    /// Returns a conservative loss rate, one standard deviation below the observed rate.
     pub(super) fn share(&self) -> f64 {
         (self.lost - self.lost.sqrt()).max(0.0) / (self.packets + 20.0)
     }
 
-    /// More than these of so many packets are hardly ever lost by chance.
+    /// Returns the number of losses among `packets` that random loss almost never exceeds.
     pub(super) fn at_most(&self, packets: f64) -> f64 {
         let expected = self.share() * packets;
         expected + 4.0 * expected.sqrt() + 3.0 * expected.min(1.0)

@@ -1,6 +1,6 @@
-//! The relay: who waits, who asks for whom, and the copying between the two.
+//! The relay server: pairs clients with nodes' standby connections and copies bytes between them.
 //!
-//! It holds nothing that outlives a connection: after its restart the nodes come back by themselves.
+//! It has no state beyond its connections. Nodes reconnect by themselves after a restart.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -15,36 +15,37 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
-use super::{ABSENT, FULL, WAITING, YES, keep_alive};
+use super::{ABSENT, FULL, OK, STANDBY_CONNECTIONS, keep_alive};
 use towline_rpc::identity::Role;
 use towline_rpc::peer::Peer;
 use towline_rpc::revoked::{self, Revoked};
 use towline_rpc::tls::ALPN_RELAY;
 
-/// Connections at once, of nodes that wait and of laptops.
+/// Limit on concurrent connections from nodes and clients together.
 const CONNECTIONS_MAX: usize = 2048;
-/// Laptops at once, so that they leave room for nodes.
-const LAPTOPS_MAX: usize = 256;
-/// Connections of one node that wait: those of before it lost its network may be among them.
-const WAITING_MAX: usize = 2 * WAITING;
-/// Bound on saying what one comes for.
-const REQUEST_MAX: Duration = Duration::from_secs(5);
-/// How long a laptop's node is waited for: it may only just have come back.
-const PAIR_MAX: Duration = Duration::from_secs(3);
-/// How long a node has to say that it is still there.
-const WAKE_MAX: Duration = Duration::from_secs(2);
-/// A node comes anew after so long, with the certificate that it has then.
-const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
-/// A link that lives sends something both ways more often than that.
-const IDLE_MAX: Duration = Duration::from_secs(25);
-/// Bytes that are copied at once.
+/// Limit on concurrent clients, which leaves room for nodes.
+const CLIENTS_MAX: usize = 256;
+/// Limit on one node's standby connections, including stale ones from before a network outage.
+const STANDBY_MAX: usize = 2 * STANDBY_CONNECTIONS;
+/// Timeout for reading a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait for a requested node, which may be reconnecting.
+const PAIR_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a node to confirm that a standby connection is alive.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Lifetime of a standby connection. The node then reconnects with its current certificate.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Idle timeout. A live link has traffic in both directions more often than this.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Size of the copy buffer.
 const BUFFER: usize = 32 << 10;
 
 type Stream = Box<TlsStream<TcpStream>>;
-/// Gets a connection that waits: its task sends it into what is sent in here.
+/// A handle for claiming a standby connection. Its task returns the stream through the enclosed
+/// sender.
 type Waiter = oneshot::Sender<oneshot::Sender<Stream>>;
 
-/// The connections of a relay; they end with it.
+/// A relay. Dropping it closes its connections.
 #[derive(Debug)]
 pub(crate) struct Relay {
     nodes: Arc<Nodes>,
@@ -53,33 +54,33 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Nobody has come yet. Whoever is said to be shut out is refused.
+    /// Creates a relay that rejects the peers in `revoked`.
     pub(crate) fn new(revoked: watch::Receiver<Revoked>) -> Self {
-        let laptops = Semaphore::new(LAPTOPS_MAX);
-        let nodes = Nodes { waiting: Mutex::default(), arrived: Notify::new(), laptops };
+        let clients = Semaphore::new(CLIENTS_MAX);
+        let nodes = Nodes { waiting: Mutex::default(), arrived: Notify::new(), clients };
         Self { nodes: Arc::new(nodes), revoked, connections: JoinSet::new() }
     }
 
-    /// Whether a connection to this port is for the relay.
-    pub(crate) fn is_meant(stream: &TlsStream<TcpStream>) -> bool {
+    /// Returns whether the connection negotiated the relay protocol.
+    pub(crate) fn is_relay_connection(stream: &TlsStream<TcpStream>) -> bool {
         stream.get_ref().1.alpn_protocol() == Some(ALPN_RELAY)
     }
 
-    /// Serves a node that comes to wait, or a laptop that comes for one.
+    /// Serves a connection from a node or a client in a new task.
     pub(crate) fn serve(&mut self, stream: TlsStream<TcpStream>, address: SocketAddr) {
         while self.connections.try_join_next().is_some() {}
         if self.connections.len() >= CONNECTIONS_MAX {
-            tracing::warn!(%address, CONNECTIONS_MAX, "too many come to relay, one was refused");
+            tracing::warn!(%address, CONNECTIONS_MAX, "too many relay connections; connection refused");
             return;
         }
         let peer = Peer::from_chain(stream.get_ref().1.peer_certificates(), address);
         let Ok(peer) = peer else { return };
-        let (nodes, told) = (Arc::clone(&self.nodes), self.revoked.clone());
+        let (nodes, revocations) = (Arc::clone(&self.nodes), self.revoked.clone());
         self.connections.spawn(async move {
             tokio::select! {
                 biased;
-                () = revoked::refusal(told, &peer) => {
-                    tracing::info!(%address, "not relayed any more: shut out");
+                () = revoked::wait_until_revoked(revocations, &peer) => {
+                    tracing::info!(%address, "closed the relay connection of a revoked peer");
                 }
                 ended = nodes.serve(Box::new(stream), &peer) => {
                     tracing::debug!(%address, ?ended, "left the relay");
@@ -89,41 +90,41 @@ impl Relay {
     }
 }
 
-/// The nodes that wait here, by name.
+/// The standby connections, by node name.
 #[derive(Debug)]
 struct Nodes {
     waiting: Mutex<BTreeMap<String, VecDeque<Waiter>>>,
     arrived: Notify,
-    laptops: Semaphore,
+    clients: Semaphore,
 }
 
 impl Nodes {
     async fn serve(&self, mut stream: Stream, peer: &Peer) -> io::Result<()> {
         keep_alive(stream.get_ref().0)?;
-        let wanted = timeout(REQUEST_MAX, read_name(&mut stream)).await??;
+        let wanted = timeout(REQUEST_TIMEOUT, read_name(&mut stream)).await??;
         if !wanted.is_empty() {
-            return self.lead(&wanted, stream).await;
+            return self.pair(&wanted, stream).await;
         }
         match &peer.identity {
-            // By the name in its certificate: nobody waits for another's laptops.
-            Some(node) if node.role() == Role::Node => self.keep(node.name(), stream).await,
-            _ => Err(io::Error::other("only a node may wait")),
+            // Use the certificate's name, so that no node can receive another's clients.
+            Some(node) if node.role() == Role::Node => self.hold_standby(node.name(), stream).await,
+            _ => Err(io::Error::other("only a node may open a standby connection")),
         }
     }
 
-    /// Keeps a node's connection until a laptop comes for it, or it ends.
-    async fn keep(&self, node: &str, mut stream: Stream) -> io::Result<()> {
-        say(&mut stream, YES).await?;
-        let (waiter, asked) = oneshot::channel::<oneshot::Sender<Stream>>();
+    /// Holds a node's standby connection until a client claims it or it closes.
+    async fn hold_standby(&self, node: &str, mut stream: Stream) -> io::Result<()> {
+        reply(&mut stream, OK).await?;
+        let (waiter, claimed) = oneshot::channel::<oneshot::Sender<Stream>>();
         self.add(node, waiter);
-        let asked = tokio::select! {
-            // It has nothing to say before it is asked for: this is its end.
-            _ = timeout(WAIT_MAX, stream.read_u8()) => return Ok(()),
-            asked = asked => asked,
+        let claimed = tokio::select! {
+            // A node sends nothing until it is requested, so any read result ends the connection.
+            _ = timeout(STANDBY_TIMEOUT, stream.read_u8()) => return Ok(()),
+            claimed = claimed => claimed,
         };
-        // Else newer ones have taken its place.
-        if let Ok(laptop) = asked {
-            let _ = laptop.send(stream);
+        // An error means that newer connections evicted this one.
+        if let Ok(client) = claimed {
+            let _ = client.send(stream);
         }
         Ok(())
     }
@@ -135,7 +136,7 @@ impl Nodes {
             !connections.is_empty()
         });
         let connections = waiting.entry(node.to_owned()).or_default();
-        if connections.len() >= WAITING_MAX {
+        if connections.len() >= STANDBY_MAX {
             connections.pop_front();
         }
         connections.push_back(waiter);
@@ -143,29 +144,29 @@ impl Nodes {
         self.arrived.notify_waiters();
     }
 
-    /// Joins a laptop with the node that it wants, if that waits here or soon does.
-    async fn lead(&self, wanted: &str, mut laptop: Stream) -> io::Result<()> {
-        let Ok(_permit) = self.laptops.try_acquire() else {
-            return say(&mut laptop, FULL).await;
+    /// Pairs a client with the requested node, waiting briefly for the node to connect.
+    async fn pair(&self, wanted: &str, mut client: Stream) -> io::Result<()> {
+        let Ok(_permit) = self.clients.try_acquire() else {
+            return reply(&mut client, FULL).await;
         };
-        let Ok(node) = timeout(PAIR_MAX, self.connection_of(wanted)).await else {
-            return say(&mut laptop, ABSENT).await;
+        let Ok(node) = timeout(PAIR_TIMEOUT, self.connection_of(wanted)).await else {
+            return reply(&mut client, ABSENT).await;
         };
-        say(&mut laptop, YES).await?;
-        tracing::debug!(node = wanted, "a laptop comes by here");
-        let ((from_laptop, to_laptop), (from_node, to_node)) = (split(laptop), split(node));
+        reply(&mut client, OK).await?;
+        tracing::debug!(node = wanted, "relaying a client");
+        let ((from_client, to_client), (from_node, to_node)) = (split(client), split(node));
         tokio::select! {
-            ended = copy(from_laptop, to_node) => ended,
-            ended = copy(from_node, to_laptop) => ended,
+            ended = copy(from_client, to_node) => ended,
+            ended = copy(from_node, to_client) => ended,
         }
     }
 
     async fn connection_of(&self, node: &str) -> Stream {
         loop {
-            // Made before the look, it hears of all who come after that.
+            // Subscribe before checking, so that no arrival is missed.
             let arrived = self.arrived.notified();
             while let Some(waiter) = self.newest(node) {
-                if let Ok(Some(stream)) = timeout(WAKE_MAX, wake(waiter)).await {
+                if let Ok(Some(stream)) = timeout(WAKE_TIMEOUT, wake(waiter)).await {
                     return stream;
                 }
             }
@@ -173,7 +174,7 @@ impl Nodes {
         }
     }
 
-    /// The connection that is likeliest to be alive.
+    /// Takes the node's newest standby connection, which is the most likely to be alive.
     fn newest(&self, node: &str) -> Option<Waiter> {
         self.lock().get_mut(node)?.pop_back()
     }
@@ -183,14 +184,14 @@ impl Nodes {
     }
 }
 
-/// Takes a connection that waits, if the node is still at its other end.
+/// Claims a standby connection and checks that the node is still alive.
 async fn wake(waiter: Waiter) -> Option<Stream> {
     let (give, given) = oneshot::channel();
     waiter.send(give).ok()?;
     let mut stream = given.await.ok()?;
-    say(&mut stream, YES).await.ok()?;
+    reply(&mut stream, OK).await.ok()?;
     let answer = stream.read_u8().await.ok()?;
-    (answer == YES).then_some(stream)
+    (answer == OK).then_some(stream)
 }
 
 async fn read_name(stream: &mut Stream) -> io::Result<String> {
@@ -199,16 +200,16 @@ async fn read_name(stream: &mut Stream) -> io::Result<String> {
     String::from_utf8(name).map_err(io::Error::other)
 }
 
-async fn say(stream: &mut Stream, word: u8) -> io::Result<()> {
-    stream.write_u8(word).await?;
+async fn reply(stream: &mut Stream, code: u8) -> io::Result<()> {
+    stream.write_u8(code).await?;
     stream.flush().await
 }
 
-/// Copies until either end is gone or falls silent.
+/// Copies until either end closes or the idle timeout passes.
 async fn copy(mut from: ReadHalf<Stream>, mut to: WriteHalf<Stream>) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER];
     loop {
-        let len = timeout(IDLE_MAX, from.read(&mut buffer)).await??;
+        let len = timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await??;
         if len == 0 {
             return Ok(());
         }
@@ -216,6 +217,6 @@ async fn copy(mut from: ReadHalf<Stream>, mut to: WriteHalf<Stream>) -> io::Resu
             to.write_all(&buffer[..len]).await?;
             to.flush().await
         };
-        timeout(IDLE_MAX, write).await??;
+        timeout(IDLE_TIMEOUT, write).await??;
     }
 }

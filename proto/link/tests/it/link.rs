@@ -1,4 +1,4 @@
-//! The link over real UDP sockets: bytes both ways, resets, strangers, and a node by name.
+//! Links over real sockets: data transfer, resets, authentication and the TCP fallback.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -16,7 +16,7 @@ use towline_rpc::authority::CertificateAuthority;
 use towline_rpc::identity::Role;
 use towline_test_support::certificates::{HOUR, authority, good, leaf};
 
-/// A node that sends every frame back, and resets a stream that says `break`.
+/// A node that echoes every frame, and resets a stream on the frame `break`.
 struct Node {
     endpoint: String,
     _tasks: JoinSet<()>,
@@ -47,7 +47,7 @@ async fn echo(link: LinkConnection) {
         streams.spawn(async move {
             while let Ok(Some(frame)) = stream.reader.next().await {
                 if &frame.body[..] == b"drop" {
-                    return; // without finish: an error for the peer, not an end
+                    return; // dropping without finish resets the stream
                 }
                 if &frame.body[..] == b"break" {
                     stream.reset(RESET_BROKEN);
@@ -69,7 +69,7 @@ async fn connect(ca: &CertificateAuthority, node: &Node) -> (LinkClient, LinkCon
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sixty_four_megabytes_come_back_as_they_went() {
+async fn sixty_four_megabytes_are_echoed_intact() {
     const PIECES: usize = 1024;
     let ca = authority("cluster_a");
     let node = node(&ca);
@@ -106,7 +106,7 @@ async fn sixty_four_megabytes_come_back_as_they_went() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_stream_is_an_error_and_the_others_live() {
+async fn a_reset_fails_only_its_own_stream() {
     let ca = authority("cluster_a");
     let node = node(&ca);
     let (_client, link) = connect(&ca, &node).await;
@@ -122,18 +122,18 @@ async fn a_reset_stream_is_an_error_and_the_others_live() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_get_no_link() {
+async fn untrusted_certificates_are_rejected() {
     let ca = authority("cluster_a");
     let node = node(&ca);
     let other = authority("cluster_a");
     let past = SystemTime::now() - 10 * HOUR;
     for (store, trusted) in [
-        (good(&other, Role::User), &ca), // the node refuses the laptop
-        (good(&ca, Role::User), &other), // the laptop refuses the node
+        (good(&other, Role::User), &ca), // the node refuses the client
+        (good(&ca, Role::User), &other), // the client refuses the node
         (leaf(&ca, "cluster_a", Role::User, past, HOUR), &ca),
     ] {
         let client = LinkClient::new(&store, trusted.certificate()).unwrap();
-        // A client learns of the server's refusal when it first waits for something.
+        // The client sees the server's rejection only on its first wait.
         let refused = match client.connect(&node.endpoint, None).await {
             Err(_) => true,
             Ok(link) => tokio::time::timeout(Duration::from_secs(10), link.closed()).await.is_ok(),
@@ -153,7 +153,7 @@ async fn a_node_of_another_name_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_cannot_pass_for_a_node() {
+async fn a_member_cannot_impersonate_a_node() {
     let ca = authority("cluster_a");
     let store = good(&ca, Role::Member);
     let server =
@@ -170,12 +170,12 @@ async fn a_member_cannot_pass_for_a_node() {
     task.abort();
 }
 
-/// A way to a node on which all packets of the first attempt are lost.
-async fn without_the_first(node: &Node, tasks: &mut JoinSet<()>) -> String {
-    /// After the first byte and the version: its length, and the connection's id (RFC 9000, 17.2).
+/// Starts a UDP proxy to `node` that drops all packets of the first connection attempt.
+async fn drop_first_attempt(node: &Node, tasks: &mut JoinSet<()>) -> String {
+    /// The connection id and its length, after the first byte and the version (RFC 9000, 17.2).
     const ID: std::ops::Range<usize> = 5..14;
-    let way = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let address = way.local_addr().unwrap();
+    let proxy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = proxy.local_addr().unwrap();
     let far = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     far.connect(&node.endpoint).await.unwrap();
     tasks.spawn(async move {
@@ -183,7 +183,7 @@ async fn without_the_first(node: &Node, tasks: &mut JoinSet<()>) -> String {
         let (mut up, mut down) = (vec![0; 1 << 16], vec![0; 1 << 16]);
         loop {
             tokio::select! {
-                Ok((length, from)) = way.recv_from(&mut up) => {
+                Ok((length, from)) = proxy.recv_from(&mut up) => {
                     client = Some(from);
                     let id = up[ID].to_vec();
                     if *lost.get_or_insert_with(|| id.clone()) != id {
@@ -191,7 +191,7 @@ async fn without_the_first(node: &Node, tasks: &mut JoinSet<()>) -> String {
                     }
                 }
                 Ok(length) = far.recv(&mut down) => {
-                    way.send_to(&down[..length], client.unwrap()).await.unwrap();
+                    proxy.send_to(&down[..length], client.unwrap()).await.unwrap();
                 }
             }
         }
@@ -199,29 +199,29 @@ async fn without_the_first(node: &Node, tasks: &mut JoinSet<()>) -> String {
     address.to_string()
 }
 
-/// As when the network comes back long after somebody began to connect.
+/// Simulates a network that comes back after the first attempt has started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_attempt_that_nobody_hears_is_not_the_last() {
+async fn a_lost_first_attempt_is_hedged() {
     let ca = authority("cluster_a");
     let node = node(&ca);
     let mut tasks = JoinSet::new();
-    let way = without_the_first(&node, &mut tasks).await;
+    let proxy = drop_first_attempt(&node, &mut tasks).await;
     let client = LinkClient::new(&good(&ca, Role::User), ca.certificate()).unwrap();
-    let link = client.connect(&way, None).await.unwrap();
+    let link = client.connect(&proxy, None).await.unwrap();
     let mut stream = link.open(Priority::Control).await.unwrap();
     let ping = Frame::raw(FrameKind::Pong, &b"heard"[..]);
     stream.writer.send(&ping).await.unwrap();
     assert_eq!(stream.reader.next().await.unwrap(), Some(ping));
 }
 
-/// A way to a node on which UDP is lost.
+/// Starts a proxy to `node` that forwards TCP and drops UDP.
 async fn without_udp(node: &Node, tasks: &mut JoinSet<()>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let swallows = UdpSocket::bind(address).await.unwrap();
+    let blackhole = UdpSocket::bind(address).await.unwrap();
     let endpoint = node.endpoint.clone();
     tasks.spawn(async move {
-        let _swallows = swallows;
+        let _blackhole = blackhole;
         let mut streams = JoinSet::new();
         while let Ok((mut near, _)) = listener.accept().await {
             let mut far = TcpStream::connect(&endpoint).await.unwrap();
@@ -234,14 +234,14 @@ async fn without_udp(node: &Node, tasks: &mut JoinSet<()>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_udp_is_lost_the_link_goes_over_tcp() {
+async fn the_link_falls_back_to_tcp_when_udp_is_blocked() {
     const PIECES: usize = 256;
     let ca = authority("cluster_a");
     let node = node(&ca);
     let mut tasks = JoinSet::new();
-    let around = without_udp(&node, &mut tasks).await;
+    let proxy = without_udp(&node, &mut tasks).await;
     let client = LinkClient::new(&good(&ca, Role::User), ca.certificate()).unwrap();
-    let link = client.connect(&around, Some("ada")).await.unwrap();
+    let link = client.connect(&proxy, Some("ada")).await.unwrap();
     let LinkStream { mut reader, mut writer } = link.open(Priority::Exec).await.unwrap();
     let sender = tokio::spawn(async move {
         for number in 0..PIECES {
@@ -261,19 +261,19 @@ async fn where_udp_is_lost_the_link_goes_over_tcp() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_do_not_get_far_over_tcp_either() {
+async fn the_tcp_fallback_rejects_untrusted_peers() {
     let ca = authority("cluster_a");
     let node = node(&ca);
     let mut tasks = JoinSet::new();
-    let around = without_udp(&node, &mut tasks).await;
+    let proxy = without_udp(&node, &mut tasks).await;
     let mut garbage = TcpStream::connect(&node.endpoint).await.unwrap();
     garbage.write_all(&[0xff; 4096]).await.unwrap();
-    // It is hung up on, with an alert or without.
+    // The server closes the connection, with or without an alert.
     let _ = garbage.read_to_end(&mut Vec::new()).await;
-    let stranger = good(&authority("cluster_a"), Role::User);
-    let client = LinkClient::new(&stranger, ca.certificate()).unwrap();
-    let refused = tokio::time::timeout(Duration::from_secs(3), client.connect(&around, None));
+    let untrusted = good(&authority("cluster_a"), Role::User);
+    let client = LinkClient::new(&untrusted, ca.certificate()).unwrap();
+    let refused = tokio::time::timeout(Duration::from_secs(3), client.connect(&proxy, None));
     assert!(!matches!(refused.await, Ok(Ok(_))));
     let client = LinkClient::new(&good(&ca, Role::User), ca.certificate()).unwrap();
-    client.connect(&around, None).await.unwrap();
+    client.connect(&proxy, None).await.unwrap();
 }

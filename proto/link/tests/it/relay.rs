@@ -1,4 +1,4 @@
-//! Nodes that nobody dials: reached through relays, by those who may, and again after a relay was away.
+//! Relayed links: reachability, authorisation, and recovery after a relay restarts.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -24,7 +24,7 @@ use towline_rpc::revoked::Revoked;
 use towline_rpc::tls::{self, ALPN_LINK, ALPN_RELAY, CertStore, ClientAuth, SERVER_NAME, Trust};
 use towline_test_support::certificates::{authority, good, named};
 
-/// A relay, and who is shut out.
+/// A relay and its revocation list.
 struct Relay {
     server: LinkServer,
     revoked: watch::Sender<Revoked>,
@@ -33,8 +33,8 @@ struct Relay {
 impl Relay {
     fn start(ca: &CertificateAuthority, address: &str) -> Result<Self, LinkError> {
         let (store, revoked) = (named(ca, Role::Node, "relay"), watch::Sender::default());
-        let (address, told) = (address.parse().unwrap(), revoked.subscribe());
-        let server = LinkServer::bind_relay(address, &store, ca.certificate(), told)?;
+        let (address, revocations) = (address.parse().unwrap(), revoked.subscribe());
+        let server = LinkServer::bind_relay(address, &store, ca.certificate(), revocations)?;
         Ok(Self { server, revoked })
     }
 
@@ -43,7 +43,7 @@ impl Relay {
     }
 }
 
-/// Runs the node `n1`, which tells nobody where it listens and sends back what comes. Gives its address.
+/// Runs the echo node `n1` behind `relays` and returns its relayed address.
 fn node(ca: &CertificateAuthority, relays: &[String], tasks: &mut JoinSet<()>) -> String {
     let store = named(ca, Role::Node, "n1");
     let anywhere = "127.0.0.1:0".parse().unwrap();
@@ -67,15 +67,15 @@ fn node(ca: &CertificateAuthority, relays: &[String], tasks: &mut JoinSet<()>) -
     Relayed { node: "n1".into(), relays: relays.to_vec() }.to_string()
 }
 
-fn laptop(ca: &CertificateAuthority) -> LinkClient {
+fn client(ca: &CertificateAuthority) -> LinkClient {
     LinkClient::new(&good(ca, Role::User), ca.certificate()).unwrap()
 }
 
-/// Connects as a laptop does, which tries again.
-async fn connect(laptop: &LinkClient, endpoint: &str) -> LinkConnection {
+/// Connects with retries, as a real client does.
+async fn connect(client: &LinkClient, endpoint: &str) -> LinkConnection {
     let mut last = None;
     for _ in 0..10 {
-        match laptop.connect(endpoint, Some("n1")).await {
+        match client.connect(endpoint, Some("n1")).await {
             Ok(link) => return link,
             Err(error) => last = Some(error),
         }
@@ -83,8 +83,8 @@ async fn connect(laptop: &LinkClient, endpoint: &str) -> LinkConnection {
     panic!("never reached: {last:?}");
 }
 
-/// Two megabytes come back as they went.
-async fn carries(link: &LinkConnection) {
+/// Asserts that two megabytes are echoed intact.
+async fn assert_echoes(link: &LinkConnection) {
     let mut stream = link.open(Priority::Exec).await.unwrap();
     for number in 0u8..32 {
         let frame = Frame::raw(FrameKind::Stdin, vec![number; 64 << 10]);
@@ -96,18 +96,18 @@ async fn carries(link: &LinkConnection) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_only_dials_out_is_reached_by_many_at_once() {
+async fn many_clients_reach_a_relayed_node_concurrently() {
     let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
     let relay = Relay::start(&ca, "127.0.0.1:0").unwrap();
     let endpoint = node(&ca, &[relay.address()], &mut tasks);
-    let laptop = Arc::new(laptop(&ca));
+    let client = Arc::new(client(&ca));
     let mut links = JoinSet::new();
     for _ in 0..12 {
-        let (laptop, endpoint) = (Arc::clone(&laptop), endpoint.clone());
+        let (client, endpoint) = (Arc::clone(&client), endpoint.clone());
         links.spawn(async move {
-            let link = connect(&laptop, &endpoint).await;
+            let link = connect(&client, &endpoint).await;
             assert_eq!(link.peer().identity.as_ref().unwrap().name(), "n1");
-            carries(&link).await;
+            assert_echoes(&link).await;
         });
     }
     while let Some(done) = links.join_next().await {
@@ -116,45 +116,45 @@ async fn a_node_that_only_dials_out_is_reached_by_many_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_relay_leads_only_those_who_may_and_only_to_whom_they_name() {
+async fn a_relay_forwards_only_authorised_clients_to_the_named_node() {
     let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
     let relay = Relay::start(&ca, "127.0.0.1:0").unwrap();
     let endpoint = node(&ca, &[relay.address()], &mut tasks);
-    let ada = laptop(&ca);
+    let ada = client(&ca);
     connect(&ada, &endpoint).await;
 
-    let stranger = good(&authority("cluster_a"), Role::User);
-    let stranger = LinkClient::new(&stranger, ca.certificate()).unwrap();
-    stranger.connect(&endpoint, None).await.unwrap_err();
+    let untrusted = good(&authority("cluster_a"), Role::User);
+    let untrusted = LinkClient::new(&untrusted, ca.certificate()).unwrap();
+    untrusted.connect(&endpoint, None).await.unwrap_err();
     let error = loop {
         let error = ada.connect(&endpoint, Some("n2")).await.unwrap_err().to_string();
-        // A slow node is taken for an absent one.
-        if !error.contains("does not wait there") {
+        // A slow node is reported as absent.
+        if !error.contains("is not connected to this relay") {
             break error;
         }
     };
     assert!(error.contains("it is node `n1`, not `n2`"), "{error}");
     let absent = endpoint.replace("n1@", "n2@");
     let error = ada.connect(&absent, None).await.unwrap_err().to_string();
-    assert!(error.contains("node `n2` does not wait there"), "{error}");
+    assert!(error.contains("node `n2` is not connected to this relay"), "{error}");
     let mut user = dial(&good(&ca, Role::User), &ca, &relay.address(), ALPN_RELAY).await;
     user.write_all(&[0]).await.unwrap();
     user.read_u8().await.expect_err("only nodes may wait");
 
-    relay.revoked.send_replace(Revoked::new([&shut_out("ada")]));
+    relay.revoked.send_replace(Revoked::new([&revocation("ada")]));
     ada.connect(&endpoint, None).await.unwrap_err();
     let bob = LinkClient::new(&named(&ca, Role::User, "bob"), ca.certificate()).unwrap();
     connect(&bob, &endpoint).await;
 }
 
-fn shut_out(name: &str) -> Revocation {
+fn revocation(name: &str) -> Revocation {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let revoked_ms = u64::try_from(now.as_millis()).unwrap();
     Revocation { role: TokenRole::User.into(), name: name.into(), revoked_ms, admitted_ms: 0 }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_relay_that_answers_itself_is_found_out() {
+async fn a_relay_cannot_impersonate_a_node() {
     let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
     let store = named(&ca, Role::Node, "mallory");
     let anywhere = "127.0.0.1:0".parse().unwrap();
@@ -173,42 +173,42 @@ async fn a_relay_that_answers_itself_is_found_out() {
     let endpoint = format!("n1@{}", listener.local_addr().unwrap());
     tasks.spawn(async move {
         let (tcp, _) = listener.accept().await.unwrap();
-        let mut laptop = TlsAcceptor::from(tls).accept(tcp).await.unwrap();
+        let mut client = TlsAcceptor::from(tls).accept(tcp).await.unwrap();
         let mut wanted = [0; 3];
-        laptop.read_exact(&mut wanted).await.unwrap();
+        client.read_exact(&mut wanted).await.unwrap();
         assert_eq!(&wanted, b"\x02n1");
-        laptop.write_all(&[0]).await.unwrap();
-        laptop.flush().await.unwrap();
-        let _ = copy_bidirectional(&mut laptop, &mut own).await;
+        client.write_all(&[0]).await.unwrap();
+        client.flush().await.unwrap();
+        let _ = copy_bidirectional(&mut client, &mut own).await;
     });
-    let error = laptop(&ca).connect(&endpoint, None).await.unwrap_err().to_string();
+    let error = client(&ca).connect(&endpoint, None).await.unwrap_err().to_string();
     assert!(error.contains("it is node `mallory`, not `n1`"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn relays_may_die_and_come_back() {
+async fn links_recover_after_relays_fail_and_restart() {
     let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
-    // No other test takes a port of this address meanwhile.
+    // No other test binds this address, so the ports stay free.
     let first = Relay::start(&ca, "127.0.0.77:0").unwrap();
     let second = Relay::start(&ca, "127.0.0.77:0").unwrap();
     let relays = [first.address(), second.address()];
     let endpoint = node(&ca, &relays, &mut tasks);
-    let laptop = laptop(&ca);
-    carries(&connect(&laptop, &endpoint).await).await;
+    let client = client(&ca);
+    assert_echoes(&connect(&client, &endpoint).await).await;
     drop(first);
-    carries(&connect(&laptop, &endpoint).await).await;
+    assert_echoes(&connect(&client, &endpoint).await).await;
     drop(second);
     let _back = loop {
         match Relay::start(&ca, &relays[0]) {
             Ok(relay) => break relay,
-            // Its port is free once its tasks have ended.
+            // The port becomes free once the old relay's tasks have ended.
             Err(_) => sleep(Duration::from_millis(5)).await,
         }
     };
-    carries(&connect(&laptop, &endpoint).await).await;
+    assert_echoes(&connect(&client, &endpoint).await).await;
 }
 
-/// Shows a certificate at a node's port for TCP.
+/// Opens an authenticated TLS connection to a node's TCP port.
 async fn dial(
     store: &CertStore,
     ca: &CertificateAuthority,

@@ -1,5 +1,5 @@
-//! Requests name the step of a trace that they are asked from, and are answered in a step of their own
-//! (`trace.rs`).
+//! Trace propagation for gRPC. Clients send the current span's `traceparent`, and servers handle
+//! each request in a child span.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,10 +11,10 @@ use tower::Service;
 
 use towline_telemetry::trace::{self, Span, TRACEPARENT};
 
-/// Longest name of a step: what strangers ask for may be anything.
+/// Limit on a span's name, which is taken from the untrusted request path.
 const NAME_MAX: usize = 100;
 
-/// The client's part, around its channel.
+/// A client channel that adds the `traceparent` header to each request.
 #[derive(Debug, Clone)]
 pub struct TracedChannel<C>(pub(super) C);
 
@@ -41,11 +41,11 @@ where
     }
 }
 
-/// The server's part, around its services.
+/// Server middleware that runs each request in its own span.
 #[derive(Debug, Clone)]
 pub(super) struct TracedService<S>(pub(super) S);
 
-type Answered<R, E> = Pin<Box<dyn Future<Output = Result<Response<R>, E>> + Send>>;
+type ResponseFuture<R, E> = Pin<Box<dyn Future<Output = Result<Response<R>, E>> + Send>>;
 
 impl<S, B, R> Service<Request<B>> for TracedService<S>
 where
@@ -56,7 +56,7 @@ where
 {
     type Response = Response<R>;
     type Error = S::Error;
-    type Future = Either<Answered<R, S::Error>, S::Future>;
+    type Future = Either<ResponseFuture<R, S::Error>, S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(cx)
@@ -66,28 +66,28 @@ where
         if !trace::is_recorded() {
             return Either::Right(self.0.call(request));
         }
-        let span = step_of(&request);
-        Either::Left(Box::pin(answered(span, self.0.call(request))))
+        let span = span_for(&request);
+        Either::Left(Box::pin(respond_in_span(span, self.0.call(request))))
     }
 }
 
-fn step_of<B>(request: &Request<B>) -> Span {
-    let asker = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok());
+fn span_for<B>(request: &Request<B>) -> Span {
+    let caller = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok());
     let name: String = request.uri().path().chars().skip(1).take(NAME_MAX).collect();
-    Span::with_remote_parent(&name, asker.unwrap_or_default())
+    Span::with_remote_parent(&name, caller.unwrap_or_default())
 }
 
-/// A stream is answered when it begins.
-async fn answered<R, E>(
+/// Awaits the response inside `span`. For a streaming call, the span ends when the stream starts.
+async fn respond_in_span<R, E>(
     span: Span,
-    answer: impl Future<Output = Result<Response<R>, E>>,
+    response: impl Future<Output = Result<Response<R>, E>>,
 ) -> Result<Response<R>, E> {
-    let answer = span.instrument(answer).await;
-    let refused = answer.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
+    let response = span.instrument(response).await;
+    let refused = response.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
     if let Some(status) = refused.filter(|status| status.code() != Code::Ok) {
         span.set_error(status.message());
     }
-    answer
+    response
 }
 
 #[cfg(test)]
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_is_answered_in_the_trace_that_it_is_asked_from() {
+    async fn a_request_is_handled_in_the_callers_trace() {
         trace::record(&SdkTracerProvider::builder().build());
         let service = service_fn(|_: Request<()>| async {
             tokio::task::yield_now().await;
@@ -108,9 +108,9 @@ mod tests {
         });
         let mut client = TracedChannel(TracedService(service));
         let span = Span::with_remote_parent("laptop", "");
-        let answer = span.instrument(async { client.call(Request::new(())).await }).await;
-        let (asker, answer) = (span.traceparent(), answer.unwrap().into_body());
-        assert_eq!(&asker[3..35], &answer[3..35], "one trace");
-        assert_ne!(&asker[36..52], &answer[36..52], "a step of its own");
+        let response = span.instrument(async { client.call(Request::new(())).await }).await;
+        let (caller, response) = (span.traceparent(), response.unwrap().into_body());
+        assert_eq!(&caller[3..35], &response[3..35], "one trace");
+        assert_ne!(&caller[36..52], &response[36..52], "a separate span");
     }
 }

@@ -1,5 +1,5 @@
-//! Who may speak with whom, over real connections: gRPC's TLS, the Unix socket, enrolment by pin,
-//! and a certificate that is replaced while the server runs.
+//! Authentication over real connections: gRPC over TLS, the Unix socket, enrollment by pin, and
+//! certificate replacement at run time.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -18,7 +18,7 @@ use towline_rpc::status::RpcError;
 use towline_rpc::tls::{self, ALPN_H2, CertStore, ClientAuth, Trust};
 use towline_test_support::certificates::{HOUR, authority, good, leaf};
 
-/// A control plane that enrols, says who is asking, and refuses the rest.
+/// A control plane that enrolls clients and records its callers.
 struct Fake {
     ca: Arc<CertificateAuthority>,
     seen: Arc<Mutex<Vec<Peer>>>,
@@ -150,8 +150,8 @@ async fn serve(ca: &Arc<CertificateAuthority>, store: &CertStore, auth: ClientAu
     Server { endpoint, seen, _task: task }
 }
 
-/// One call as whoever `client` is, to a server that should be `ca`'s `role`.
-async fn ask(
+/// Makes one call as `client`, expecting a server that chains to `trust` and has `role`.
+async fn get_status(
     server: &Server,
     client: Option<&CertStore>,
     trust: Trust,
@@ -178,11 +178,11 @@ fn trust(ca: &CertificateAuthority) -> Trust {
 }
 
 #[tokio::test]
-async fn members_and_users_of_one_cluster_meet() {
+async fn a_member_authenticates_a_user_of_its_cluster() {
     let ca = Arc::new(authority("cluster_a"));
     let server = serve(&ca, &good(&ca, Role::Member), ClientAuth::Required).await;
     let user = good(&ca, Role::User);
-    ask(&server, Some(&user), trust(&ca), Role::Member).await.unwrap();
+    get_status(&server, Some(&user), trust(&ca), Role::Member).await.unwrap();
     let peer = server.seen.lock().unwrap()[0].clone();
     assert_eq!(peer.identity.unwrap().to_string(), "spiffe://cluster_a/user/ada");
     assert_eq!(peer.spki_sha256, Some(user.info().spki_sha256));
@@ -192,7 +192,7 @@ async fn members_and_users_of_one_cluster_meet() {
 }
 
 #[tokio::test]
-async fn a_client_refuses_servers_that_are_not_what_they_should_be() {
+async fn a_client_rejects_invalid_server_certificates() {
     let ca = Arc::new(authority("cluster_a"));
     let other = Arc::new(authority("cluster_a"));
     let user = good(&ca, Role::User);
@@ -201,18 +201,22 @@ async fn a_client_refuses_servers_that_are_not_what_they_should_be() {
         (good(&ca, Role::Node), Role::Member, "is not a member"),
         (good(&ca, Role::User), Role::Member, "UnknownIssuer|RequiredEku|not valid for|usage"),
         (good(&other, Role::Member), Role::Member, "BadSignature"),
-        (leaf(&ca, "cluster_b", Role::Member, SystemTime::now(), HOUR), Role::Member, "not of"),
+        (
+            leaf(&ca, "cluster_b", Role::Member, SystemTime::now(), HOUR),
+            Role::Member,
+            "does not belong to",
+        ),
         (leaf(&ca, "cluster_a", Role::Member, past, HOUR), Role::Member, "expired"),
     ] {
         let server = serve(&ca, &store, ClientAuth::Optional).await;
-        let error = ask(&server, Some(&user), trust(&ca), role).await.unwrap_err();
+        let error = get_status(&server, Some(&user), trust(&ca), role).await.unwrap_err();
         assert!(words.split('|').any(|w| error.contains(w)), "`{error}` lacks `{words}`");
         assert!(server.seen.lock().unwrap().is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_server_refuses_clients_of_others_expired_ones_and_none() {
+async fn a_server_rejects_foreign_expired_and_missing_client_certificates() {
     let ca = Arc::new(authority("cluster_a"));
     let other = authority("cluster_a");
     let server = serve(&ca, &good(&ca, Role::Member), ClientAuth::Required).await;
@@ -223,19 +227,19 @@ async fn a_server_refuses_clients_of_others_expired_ones_and_none() {
         Some(leaf(&ca, "cluster_b", Role::User, SystemTime::now(), HOUR)),
         Some(leaf(&ca, "cluster_a", Role::User, past, HOUR)),
     ] {
-        ask(&server, client.as_ref(), trust(&ca), Role::Member).await.unwrap_err();
+        get_status(&server, client.as_ref(), trust(&ca), Role::Member).await.unwrap_err();
     }
     assert!(server.seen.lock().unwrap().is_empty(), "no refused client reaches the service");
 }
 
 #[tokio::test]
-async fn enrolment_by_pin_gives_an_identity_that_works() {
+async fn enrollment_by_pin_yields_a_working_identity() {
     let ca = Arc::new(authority("cluster_a"));
     let server = serve(&ca, &good(&ca, Role::Member), ClientAuth::Optional).await;
     let pin = Trust::from_pin(&ca.pin()).unwrap();
 
-    // Without a certificate the service itself must refuse, and does.
-    let error = ask(&server, None, pin.clone(), Role::Member).await.unwrap_err();
+    // TLS accepts a client without a certificate, so the service must reject it.
+    let error = get_status(&server, None, pin.clone(), Role::Member).await.unwrap_err();
     assert_eq!(error, "show a certificate");
 
     let token = |secret: &str, pin| JoinToken {
@@ -251,12 +255,12 @@ async fn enrolment_by_pin_gives_an_identity_that_works() {
     let enrolled = enroll::enroll(&server.endpoint, &token("good", digest), "grace").await.unwrap();
     assert_eq!(enrolled.identity.to_string(), "spiffe://cluster_a/user/grace");
     let store = enrolled.store().unwrap();
-    ask(&server, Some(&store), trust(&ca), Role::Member).await.unwrap();
+    get_status(&server, Some(&store), trust(&ca), Role::Member).await.unwrap();
     let error = enroll::enroll(&server.endpoint, &token("good", [0; 32]), "x").await.unwrap_err();
     assert!(chain(error).contains("not of the cluster that the token is for"));
 
     let wrong = Trust::from_pin(&authority("cluster_a").pin()).unwrap();
-    let error = ask(&server, None, wrong, Role::Member).await.unwrap_err();
+    let error = get_status(&server, None, wrong, Role::Member).await.unwrap_err();
     assert!(error.contains("not of the cluster that the token is for"), "{error}");
     assert!(Trust::from_pin("xyz").is_err() && Trust::from_pin(&"é".repeat(32)).is_err());
 }
@@ -268,12 +272,12 @@ async fn a_replaced_certificate_is_used_without_a_restart() {
     let store = leaf(&ca, "cluster_a", Role::Member, past, HOUR);
     let server = serve(&ca, &store, ClientAuth::Required).await;
     let user = good(&ca, Role::User);
-    ask(&server, Some(&user), trust(&ca), Role::Member).await.unwrap_err();
+    get_status(&server, Some(&user), trust(&ca), Role::Member).await.unwrap_err();
     let key = LeafKey::generate().unwrap();
     let identity = Identity::new("cluster_a", Role::Member, "m1").unwrap();
     let pem = ca.issue(&key.csr_pem().unwrap(), &identity, SystemTime::now(), HOUR).unwrap();
     store.replace(&pem, &key.to_pem(), ca.certificate()).unwrap();
-    ask(&server, Some(&user), trust(&ca), Role::Member).await.unwrap();
+    get_status(&server, Some(&user), trust(&ca), Role::Member).await.unwrap();
     assert!(!store.wants_renewal(SystemTime::now()));
     assert!(store.wants_renewal(SystemTime::now() + HOUR.mul_f32(0.6)));
     assert!(
@@ -283,7 +287,7 @@ async fn a_replaced_certificate_is_used_without_a_restart() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_tells_the_uid_and_errors_keep_their_text() {
+async fn a_unix_socket_provides_the_uid_and_preserves_errors() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("admin.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -328,20 +332,20 @@ fn the_authority_survives_a_restart_and_keeps_its_key_private() {
 }
 
 #[test]
-fn a_node_is_known_by_the_key_of_a_certificate_that_is_over() {
+fn an_expired_certificate_is_accepted_with_proof_of_its_key() {
     let ca = authority("cluster_a");
     let (key, other) = (LeafKey::generate().unwrap(), LeafKey::generate().unwrap());
     let identity = Identity::new("cluster_a", Role::Node, "n").unwrap();
     let past = SystemTime::now() - 10 * HOUR;
     let pem = ca.issue(&key.csr_pem().unwrap(), &identity, past, HOUR).unwrap();
     let csr = key.csr_pem().unwrap();
-    assert_eq!(tls::former(&pem, &csr, ca.certificate()).unwrap().identity, identity);
-    tls::former(&pem, &other.csr_pem().unwrap(), ca.certificate()).unwrap_err();
-    tls::former(&pem, &csr, authority("cluster_a").certificate()).unwrap_err();
+    assert_eq!(tls::verify_expired(&pem, &csr, ca.certificate()).unwrap().identity, identity);
+    tls::verify_expired(&pem, &other.csr_pem().unwrap(), ca.certificate()).unwrap_err();
+    tls::verify_expired(&pem, &csr, authority("cluster_a").certificate()).unwrap_err();
 }
 
 #[test]
-fn a_certificate_that_is_dated_back_far_is_renewed_no_more_often() {
+fn backdating_does_not_advance_renewal() {
     let ca = authority("cluster_a");
     let (day, now) = (24 * HOUR, SystemTime::now());
     let store = leaf(&ca, "cluster_a", Role::Node, now - 10 * day, 11 * day);
@@ -350,7 +354,7 @@ fn a_certificate_that_is_dated_back_far_is_renewed_no_more_often() {
 }
 
 #[test]
-fn a_requests_own_wishes_are_ignored() {
+fn extensions_in_a_signing_request_are_ignored() {
     let ca = authority("cluster_a");
     let key = rcgen::KeyPair::generate().unwrap();
     let mut parameters =

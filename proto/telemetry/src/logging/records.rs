@@ -1,5 +1,4 @@
-//! Log lines as records for an OTLP collector. One that is written during a step of a request (`trace.rs`)
-//! names it: the exporter knows by itself which that is.
+//! Converts `tracing` events to OTLP log records. The SDK attaches the current span to each record.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -11,20 +10,21 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// What the exporter itself works with: its lines would make an export, whose lines would make the next.
+/// Log targets of the exporter's own transport. Exporting their events would cause an endless loop
+/// of exports.
 const OWN_TRANSPORT: [&str; 4] = ["h2", "hyper", "tonic", "tower"];
 
-/// Hands log lines to the exporter.
+/// A layer that forwards events to the exporter.
 #[derive(Debug)]
-pub(super) struct Records(SdkLogger);
+pub(super) struct OtlpLayer(SdkLogger);
 
-impl Records {
+impl OtlpLayer {
     pub(super) fn new(logger: SdkLogger) -> Self {
         Self(logger)
     }
 }
 
-impl<S: Subscriber> Layer<S> for Records {
+impl<S: Subscriber> Layer<S> for OtlpLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
         if OWN_TRANSPORT.iter().any(|own| metadata.target().starts_with(own)) {
@@ -50,7 +50,7 @@ fn severity(level: Level) -> Severity {
     }
 }
 
-/// Takes a line's fields over; its message is the record's body.
+/// A visitor that copies an event's fields to a record. The message becomes the record's body.
 struct Fields<'a>(&'a mut SdkLogRecord);
 
 impl Fields<'_> {
@@ -106,11 +106,11 @@ mod tests {
     use super::*;
     use crate::trace::{self, Span};
 
-    /// Keeps what would be exported.
+    /// A processor that captures records instead of exporting them.
     #[derive(Debug, Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<SdkLogRecord>>>);
+    struct Capture(Arc<Mutex<Vec<SdkLogRecord>>>);
 
-    impl LogProcessor for Kept {
+    impl LogProcessor for Capture {
         fn emit(&self, record: &mut SdkLogRecord, _: &InstrumentationScope) {
             self.0.lock().unwrap().push(record.clone());
         }
@@ -121,26 +121,26 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_a_record_that_names_the_step_it_was_written_in() {
+    fn an_event_becomes_a_record_with_the_current_span() {
         trace::record(&SdkTracerProvider::builder().build());
-        let kept = Kept::default();
-        let logs = SdkLoggerProvider::builder().with_log_processor(kept.clone()).build();
-        let subscriber = tracing_subscriber::registry().with(Records::new(logs.logger("test")));
+        let capture = Capture::default();
+        let logs = SdkLoggerProvider::builder().with_log_processor(capture.clone()).build();
+        let subscriber = tracing_subscriber::registry().with(OtlpLayer::new(logs.logger("test")));
         let span = Span::with_remote_parent("test", "");
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(node = "a", count = 3_u64, "silent");
             tracing::info!(target: "h2::client", "the exporter's own");
             span.instrument(async { tracing::info!("asked") }).now_or_never()
         });
-        let kept = kept.0.lock().unwrap();
-        let [first, second] = &kept[..] else { panic!("two lines: {kept:?}") };
+        let capture = capture.0.lock().unwrap();
+        let [first, second] = &capture[..] else { panic!("two lines: {capture:?}") };
         assert_eq!(first.body(), Some(&AnyValue::from("silent")));
         assert_eq!(first.severity_number(), Some(Severity::Warn));
         let fields = first.attributes_iter().map(|(key, value)| (key.as_str(), value));
         let wanted = [("node", &AnyValue::from("a")), ("count", &AnyValue::from(3_i64))];
         assert_eq!(fields.collect::<Vec<_>>(), wanted);
         assert!(first.trace_context().is_none());
-        let named = second.trace_context().expect("the step").span_id.to_string();
+        let named = second.trace_context().expect("a span").span_id.to_string();
         assert!(span.traceparent().contains(&named));
     }
 }

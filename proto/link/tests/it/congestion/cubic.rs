@@ -1,9 +1,9 @@
-//! The rival: TCP's Cubic (RFC 9438) with slow start that ends at the first delay (HyStart).
+//! The competing flow: TCP Cubic (RFC 9438) with delay-based slow start exit (HyStart).
 
 const SCALE: f64 = 0.4;
-const SHRINKS_TO: f64 = 0.7;
+const BETA: f64 = 0.7;
 
-/// All in packets and seconds.
+/// Cubic's state, in packets and seconds.
 #[derive(Debug)]
 pub(crate) struct Cubic {
     pub(crate) window: f64,
@@ -67,7 +67,7 @@ impl Cubic {
         }
         let less = if self.window < self.plateau { 0.85 } else { 1.0 };
         self.plateau = less * self.window;
-        self.window = (SHRINKS_TO * self.window).max(2.0);
+        self.window = (BETA * self.window).max(2.0);
         (self.cut_at, self.since, self.slow_start) = (now, None, false);
     }
 

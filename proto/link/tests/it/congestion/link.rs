@@ -1,5 +1,5 @@
-//! One link with one queue, that loses packets by chance and by overflow, and senders who always have
-//! more to send. Seconds and bytes are floats; the same input gives the same outcome.
+//! A deterministic simulator of one bottleneck link with random loss, a drop-tail queue and senders
+//! that always have data. Seconds and bytes are floats.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -11,25 +11,25 @@ use super::MTU;
 use super::cubic::Cubic;
 
 const PACKET: f64 = MTU as f64;
-/// No router's queue is shorter, in packets.
-const QUEUE_LEAST: f64 = 30.0;
-/// Packets that [`Kind::Linux`] sends at once, at most.
+/// Minimum queue size in packets.
+const QUEUE_MIN: f64 = 30.0;
+/// Largest burst of a [`Kind::Linux`] sender, in packets.
 const BURST: f64 = 4.0;
-/// The last seconds are measured.
+/// Length of the measured period at the end of a run.
 const MEASURED_S: f64 = 30.0;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     pub(crate) mbit: f64,
     pub(crate) round_trip_ms: f64,
-    /// How much it takes: in shares of what is on the link itself.
+    /// Queue size as a multiple of the bandwidth-delay product.
     pub(crate) queue: f64,
     pub(crate) loss_percent: f64,
-    /// Acknowledgements come together, so often.
+    /// Interval at which acknowledgements are batched.
     pub(crate) burst_ms: f64,
-    /// From the first second on the other end is busy: it looks at what came after pauses of up to so long.
+    /// Longest pause of a busy receiver, from the first second on.
     pub(crate) busy_ms: f64,
-    /// From this second on it has another rate and round trip.
+    /// A change of the link: its time in seconds, the new rate and the new RTT.
     pub(crate) then: Option<(f64, f64, f64)>,
 }
 
@@ -37,15 +37,14 @@ pub(crate) struct Link {
 pub(crate) enum Kind {
     Ours,
     Cubic,
-    /// Cubic as Linux sends it: several packets at once (TSO). Of a full queue it hears more often than one
-    /// who paces.
+    /// Cubic with Linux's bursts (TSO), which a full queue drops more often than paced packets.
     Linux,
-    /// Cubic from a server that is so many milliseconds further away.
+    /// Cubic with this many milliseconds of extra RTT.
     Far(f64),
 }
 
 pub(crate) struct Outcome {
-    /// Of each sender.
+    /// Throughput of each sender.
     pub(crate) mbit: Vec<f64>,
     queued: Vec<f64>,
 }
@@ -57,65 +56,65 @@ impl Outcome {
     }
 }
 
-/// Plays so many seconds with senders that begin at these.
-pub(crate) fn play(link: &Link, senders: &[(Kind, f64)], seconds: f64) -> Outcome {
+/// Simulates `seconds` with the given senders and their start times.
+pub(crate) fn simulate(link: &Link, senders: &[(Kind, f64)], seconds: f64) -> Outcome {
     measure(link, senders, seconds, MEASURED_S)
 }
 
-/// The minute from when the last sender begins.
+/// Measures the first minute after the last sender starts.
 pub(crate) fn first_minute(link: &Link, senders: &[(Kind, f64)]) -> Outcome {
     let last = senders.iter().map(|(_, at)| *at).fold(0.0, f64::max);
     measure(link, senders, last + 60.0, 60.0)
 }
 
 fn measure(link: &Link, senders: &[(Kind, f64)], seconds: f64, measured: f64) -> Outcome {
-    let mut play = Play {
+    let mut sim = Simulation {
         events: BinaryHeap::new(),
         count: 0,
-        chance: 88_172_645_463_325_252,
+        rng: 88_172_645_463_325_252,
         rate: link.mbit * 1e6 / 8.0,
         round_trip: link.round_trip_ms / 1e3,
         queue: 0.0,
         free_at: 0.0,
-        looks_at: 1.0,
+        reads_at: 1.0,
         link,
         senders: senders.iter().map(|&(kind, at)| Sender::new(kind, at)).collect(),
         queued: Vec::new(),
     };
-    play.queue = (link.queue * play.rate * play.round_trip).max(QUEUE_LEAST * PACKET);
+    sim.queue = (link.queue * sim.rate * sim.round_trip).max(QUEUE_MIN * PACKET);
     for (sender, &(_, at)) in senders.iter().enumerate() {
-        play.later(at, What::Look { sender });
+        sim.schedule(at, EventKind::CheckTimeout { sender });
     }
     let from = seconds - measured;
     let mut before = None;
-    while let Some(event) = play.events.pop().filter(|event| event.at < seconds) {
+    while let Some(event) = sim.events.pop().filter(|event| event.at < seconds) {
         if event.at >= from && before.is_none() {
-            before = Some(play.senders.iter().map(|sender| sender.arrived).collect::<Vec<_>>());
-            play.queued.clear();
+            before = Some(sim.senders.iter().map(|sender| sender.arrived).collect::<Vec<_>>());
+            sim.queued.clear();
         }
-        play.step(event.at, event.what);
+        sim.step(event.at, event.kind);
     }
-    play.queued.sort_by(f64::total_cmp);
-    let arrived = play.senders.iter().zip(before.unwrap());
+    sim.queued.sort_by(f64::total_cmp);
+    let arrived = sim.senders.iter().zip(before.unwrap());
     let mbit = arrived.map(|(sender, before)| (sender.arrived - before) * 8e-6 / measured);
-    Outcome { mbit: mbit.collect(), queued: play.queued }
+    Outcome { mbit: mbit.collect(), queued: sim.queued }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum What {
-    /// The sender hears of a packet's arrival.
+enum EventKind {
+    /// An acknowledgement reaches the sender.
     Acknowledged { sender: usize, number: u64 },
-    /// Its pacer lets it go on.
+    /// The sender's pacing timer fires.
     Paced { sender: usize },
-    /// It looks whether anything arrives at all.
-    Look { sender: usize },
+    /// The sender checks for a retransmission timeout.
+    CheckTimeout { sender: usize },
 }
 
 struct Event {
     at: f64,
-    /// Of events at the same time, the older goes first.
+    /// Sequence number that orders simultaneous events.
     count: u64,
-    what: What,
+    kind: EventKind,
 }
 
 impl Ord for Event {
@@ -154,9 +153,9 @@ struct Sender {
     out: VecDeque<Packet>,
     in_flight: f64,
     arrived: f64,
-    heard_at: f64,
+    acked_at: f64,
     smoothed: f64,
-    /// quinn's pacer: bytes that may go at once, since when, and when it goes on.
+    /// State of quinn's pacer: available bytes, the last refill, and the pending timer.
     tokens: f64,
     filled_at: f64,
     paced_until: Option<f64>,
@@ -175,7 +174,7 @@ impl Sender {
             out: VecDeque::new(),
             in_flight: 0.0,
             arrived: 0.0,
-            heard_at: began,
+            acked_at: began,
             smoothed: 0.02,
             tokens: 10.0 * PACKET,
             filled_at: began,
@@ -195,9 +194,9 @@ impl Sender {
     }
 
     fn acknowledged(&mut self, now: f64, number: u64) {
-        self.heard_at = now;
+        self.acked_at = now;
         let Ok(index) = self.out.binary_search_by_key(&number, |packet| packet.number) else {
-            return; // taken for lost before
+            return; // already declared lost
         };
         let packet = &mut self.out[index];
         packet.arrived = true;
@@ -208,8 +207,8 @@ impl Sender {
         let (at, sent_at, in_flight) = (self.time(now), self.time(sent), self.in_flight);
         match &mut self.control {
             Control::Ours(congestion) => {
-                congestion.arrived(at, sent_at, MTU.into(), false);
-                congestion.told_arrivals(at, whole(in_flight));
+                congestion.on_ack(at, sent_at, MTU.into(), false);
+                congestion.on_end_acks(at, whole(in_flight));
             }
             Control::Cubic(cubic) => cubic.arrived(now, sent, number, self.next),
         }
@@ -227,35 +226,35 @@ impl Sender {
         self.in_flight -= PACKET;
         let (at, sent_at) = (self.time(now), self.time(sent));
         match &mut self.control {
-            Control::Ours(congestion) => congestion.lost(at, sent_at, MTU.into()),
+            Control::Ours(congestion) => congestion.on_loss(at, sent_at, MTU.into()),
             Control::Cubic(cubic) => cubic.lost(now, sent),
         }
     }
 
-    /// If nothing arrived for long, all is lost.
-    fn look(&mut self, now: f64) {
-        if now - self.heard_at < 0.2 + 3.0 * self.smoothed || self.out.is_empty() {
+    /// Declares all packets lost if none has been acknowledged for too long.
+    fn check_timeout(&mut self, now: f64) {
+        if now - self.acked_at < 0.2 + 3.0 * self.smoothed || self.out.is_empty() {
             return;
         }
-        self.heard_at = now;
+        self.acked_at = now;
         self.out.clear();
         self.in_flight = 0.0;
         match &mut self.control {
-            Control::Ours(congestion) => congestion.silent(),
+            Control::Ours(congestion) => congestion.on_persistent_congestion(),
             Control::Cubic(cubic) => cubic.silent(),
         }
     }
 
-    /// Whether it waits until the window has room for a burst.
+    /// Returns whether the sender waits for window space for a whole burst.
     fn defers(&self) -> bool {
         let burst = (self.window() / 8.0).min(BURST * PACKET);
         matches!(self.kind, Kind::Linux) && self.in_flight + burst > self.window()
     }
 
-    /// Whether the pacer lets a packet go; else when it will.
+    /// Takes pacing tokens for one packet, or returns the time at which to retry.
     fn pace(&mut self, now: f64) -> Result<(), f64> {
         if let Control::Cubic(_) = self.control {
-            return Ok(()); // TCP's acknowledgements are its clock
+            return Ok(()); // TCP is ACK-clocked
         }
         let window = self.window();
         let most = (window * 0.002 / self.smoothed).clamp(10.0 * PACKET, 256.0 * PACKET);
@@ -270,47 +269,47 @@ impl Sender {
     }
 }
 
-struct Play<'a> {
+struct Simulation<'a> {
     link: &'a Link,
     events: BinaryHeap<Event>,
     count: u64,
-    chance: u64,
-    /// In bytes per second, seconds, and bytes.
+    rng: u64,
+    /// The rate in bytes per second, the RTT in seconds and the queue size in bytes.
     rate: f64,
     round_trip: f64,
     queue: f64,
-    /// When the link has sent all that waits.
+    /// Time at which the queue will be empty.
     free_at: f64,
-    /// When a busy other end looks next.
-    looks_at: f64,
+    /// Time at which a busy receiver next reads.
+    reads_at: f64,
     senders: Vec<Sender>,
     queued: Vec<f64>,
 }
 
-impl Play<'_> {
-    fn later(&mut self, at: f64, what: What) {
+impl Simulation<'_> {
+    fn schedule(&mut self, at: f64, kind: EventKind) {
         self.count += 1;
-        self.events.push(Event { at, count: self.count, what });
+        self.events.push(Event { at, count: self.count, kind });
     }
 
-    fn step(&mut self, now: f64, what: What) {
+    fn step(&mut self, now: f64, kind: EventKind) {
         if let Some((_, mbit, round_trip_ms)) = self.link.then.filter(|then| now >= then.0) {
             let rate = mbit * 1e6 / 8.0;
             self.free_at = now + (self.free_at - now).max(0.0) * self.rate / rate;
             (self.rate, self.round_trip) = (rate, round_trip_ms / 1e3);
         }
-        let sender = match what {
-            What::Acknowledged { sender, number } => {
+        let sender = match kind {
+            EventKind::Acknowledged { sender, number } => {
                 self.senders[sender].acknowledged(now, number);
                 sender
             }
-            What::Paced { sender } => {
+            EventKind::Paced { sender } => {
                 self.senders[sender].paced_until = None;
                 sender
             }
-            What::Look { sender } => {
-                self.senders[sender].look(now);
-                self.later(now + 0.05, what);
+            EventKind::CheckTimeout { sender } => {
+                self.senders[sender].check_timeout(now);
+                self.schedule(now + 0.05, kind);
                 sender
             }
         };
@@ -327,7 +326,7 @@ impl Play<'_> {
             if let Err(until) = sender.pace(now) {
                 if sender.paced_until.is_none() {
                     sender.paced_until = Some(until);
-                    self.later(until, What::Paced { sender: index });
+                    self.schedule(until, EventKind::Paced { sender: index });
                 }
                 return;
             }
@@ -337,18 +336,19 @@ impl Play<'_> {
             sender.out.push_back(Packet { number, sent: now, arrived: false });
             let at = sender.time(now);
             if let Control::Ours(congestion) = &mut sender.control {
-                congestion.sent(at, MTU.into());
+                congestion.on_sent(at, MTU.into());
             }
-            if let Some(at) = self.carry(now) {
-                self.later(at + further, What::Acknowledged { sender: index, number });
+            if let Some(at) = self.transmit(now) {
+                self.schedule(at + further, EventKind::Acknowledged { sender: index, number });
             }
         }
     }
 
-    /// When the sender hears of a packet's arrival, if it arrives.
-    fn carry(&mut self, now: f64) -> Option<f64> {
+    /// Sends a packet over the link. Returns the time of its acknowledgement, or `None` if it is
+    /// lost.
+    fn transmit(&mut self, now: f64) -> Option<f64> {
         let waits = (self.free_at - now).max(0.0);
-        if waits * self.rate + PACKET > self.queue || self.draws() < self.link.loss_percent / 100.0
+        if waits * self.rate + PACKET > self.queue || self.random() < self.link.loss_percent / 100.0
         {
             return None;
         }
@@ -356,21 +356,21 @@ impl Play<'_> {
         self.free_at = now + waits + PACKET / self.rate;
         let at = self.free_at + self.round_trip;
         if self.link.busy_ms > 0.0 && at > 1.0 {
-            while self.looks_at < at {
-                self.looks_at += self.draws() * self.link.busy_ms / 1e3;
+            while self.reads_at < at {
+                self.reads_at += self.random() * self.link.busy_ms / 1e3;
             }
-            return Some(self.looks_at);
+            return Some(self.reads_at);
         }
         let burst = self.link.burst_ms / 1e3;
         Some(if burst > 0.0 { (at / burst).ceil() * burst } else { at })
     }
 
-    /// From 0 to 1 (xorshift).
-    fn draws(&mut self) -> f64 {
-        self.chance ^= self.chance << 13;
-        self.chance ^= self.chance >> 7;
-        self.chance ^= self.chance << 17;
-        (self.chance >> 11) as f64 / (1_u64 << 53) as f64
+    /// Returns a random number from 0 to 1 (xorshift).
+    fn random(&mut self) -> f64 {
+        self.rng ^= self.rng << 13;
+        self.rng ^= self.rng >> 7;
+        self.rng ^= self.rng << 17;
+        (self.rng >> 11) as f64 / (1_u64 << 53) as f64
     }
 }
 
