@@ -80,7 +80,7 @@ pub(crate) async fn conforms(driver: &dyn Hypervisor, checks: Checks) {
     }
     guest.check_shutdown().await;
     assert!(driver.adopt(&dir).unwrap().is_none(), "an exited VM cannot be adopted");
-    let again = Guest::boot(driver, &dir).await.expect("it boots again");
+    let again = Guest::boot(driver, &dir).await.expect("the second boot succeeds");
     let kept = again.run(&["cat", "/kept"]).await;
     assert_eq!(kept.stdout, "kept\n", "{kept:?}");
     again.check_kill(driver, &dir).await;

@@ -171,7 +171,7 @@ async fn a_snapshot_is_restored_without_its_unused_memory() {
 
     let copy = Running(driver.start_copy(&spec(other.path()), &saved).await.unwrap());
     driver.save(&copy.0, &other.path().join("saved")).await.unwrap();
-    assert_eq!(request_count(&copy.0, "vm.snapshot"), 1, "it was restored on demand");
+    assert_eq!(request_count(&copy.0, "vm.snapshot"), 1, "the clone was restored on demand");
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn a_vm_resumes_once_an_abandoned_snapshot_has_ended() {
     };
     let saved = dir.path().join("saved");
     tokio::select! {
-        result = driver.save(&vm.0, &saved) => panic!("it ended early: {result:?}"),
+        result = driver.save(&vm.0, &saved) => panic!("the snapshot finished early: {result:?}"),
         () = begun => {}
     }
     let release = async { std::fs::write(vm.0.dir().join("go"), "").unwrap() };

@@ -19,7 +19,7 @@ pub const BOOT: Duration = Duration::from_secs(180);
 pub const SHORT: Duration = Duration::from_secs(60);
 
 /// Disk capacity for test nodes, independent of the host's free space. Sandbox disks are sparse.
-pub(crate) const ROOM: &str = "disk_mib = 1048576\n";
+pub(crate) const DISK_CAPACITY: &str = "disk_mib = 1048576\n";
 
 /// The variable that names the node helper's socket.
 const HELPER: &str = "TOWLINE_HELPER";
@@ -166,7 +166,8 @@ impl Cluster {
     pub fn configure_node(&self, text: &str) {
         let folder = self.root().join("config/towline");
         std::fs::create_dir_all(&folder).expect("a folder");
-        std::fs::write(folder.join("node-agent.toml"), format!("{ROOM}{text}")).expect("a file");
+        std::fs::write(folder.join("node-agent.toml"), format!("{DISK_CAPACITY}{text}"))
+            .expect("a file");
     }
 
     /// Returns the temporary directory that holds all of the cluster's files.

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde_json::Value;
 
 use crate::Cluster;
-use crate::cluster::{BOOT, ROOM, SHORT, share_all_but_images};
+use crate::cluster::{BOOT, DISK_CAPACITY, SHORT, share_all_but_images};
 use crate::lan::Lan;
 use crate::run::{Finished, Running, wait_for};
 
@@ -298,7 +298,7 @@ impl Fleet {
         let text = format!(
             "name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
              token_file = {token:?}\nlink_listen = {:?}\nembedded = {embedded}\n\
-             isolation_process = {}\nwarm = {}\n{ROOM}",
+             isolation_process = {}\nwarm = {}\n{DISK_CAPACITY}",
             self.listen_address(name, 7430),
             self.lan.is_some() || self.laptop.without_vms,
             !self.laptop.without_vms,

@@ -100,7 +100,7 @@ impl Lan {
 
     /// Runs a closure on a new thread in a host's network namespace.
     pub fn on<T: Send>(&self, machine: &str, action: impl FnOnce() -> T + Send) -> T {
-        switch::within(self.netns(machine), action).expect("its network namespace")
+        switch::within(self.netns(machine), action).expect("enter the namespace")
     }
 
     /// Returns a host's transmit counters.

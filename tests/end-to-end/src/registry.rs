@@ -39,12 +39,12 @@ impl Registry {
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         drop(listener);
         let mut registry = Self { child: None, folder: folder.to_owned(), port, login };
-        registry.start_again();
+        registry.restart();
         Ok(registry)
     }
 
     /// Restarts the registry on the same port after [`Self::stop`].
-    pub fn start_again(&mut self) {
+    pub fn restart(&mut self) {
         let at = self.folder.display();
         let auth = match self.login {
             true => format!("auth:\n  htpasswd:\n    realm: test\n    path: {at}/htpasswd\n"),
@@ -55,14 +55,14 @@ impl Registry {
              {at}/store\nhttp:\n  addr: {}\n{auth}",
             self.address()
         );
-        std::fs::write(self.folder.join("config.yml"), config).expect("its configuration");
-        std::fs::write(self.folder.join("htpasswd"), HTPASSWD).expect("its users");
+        std::fs::write(self.folder.join("config.yml"), config).expect("write the configuration");
+        std::fs::write(self.folder.join("htpasswd"), HTPASSWD).expect("write htpasswd");
         let log = OpenOptions::new().create(true).append(true).open(self.access_log());
         let child = Command::new("docker-registry")
             .arg("serve")
             .arg(self.folder.join("config.yml"))
             .stdin(Stdio::null())
-            .stdout(log.expect("its log"))
+            .stdout(log.expect("open the access log"))
             .stderr(Stdio::null())
             .spawn()
             .expect("docker-registry starts");
@@ -86,9 +86,9 @@ impl Registry {
 
     /// Returns the writes in the access log: each upload started, blob mounted, and blob or
     /// manifest stored.
-    pub fn taken(&self) -> Vec<String> {
-        let log = std::fs::read_to_string(self.access_log()).expect("its log");
-        let taken = |line: &str| {
+    pub fn writes(&self) -> Vec<String> {
+        let log = std::fs::read_to_string(self.access_log()).expect("open the access log");
+        let writes = |line: &str| {
             // ADDRESS - - [TIME] "METHOD PATH VERSION" STATUS …
             let mut parts = line.split('"').skip(1);
             let (request, after) = (parts.next()?, parts.next()?);
@@ -102,7 +102,7 @@ impl Registry {
                 _ => None,
             }
         };
-        log.lines().filter_map(taken).collect()
+        log.lines().filter_map(writes).collect()
     }
 
     fn access_log(&self) -> PathBuf {
@@ -139,7 +139,7 @@ impl Registry {
     #[track_caller]
     pub fn layers_of(&self, name: &str, tag: &str) -> Vec<String> {
         let manifest = self.manifest(name, tag);
-        let layers = manifest["layers"].as_array().expect("its layers");
+        let layers = manifest["layers"].as_array().expect("the manifest lists layers");
         layers.iter().map(|layer| layer["digest"].as_str().expect("a digest").to_owned()).collect()
     }
 

@@ -8,11 +8,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The variable that multiplies all timeouts, for slow hosts such as emulated ones.
-const PATIENCE: &str = "TOWLINE_TEST_PATIENCE";
+const TIMEOUT_FACTOR: &str = "TOWLINE_TEST_PATIENCE";
 
-/// Returns the deadline for a timeout, scaled by [`PATIENCE`].
+/// Returns the deadline for a timeout, scaled by [`TIMEOUT_FACTOR`].
 fn deadline(timeout: Duration) -> Instant {
-    let times = std::env::var(PATIENCE).ok().and_then(|times| times.parse().ok()).unwrap_or(1);
+    let times =
+        std::env::var(TIMEOUT_FACTOR).ok().and_then(|times| times.parse().ok()).unwrap_or(1);
     Instant::now() + timeout * times
 }
 

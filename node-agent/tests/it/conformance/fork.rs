@@ -63,14 +63,14 @@ async fn check_pause(guest: &Guest) {
     let _started: ExecStarted = message(&mut reader, FrameKind::Started).await;
     guest.vm.pause().await.unwrap();
     guest.vm.pause().await.unwrap();
-    writer.send_data(FrameKind::Stdin, 0, b"said while it was halted\n").await.unwrap();
+    writer.send_data(FrameKind::Stdin, 0, b"input sent while paused.\n").await.unwrap();
     let silent = tokio::time::timeout(Duration::from_millis(300), reader.next()).await;
     assert!(silent.is_err(), "output from a paused guest: {silent:?}");
     guest.vm.resume().await.unwrap();
     assert!(!guest.vm.resume().await.unwrap(), "the VM was already running");
     writer.send_data(FrameKind::StdinEof, 25, &[]).await.unwrap();
     let out = wait_for_exit(&mut reader, &mut writer).await;
-    assert_eq!(out.stdout, "said while it was halted\n", "{out:?}");
+    assert_eq!(out.stdout, "input sent while paused.\n", "{out:?}");
 }
 
 /// Drops the guest link while the guest is paused with pending output, as a node agent crash would.

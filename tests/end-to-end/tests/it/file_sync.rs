@@ -68,9 +68,9 @@ fn writes_just_before_a_stop_cause_no_conflict() {
     project.cluster.tow(["exec", "--no-sync", "box", "--", "sh", "-c", wait]).finish(BOOT).ok();
     project.tow("stop box");
     project.write("notes", "edited on the laptop");
-    let said = project.run("cat notes");
-    assert_eq!(said.out(), "edited on the laptop");
-    assert!(!project.folder.join(".tow/conflicts").exists(), "{}", said.err());
+    let output = project.run("cat notes");
+    assert_eq!(output.out(), "edited on the laptop");
+    assert!(!project.folder.join(".tow/conflicts").exists(), "{}", output.err());
     assert_eq!(project.read("state"), "first\nlast");
 }
 
@@ -93,6 +93,6 @@ fn a_database_conflict_and_a_broken_hard_link_are_reported() {
     assert_eq!(project.run("cat app.db app.db-wal").out(), "oldlog");
 
     fs::hard_link(project.folder.join("one"), project.folder.join("two")).unwrap();
-    let said = project.run("echo new >one").err();
-    assert!(said.contains("hard link") && said.contains("one"), "{said}");
+    let output = project.run("echo new >one").err();
+    assert!(output.contains("hard link") && output.contains("one"), "{output}");
 }

@@ -33,8 +33,8 @@ fn images_belong_to_their_project_and_a_saved_one_is_on_two_nodes() {
         laptop.tow(["--context", user].into_iter().chain(line.split(' '))).finish(BOOT)
     };
     let refused = |user: &str, line: &str, reason: &str| {
-        let said = tow(user, line).expect(1).err();
-        assert!(said.contains(reason), "{user}, {line}: {said}");
+        let output = tow(user, line).expect(1).err();
+        assert!(output.contains(reason), "{user}, {line}: {output}");
     };
     let archive = laptop.root().join("app.tar").display().to_string();
     enroll(&fleet, "root", "operator", "default");

@@ -243,8 +243,8 @@ impl Sandbox<'_> {
             "for to in 0.0.0.0 ::ffff:127.0.0.1 10.1.2.3 169.254.169.254; do \
              timeout 20 bash -c \"echo x > /dev/tcp/$to/{port}\" 2>&1 | tail -n 1; done"
         );
-        let said = self.run(&script).out();
-        assert_eq!(said.matches("refused").count(), 4, "{said}");
+        let output = self.run(&script).out();
+        assert_eq!(output.matches("refused").count(), 4, "{output}");
         assert_eq!(received.load(Ordering::SeqCst), 0);
         let why = self.cluster.json(["why", "--json", "it"]).remove(0);
         let blocked = why["blocked"].as_array().unwrap();
@@ -427,13 +427,13 @@ impl Sandbox<'_> {
         self.memory = memory;
         let sizes = "cat /var/tmp/kept; grep -c ^processor /proc/cpuinfo; \
                      sed -n 's/^MemTotal: *\\([0-9]*\\) kB/\\1/p' /proc/meminfo";
-        let said = self.run(sizes).ok().out();
-        let lines: Vec<&str> = said.lines().collect();
+        let output = self.run(sizes).ok().out();
+        let lines: Vec<&str> = output.lines().collect();
         assert_eq!(lines[0], "kept");
         if self.kind.own_kernel {
-            assert_eq!(lines[1], "1", "{said}");
+            assert_eq!(lines[1], "1", "{output}");
             let kib: u64 = lines[2].parse().unwrap();
-            assert!(kib < mib << 10 && kib > (mib - 168) << 10, "{said}");
+            assert!(kib < mib << 10 && kib > (mib - 168) << 10, "{output}");
         }
         let running = self.cluster.tow(["resize", "it", "--cpus", "2"]).finish(SHORT).expect(1);
         assert!(running.err().contains("`tow stop it`"), "{}", running.err());
@@ -445,8 +445,8 @@ impl Sandbox<'_> {
         self.wait_for_file("/var/tmp/on");
         self.cluster.process(&[self.process]).kill();
         let done = running.finish(SHORT).expect(125);
-        for said in ["stopped", "tow start it"] {
-            assert!(done.err().contains(said), "{said} is not in: {}", done.err());
+        for output in ["stopped", "tow start it"] {
+            assert!(done.err().contains(output), "{output} is not in: {}", done.err());
         }
         self.cluster.tow(["start", "it"]).finish(BOOT).ok();
         assert_eq!(self.run("cat /var/tmp/kept").ok().out(), "kept");

@@ -333,8 +333,8 @@ fn repository_stays_consistent_with_work_on_both_sides() {
     work.remote("true").ok();
     // Accept the guarded files, which were held because they could run code on the client.
     let synced = || {
-        let said = laptop.tow_in(&work.folder, ["sync", "--json"]).finish(BOOT).ok().out();
-        serde_json::from_str::<serde_json::Value>(&said).unwrap()
+        let output = laptop.tow_in(&work.folder, ["sync", "--json"]).finish(BOOT).ok().out();
+        serde_json::from_str::<serde_json::Value>(&output).unwrap()
     };
     let state = synced();
     let held = state["held"].as_array().unwrap().iter();
@@ -369,7 +369,11 @@ fn repository_stays_consistent_with_work_on_both_sides() {
     let ask = "git rev-parse HEAD; git status --porcelain";
     assert_eq!(work.local(ask).ok().out(), work.remote_unsynced(ask).ok().out());
     for fsck in [work.local("git fsck --full"), work.remote_unsynced("git fsck --full")] {
-        let said = fsck.ok();
-        assert!(!said.err().contains("missing") && !said.err().contains("error"), "{}", said.err());
+        let output = fsck.ok();
+        assert!(
+            !output.err().contains("missing") && !output.err().contains("error"),
+            "{}",
+            output.err()
+        );
     }
 }

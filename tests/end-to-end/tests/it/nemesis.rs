@@ -98,9 +98,12 @@ fn cluster_stays_linearizable_under_faults() {
     }
     let mut made = run.made.into_inner().unwrap();
     println!("sandboxes: {made:?}");
-    assert!(made.values().any(|outcome| *outcome == Outcome::Made), "some were made: {made:?}");
+    assert!(
+        made.values().any(|outcome| *outcome == Outcome::Created),
+        "no sandbox was created: {made:?}"
+    );
     made.extend(
-        REGISTERS.into_iter().chain([REPLACEABLE]).map(|name| (name.to_owned(), Outcome::Made)),
+        REGISTERS.into_iter().chain([REPLACEABLE]).map(|name| (name.to_owned(), Outcome::Created)),
     );
     let present = wait_for("all sandboxes to be as they were left", BOOT, || {
         let all = fleet.laptop.json(["ls", "--json"]);
@@ -108,8 +111,8 @@ fn cluster_stays_linearizable_under_faults() {
             all.into_iter().map(|one| (one["name"].as_str().unwrap().to_owned(), one)).collect();
         let right = made.iter().all(|(name, outcome)| match (outcome, all.get(name)) {
             (Outcome::Unknown, _) | (Outcome::Removed, None) => true,
-            (Outcome::Made, Some(one)) => one["phase"] == "running",
-            (Outcome::Made, None) | (Outcome::Removed, Some(_)) => false,
+            (Outcome::Created, Some(one)) => one["phase"] == "running",
+            (Outcome::Created, None) | (Outcome::Removed, Some(_)) => false,
         });
         right.then_some(all)
     });
@@ -140,9 +143,9 @@ fn cluster_stays_linearizable_under_faults() {
 /// The last known state of a sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    Made,
+    Created,
     Removed,
-    /// The last request about it was not answered.
+    /// The last request for the sandbox got no response.
     Unknown,
 }
 
@@ -176,9 +179,9 @@ impl Run<'_> {
             let begin = self.began.elapsed();
             let done = self.fleet.laptop.tow(arguments).finish(BOOT);
             let end = self.began.elapsed();
-            let seen = serde_json::from_str::<Value>(&done.out()).ok();
-            let seen = seen.and_then(|object| object["timeout_s"].as_u64());
-            let operation = match (write, seen) {
+            let list_sandboxes = serde_json::from_str::<Value>(&done.out()).ok();
+            let list_sandboxes = list_sandboxes.and_then(|object| object["timeout_s"].as_u64());
+            let operation = match (write, list_sandboxes) {
                 (true, Some(_)) => Operation { begin, end: Some(end), value, write },
                 (true, None) => Operation { begin, end: None, value, write },
                 (false, Some(value)) => Operation { begin, end: Some(end), value, write },
@@ -199,7 +202,7 @@ impl Run<'_> {
             let name = format!("made-{number}");
             let on_loss = if number % 2 == 0 { "wait" } else { "replace" };
             let outcome = match create(&self.fleet.laptop, &name, &["--on-node-loss", on_loss]) {
-                Ok(()) => Outcome::Made,
+                Ok(()) => Outcome::Created,
                 Err(_) => Outcome::Unknown,
             };
             self.made.lock().unwrap().insert(name, outcome);
@@ -257,8 +260,8 @@ impl Run<'_> {
             let member = MEMBERS[usize::try_from(rng.below(3)).unwrap()];
             let other = MEMBERS.into_iter().find(|other| *other != member).unwrap();
             // Target the node that hosts the replaceable sandbox.
-            let home = self.home();
-            let node = NODES[self.nodes.iter().position(|node| *node == home).unwrap()];
+            let replaceable_node = self.replaceable_node();
+            let node = NODES[self.nodes.iter().position(|node| *node == replaceable_node).unwrap()];
             let at = self.began.elapsed().as_secs();
             let fault = match round.swap_remove(kind) {
                 0 => {
@@ -307,14 +310,14 @@ impl Run<'_> {
                 }
                 6 => {
                     fleet.signal(node, Signal::STOP);
-                    self.until_lost(&home);
+                    self.until_lost(&replaceable_node);
                     fleet.signal(node, Signal::CONT);
                     format!("{node}'s agent was stopped, and the node was lost")
                 }
                 7 => {
                     fleet.kill(node);
                     fleet.kill(member);
-                    self.until_lost(&home);
+                    self.until_lost(&replaceable_node);
                     fleet.start_member(member);
                     fleet.start_node_agent(node);
                     format!("{node}'s agent and {member} were dead, and the node was lost")
@@ -322,7 +325,7 @@ impl Run<'_> {
                 _ => {
                     let ways = MEMBERS.map(|member| [(member, node), (node, member)]).concat();
                     ways.iter().for_each(|(from, to)| lan.cut(from, to));
-                    self.until_lost(&home);
+                    self.until_lost(&replaceable_node);
                     ways.iter().for_each(|(from, to)| lan.heal(from, to));
                     format!("{node} was partitioned from all members, and was lost")
                 }
@@ -333,7 +336,7 @@ impl Run<'_> {
     }
 
     /// Returns the output of `tow ls`, retrying until it succeeds.
-    fn seen(&self) -> Vec<Value> {
+    fn list_sandboxes(&self) -> Vec<Value> {
         wait_for("`tow ls` to answer", BOOT, || {
             let done = self.fleet.laptop.tow(["ls", "--json"]).finish(BOOT);
             let parse = |line: &str| serde_json::from_str::<Value>(line).unwrap();
@@ -342,8 +345,8 @@ impl Run<'_> {
     }
 
     /// Returns the id of the node that hosts the replaceable sandbox.
-    fn home(&self) -> Value {
-        let all = self.seen();
+    fn replaceable_node(&self) -> Value {
+        let all = self.list_sandboxes();
         all.iter().find(|one| one["name"] == REPLACEABLE).unwrap()["node"].clone()
     }
 
@@ -353,7 +356,7 @@ impl Run<'_> {
         let away = Instant::now();
         let epoch = loop {
             let elapsed = away.elapsed();
-            let running = self.seen().into_iter().filter(|one| one["phase"] == "running");
+            let running = self.list_sandboxes().into_iter().filter(|one| one["phase"] == "running");
             let (present, elsewhere): (Vec<_>, Vec<_>) =
                 running.partition(|one| one["node"] == *node);
             assert!(

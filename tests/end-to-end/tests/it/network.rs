@@ -112,8 +112,8 @@ fn check_nested(cluster: &Cluster, name: &str) {
         format!("169.254.169.254:{port} ECONNREFUSED"),
         format!("11.77.0.2:{port} ECONNREFUSED"),
     ];
-    let said = done.out();
-    let lines: Vec<_> = said.lines().collect();
+    let output = done.out();
+    let lines: Vec<_> = output.lines().collect();
     assert_eq!(lines, wanted);
 }
 
@@ -147,9 +147,9 @@ fn probe(cluster: &Cluster, folder: &Path, policy: &str) -> Vec<String> {
 fn index() -> Option<Vec<String>> {
     let names = "from pip._internal.models.index import PyPI as i; \
                  print(i.netloc, i.file_storage_domain)";
-    let said = Command::new("/usr/bin/python3").args(["-c", names]).output().ok()?;
-    let said = String::from_utf8(said.stdout).ok()?;
-    let names: Vec<_> = said.split_whitespace().map(str::to_owned).collect();
+    let output = Command::new("/usr/bin/python3").args(["-c", names]).output().ok()?;
+    let output = String::from_utf8(output.stdout).ok()?;
+    let names: Vec<_> = output.split_whitespace().map(str::to_owned).collect();
     (names.len() == 2).then_some(names)
 }
 

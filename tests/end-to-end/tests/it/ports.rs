@@ -108,14 +108,14 @@ import asyncio, resource
 most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 async def answer(reader, writer):
-    writer.write(b'you said ' + await reader.readline())
+    writer.write(b'echo: ' + await reader.readline())
     await writer.drain()
     writer.close()
 class Datagrams(asyncio.DatagramProtocol):
     def connection_made(self, transport):
         self.transport = transport
     def datagram_received(self, said, peer):
-        self.transport.sendto(b'you said ' + said, peer)
+        self.transport.sendto(b'echo: ' + said, peer)
 async def main():
     loop = asyncio.get_running_loop()
     await loop.create_datagram_endpoint(Datagrams, local_addr=('::1', 8082))
@@ -140,8 +140,8 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
     let run = ["run", "-d", "--", "python3", "-c", LOOPBACKS];
     let name = cluster.tow_in(&folder, run).finish(BOOT).ok().out();
     let ports = wait_for("the servers", BOOT, || {
-        let said = cluster.tow(["logs", &name]).finish(SHORT).ok().out();
-        let ports: Vec<u16> = said.lines().filter_map(|line| line.parse().ok()).collect();
+        let output = cluster.tow(["logs", &name]).finish(SHORT).ok().out();
+        let ports: Vec<u16> = output.lines().filter_map(|line| line.parse().ok()).collect();
         (ports.len() == 3).then_some(ports)
     });
     let ask = |port: u16, text: &str| {
@@ -151,9 +151,9 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
         stream
     };
     let read_response = |mut stream: TcpStream| {
-        let mut said = String::new();
-        stream.read_to_string(&mut said).unwrap();
-        said
+        let mut output = String::new();
+        stream.read_to_string(&mut output).unwrap();
+        output
     };
     let publish = |port: &u16| {
         let published = cluster.json(["ports", "--json", "--publish", &port.to_string(), &name]);
@@ -162,20 +162,20 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
     };
     let here: Vec<u16> = ports.iter().map(publish).collect();
     for port in &here {
-        assert_eq!(read_response(ask(*port, "hello")), "you said hello\n");
+        assert_eq!(read_response(ask(*port, "hello")), "echo: hello\n");
     }
     let published = cluster.json(["ports", "--json", "--publish", "8082/udp", &name]);
     let ours = published.iter().find(|one| one["protocol"] == "udp").unwrap();
     let port = u16::try_from(ours["published"][0]["host_port"].as_u64().unwrap()).unwrap();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-    let mut said = [0; 100];
+    let mut output = [0; 100];
     // A datagram may be lost.
     let len = wait_for("an answer to a datagram", BOOT, || {
         socket.send_to(b"hello", ("127.0.0.1", port)).unwrap();
-        socket.recv(&mut said).ok()
+        socket.recv(&mut output).ok()
     });
-    assert_eq!(&said[..len], b"you said hello");
+    assert_eq!(&output[..len], b"echo: hello");
 
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let most = rustix::process::Rlimit { current: limit.maximum, ..limit };
@@ -183,7 +183,7 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
     // Open all connections before reading from any.
     let all: Vec<TcpStream> = (0..CONNECTIONS).map(|n| ask(here[0], &n.to_string())).collect();
     for (number, stream) in all.into_iter().enumerate() {
-        assert_eq!(read_response(stream), format!("you said {number}\n"));
+        assert_eq!(read_response(stream), format!("echo: {number}\n"));
     }
     for words in [&["tow", "daemon"][..], &["towline-node-agent", "--config"]] {
         let pid = cluster.process(words).pid;
@@ -239,8 +239,8 @@ fn listening_ports_are_published_automatically_unless_disabled() {
     };
     let port = wait_for("the port to appear elsewhere", BOOT, ports);
     wait_for("the server", BOOT, || hello(port).filter(|body| body == b"hello"));
-    let said = end(server).err();
-    assert!(said.contains(&taken.to_string()), "{said}");
+    let output = end(server).err();
+    assert!(output.contains(&taken.to_string()), "{output}");
 }
 
 /// Sends a message to each port and prints the response or the error.
@@ -263,7 +263,7 @@ crowd = [socket.create_connection(('127.0.0.1', 15432), 60) for _ in range(600)]
 for number, one in enumerate(crowd):
     one.sendall(b'%d' % number)
     one.shutdown(socket.SHUT_WR)
-print(sum(one.makefile().read() == f'you said {number}' for number, one in enumerate(crowd)))
+print(sum(one.makefile().read() == f'echo: {number}' for number, one in enumerate(crowd)))
 ";
 
 #[test]
@@ -277,11 +277,11 @@ fn reverse_tcp_forward_lasts_as_long_as_its_command() {
     let here = service.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for stream in service.incoming() {
-            let (mut stream, mut said) = (stream.unwrap(), String::new());
+            let (mut stream, mut output) = (stream.unwrap(), String::new());
             std::thread::spawn(move || {
                 // A connection that only probes the service sends nothing.
-                stream.read_to_string(&mut said).unwrap();
-                let _ = write!(stream, "you said {said}");
+                stream.read_to_string(&mut output).unwrap();
+                let _ = write!(stream, "echo: {output}");
             });
         }
     });
@@ -294,7 +294,7 @@ fn reverse_tcp_forward_lasts_as_long_as_its_command() {
     let run = ["run", "--reverse", &port, "--reverse", &none];
     let done = cluster.tow_in(&folder, run.iter().chain(&ask)).finish(BOOT).ok();
     let heard: Vec<String> = done.out().lines().map(str::to_owned).collect();
-    assert_eq!(heard[0], "heard you said hello");
+    assert_eq!(heard[0], "heard echo: hello");
     assert!(["heard ", "heard", "ConnectionResetError", "BrokenPipeError"].contains(&&*heard[1]));
     assert_eq!(heard[2], "ConnectionRefusedError");
     assert!(done.err().contains(&closed_port.to_string()), "{}", done.err());
@@ -337,9 +337,9 @@ fn reverse_udp_forward_answers_each_peer() {
     let service = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = format!("{}:5353/udp", service.local_addr().unwrap().port());
     std::thread::spawn(move || {
-        let mut said = vec![0; 65_535];
-        while let Ok((len, peer)) = service.recv_from(&mut said) {
-            service.send_to(&said[..len].to_ascii_uppercase(), peer).unwrap();
+        let mut output = vec![0; 65_535];
+        while let Ok((len, peer)) = service.recv_from(&mut output) {
+            service.send_to(&output[..len].to_ascii_uppercase(), peer).unwrap();
         }
     });
     let ask = |flags: &[&str]| {
@@ -377,8 +377,8 @@ fn busy_port_is_reported_and_a_foreground_port_closes_with_its_command() {
     let pid = rustix::process::Pid::from_raw(server.pid()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     let done = server.finish(BOOT);
-    let said = taken.to_string();
-    assert!(done.err().contains(&said), "{}", done.err());
+    let output = taken.to_string();
+    assert!(done.err().contains(&output), "{}", done.err());
     wait_for("the port to be free", SHORT, || TcpStream::connect(&address).is_err().then_some(()));
 }
 

@@ -88,7 +88,7 @@ fn pull_survives_corrupt_blobs_and_registry_outages() {
     let kept: u64 = partial.flatten().map(|entry| entry.metadata().unwrap().len()).sum();
     assert_eq!(kept, 2 << 20, "the partial blob is kept");
     fs::write(&blob, &original).unwrap();
-    registry.start_again();
+    registry.restart();
     assert_eq!(run().ok().out(), PRINTED);
     let partial = fs::read_dir(cluster.cache().join("images/partial")).unwrap();
     assert_eq!(partial.count(), 0, "nothing is left behind");
@@ -297,11 +297,11 @@ fn saved_image_runs_on_another_cluster_and_pushes_only_new_layers() {
             let manifest = registry.manifest("team/app", tag);
 
             let manifest_at = format!("/v2/team/app/manifests/{tag}");
-            let taken = wait_for("the registry's log", SHORT, || {
-                let taken = registry.taken().split_off(sent);
-                taken.contains(&manifest_at).then_some(taken)
+            let writes = wait_for("the registry's log", SHORT, || {
+                let writes = registry.writes().split_off(sent);
+                writes.contains(&manifest_at).then_some(writes)
             });
-            sent += taken.len();
+            sent += writes.len();
             let of = |blob: &serde_json::Value| blob["digest"].as_str().unwrap().to_owned();
             let layers = manifest["layers"].as_array().unwrap();
             assert_eq!(layers.len(), 3);
@@ -311,7 +311,7 @@ fn saved_image_runs_on_another_cluster_and_pushes_only_new_layers() {
             let mut expected = vec!["begun".to_owned(); new.len()];
             expected.extend(new);
             expected.push(manifest_at);
-            assert_same_elements(taken, expected);
+            assert_same_elements(writes, expected);
 
             let run = ["run", "--rm", "--no-sync", "--image", &name, "--", "cat kept"];
             let shown = elsewhere.tow(run).finish(BOOT).ok().out();

@@ -86,7 +86,7 @@ fn saved_image_matches_the_sandbox() {
     let folder = cluster.root().join("layout");
     layout(&folder, &[base], &json!({ "Env": ["PATH=/bin"] }));
     cluster.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
-    let here = Saves(&cluster);
+    let here = SaveFixture(&cluster);
     let create = |name: &str, image: &str, isolation: &str| here.create(name, image, isolation);
     let shell = |name: &str, script: &str| here.shell(name, script);
     let list_tree = |name: &str| here.list_tree(name);
@@ -104,7 +104,7 @@ fn saved_image_matches_the_sandbox() {
 
     for (name, image) in [("copy", "saved:1"), ("copy-gz", "saved:gz")] {
         create(name, image, cheapest());
-        same(&list_tree(name), &seen);
+        assert_same_tree(&list_tree(name), &seen);
     }
     assert_eq!(save("copy", "saved:3"), digest, "nothing was added to the copy");
     // A one-bit mode change gives a different digest.
@@ -147,7 +147,7 @@ fn saved_image_matches_the_sandbox() {
     let squashed = squash("vm", "squashed:1");
     assert_eq!(squashed["layers"], 1, "{squashed}");
     create("squashed", "squashed:1", cheapest());
-    same(&list_tree("squashed"), &seen);
+    assert_same_tree(&list_tree("squashed"), &seen);
     assert_eq!(squash("squashed", "squashed:2")["digest"], squashed["digest"]);
 
     let out = cluster.root().join("exported");
@@ -166,10 +166,10 @@ fn saved_image_matches_the_sandbox() {
     };
     there.tow(["up", "--detach"]).finish(BOOT).ok();
     there.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
-    let there = Saves(&there);
+    let there = SaveFixture(&there);
     there.create("process", "base:1", "process");
     there.shell("process", &changes());
-    same(&there.list_tree("process"), &seen);
+    assert_same_tree(&there.list_tree("process"), &seen);
     assert_eq!(there.save("process", "saved:6"), digest);
     assert_eq!(there.squash("process", "squashed:3")["digest"], squashed["digest"]);
 }
@@ -180,9 +180,9 @@ fn cheapest() -> &'static str {
 }
 
 /// Sandbox and save operations on a cluster.
-struct Saves<'a>(&'a Cluster);
+struct SaveFixture<'a>(&'a Cluster);
 
-impl Saves<'_> {
+impl SaveFixture<'_> {
     fn create(&self, name: &str, image: &str, isolation: &str) {
         let create = ["create", "--image", image, "--no-sync", "--name", name];
         let shape = ["--isolation", isolation, "--memory", "1GiB", "--disk", "2GiB"];
@@ -250,7 +250,7 @@ fn project_folder_is_saved_on_request() {
     assert_eq!(without["changes"], 0, "{without}");
     assert_eq!(with["one_instant"], true, "{with}");
     assert_eq!(save("with:2", &["--with-folder"])["digest"], with["digest"]);
-    let here = Saves(&cluster);
+    let here = SaveFixture(&cluster);
     here.create("copy", "with:1", "vm");
     let place = folder.path().to_str().unwrap();
     let list_tree = format!("cd {place}; cat src/main link; find . | sort");
@@ -276,7 +276,7 @@ fn project_folder_is_saved_on_request() {
 }
 
 /// Asserts that two listings have the same lines, and prints the difference.
-fn same(one: &str, other: &str) {
+fn assert_same_tree(one: &str, other: &str) {
     let (left, right): (BTreeSet<_>, BTreeSet<_>) =
         (one.lines().collect(), other.lines().collect());
     assert!(left.len() > 300, "{one}");
@@ -303,7 +303,7 @@ fn interrupted_save_leaves_the_sandbox_unchanged() {
     let folder = cluster.root().join("layout");
     layout(&folder, &[base], &json!({ "Env": ["PATH=/bin"] }));
     cluster.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
-    let here = Saves(&cluster);
+    let here = SaveFixture(&cluster);
     here.create("it", "base:1", cheapest());
     let shell = |script: &str| here.shell("it", script);
     // Enough data to interrupt the save, and a workload that shows whether the sandbox runs.
@@ -379,7 +379,7 @@ fn check_with_other_tools(layout: &Path, scratch: &Path, seen: &str) {
     match run("umoci", &["unpack", "--image", &image, bundle.to_str().unwrap()]) {
         Ok(_) => {
             let script = format!("cd {}/rootfs/data{LIST_TREE}", bundle.display());
-            same(&run("/bin/busybox", &["sh", "-c", &script]).unwrap(), seen);
+            assert_same_tree(&run("/bin/busybox", &["sh", "-c", &script]).unwrap(), seen);
         }
         Err(error) => println!("SKIPPED: umoci: {error}"),
     }

@@ -71,9 +71,9 @@ fn saved_debian_unpacks_to_the_sandboxs_tree() {
     let folders = std::env::var("TOWLINE_SAVE_FOLDERS").unwrap_or("1".into());
     process.run("perl", MANY_FILES, &[&folders]);
     let (_, unpacked) = saved(&process);
-    let seen = process.look();
+    let seen = process.list_tree();
     assert!(seen.len() > 1000 * folders.parse::<usize>().unwrap(), "{} files", seen.len());
-    same(&unpacked, &expected(&seen, &base));
+    assert_same_tree(&unpacked, &expected(&seen, &base));
 
     if !is_long() {
         return;
@@ -83,8 +83,8 @@ fn saved_debian_unpacks_to_the_sandboxs_tree() {
     vm.change();
     vm.run("perl", DEVICES, &["make"]);
     let (_, unpacked) = saved(&vm);
-    let seen_by_vm = vm.look();
-    same(&unpacked, &expected(&seen_by_vm, &base));
+    let seen_by_vm = vm.list_tree();
+    assert_same_tree(&unpacked, &expected(&seen_by_vm, &base));
     vm.run("perl", DEVICES, &["undo"]);
     assert_eq!(vm.save("debian:4", &[]), digest);
     println!("the same: {} and {} entries", seen.len(), seen_by_vm.len());
@@ -118,7 +118,7 @@ impl<'a> Sandbox<'a> {
     }
 
     #[track_caller]
-    fn look(&self) -> Tree {
+    fn list_tree(&self) -> Tree {
         tree(&self.run("perl", LIST_TREE, &["/", "overlay"]))
     }
 
@@ -186,7 +186,7 @@ fn has_all_directories(layout: &Path) {
 }
 
 #[track_caller]
-fn same(one: &Tree, other: &Tree) {
+fn assert_same_tree(one: &Tree, other: &Tree) {
     let paths = one.keys().chain(other.keys().filter(|path| !one.contains_key(*path)));
     let differ = paths.filter(|path| one.get(*path) != other.get(*path));
     let differ: Vec<_> = differ.map(|path| (path, one.get(path), other.get(path))).collect();
@@ -208,7 +208,7 @@ fn unpack(layout: &Path, scratch: &Path) -> Tree {
     for volatile in ["run/volatile", "tmp/volatile", "etc/hosts"] {
         assert!(!rootfs.join(volatile).exists(), "{volatile}");
     }
-    look(&rootfs)
+    list_tree(&rootfs)
 }
 
 /// Extracts an archive and returns its tree.
@@ -216,10 +216,10 @@ fn untar(archive: &Path, folder: &Path) -> Tree {
     fs::create_dir(folder).unwrap();
     let [archive, into] = [archive, folder].map(|path| path.to_str().unwrap());
     run("tar", &["--extract", "--preserve-permissions", "--file", archive, "--directory", into]);
-    look(folder)
+    list_tree(folder)
 }
 
-fn look(folder: &Path) -> Tree {
+fn list_tree(folder: &Path) -> Tree {
     tree(&run("perl", &["-e", LIST_TREE, folder.to_str().unwrap(), "tree"]))
 }
 

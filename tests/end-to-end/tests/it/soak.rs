@@ -24,7 +24,7 @@ const PROCESS: &[&str] = &["towline-process-sandbox"];
 
 #[test]
 fn kill_of_anything_leaves_nothing_behind() {
-    leaves_nothing_behind(0);
+    check_no_leaks(0);
 }
 
 #[test]
@@ -32,10 +32,10 @@ fn kill_of_anything_leaves_nothing_of_process_sandboxes_behind() {
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
-    leaves_nothing_behind(1);
+    check_no_leaks(1);
 }
 
-fn leaves_nothing_behind(isolation: usize) {
+fn check_no_leaks(isolation: usize) {
     let (isolation, sandbox) = ISOLATIONS[isolation];
     let cluster = match Cluster::prepare() {
         Ok(cluster) => cluster.allowing(isolation),
@@ -160,7 +160,7 @@ impl<'c> Soak<'c> {
     fn check_phases_match_processes(&self, sandbox: &[&str]) {
         wait_for("`tow ls` to match the running processes", SHORT, || {
             let all = self.cluster.json(["ls", "--json"]);
-            let said: BTreeSet<String> = all
+            let output: BTreeSet<String> = all
                 .iter()
                 .filter(|sandbox| sandbox["phase"] == "running")
                 .filter_map(|sandbox| Some(sandbox["id"].as_str()?.to_owned()))
@@ -172,7 +172,7 @@ impl<'c> Soak<'c> {
                 .filter(|process| process.command_line.contains(sandbox[0]))
                 .filter_map(|process| id_in(&process.command_line))
                 .collect();
-            (said == runs).then_some(())
+            (output == runs).then_some(())
         });
     }
 }
@@ -207,8 +207,8 @@ fn kill_of_node_agent_and_daemon_shows_each_line_once() {
     rng.pause(Duration::from_secs(3));
     cluster.process(QEMU).kill();
     let done = running.finish(SHORT).expect(125);
-    for said in ["stopped", "QEMU", "tow start lines"] {
-        assert!(done.err().contains(said), "{said} is not in: {}", done.err());
+    for output in ["stopped", "QEMU", "tow start lines"] {
+        assert!(done.err().contains(output), "{output} is not in: {}", done.err());
     }
     let shown = done.out();
     let lines = u32::try_from(shown.lines().count()).unwrap();

@@ -14,8 +14,8 @@ const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Runs and removes a new sandbox, and returns how it was started.
 fn start(cluster: &Cluster, name: &str) -> String {
     let run = ["run", "--no-sync", "--name", name, "--cpus", "1", "--memory", "256MiB", "--"];
-    let said = cluster.tow(run.into_iter().chain(["sh", "-c", "echo said"])).finish(BOOT).ok();
-    assert_eq!(said.out(), "said");
+    let output = cluster.tow(run.into_iter().chain(["sh", "-c", "echo said"])).finish(BOOT).ok();
+    assert_eq!(output.out(), "said");
     let start = cluster.inspect(name)["start"].as_str().unwrap().to_owned();
     cluster.tow(["rm", name]).finish(SHORT).ok();
     start
