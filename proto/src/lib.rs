@@ -14,6 +14,7 @@ pub mod limits;
 pub mod mux;
 pub mod process;
 pub mod reason;
+pub mod remedy;
 mod secret;
 
 /// Messages generated from `schema/towline/v1`; `tests/tidy` checks that they are current.
