@@ -1,8 +1,8 @@
-//! When an empty data directory may found a new cluster.
+//! Rules for founding a new cluster from an empty data directory.
 //!
-//! A member cannot tell its first start from a start after it lost its disk, and unreachable peers prove
-//! nothing: they may all be restarting. So a member that names peers in `join` never founds a cluster by
-//! starting. The operator founds it once, with [`init`].
+//! A member cannot distinguish its first start from a start after losing its disk, and unreachable
+//! peers prove nothing: they may all be restarting. So a member that names peers in `join` never
+//! founds a cluster by starting. The operator founds it once, with [`init`].
 
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
@@ -21,7 +21,7 @@ use crate::serve::ENDPOINT_FILE;
 /// Deadline for connecting to one address of a peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a member without data becomes part of an existing cluster.
+/// Returns the instructions for adding a member without data to an existing cluster.
 fn rejoin_steps(config: &Config) -> String {
     let name = &config.member_name;
     format!(
@@ -66,7 +66,8 @@ pub(crate) fn check_start(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Whether a member that has served before has no log now. The endpoint file is written after the log.
+/// Returns whether a member that has served before has lost its log. The endpoint file is written
+/// after the log.
 fn has_lost_log(dir: &Path) -> bool {
     let no_log = match std::fs::read_dir(dir.join("log")) {
         Ok(mut files) => files.next().is_none(),
@@ -97,13 +98,13 @@ pub fn init(config: &Config) -> Result<Value> {
     Ok(json!({ "schema": "towline.init/1", "cluster_id": keys.member.cluster_id }))
 }
 
-/// The result of [`init`] as text.
+/// Formats the result of [`init`] for display.
 pub fn summary(done: &Value) -> String {
     let cluster = done["cluster_id"].as_str().unwrap_or_default();
     format!("founded {cluster}. Start this member, then add the others (`tow member add`)")
 }
 
-/// Without the cluster's CA a peer cannot be authenticated, so any listener counts.
+/// Probes a peer. Without the cluster's CA it cannot be authenticated, so any listener counts.
 fn accepts_connections(peer: &str) -> bool {
     let mut addresses = peer.to_socket_addrs().into_iter().flatten();
     addresses.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())

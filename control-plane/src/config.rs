@@ -1,4 +1,4 @@
-//! The configuration file, checked. Unknown keys are errors.
+//! The configuration file and its validation. Unknown keys are errors.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,40 +7,42 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use towline_link::config_file;
 
-/// Longest path of a Unix socket that Linux takes, less the socket's own name.
+/// Maximum length of `data_dir`: Linux's limit for a Unix socket path, less the socket's name.
 const SOCKET_DIR_MAX: usize = 107 - "/admin.sock".len();
 
-/// What `control-plane.toml` says.
+/// The contents of `control-plane.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Where the log, the snapshots and the keys lie. Made if it is not there.
+    /// The directory for the log, snapshots and keys. Created if it is missing.
     pub data_dir: PathBuf,
-    /// Where laptops and nodes connect. Port 0 takes a free one, which the file `endpoint` in the
-    /// data directory then names.
+    /// The listen address for clients, nodes and members. Port 0 picks a free port, which is
+    /// written to the file `endpoint` in the data directory.
     pub listen: SocketAddr,
-    /// Name in this member's certificate.
+    /// The name in this member's certificate.
     pub member_name: String,
-    /// `host:port` where laptops, nodes and other members reach it, where that is not `listen`.
+    /// The `host:port` at which clients, nodes and other members reach this member, if it differs
+    /// from `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// Where `/metrics` and `/healthz` are served, over plain HTTP and to anybody. Nowhere by default.
+    /// The address for `/metrics` and `/healthz`, served over plain HTTP without authentication.
+    /// Disabled by default.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
-    /// `host:port` of other members, used only while the data directory is empty. If there are none, a
-    /// start founds a new cluster; otherwise only `init` does.
+    /// `host:port` of other members, used only while the data directory is empty. If there are
+    /// none, a start founds a new cluster; otherwise only `init` does.
     #[serde(default)]
     pub join: Vec<String>,
-    /// The join token of `tow member add`, for the first start.
+    /// The file with the join token from `tow member add`, used at the first start.
     #[serde(default)]
     pub token_file: Option<PathBuf>,
-    /// Joins without a vote, until `tow member promote`.
+    /// Whether to join as a learner and remain one until `tow member promote`.
     #[serde(default)]
     pub stays_learner: bool,
 }
 
 impl Config {
-    /// Reads and checks a file.
+    /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Self> {
         let text = config_file::read(path, config_file::CONFIG_BYTES_MAX)
             .with_context(|| format!("reading the configuration `{}`", path.display()))?;
@@ -65,14 +67,14 @@ impl Config {
         );
         ensure!(
             !self.listen.ip().is_unspecified() || self.advertise.is_some(),
-            "listen = \"{}\" is every address of this machine: say in advertise = \"host:port\" \
-             where laptops, nodes and other members reach it",
+            "listen = \"{}\" is a wildcard address: set advertise = \"host:port\" to the address at \
+             which clients, nodes and other members reach this member",
             self.listen
         );
         towline_link::identity::check_name(&self.member_name).context("in member_name")
     }
 
-    /// The socket on which the machine's owner is an operator.
+    /// Returns the path of the admin socket, on which the machine's owner is an operator.
     pub fn admin_socket(&self) -> PathBuf {
         self.data_dir.join("admin.sock")
     }
@@ -89,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_file_is_read_and_bad_ones_say_why() {
+    fn invalid_settings_are_named_in_errors() {
         let good = "data_dir = \"/x\"\nlisten = \"127.0.0.1:0\"\nmember_name = \"m1\"\n";
         assert_eq!(parse(good).unwrap().member_name, "m1");
         let fails = |text: &str, why: &str| {

@@ -1,8 +1,9 @@
-//! The write-ahead log's files: real ones, in one directory that one process may hold at a time.
-//! Every new or removed name is made durable by a sync of the directory.
+//! The files of the write-ahead log, in a directory that one process locks at a time. Creating or
+//! removing a file syncs the directory.
 //!
-//! Every answer waits for a sync of the log, and that for whatever else the disk was given. So large files are
-//! written in pieces, and other threads fill the next segment with zeros and give back the room of old files.
+//! Every write request waits for a log sync, which in turn waits for other pending disk IO. So
+//! large files are written in chunks, and background threads preallocate the next segment and free
+//! old files.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -14,34 +15,34 @@ use std::thread::{self, JoinHandle};
 use rustix::fs::{FlockOperation, flock};
 use towline_control_core::raft::wal::{Disk, DiskError, SEGMENT_BYTES};
 
-/// Bytes of a new file between two syncs.
-const PIECE: usize = 1 << 20;
+/// Bytes written to a new file between syncs.
+const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// The next segment, before it has a header and a name.
+/// The preallocated next segment, before it gets its header and name.
 const SPARE_FILE: &str = "spare.new";
 const LOCK_FILE: &str = "lock";
 
-/// Why the directory cannot be used.
+/// A failure to open the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error(
         "`{0}` is in use by another control plane: stop that one first, or give this one another \
          data_dir"
     )]
     InUse(PathBuf),
-    /// The system refused.
+    /// An IO error.
     #[error("could not open the data directory `{path}`")]
     Io {
-        /// Which.
+        /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Takes the data directory for this process until the lock is dropped.
+/// Locks the data directory until the returned file is dropped.
 pub fn lock(dir: &Path) -> Result<File, OpenError> {
     let failed = |source| OpenError::Io { path: dir.to_owned(), source };
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
@@ -59,23 +60,23 @@ pub fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Files of one directory.
+/// A [`Disk`] backed by a directory.
 #[derive(Debug)]
 pub struct FileDisk {
     dir: PathBuf,
     handle: File,
     open: BTreeMap<String, File>,
-    /// Makes [`SPARE_FILE`], from when a segment is half full.
+    /// The thread that preallocates [`SPARE_FILE`], started once a segment is half full.
     spare: Option<JoinHandle<io::Result<File>>>,
 }
 
 impl FileDisk {
-    /// Opens the directory, making it if it is not there.
+    /// Opens the directory, creating it if it is missing.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let failed = |source| OpenError::Io { path: dir.to_owned(), source };
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
         let handle = File::open(dir).map_err(failed)?;
-        // A process that was killed may have left a name that is not durable yet.
+        // A killed process may have left a directory entry that is not durable yet.
         handle.sync_all().map_err(failed)?;
         Ok(Self { dir: dir.to_owned(), handle, open: BTreeMap::new(), spare: None })
     }
@@ -114,7 +115,8 @@ impl FileDisk {
         }
     }
 
-    /// Waits for the spare, if one of this size was begun. One that failed has held nothing, and goes.
+    /// Waits for the spare segment, if one of this size was started. A failed spare holds no data
+    /// and is deleted.
     fn take_spare(&mut self, size: u64) -> Option<File> {
         let made = self.spare.take_if(|_| size == SEGMENT_BYTES)?.join().ok().and_then(Result::ok);
         if made.is_none() {
@@ -132,7 +134,8 @@ impl Drop for FileDisk {
     }
 }
 
-/// Writes a file anew: `start`, and zeros up to `size`. All but its last piece is durable.
+/// Overwrites a file with `start`, followed by zeros up to `size`. All but the last chunk is
+/// durable on return.
 fn fill(path: &Path, start: &[u8], size: u64) -> io::Result<File> {
     let mut file =
         OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
@@ -140,10 +143,10 @@ fn fill(path: &Path, start: &[u8], size: u64) -> io::Result<File> {
     let zeros = (start.len()..size).step_by(ZEROS.len());
     let zeros = zeros.map(|at| &ZEROS[..ZEROS.len().min(size - at)]);
     let mut unsynced = 0;
-    for bytes in start.chunks(PIECE).chain(zeros) {
+    for bytes in start.chunks(SYNC_INTERVAL_BYTES).chain(zeros) {
         file.write_all(bytes)?;
         unsynced += bytes.len();
-        if unsynced >= PIECE {
+        if unsynced >= SYNC_INTERVAL_BYTES {
             file.sync_data()?;
             unsynced = 0;
         }
@@ -192,7 +195,8 @@ impl Disk for FileDisk {
     fn remove(&mut self, name: &str) -> Result<(), DiskError> {
         self.open.remove(name);
         let path = self.dir.join(name);
-        // Its room is given back by whoever closes it last: by this thread only if there is no other.
+        // Freeing the blocks happens on the last close, so move that to a background thread if one
+        // can be spawned.
         let last = File::open(&path);
         let removed = std::fs::remove_file(path).and_then(|()| self.handle.sync_all());
         let _ = thread::Builder::new().name("log-remove".into()).spawn(move || drop(last));
@@ -211,7 +215,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes entries of a mebibyte; returns how often the log went on in a spare.
+    /// Writes 1 MiB entries and returns how many spare segments were used.
     fn write(wal: &mut Wal<FileDisk>, entries: u64) -> usize {
         let mut taken = 0;
         for index in 1..=entries {
@@ -231,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_goes_on_in_segments_that_were_made_ahead() {
+    fn log_uses_preallocated_segments() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(SPARE_FILE), "of a process that was killed").unwrap();
         assert_eq!(write(&mut open(dir.path()).0, 42), 2);
@@ -240,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_that_cannot_be_made_harms_nothing() {
+    fn failed_preallocation_is_harmless() {
         let dir = tempfile::tempdir().unwrap();
         let (mut wal, _) = open(dir.path());
         std::os::unix::fs::symlink("/dev/full", dir.path().join(SPARE_FILE)).unwrap();

@@ -1,8 +1,8 @@
-//! The one task that owns the core. It gathers what arrived, steps once, and carries the effects
-//! out in their order: writes to the log's thread, answers to callers, directives to nodes.
+//! The task that owns the core. It batches inputs, runs one step, and performs the effects in
+//! order: writes go to the log thread, responses to callers and directives to nodes.
 //!
-//! Nothing here decides. The invariant: an effect that follows a write is only ever made by the
-//! core after it was told of the write's end.
+//! The driver makes no decisions. Invariant: the core emits an effect that depends on a write only
+//! after the driver has reported that write as complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,58 +17,61 @@ use towline_link::identity::Identity;
 use towline_link::peer::Peer;
 use towline_link::revoked::{self, Revoked};
 use towline_link::trace;
+use towline_proto::reason::Reason;
 use towline_proto::v1::{self, MemberRole, SnapshotRecord, node_directive::Directive};
 use tracing::{debug, error, info, warn};
 
-use crate::api::status;
+use crate::api::status::{StatusExt as _, refused, unavailable};
+#[doc(hidden)]
+pub use crate::compat::Watched;
 use crate::keys::unix_ms;
 use crate::log_store::{LogStore, Write, Written};
 use crate::metrics::Durations;
 use crate::peers::Peers;
 use crate::traces::Traces;
 
-/// Raft's tick.
+/// The interval of Raft's tick.
 const TICK: Duration = Duration::from_millis(100);
-/// Messages that may wait for the driver; senders wait beyond it.
+/// Capacity of the driver's inbox. Senders wait when it is full.
 const INBOX_MAX: usize = 4096;
-/// Inputs taken into one step.
+/// Maximum number of inputs in one step.
 const GATHER_MAX: usize = 1024;
-/// Batches of directives that a node may be behind before its session is ended.
+/// Directive batches that a node can lag behind before its session is closed.
 const SESSION_QUEUE_MAX: usize = 256;
-/// Batches of events that a watcher of all may be behind before it is cut off.
+/// Event batches that a watcher can lag behind before it is disconnected.
 const EVENTS_MAX: usize = 256;
-/// Ticks between two looks for watchers that left.
+/// Ticks between sweeps for disconnected watchers.
 const SWEEP_TICKS: u64 = 50;
-/// Most watches and most sessions at once.
+/// Maximum number of concurrent watches, and of sessions.
 const WATCHES_MAX: usize = 20_000;
 const SESSIONS_MAX: usize = 20_000;
 
-/// What a watcher sees: the newest view, and whether it was the last.
+/// The state of a watch on one sandbox.
 #[derive(Debug, Clone, Default)]
-pub struct Watched {
-    /// The newest view.
+pub struct WatchState {
+    /// The latest view of the sandbox.
     pub sandbox: Option<v1::Sandbox>,
-    /// How it ended.
+    /// The result of the watch, once it has ended.
     pub end: Option<Result<(), Refusal>>,
 }
 
-/// A node's end of its session.
+/// The receiver of a node session's directives.
 pub type Directives = mpsc::Receiver<Result<Vec<v1::NodeDirective>, tonic::Status>>;
 
-/// What a watcher of all is told, in order.
+/// The sender of a watch's events, in order.
 type Events = mpsc::Sender<Result<Vec<v1::WatchEvent>, tonic::Status>>;
 
-/// Who waits for an answer, and the step of a trace that they ask from, if there is one.
+/// A caller that waits for a response, and its trace context, if any.
 #[derive(Debug)]
-struct Asker {
+struct PendingCall {
     reply: oneshot::Sender<Result<Answer, Refusal>>,
     traceparent: String,
 }
 
 #[derive(Debug)]
 enum Message {
-    Request(Caller, Request, Asker),
-    Watch(Caller, v1::GetSandboxRequest, watch::Sender<Watched>),
+    Request(Caller, Request, PendingCall),
+    Watch(Caller, v1::GetSandboxRequest, watch::Sender<WatchState>),
     WatchAll(Caller, u64, Events),
     Open(Box<v1::RegisterNode>, oneshot::Sender<(SessionId, Directives)>),
     Report(Input),
@@ -77,7 +80,7 @@ enum Message {
     Time(oneshot::Sender<u64>),
 }
 
-/// Speaks to the driver.
+/// A cloneable handle to the driver.
 #[derive(Debug, Clone)]
 pub struct Handle {
     inbox: mpsc::Sender<Message>,
@@ -89,7 +92,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Asks and waits for the answer.
+    /// Sends a request to the core and waits for the response.
     pub async fn request(&self, caller: Caller, request: Request) -> Result<Answer, tonic::Status> {
         let began = Instant::now();
         let answer = self.ask(caller, request).await;
@@ -104,20 +107,23 @@ impl Handle {
 
     async fn ask(&self, caller: Caller, request: Request) -> Result<Answer, tonic::Status> {
         let (reply, answer) = oneshot::channel();
-        let makes = matches!(request, Request::CreateSandbox(_));
-        let most = if makes { PREEMPTION_TIMEOUT } else { REQUEST_TIMEOUT };
-        // Who only looks has nothing done.
-        let looks = matches!(request, Request::GetSandbox(_));
-        let traceparent = if looks { String::new() } else { trace::traceparent() };
-        self.send(Message::Request(caller, request, Asker { reply, traceparent })).await?;
-        match tokio::time::timeout(most, answer).await {
+        let is_create = matches!(request, Request::CreateSandbox(_));
+        let timeout = if is_create { PREEMPTION_TIMEOUT } else { REQUEST_TIMEOUT };
+        // A read has no effects to trace.
+        let is_read = matches!(request, Request::GetSandbox(_));
+        let traceparent = if is_read { String::new() } else { trace::traceparent() };
+        self.send(Message::Request(caller, request, PendingCall { reply, traceparent })).await?;
+        match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(Ok(answer))) => Ok(answer),
-            Ok(Ok(Err(refusal))) => Err(status(&refusal)),
-            Ok(Err(_)) => Err(stopping()),
+            Ok(Ok(Err(refusal))) => Err(refused(&refusal)),
+            Ok(Err(_)) => {
+                Err(tonic::Status::unavailable(STOPPING).with_reason(Reason::OutcomeUnknown))
+            }
             Err(_) => Err(tonic::Status::unavailable(
-                "the control plane did not commit it in time; it may yet be done: repeat the \
-                 request with the same key",
-            )),
+                "the control plane did not commit the request in time, but may still apply it: \
+                 retry with the same idempotency key",
+            )
+            .with_reason(Reason::OutcomeUnknown)),
         }
     }
 
@@ -126,14 +132,14 @@ impl Handle {
         &self,
         caller: Caller,
         which: v1::GetSandboxRequest,
-    ) -> Result<watch::Receiver<Watched>, tonic::Status> {
-        let (sender, receiver) = watch::channel(Watched::default());
+    ) -> Result<watch::Receiver<WatchState>, tonic::Status> {
+        let (sender, receiver) = watch::channel(WatchState::default());
         self.send(Message::Watch(caller, which, sender)).await?;
         Ok(receiver)
     }
 
-    /// Watches all that the caller may see. One that does not keep up is cut off, and goes on from its
-    /// last bookmark.
+    /// Watches all sandboxes that are visible to the caller. A slow watcher is disconnected, and
+    /// can resume from its last bookmark.
     pub async fn watch_all(
         &self,
         caller: Caller,
@@ -154,52 +160,53 @@ impl Handle {
         opened.await.map_err(|_| stopping())
     }
 
-    /// The members that belong to the group, as far as this one knows. Empty where there has only
-    /// ever been one.
+    /// Returns the current members as this member knows them. Empty if the cluster never had more
+    /// than one.
     pub fn members(&self) -> Vec<v1::MemberRecord> {
         let known = self.members.borrow();
         known.iter().filter(|member| member.wanted() != MemberRole::Removed).cloned().collect()
     }
 
-    /// Whether a member of this name may speak as the one with this id. One that is not known yet may:
-    /// this member may lack just the log entry that lets it in. So may one that was given another name
-    /// since it joined, unless that is another's.
-    pub fn may_speak_as(&self, name: &str, id: u64) -> bool {
+    /// Returns whether a member with this certificate name is allowed to send as Raft id `id`.
+    ///
+    /// An unknown id is accepted, because this member may lack the log entry that added it. A
+    /// renamed member is accepted too, unless the new name belongs to another member.
+    pub fn is_valid_sender(&self, name: &str, id: u64) -> bool {
         let members = self.members.borrow();
         let Some(known) = members.iter().find(|member| member.id == id) else {
             return !self.removed.borrow().contains(&id);
         };
-        let is_it = |member: &v1::MemberRecord| {
+        let has_name = |member: &v1::MemberRecord| {
             member.name == name && member.wanted() != MemberRole::Removed
         };
-        known.name == name || !members.iter().any(is_it)
+        known.name == name || !members.iter().any(has_name)
     }
 
-    /// Whether somebody was shut out after their certificate had been issued.
-    pub fn refuses(&self, peer: &Peer) -> bool {
+    /// Returns whether the peer's identity was revoked after its certificate was issued.
+    pub fn is_revoked(&self, peer: &Peer) -> bool {
         self.revoked.borrow().refuses(peer)
     }
 
-    /// Returns once that is so.
-    pub async fn refusal(&self, peer: &Peer) {
+    /// Waits until the peer is revoked.
+    pub async fn wait_until_revoked(&self, peer: &Peer) {
         revoked::refusal(self.revoked.clone(), peer).await;
     }
 
-    /// A directive as a node takes it: who was shut out is filled in only then.
-    pub fn complete(&self, mut directive: v1::NodeDirective) -> v1::NodeDirective {
+    /// Fills in the revocation list of a directive, just before it is sent to a node.
+    pub fn fill_revocations(&self, mut directive: v1::NodeDirective) -> v1::NodeDirective {
         if let Some(Directive::Revoked(revoked)) = &mut directive.directive {
             revoked.revocations.clone_from(&self.revocations.borrow());
         }
         directive
     }
 
-    /// As of when a certificate is issued, so that it is good for somebody who was shut out before.
+    /// Returns the issue time that makes a new certificate valid despite an earlier revocation.
     pub fn issue_at(&self, identity: &Identity, now: SystemTime) -> SystemTime {
         self.revoked.borrow().issue_at(identity, now)
     }
 
-    /// The time of the newest log entry that this member has applied, but none that its clock has yet to
-    /// reach. Who was shut out until then is known once this has returned.
+    /// Returns the time of the last applied log entry, capped at the local clock. On return, all
+    /// revocations up to that time are known.
     pub async fn time(&self) -> Result<SystemTime, tonic::Status> {
         let ask = async {
             let (reply, time) = oneshot::channel();
@@ -207,30 +214,30 @@ impl Handle {
             time.await.map_err(|_| stopping())
         };
         let time = tokio::time::timeout(REQUEST_TIMEOUT, ask).await.map_err(|_| {
-            tonic::Status::unavailable("this member does not get on: try again, or ask another one")
+            unavailable("this member is stalled: try again, or use another member")
         })??;
         Ok(SystemTime::now().min(UNIX_EPOCH + Duration::from_millis(time)))
     }
 
-    /// What operators watch, as this member sees it now.
-    pub async fn figures(&self) -> Result<Metrics, tonic::Status> {
-        let (reply, figures) = oneshot::channel();
+    /// Returns this member's current metrics.
+    pub async fn metrics(&self) -> Result<Metrics, tonic::Status> {
+        let (reply, metrics) = oneshot::channel();
         self.send(Message::Metrics(reply)).await?;
-        figures.await.map_err(|_| stopping())
+        metrics.await.map_err(|_| stopping())
     }
 
-    /// How long things took.
+    /// Returns the latency histograms.
     pub fn durations(&self) -> &Durations {
         &self.durations
     }
 
-    /// Hands in what a node or another member says.
+    /// Forwards an input from a node or another member.
     pub async fn report(&self, input: Input) -> Result<(), tonic::Status> {
         self.send(Message::Report(input)).await
     }
 
-    /// Another member says where it is.
-    pub async fn heard_member(&self, hello: v1::CarryHello) -> Result<(), tonic::Status> {
+    /// Records the address that another member announced.
+    pub async fn member_announced(&self, hello: v1::CarryHello) -> Result<(), tonic::Status> {
         self.send(Message::Hello(hello)).await
     }
 
@@ -241,8 +248,8 @@ impl Handle {
 
 #[cfg(test)]
 impl Handle {
-    /// One without a driver, which knows who was shut out.
-    pub(crate) fn knowing(revoked: Revoked) -> Self {
+    /// Creates a handle without a driver, with the given revocations.
+    pub(crate) fn with_revocations(revoked: Revoked) -> Self {
         Self {
             inbox: mpsc::channel(1).0,
             durations: Durations::default(),
@@ -254,38 +261,40 @@ impl Handle {
     }
 }
 
-/// Longest wait for an answer. Longer than raft's own bounds, which say more.
+/// Deadline for a response. It exceeds the core's own timeouts, whose refusals are more specific.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for a new sandbox: others may have to stop for it first, and the core bounds that.
+/// Deadline for creating a sandbox, which may wait for preemption. The core bounds that wait.
 const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(90);
 
+const STOPPING: &str = "the control plane is stopping: try again when it is back";
+
 fn stopping() -> tonic::Status {
-    tonic::Status::unavailable("the control plane is stopping: try again when it is back")
+    unavailable(STOPPING)
 }
 
-/// The task's state.
+/// The state of the driver task.
 #[derive(Debug)]
 pub struct Driver {
     core: ControlPlane,
     log: LogStore,
     inbox: mpsc::Receiver<Message>,
-    /// Never more than the writes in flight, which the log bounds.
+    /// Write completions. Bounded by the writes in flight, which the log store limits.
     written: mpsc::UnboundedReceiver<Written>,
-    /// Snapshots for other members, one at a time.
+    /// Snapshots encoded for other members, one at a time.
     encoded: (mpsc::UnboundedSender<SnapshotRecord>, mpsc::UnboundedReceiver<SnapshotRecord>),
     ticket_keys: Arc<[v1::TicketKey]>,
     members: watch::Sender<Vec<v1::MemberRecord>>,
-    /// Ids of those that do not belong to the group any more.
+    /// The ids of removed members.
     removed: watch::Sender<BTreeSet<u64>>,
     revoked: watch::Sender<Revoked>,
-    /// The same, as nodes are told.
+    /// The revocations in the form that nodes receive.
     revocations: watch::Sender<Vec<v1::Revocation>>,
-    callers: BTreeMap<RequestId, Asker>,
+    callers: BTreeMap<RequestId, PendingCall>,
     traces: Traces,
     sessions: BTreeMap<SessionId, mpsc::Sender<Result<Vec<v1::NodeDirective>, tonic::Status>>>,
-    watches: BTreeMap<WatchId, watch::Sender<Watched>>,
-    overviews: BTreeMap<WatchId, Events>,
-    /// Watchers that were cut off, for the core to forget.
+    watches: BTreeMap<WatchId, watch::Sender<WatchState>>,
+    event_watches: BTreeMap<WatchId, Events>,
+    /// Disconnected watchers that the core has yet to remove.
     left: Vec<WatchId>,
     next: u64,
     started: Instant,
@@ -293,7 +302,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Makes the driver of a core whose log is open, and the handle to it.
+    /// Creates a driver and its handle, for a core whose log is open.
     pub fn new(
         core: ControlPlane,
         log: LogStore,
@@ -306,7 +315,7 @@ impl Driver {
         let (removed, gone) = watch::channel(BTreeSet::new());
         let known_revoked: Vec<_> = core.state().revoked.iter().cloned().collect();
         let (revoked, refused) = watch::channel(Revoked::new(&known_revoked));
-        let (revocations, told) = watch::channel(known_revoked);
+        let (revocations, revocation_list) = watch::channel(known_revoked);
         let driver = Self {
             core,
             log,
@@ -322,7 +331,7 @@ impl Driver {
             traces: Traces::default(),
             sessions: BTreeMap::new(),
             watches: BTreeMap::new(),
-            overviews: BTreeMap::new(),
+            event_watches: BTreeMap::new(),
             left: Vec::new(),
             next: 0,
             started: Instant::now(),
@@ -334,12 +343,12 @@ impl Driver {
             members: known,
             removed: gone,
             revoked: refused,
-            revocations: told,
+            revocations: revocation_list,
         };
         (driver, handle)
     }
 
-    /// Runs until `stop`; an error means that the process must end now.
+    /// Runs until `stop` completes. After an error, the process must exit.
     pub async fn run(
         mut self,
         mut peers: Peers,
@@ -366,18 +375,18 @@ impl Driver {
             self.gather(&mut inputs, &mut peers)?;
             self.step(Input::Batch(inputs), &mut peers)?;
         }
-        // What was accepted and not answered is answered by the connections' end; what was handed
-        // to the log is written.
+        // Pending callers see their connections close. Writes already queued for the log are
+        // completed.
         self.sessions.clear();
         self.watches.clear();
-        self.overviews.clear();
+        self.event_watches.clear();
         self.callers.clear();
         let log = self.log;
         tokio::task::spawn_blocking(move || log.finish()).await?;
         Ok(())
     }
 
-    /// Takes in whatever else has arrived, so that it shares log entries and syncs.
+    /// Collects further waiting inputs, so that they share log entries and syncs.
     fn gather(&mut self, inputs: &mut Vec<Input>, peers: &mut Peers) -> anyhow::Result<()> {
         while inputs.len() < GATHER_MAX {
             if let Ok(written) = self.written.try_recv() {
@@ -405,16 +414,16 @@ impl Driver {
         self.ticks += 1;
         inputs.push(Input::Tick);
         inputs.extend(self.left.drain(..).map(Input::Unwatch));
-        let gone = self.callers.extract_if(.., |_, asker| asker.reply.is_closed());
+        let gone = self.callers.extract_if(.., |_, call| call.reply.is_closed());
         inputs.extend(gone.map(|(id, _)| Input::Abandon(id)));
         if self.ticks.is_multiple_of(SWEEP_TICKS) {
             let gone = self.watches.iter().filter(|(_, sender)| sender.is_closed());
-            let left = self.overviews.iter().filter(|(_, events)| events.is_closed());
+            let left = self.event_watches.iter().filter(|(_, events)| events.is_closed());
             let gone = gone.map(|(id, _)| *id).chain(left.map(|(id, _)| *id));
             let gone: Vec<WatchId> = gone.collect();
             for id in gone {
                 self.watches.remove(&id);
-                self.overviews.remove(&id);
+                self.event_watches.remove(&id);
                 inputs.push(Input::Unwatch(id));
             }
         }
@@ -429,9 +438,8 @@ impl Driver {
                 inputs.push(Input::SnapshotSaved(index));
             }
             Written::Failed(error) => {
-                return Err(anyhow::Error::new(error).context(
-                    "the log cannot be written any more; nothing unacknowledged was answered",
-                ));
+                return Err(anyhow::Error::new(error)
+                    .context("cannot write the log; no unwritten change was acknowledged"));
             }
         }
         Ok(())
@@ -440,25 +448,25 @@ impl Driver {
     fn take(&mut self, message: Message, inputs: &mut Vec<Input>, peers: &mut Peers) {
         self.next += 1;
         match message {
-            Message::Request(caller, request, asker) => {
+            Message::Request(caller, request, call) => {
                 let id = RequestId(self.next);
-                self.callers.insert(id, asker);
+                self.callers.insert(id, call);
                 inputs.push(Input::Request(id, caller, request));
             }
             Message::Watch(caller, which, sender) => {
                 let id = WatchId(self.next);
                 if self.watches.len() >= WATCHES_MAX {
-                    return; // the dropped sender ends the stream
+                    return; // Dropping the sender ends the stream.
                 }
                 self.watches.insert(id, sender);
                 inputs.push(Input::Watch(id, caller, which));
             }
             Message::WatchAll(caller, after, events) => {
                 let id = WatchId(self.next);
-                if self.overviews.len() >= WATCHES_MAX {
-                    return; // as above
+                if self.event_watches.len() >= WATCHES_MAX {
+                    return; // Dropping the sender ends the stream.
                 }
-                self.overviews.insert(id, events);
+                self.event_watches.insert(id, events);
                 inputs.push(Input::WatchAll(id, caller, after));
             }
             Message::Open(node, reply) => {
@@ -467,18 +475,18 @@ impl Driver {
                 if self.sessions.len() >= SESSIONS_MAX || reply.send((id, receiver)).is_err() {
                     return;
                 }
-                info!(node = node.name, session = id.0, "node session opens");
+                info!(node = node.name, session = id.0, "node session opened");
                 self.sessions.insert(id, sender);
                 inputs.push(Input::OpenSession(id, *node));
             }
             Message::Metrics(reply) => {
-                let figures = self.core.metrics();
-                tokio::task::spawn_blocking(move || drop(reply.send(figures.count())));
+                let metrics = self.core.metrics();
+                tokio::task::spawn_blocking(move || drop(reply.send(metrics.count())));
             }
             Message::Time(reply) => {
                 let _ = reply.send(self.core.state().now_ms);
             }
-            Message::Hello(hello) => peers.heard(hello.member, &hello.address),
+            Message::Hello(hello) => peers.update_address(hello.member, &hello.address),
             Message::Report(input) => {
                 if let Input::CloseSession(id) = input {
                     self.sessions.remove(&id);
@@ -515,16 +523,16 @@ impl Driver {
                 self.revocations.send_replace(revocations);
             }
             Effect::Answer(id, answer) => {
-                if let Some(Asker { reply, traceparent }) = self.callers.remove(&id) {
+                if let Some(PendingCall { reply, traceparent }) = self.callers.remove(&id) {
                     self.traces.answered(&traceparent, &answer);
                     let _ = reply.send(answer);
                 }
             }
-            Effect::Directives(id, directives) => self.direct(id, directives),
+            Effect::Directives(id, directives) => self.send_directives(id, directives),
             Effect::EndSession(id, refusal) => {
                 if let Some(session) = self.sessions.remove(&id) {
-                    info!(session = id.0, reason = %refusal, "node session ends");
-                    let _ = session.try_send(Err(status(&refusal)));
+                    info!(session = id.0, reason = %refusal, "node session ended");
+                    let _ = session.try_send(Err(refused(&refusal)));
                 }
             }
             Effect::WatchUpdate(id, sandbox) => {
@@ -534,15 +542,15 @@ impl Driver {
             }
             Effect::WatchEvents(id, events) => {
                 let slow =
-                    self.overviews.get(&id).is_some_and(|to| to.try_send(Ok(events)).is_err());
+                    self.event_watches.get(&id).is_some_and(|to| to.try_send(Ok(events)).is_err());
                 if slow {
-                    self.overviews.remove(&id);
+                    self.event_watches.remove(&id);
                     self.left.push(id);
                 }
             }
             Effect::WatchEnd(id, refusal) => {
-                if let (Some(events), Some(refusal)) = (self.overviews.remove(&id), &refusal) {
-                    let _ = events.try_send(Err(status(refusal)));
+                if let (Some(events), Some(refusal)) = (self.event_watches.remove(&id), &refusal) {
+                    let _ = events.try_send(Err(refused(refusal)));
                 }
                 if let Some(watch) = self.watches.remove(&id) {
                     let end = refusal.map_or(Ok(()), Err);
@@ -557,20 +565,23 @@ impl Driver {
         Ok(())
     }
 
-    /// Hands directives to a node. One that does not take them is cut off: when it comes back it
-    /// gets everything anew.
-    fn direct(&mut self, id: SessionId, mut directives: Vec<v1::NodeDirective>) {
+    /// Queues directives for a node. A node that does not keep up is disconnected, and receives its
+    /// full desired state when it reconnects.
+    fn send_directives(&mut self, id: SessionId, mut directives: Vec<v1::NodeDirective>) {
         for directive in &mut directives {
             if let Some(Directive::Registered(registered)) = &mut directive.directive {
                 registered.ticket_keys = self.ticket_keys.to_vec();
             }
-            self.traces.name(directive);
+            self.traces.annotate(directive);
         }
         let Some(session) = self.sessions.get(&id) else { return };
         if session.try_send(Ok(directives)).is_err() {
-            warn!(session = id.0, "node does not read its directives: session cut");
+            warn!(
+                session = id.0,
+                "closing the session of a node that does not read its directives"
+            );
             self.sessions.remove(&id);
-            // The reader of its reports sees the end and closes the session in the core.
+            // The report reader sees the end of the stream and closes the session in the core.
         }
     }
 }
@@ -580,7 +591,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_speak_for_themselves_and_those_that_were_removed_for_nobody() {
+    fn sender_must_match_its_member_id() {
         let record = |id, name: &str| {
             let name = name.to_owned();
             v1::MemberRecord { id, name, ..Default::default() }
@@ -588,12 +599,12 @@ mod tests {
         let handle = Handle {
             members: watch::channel(vec![record(1, "m1"), record(4, "m2")]).1,
             removed: watch::channel(BTreeSet::from([2, 3])).1,
-            ..Handle::knowing(Revoked::default())
+            ..Handle::with_revocations(Revoked::default())
         };
-        assert!(handle.may_speak_as("m1", 1) && handle.may_speak_as("m2", 4));
-        assert!(!handle.may_speak_as("m1", 4), "that is another one");
-        assert!(!handle.may_speak_as("m2", 2), "that was removed");
-        assert!(handle.may_speak_as("m5", 5), "this member may not have heard of it yet");
-        assert!(handle.may_speak_as("cp1", 1), "it was given another name since");
+        assert!(handle.is_valid_sender("m1", 1) && handle.is_valid_sender("m2", 4));
+        assert!(!handle.is_valid_sender("m1", 4), "the id of another member");
+        assert!(!handle.is_valid_sender("m2", 2), "a removed id");
+        assert!(handle.is_valid_sender("m5", 5), "an id that is not known yet");
+        assert!(handle.is_valid_sender("cp1", 1), "a renamed member");
     }
 }

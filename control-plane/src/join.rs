@@ -1,5 +1,5 @@
-//! Becoming a member of a cluster that exists: a certificate by the join token, then a raft id and
-//! the keys that all members hold. Done once; a start that was cut short is taken up by the next.
+//! Joining an existing cluster: exchanges the join token for a certificate, then obtains a Raft id
+//! and the shared keys. This happens once, and the next start resumes an interrupted join.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,26 +19,26 @@ use tracing::info;
 
 use crate::config::Config;
 use crate::keys::{self, MemberFile, PeerEntry, random};
-use crate::peers::Own;
+use crate::peers::LocalMember;
 
-/// Bound on joining: an election and a slow leader fit well.
-const JOIN_MAX: RetryPolicy = RetryPolicy {
+/// Retry policy for joining. The deadline allows for an election and a slow leader.
+const JOIN_RETRY: RetryPolicy = RetryPolicy {
     first: Duration::from_millis(200),
     longest: Duration::from_secs(3),
     deadline: Duration::from_secs(120),
 };
 
-/// Holds the certificate of a join that has not finished, in the data directory.
+/// The subdirectory that holds the certificate of an unfinished join.
 pub(crate) const JOINING_DIR: &str = "joining";
 
-/// Who we are before we have an id.
+/// The credentials of a joining member that has no Raft id yet.
 struct Candidate {
     dir: PathBuf,
     store: CertStore,
     ca: CaCertificate,
 }
 
-/// Makes the data directory that of a new member, unless it is one's already.
+/// Joins the configured cluster, unless the data directory already holds a member.
 pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
     if config.join.is_empty() || keys::is_member(&config.data_dir) {
         return Ok(());
@@ -52,8 +52,8 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
         }
     };
     let request = candidate.request(config, address)?;
-    let joined = ask(&config.join, &candidate.store, &candidate.ca, request).await?;
-    let shared = joined.keys.context("the leader gave no keys")?;
+    let joined = send_join(&config.join, &candidate.store, &candidate.ca, request).await?;
+    let shared = joined.keys.context("the leader returned no keys")?;
     let authority = CertificateAuthority::shared(&shared.ca_pem, &shared.ca_key_pem)?;
     let member = MemberFile {
         cluster_id: authority.certificate().cluster().to_owned(),
@@ -68,18 +68,18 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Tells the leader where this member is reached now.
-pub(crate) async fn announce(own: &Own, others: &[String]) -> Result<()> {
+/// Announces this member's current address to the leader.
+pub(crate) async fn announce(own: &LocalMember, others: &[String]) -> Result<()> {
     let request =
         v1::JoinRequest { address: own.address.clone(), member: own.id, ..Default::default() };
-    // It may lead itself, and then nobody else knows where that is.
+    // Try this member first: if it is the leader, no other member knows its new address.
     let mut endpoints = vec![own.address.clone()];
     endpoints.extend_from_slice(others);
-    ask(&endpoints, &own.store, &own.ca, request).await.map(drop)
+    send_join(&endpoints, &own.store, &own.ca, request).await.map(drop)
 }
 
-/// Asks one after the other, and whom they name, until the leader answers.
-async fn ask(
+/// Sends a join request to the leader, trying each endpoint and following redirects.
+async fn send_join(
     endpoints: &[String],
     store: &CertStore,
     ca: &CaCertificate,
@@ -92,8 +92,8 @@ async fn ask(
         let request = request.clone();
         async move { rpc::replication(channel).join(request).await }
     };
-    let joined = ask_leader(&mut members, &tls, JOIN_MAX, call).await;
-    joined.with_context(|| format!("asking `{}`, after others, to join", members.current()))
+    let joined = ask_leader(&mut members, &tls, JOIN_RETRY, call).await;
+    joined.with_context(|| format!("sending the join request (last tried `{}`)", members.current()))
 }
 
 impl Candidate {
@@ -105,16 +105,16 @@ impl Candidate {
         good.then(|| Self { dir: dir.to_owned(), store, ca })
     }
 
-    /// What it asks, the same after each start: then it is the same member that is let in. If it is
-    /// reached elsewhere by now, it says so later.
+    /// Returns the join request. It is saved, so that a retry after a restart adds the same member.
+    /// A changed address is announced later.
     fn request(&self, config: &Config, address: &str) -> Result<v1::JoinRequest> {
         let path = self.dir.join("request");
         if !path.exists() {
             let key = towline_link::identity::hex(&random::<16>()?);
             write_private(&path, &format!("{key} {address}"))?;
         }
-        let text = std::fs::read_to_string(&path).context("reading what was asked before")?;
-        let (key, address) = text.split_once(' ').context("what was asked before is damaged")?;
+        let text = std::fs::read_to_string(&path).context("reading the saved join request")?;
+        let (key, address) = text.split_once(' ').context("the saved join request is damaged")?;
         Ok(v1::JoinRequest {
             address: address.to_owned(),
             stays_learner: config.stays_learner,
@@ -125,7 +125,7 @@ impl Candidate {
 
     async fn enroll(config: &Config, dir: &Path) -> Result<Self> {
         let path = config.token_file.as_ref().context(
-            "token_file is not set: make a token with `tow member add` and name its file there",
+            "token_file is not set: set it to a file with a token from `tow member add`",
         )?;
         let token = config_file::read(path, config_file::TOKEN_BYTES_MAX)
             .with_context(|| format!("reading the join token `{}`", path.display()))?;
@@ -134,7 +134,7 @@ impl Candidate {
             enroll::enroll_at_leader(&config.join, &token, &config.member_name).await?;
         let role = enrolled.identity.role();
         if role != Role::Member {
-            bail!("the token is for a {role}, not for a member: make one with `tow member add`");
+            bail!("the token is for a {role}, not for a member: create one with `tow member add`");
         }
         std::fs::create_dir_all(dir)?;
         write_private(&dir.join("ca.pem"), &enrolled.ca_pem)?;

@@ -1,6 +1,8 @@
-//! Who this member is and the keys it holds: the cluster's authority, the key that signs tickets,
-//! the key that join tokens are derived from. All in files of the data directory (0600), never in
-//! the log or a snapshot. Made at the first start, and never again over an existing log.
+//! This member's identity and keys: the cluster's CA, the ticket signing key, and the key from
+//! which join tokens are derived.
+//!
+//! They are files in the data directory (mode 0600), never part of the log or a snapshot. They are
+//! generated at the first start, and never when a log already exists.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -22,31 +24,32 @@ pub(crate) const MEMBER_FILE: &str = "member.toml";
 const TICKET_KEY_FILE: &str = "ticket.key";
 const TOKEN_KEY_FILE: &str = "token.key";
 
-/// Which member of which cluster this data directory belongs to.
+/// The contents of `member.toml`: the member and cluster that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberFile {
-    /// Printed cluster id.
+    /// The cluster id, in its printed form.
     pub cluster_id: String,
-    /// Raft id.
+    /// The Raft id.
     pub member: u64,
-    /// Voters at the group's birth.
+    /// The group's initial voters.
     pub voters: Vec<u64>,
-    /// Where the others were when this one joined; the log tells later.
+    /// The other members' addresses when this one joined. The log supersedes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<PeerEntry>,
-    /// When this was copied from a member, in Unix milliseconds: then nobody may start with it.
+    /// The time of the backup, in Unix milliseconds, if this directory is one. A member cannot
+    /// start from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_ms: Option<u64>,
 }
 
-/// Another member.
+/// Another member's id, name and address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerEntry {
-    /// Raft id.
+    /// The Raft id.
     pub id: u64,
-    /// Name in its certificate.
+    /// The name in its certificate.
     pub name: String,
     /// `host:port`.
     pub address: String,
@@ -64,28 +67,28 @@ impl From<PeerEntry> for MemberRecord {
     }
 }
 
-/// Everything secret, and who we are.
+/// This member's identity and secret keys.
 #[derive(Debug)]
 pub struct Keys {
-    /// Which member this is.
+    /// This member's identity.
     pub member: MemberFile,
-    /// Issues certificates.
+    /// The CA that issues certificates.
     pub authority: CertificateAuthority,
-    /// Signs tickets.
+    /// The key that signs tickets.
     pub tickets: TicketSigner,
     token_key: hmac::Key,
     dir: PathBuf,
 }
 
 impl Keys {
-    /// Reads what the data directory holds; makes a new cluster if it holds nothing.
+    /// Loads the keys from a data directory, or creates a new cluster if it has none.
     pub fn load_or_create(dir: &Path) -> Result<Self> {
         let path = dir.join(MEMBER_FILE);
         if !is_member(dir) {
-            create(dir).context("making a new cluster")?;
+            create(dir).context("creating a new cluster")?;
         }
-        let text = std::fs::read_to_string(&path).with_context(|| shown("reading", &path))?;
-        let member: MemberFile = toml::from_str(&text).with_context(|| shown("in", &path))?;
+        let text = std::fs::read_to_string(&path).with_context(|| describe("reading", &path))?;
+        let member: MemberFile = toml::from_str(&text).with_context(|| describe("in", &path))?;
         let authority = CertificateAuthority::load(&dir.join("ca")).context("reading the CA")?;
         ensure!(
             authority.certificate().cluster() == member.cluster_id,
@@ -100,7 +103,7 @@ impl Keys {
         Ok(Self { member, authority, tickets, token_key, dir: dir.to_owned() })
     }
 
-    /// A fresh certificate for this member's own server.
+    /// Issues a new certificate and key for this member.
     pub fn issue_own(&self, name: &str) -> Result<(String, String)> {
         let key = LeafKey::generate()?;
         let identity = Identity::new(&self.member.cluster_id, Role::Member, name)?;
@@ -110,21 +113,21 @@ impl Keys {
         Ok((certificate, key.to_pem()))
     }
 
-    /// A store with such a certificate.
+    /// Returns a certificate store with a new certificate for this member.
     pub fn own_store(&self, name: &str) -> Result<CertStore> {
         let (certificate, key) = self.issue_own(name)?;
         Ok(CertStore::new(&certificate, &key, self.authority.certificate())?)
     }
 
-    /// The token of an id. Its secret follows from the id and our key, so that a repeated request
-    /// gets the same one although only its digest is stored.
+    /// Derives the join token for an id. A retried request therefore gets the same secret, although
+    /// only its digest is stored.
     pub fn join_token(&self, id: TokenId) -> Result<JoinToken> {
         let secret = hex(hmac::sign(&self.token_key, id.as_bytes()).as_ref());
         let text = format!("tow1.{id}.{secret}.{}", self.authority.pin());
-        text.parse().map_err(|error| anyhow::anyhow!("a token that we made is not one: {error}"))
+        text.parse().map_err(|error| anyhow::anyhow!("generated an invalid join token: {error}"))
     }
 
-    /// What a new member needs of them. Only for one.
+    /// Exports the keys for a joining member. No other caller must receive them.
     pub fn for_member(&self) -> Result<MemberKeys> {
         Ok(MemberKeys {
             ca_pem: self.authority.certificate_pem().to_owned(),
@@ -134,38 +137,39 @@ impl Keys {
         })
     }
 
-    /// The directory they lie in.
+    /// Returns the directory that holds the keys.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 }
 
-/// The stored form of a token's secret.
+/// Returns the digest under which a token's secret is stored.
 pub fn secret_digest(secret: &str) -> Vec<u8> {
     ring::digest::digest(&ring::digest::SHA256, secret.as_bytes()).as_ref().to_vec()
 }
 
-/// Bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     match SystemRandom::new().fill(&mut bytes) {
         Ok(()) => Ok(bytes),
-        Err(_) => bail!("the system has no random numbers"),
+        Err(_) => bail!("the system's random number generator failed"),
     }
 }
 
-/// Unix milliseconds by the system's clock.
+/// Returns the system time in Unix milliseconds.
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether a directory is a member's already.
+/// Returns whether a directory already holds a member.
 pub fn is_member(dir: &Path) -> bool {
     dir.join(MEMBER_FILE).exists()
 }
 
-/// Writes all that a member keeps. The member file comes last: with it, the others are there.
+/// Writes a member's keys and identity. The member file is written last, so its presence implies
+/// the others.
 pub fn write(
     dir: &Path,
     authority: &CertificateAuthority,
@@ -180,12 +184,12 @@ pub fn write(
     Ok(())
 }
 
-/// A start that was cut short is taken up by the next.
+/// Creates a new cluster's keys, resuming an interrupted first start.
 fn create(dir: &Path) -> Result<()> {
     ensure!(
         !dir.join("log").exists(),
         "`{}` has a log but no {MEMBER_FILE}: the directory is incomplete; restore it from a \
-         backup, or empty it to start anew",
+         backup, or empty it to start over",
         dir.display()
     );
     let ca_dir = dir.join("ca");
@@ -202,16 +206,16 @@ fn create(dir: &Path) -> Result<()> {
 }
 
 fn read_hex(path: &Path) -> Result<Vec<u8>> {
-    let text = std::fs::read_to_string(path).with_context(|| shown("reading", path))?;
+    let text = std::fs::read_to_string(path).with_context(|| describe("reading", path))?;
     let text = text.trim();
     let digits = text.len().is_multiple_of(2) && text.is_ascii();
     ensure!(digits, "`{}` is damaged: restore it from a backup", path.display());
     (0..text.len())
         .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).with_context(|| shown("in", path)))
+        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).with_context(|| describe("in", path)))
         .collect()
 }
 
-fn shown(what: &str, path: &Path) -> String {
+fn describe(what: &str, path: &Path) -> String {
     format!("{what} `{}`", path.display())
 }

@@ -1,10 +1,12 @@
-//! The control plane's driver: write-ahead log, other members, API, telemetry around `towline-control-core`.
+//! The control plane's server: the write-ahead log, peer transport, gRPC API and telemetry around
+//! `towline-control-core`.
 //!
-//! `start` opens the data directory and serves; `main` is only arguments and signals. Left out:
-//! every decision (the core) and how bytes are carried (`towline-link`).
+//! [`start`] opens the data directory and serves. The core makes all decisions.
 
 mod api;
 pub mod bootstrap;
+#[doc(hidden)]
+mod compat;
 pub mod config;
 pub mod disk;
 pub mod driver;

@@ -1,6 +1,7 @@
-//! The thread that owns the write-ahead log. It takes all writes that wait, appends them, and makes
-//! them durable with one sync (group commit), then reports them in order. Its first failure is its
-//! last word: the driver must end the process, because what is on disk is not known any more.
+//! The thread that owns the write-ahead log. It appends all queued writes, makes them durable with
+//! one sync (group commit), then reports them in order.
+//!
+//! The first failure is fatal: the contents of the disk are unknown, so the driver must exit.
 
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -11,69 +12,71 @@ use towline_control_core::raft::wal::{Disk, DiskError, Wal, WalError, write_snap
 use towline_link::metrics::Histogram;
 use towline_proto::v1::{HardState, LogEntry, SnapshotRecord, WalRecord};
 
-/// Writes that may wait; a driver that is ahead by so many waits too.
+/// Capacity of the write queue. The driver blocks when it is full.
 const QUEUE_MAX: usize = 1024;
-/// Whoever answers callers goes first, and snapshots still have a tenth as much of a busy processor.
+/// Nice value of the snapshot thread. It yields to request handling, but still gets a tenth as much
+/// of a busy CPU.
 const SNAPSHOT_NICENESS: i32 = 10;
 
-/// What the driver wants written.
+/// A write request from the driver.
 #[derive(Debug)]
 pub enum Write {
     /// Entries and hard state.
     Persist {
-        /// Reported when done.
+        /// The sequence number to report on completion.
         number: u64,
         /// New entries.
         entries: Vec<LogEntry>,
         /// Term, vote and commit.
         hard_state: Option<HardState>,
-        /// Whether it must be durable to be reported.
+        /// Whether the write must be durable before it is reported.
         sync: bool,
     },
-    /// A received snapshot.
+    /// A snapshot received from the leader.
     Install {
-        /// Reported when done.
+        /// The sequence number to report on completion.
         number: u64,
         /// The snapshot.
         snapshot: SnapshotRecord,
         /// Term, vote and commit.
         hard_state: HardState,
-        /// Entries after it.
+        /// Entries that follow the snapshot.
         entries: Vec<LogEntry>,
     },
-    /// A snapshot of our own: another thread encodes and writes it.
+    /// A local snapshot, which the snapshot thread encodes and writes.
     Save(Box<Unencoded>),
-    /// That is done. The driver passes it on, so that it comes before what relies on it.
+    /// The completion of a `Save`. The driver forwards it, so that it precedes the writes that
+    /// depend on it.
     Saved(u64),
-    /// Entries up to here are not needed.
+    /// Compaction of the entries up to this index.
     Compact(u64),
 }
 
-/// What the thread reports.
+/// A completion or failure reported to the driver.
 #[derive(Debug)]
 pub enum Written {
-    /// All writes up to this number are done.
+    /// All writes up to this number are complete.
     Persisted(u64),
-    /// The snapshot at this index is done.
+    /// The snapshot at this index is durable.
     Saved(u64),
     /// The log failed; nothing more will be written.
     Failed(WalError),
 }
 
-/// What a thread says.
+/// The callback through which the threads report.
 type Report = Arc<dyn Fn(Written) + Send + Sync>;
 
-/// The thread's handle. Dropping it lets the thread finish what was queued.
+/// The handle to the log's threads. They finish the queued writes after it is dropped.
 #[derive(Debug)]
 pub struct LogStore {
     writes: mpsc::SyncSender<Write>,
-    /// The log's, and that of snapshots, which ends after it.
+    /// The log thread, and the snapshot thread, which exits after it.
     threads: [JoinHandle<()>; 2],
 }
 
 impl LogStore {
-    /// Starts the threads; `report` must not block for long. `snapshots` is the log's disk once more.
-    /// `syncs` is told how long each sync took.
+    /// Starts the threads. `report` must not block for long. `snapshots` is a second handle to the
+    /// log's directory. `syncs` records the duration of each sync.
     pub fn start<D: Disk + Send + 'static>(
         wal: Wal<D>,
         snapshots: D,
@@ -82,19 +85,19 @@ impl LogStore {
     ) -> std::io::Result<Self> {
         let report: Report = Arc::new(report);
         let (writes, queue) = mpsc::sync_channel(QUEUE_MAX);
-        // The core has one under way at a time.
+        // The core saves one snapshot at a time.
         let (to_save, saves) = mpsc::channel();
-        let told = Arc::clone(&report);
+        let snapshot_report = Arc::clone(&report);
         let saver = std::thread::Builder::new()
             .name("snapshots".into())
-            .spawn(move || save(snapshots, &saves, &*told))?;
+            .spawn(move || save(snapshots, &saves, &*snapshot_report))?;
         let thread = std::thread::Builder::new()
             .name("log-store".into())
-            .spawn(move || run(Timed { wal, syncs, to_save }, &queue, &*report))?;
+            .spawn(move || run(TimedWal { wal, syncs, to_save }, &queue, &*report))?;
         Ok(Self { writes, threads: [thread, saver] })
     }
 
-    /// Queues a write. An error means that the thread has ended, after saying why.
+    /// Queues a write. Fails if the log thread has exited, in which case it has reported the cause.
     pub fn write(&self, write: Write) -> Result<(), ThreadEnded> {
         self.writes.send(write).map_err(|_| ThreadEnded)
     }
@@ -108,26 +111,26 @@ impl LogStore {
     }
 }
 
-/// The log's thread has ended.
+/// The log thread has exited.
 #[derive(Debug, thiserror::Error)]
-#[error("the log's thread has ended")]
+#[error("the log thread has exited")]
 pub struct ThreadEnded;
 
-/// The log, and how long its syncs took.
-struct Timed<D: Disk> {
+/// The log and its sync histogram.
+struct TimedWal<D: Disk> {
     wal: Wal<D>,
     syncs: Histogram,
-    /// Snapshots for the other thread.
+    /// The queue of the snapshot thread.
     to_save: mpsc::Sender<Box<Unencoded>>,
 }
 
-/// Encodes and writes snapshots while the log goes on.
+/// Encodes and writes snapshots without blocking the log.
 fn save<D: Disk>(
     mut disk: D,
     saves: &mpsc::Receiver<Box<Unencoded>>,
     report: &(dyn Fn(Written) + Send + Sync),
 ) {
-    // Linux has one for each thread. Where it is refused, answers are only slower meanwhile.
+    // Linux applies the nice value per thread. A failure only slows responses during a snapshot.
     let _ = rustix::process::nice(SNAPSHOT_NICENESS);
     while let Ok(snapshot) = saves.recv() {
         let snapshot = snapshot.encode();
@@ -140,7 +143,7 @@ fn save<D: Disk>(
 }
 
 fn run<D: Disk>(
-    mut log: Timed<D>,
+    mut log: TimedWal<D>,
     queue: &mpsc::Receiver<Write>,
     report: &(dyn Fn(Written) + Send + Sync),
 ) {
@@ -153,57 +156,60 @@ fn run<D: Disk>(
     }
 }
 
-/// Writes a group with one sync at its end, or before something that must not overtake it.
+/// Writes a group with one sync at its end, or earlier if an operation must not be reordered with
+/// it.
 fn write_group<D: Disk>(
-    log: &mut Timed<D>,
+    log: &mut TimedWal<D>,
     group: impl Iterator<Item = Write>,
     report: &(dyn Fn(Written) + Send + Sync),
 ) -> Result<(), WalError> {
-    let mut open = Open::default();
+    let mut unreported = Unreported::default();
     for write in group {
         match write {
             Write::Persist { number, entries, hard_state, sync } => {
                 if sync {
                     log.wal.append(&WalRecord { entries, hard_state, restored: 0 })?;
-                    open.dirty = true;
+                    unreported.dirty = true;
                 }
-                // What needs no sync is only a newer commit index: the next record carries it.
-                open.number = Some(number);
+                // A write without sync only advances the commit index, which the next record
+                // includes.
+                unreported.number = Some(number);
             }
             Write::Install { number, snapshot, hard_state, entries } => {
-                open.close(log, report)?;
+                unreported.flush(log, report)?;
                 let record = WalRecord { entries, hard_state: Some(hard_state), restored: 0 };
                 log.wal.install(&snapshot, record)?;
                 report(Written::Persisted(number));
             }
             Write::Save(snapshot) => {
-                // All that it holds is on disk before it is.
-                open.close(log, report)?;
-                // If that thread has ended, it said why.
+                // The entries that a snapshot covers must be durable before it is.
+                unreported.flush(log, report)?;
+                // If the snapshot thread has exited, it has reported the cause.
                 let _ = log.to_save.send(snapshot);
             }
             Write::Saved(index) => log.wal.snapshot_written(index)?,
             Write::Compact(through) => {
-                // The vote may be in what goes, and in what is not on the disk yet.
-                open.close(log, report)?;
+                // The only durable copy of the vote may be in a segment that is about to be
+                // deleted.
+                unreported.flush(log, report)?;
                 log.wal.compact(through)?;
             }
         }
     }
-    open.close(log, report)
+    unreported.flush(log, report)
 }
 
-/// What was appended and is not reported yet.
+/// Appended writes that are not reported yet.
 #[derive(Debug, Default)]
-struct Open {
+struct Unreported {
     dirty: bool,
     number: Option<u64>,
 }
 
-impl Open {
-    fn close<D: Disk>(
+impl Unreported {
+    fn flush<D: Disk>(
         &mut self,
-        log: &mut Timed<D>,
+        log: &mut TimedWal<D>,
         report: &(dyn Fn(Written) + Send + Sync),
     ) -> Result<(), WalError> {
         if std::mem::take(&mut self.dirty) {

@@ -1,5 +1,5 @@
-//! `towline-control-plane --config F`: one member of the control plane. Ends with 0 on SIGTERM or
-//! SIGINT, and with 1 and a reason when it cannot go on.
+//! `towline-control-plane --config FILE`: runs one member of the control plane. Exits with 0 on
+//! SIGTERM or SIGINT, and with 1 and an error message on failure.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -11,53 +11,55 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use towline_control_plane::{Config, bootstrap, offline, recovery, start};
 
-/// Records are many small allocations, made by one thread and freed by another: glibc took a fifth of all time.
+/// Records are many small allocations, often freed on another thread. glibc's allocator spends a
+/// fifth of all CPU time on them.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// One member of Towline's control plane.
+/// Run one member of Towline's control plane
 #[derive(Debug, Parser)]
 #[command(name = "towline-control-plane", version)]
 struct Args {
     /// Configuration file (TOML: data_dir, listen, member_name)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Do this with the member's data instead of running it
+    /// Operate on the member's data instead of running it
     #[command(subcommand)]
     offline: Option<Offline>,
 }
 
-/// What is done with a member's data. The member must not run, but for a backup.
+/// Operations on a member's data. The member must be stopped, except for a backup.
 #[derive(Debug, Subcommand)]
 enum Offline {
     /// Found a new cluster in an empty data directory, unless a member named in `join` is running
     Init {
-        /// Print an object
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Check the log and the state that it makes, as a start would and more
+    /// Verify the log and check the invariants of the state after each entry
     Verify {
-        /// Print an object
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Print the log's entries, an object each
+    /// Print the log entries as JSON, one per line
     Dump,
-    /// Copy all that the member knows, and the cluster's keys, into a new folder
+    /// Copy the member's state, log and cluster keys to a new directory
     Backup {
-        /// The folder
+        /// The directory to create
         to: PathBuf,
-        /// Print an object
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Go on alone with what this member (or backup) knows, because all others are lost for good
+    /// Form a single-member cluster from this member or backup, after permanently losing all others
     Recover {
-        /// The other members' data is deleted. Without this, only say what would be lost
+        /// Confirm that the other members' data is deleted; without it, only report what would be
+        /// lost
         #[arg(long)]
         others_are_gone: bool,
-        /// Print an object
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -66,7 +68,7 @@ enum Offline {
 fn main() -> ExitCode {
     let args = Args::parse();
     if let Some(what) = args.offline {
-        return match look(&args.config, &what) {
+        return match run_offline(&args.config, &what) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error),
         };
@@ -88,31 +90,33 @@ fn main() -> ExitCode {
     }
 }
 
-fn look(config: &Path, what: &Offline) -> anyhow::Result<()> {
+fn run_offline(config: &Path, what: &Offline) -> anyhow::Result<()> {
     let config = Config::load(config)?;
     let mut out = std::io::stdout().lock();
     match what {
         Offline::Init { json } => {
-            say(&mut out, *json, &bootstrap::init(&config)?, bootstrap::summary)?;
+            print_result(&mut out, *json, &bootstrap::init(&config)?, bootstrap::summary)?;
         }
         Offline::Verify { json } => {
-            let seen = offline::verify(&config)?;
-            say(&mut out, *json, &seen, |seen| offline::summary(&config.data_dir, seen))?;
+            let report = offline::verify(&config)?;
+            print_result(&mut out, *json, &report, |report| {
+                offline::summary(&config.data_dir, report)
+            })?;
         }
         Offline::Backup { to, json } => {
-            let seen = recovery::backup(&config, to)?;
-            say(&mut out, *json, &seen, |seen| offline::summary(to, seen))?;
+            let report = recovery::backup(&config, to)?;
+            print_result(&mut out, *json, &report, |report| offline::summary(to, report))?;
         }
         Offline::Recover { others_are_gone, json } => {
             let done = recovery::recover(&config, *others_are_gone)?;
-            say(&mut out, *json, &done, recovery::summary)?;
+            print_result(&mut out, *json, &done, recovery::summary)?;
         }
         Offline::Dump => offline::dump(&config, |entry| Ok(writeln!(out, "{entry}")?))?,
     }
     Ok(())
 }
 
-fn say(
+fn print_result(
     out: &mut impl Write,
     json: bool,
     value: &Value,
@@ -135,7 +139,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     running.shutdown().await
 }
 
-#[expect(clippy::print_stderr, reason = "the one place that says why the process ended")]
+#[expect(clippy::print_stderr, reason = "the only place that prints the exit error")]
 fn fail(error: &anyhow::Error) -> ExitCode {
     eprintln!("error: {error:#}");
     ExitCode::FAILURE

@@ -1,6 +1,5 @@
-//! What operators watch of a member, and whether it is well: whether it knows who leads.
-//!
-//! Left to `towline-link`: how that is served.
+//! Prometheus metrics and the health check. A member is healthy if it knows a leader.
+//! `towline-link` serves both over HTTP.
 
 use std::time::Duration;
 
@@ -12,12 +11,12 @@ use towline_proto::v1;
 
 use crate::driver::Handle;
 
-/// How long things took.
+/// Latency histograms.
 #[derive(Debug, Clone)]
 pub struct Durations {
-    /// Requests, from their arrival to their answer, by outcome.
+    /// Request latency, by outcome.
     pub requests: Outcomes,
-    /// The log's syncs to the disk.
+    /// Log sync latency.
     pub syncs: Histogram,
 }
 
@@ -27,12 +26,12 @@ impl Default for Durations {
     }
 }
 
-/// From 0.1 ms to 13 s.
+/// Returns a histogram with buckets from 0.1 ms to 13 s.
 fn short() -> Histogram {
     histogram(Duration::from_micros(100), 18)
 }
 
-/// Serves until `stop` is ready.
+/// Serves metrics until `stop` completes.
 pub(crate) async fn serve(
     listener: TcpListener,
     core: Handle,
@@ -46,17 +45,17 @@ pub(crate) async fn serve(
 }
 
 async fn condition(core: &Handle) -> Result<Condition, String> {
-    let figures = core.figures().await.map_err(|status| status.message().to_owned())?;
-    let unwell = (!figures.has_leader).then(|| "no member leads".to_owned());
+    let figures = core.metrics().await.map_err(|status| status.message().to_owned())?;
+    let unwell = (!figures.has_leader).then(|| "no leader".to_owned());
     Ok(Condition { unwell, figures: named(&figures, core.durations()) })
 }
 
 fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
     let mut all = metrics::Figures::default();
-    all.one("leader", "Whether this member leads", figures.leads.into());
-    all.one("raft_term", "Raft's term", figures.term);
-    all.one("raft_committed_index", "Log entries that a majority has", figures.committed);
-    all.one("raft_applied_index", "Log entries in this member's state", figures.applied);
+    all.one("leader", "Whether this member is the leader", figures.leads.into());
+    all.one("raft_term", "Current Raft term", figures.term);
+    all.one("raft_committed_index", "Raft commit index", figures.committed);
+    all.one("raft_applied_index", "Raft applied index", figures.applied);
 
     let members = |value: fn(&v1::Member) -> u64| {
         let named = figures.members.iter().map(|member| {
@@ -67,8 +66,8 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
     };
     if figures.leads {
         let (answer, behind) = (members(|it| it.answers.into()), members(|it| it.behind));
-        all.by("member_answers", "Whether the leader hears a member", "member", answer);
-        all.by("member_behind_entries", "Log entries a member lacks", "member", behind);
+        all.by("member_answers", "Whether a member responds to the leader", "member", answer);
+        all.by("member_behind_entries", "Committed entries that a member lacks", "member", behind);
     }
     all.by("nodes", "Nodes by state", "state", figures.nodes.clone());
     all.by("sandboxes", "Sandboxes by phase", "phase", figures.sandboxes.clone());
@@ -79,10 +78,10 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
     };
     let offered = amounts(figures.offered, figures.gpus_offered_milli);
     let reserved = amounts(figures.reserved, figures.gpus_reserved_milli);
-    all.by("offered", "What all nodes offer", "resource", offered);
-    all.by("reserved", "What sandboxes have of it", "resource", reserved);
+    all.by("offered", "Total capacity of all nodes", "resource", offered);
+    all.by("reserved", "Resources reserved by sandboxes", "resource", reserved);
 
-    all.outcomes("request", "Requests until their answer", &durations.requests);
-    all.durations("log_sync", "Syncs of the log to the disk", &durations.syncs);
+    all.outcomes("request", "Request latency", &durations.requests);
+    all.durations("log_sync", "Log sync latency", &durations.syncs);
     all
 }

@@ -1,19 +1,20 @@
-//! A member's log, looked at from outside: `verify` opens it as a start would and applies it, `dump`
-//! prints its entries. Neither changes a byte.
+//! Read-only inspection of a stopped member's log. `verify` opens and replays it, and `dump` prints
+//! its entries.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 use towline_control_core::raft::wal::{Disk, DiskError, Wal};
-use towline_control_core::{Recovered, State, command, invariants, snapshot};
+use towline_control_core::raft::{command, snapshot};
+use towline_control_core::{Recovered, State, invariants};
 use towline_proto::v1::{Command, LogEntry, MembershipChange, command::What};
 
 use crate::config::Config;
 use crate::disk::lock;
 use crate::keys::Keys;
 
-/// A directory whose files are read and never written: what recovery would mend stays as it is.
+/// A [`Disk`] that ignores writes, so that log recovery repairs nothing.
 #[derive(Debug)]
 pub(crate) struct ReadOnly(pub(crate) PathBuf);
 
@@ -56,19 +57,20 @@ fn open(config: &Config) -> Result<(Keys, Recovered)> {
     if !crate::keys::is_member(dir) {
         return Err(anyhow!("`{}` holds no member's data", dir.display()));
     }
-    // Only for as long as this looks: a member that runs writes what is read here.
+    // Hold the lock while reading, because a running member would modify the files.
     let _lock = lock(dir)?;
     let keys = Keys::load_or_create(dir)?;
     let (_, recovered) = Wal::open(ReadOnly(dir.join("log")), keys.member.member)?;
     Ok((keys, recovered))
 }
 
-/// Checks everything that a start would rely on, and more; says what there is.
+/// Verifies the keys and the log, checks the invariants after each committed entry, and returns a
+/// report.
 pub fn verify(config: &Config) -> Result<Value> {
     let (keys, recovered) = open(config)?;
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
-    // Who is alone is the majority: all that is on his disk is committed.
+    // A sole member is its own majority, so every entry on its disk is committed.
     let committed = match is_alone(&keys, &recovered) {
         true => last,
         false => recovered.hard_state.commit.max(base),
@@ -91,25 +93,25 @@ pub fn verify(config: &Config) -> Result<Value> {
 fn is_alone(keys: &Keys, recovered: &Recovered) -> bool {
     let group = recovered.snapshot.as_ref().and_then(|snapshot| snapshot.conf_state.as_ref());
     let voters = group.map_or(&keys.member.voters, |group| &group.voters);
-    // Others may have joined since.
+    // A later configuration change may have added members.
     *voters == [keys.member.member] && recovered.entries.iter().all(|entry| entry.kind == 0)
 }
 
-/// The state that a log makes up to an entry; `look` sees it after each.
+/// Replays the log up to index `through`, and calls `inspect` with the state after each entry.
 pub(crate) fn replay(
     recovered: &Recovered,
     through: u64,
-    look: impl Fn(&State, u64) -> Result<()>,
+    inspect: impl Fn(&State, u64) -> Result<()>,
 ) -> Result<State> {
     let (mut state, base) = match &recovered.snapshot {
         Some(record) => (snapshot::decode(record.index, &record.state)?, record.index),
         None => (State::default(), 0),
     };
-    look(&state, base)?;
+    inspect(&state, base)?;
     for entry in recovered.entries.iter().filter(|entry| entry.index <= through) {
         if entry.kind == 0 && !entry.data.is_empty() {
             state.apply(&command::decode(entry.index, &entry.data)?);
-            look(&state, entry.index)?;
+            inspect(&state, entry.index)?;
         }
     }
     Ok(state)
@@ -119,10 +121,10 @@ pub(crate) fn check(state: &State, index: u64) -> Result<()> {
     invariants::check(state).with_context(|| format!("after entry {index}"))
 }
 
-/// Each entry behind the snapshot, oldest first.
-pub fn dump(config: &Config, mut tell: impl FnMut(&Value) -> Result<()>) -> Result<()> {
+/// Passes each entry after the snapshot to `emit`, oldest first.
+pub fn dump(config: &Config, mut emit: impl FnMut(&Value) -> Result<()>) -> Result<()> {
     let (_, recovered) = open(config)?;
-    recovered.entries.iter().try_for_each(|entry| tell(&object(entry)?))
+    recovered.entries.iter().try_for_each(|entry| emit(&object(entry)?))
 }
 
 fn object(entry: &LogEntry) -> Result<Value> {
@@ -135,13 +137,13 @@ fn object(entry: &LogEntry) -> Result<Value> {
         let batch = command::decode(index, &entry.data)?;
         object["version"] = batch.version.into();
         object["time_ms"] = batch.now_ms.into();
-        object["commands"] = batch.commands.into_iter().map(shown).collect();
+        object["commands"] = batch.commands.into_iter().map(redacted).collect();
     }
     Ok(object)
 }
 
-/// A command as text, without the environment that somebody gave a sandbox.
-fn shown(mut command: Command) -> Value {
+/// Formats a command, omitting a sandbox's environment.
+fn redacted(mut command: Command) -> Value {
     let spec = match &mut command.what {
         Some(What::CreateSandbox(create)) => create.spec.as_mut(),
         Some(What::AdoptSandbox(adopt)) => {
@@ -156,11 +158,11 @@ fn shown(mut command: Command) -> Value {
     command.what.map(|what| format!("{what:?}")).into()
 }
 
-/// The summary of `verify` for people.
-pub fn summary(dir: &Path, seen: &Value) -> String {
-    let number = |name: &str| seen[name].as_u64().unwrap_or_default();
+/// Formats the report of [`verify`] for display.
+pub fn summary(dir: &Path, report: &Value) -> String {
+    let number = |name: &str| report[name].as_u64().unwrap_or_default();
     format!(
-        "`{}` is whole: snapshot at {}, entries up to {}, of which those up to {} are known to be \
+        "`{}` is intact: snapshot at {}, entries up to {}, of which those up to {} are known to be \
          committed (term {}); {} sandboxes and {} nodes at revision {}, every invariant holds",
         dir.display(),
         number("snapshot"),

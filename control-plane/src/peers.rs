@@ -1,7 +1,8 @@
-//! Carries raft's messages to the other members: one connection and one bounded queue for each.
+//! The transport for Raft messages, with one connection and one bounded queue per member.
 //!
-//! What does not fit, or cannot be sent, is dropped: raft says it again. Snapshots go by themselves,
-//! one at a time for each member, and raft is told how that ended. Decides nothing.
+//! Messages that overflow the queue or cannot be sent are dropped, and Raft retransmits them.
+//! Snapshots use a separate connection, one at a time per member, and their outcome is reported to
+//! Raft.
 
 mod snapshots;
 
@@ -23,84 +24,87 @@ use towline_proto::v1::carry_request::Cargo;
 use towline_proto::v1::{CarryHello, CarryRequest, MemberRecord, RaftMessage};
 use tracing::{debug, info, warn};
 
+#[doc(hidden)]
+pub use crate::compat::Own;
 use crate::driver::Handle;
 use crate::join;
 use snapshots::{SNAPSHOT_TIMEOUT, Snapshots};
 
-/// Messages that wait for one member's connection.
+/// Capacity of one member's send queue.
 const QUEUE_MAX: usize = 1024;
-/// The pauses between connections: a member that is back is missed by no election.
-const PAUSES: RetryPolicy = RetryPolicy {
+/// Reconnection backoff. It is short, so that a restarted member is reached within an election
+/// timeout.
+const RECONNECT: RetryPolicy = RetryPolicy {
     first: Duration::from_millis(50),
     longest: Duration::from_millis(500),
     deadline: Duration::from_secs(10 * 365 * 24 * 3600),
 };
 
-/// Says why a member did not get something.
+/// A failure to send to a member.
 #[derive(Debug, thiserror::Error)]
-enum CarryError {
+enum SendError {
     #[error(transparent)]
     Transport(#[from] RpcTransportError),
     #[error("{0}")]
     Status(#[from] tonic::Status),
-    #[error("no end within {} s", SNAPSHOT_TIMEOUT.as_secs())]
+    #[error("timed out after {} s", SNAPSHOT_TIMEOUT.as_secs())]
     TooLong(#[from] tokio::time::error::Elapsed),
 }
 
-/// This member, as others must know it.
+/// This member's identity, address and credentials.
 #[derive(Debug, Clone)]
-pub struct Own {
-    /// Raft id.
+pub struct LocalMember {
+    /// The Raft id.
     pub id: u64,
-    /// `host:port` where it is reached.
+    /// The advertised `host:port`.
     pub address: String,
-    /// Its certificate.
+    /// This member's certificate and key.
     pub store: CertStore,
-    /// Whom it trusts.
+    /// The cluster's CA.
     pub ca: CaCertificate,
 }
 
-/// The other members.
+/// The connections to the other members.
 #[derive(Debug)]
 pub struct Peers {
-    own: Own,
+    own: LocalMember,
     tls: Arc<ClientConfig>,
     core: Handle,
     known: BTreeMap<u64, Peer>,
-    /// Tells the leader where this member is, if the others know it elsewhere.
+    /// The task that announces this member's address, if the log has a different one.
     announcing: JoinSet<()>,
 }
 
-/// One of them. Its tasks end with it.
+/// One other member. Dropping it aborts its tasks.
 #[derive(Debug)]
 struct Peer {
-    /// The address that the log gave last.
+    /// The latest address in the log.
     recorded: String,
     addresses: Arc<std::sync::Mutex<Members>>,
     queue: mpsc::Sender<RaftMessage>,
-    waiting: Waiting,
-    carrying: JoinSet<()>,
+    waiting: SharedQueue,
+    tasks: JoinSet<()>,
     snapshots: Snapshots,
 }
 
 impl Peers {
-    /// Nobody yet.
-    pub fn new(own: Own, core: Handle) -> Result<Self, TlsError> {
+    /// Creates an empty set of peers.
+    pub fn new(own: LocalMember, core: Handle) -> Result<Self, TlsError> {
         let trust = Trust::Ca(own.ca.clone());
         let tls = client_config(Some(&own.store), trust, Role::Member, &[ALPN_H2])?;
         Ok(Self { own, tls, core, known: BTreeMap::new(), announcing: JoinSet::new() })
     }
 
-    /// Who there is now, and where the log says that they are.
+    /// Updates the set of members and their addresses from the log.
     pub fn set(&mut self, members: &[MemberRecord]) {
         let others = members.iter().filter(|member| member.id != self.own.id);
         let mut known = std::mem::take(&mut self.known);
         for member in others {
             let mut peer = known.remove(&member.id).unwrap_or_else(|| Peer::new(&member.address));
-            if peer.recorded != member.address || peer.carrying.is_empty() {
-                info!(member = member.name, address = member.address, "another member");
+            if peer.recorded != member.address || peer.tasks.is_empty() {
+                info!(member = member.name, address = member.address, "connecting to member");
                 peer.recorded.clone_from(&member.address);
-                peer.is_at(&member.address, &self.own, &self.tls);
+                peer.connect_to(&member.address, &self.own, &self.tls);
             }
             self.known.insert(member.id, peer);
         }
@@ -110,11 +114,11 @@ impl Peers {
         }
     }
 
-    /// A member said itself where it is, which may be newer than what the log says here: this member
-    /// may lack just the entry that says it, and cannot ask for it at the old address.
-    pub fn heard(&mut self, member: u64, address: &str) {
+    /// Switches to the address that a member announced. It may be newer than the local log, and the
+    /// entry that updates it cannot be fetched from the old address.
+    pub fn update_address(&mut self, member: u64, address: &str) {
         if let Some(peer) = self.known.get_mut(&member) {
-            peer.is_at(address, &self.own, &self.tls);
+            peer.connect_to(address, &self.own, &self.tls);
         }
     }
 
@@ -125,17 +129,17 @@ impl Peers {
         let others: Vec<String> = others.collect();
         self.announcing.spawn(async move {
             if let Err(error) = join::announce(&own, &others).await {
-                warn!(error = format!("{error:#}"), "the others do not know where this member is");
+                warn!(error = format!("{error:#}"), "cannot announce this member's address");
             }
         });
     }
 
-    /// Hands messages to the members that they are for.
+    /// Queues messages for their recipients.
     pub fn send(&mut self, messages: Vec<RaftMessage>) {
         for message in messages {
             let to = message.to;
             let Some(peer) = self.known.get_mut(&to) else {
-                debug!(to, "a message for a member that is not known");
+                debug!(to, "dropping a message for an unknown member");
                 continue;
             };
             if message.snapshot.is_some() {
@@ -156,63 +160,63 @@ impl Peer {
             addresses: Arc::new(std::sync::Mutex::new(Members::new(address, []))),
             queue,
             waiting: Arc::new(Mutex::new(waiting)),
-            carrying: JoinSet::new(),
+            tasks: JoinSet::new(),
             snapshots: Snapshots::default(),
         }
     }
 
-    /// Goes on there, if it is not there already.
-    fn is_at(&mut self, address: &str, own: &Own, tls: &Arc<ClientConfig>) {
-        if !lock(&self.addresses).prefer(address) && !self.carrying.is_empty() {
+    /// Connects to `address`, unless it is already in use.
+    fn connect_to(&mut self, address: &str, own: &LocalMember, tls: &Arc<ClientConfig>) {
+        if !lock(&self.addresses).prefer(address) && !self.tasks.is_empty() {
             return;
         }
-        self.carrying.abort_all();
-        let carrier = Carrier {
+        self.tasks.abort_all();
+        let sender = PeerSender {
             own: (own.id, own.address.clone()),
             addresses: Arc::clone(&self.addresses),
             tls: Arc::clone(tls),
             waiting: Arc::clone(&self.waiting),
         };
-        self.carrying.spawn(carrier.keep_carrying());
+        self.tasks.spawn(sender.run());
     }
 }
 
-type Waiting = Arc<Mutex<mpsc::Receiver<RaftMessage>>>;
+type SharedQueue = Arc<Mutex<mpsc::Receiver<RaftMessage>>>;
 
 fn lock(addresses: &std::sync::Mutex<Members>) -> std::sync::MutexGuard<'_, Members> {
     addresses.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Carries what waits for one member.
-struct Carrier {
+/// The task that sends one member's queued messages.
+struct PeerSender {
     own: (u64, String),
     addresses: Arc<std::sync::Mutex<Members>>,
     tls: Arc<ClientConfig>,
-    waiting: Waiting,
+    waiting: SharedQueue,
 }
 
-impl Carrier {
-    async fn keep_carrying(self) {
-        let mut backoff = Backoff::new(PAUSES);
+impl PeerSender {
+    async fn run(self) {
+        let mut backoff = Backoff::new(RECONNECT);
         loop {
             let address = lock(&self.addresses).current().to_owned();
             match self.carry(&address).await {
-                Ok(()) => backoff = Backoff::new(PAUSES),
+                Ok(()) => backoff = Backoff::new(RECONNECT),
                 Err(error) => {
-                    debug!(address, %error, "another member is not reached");
+                    debug!(address, %error, "cannot reach member");
                     lock(&self.addresses).failed(&RpcError::Unreachable(error.to_string()));
                 }
             }
-            let pause = backoff.next(Duration::ZERO).unwrap_or(PAUSES.longest);
+            let pause = backoff.next(Duration::ZERO).unwrap_or(RECONNECT.longest);
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// Sends what comes until the other end has enough.
-    async fn carry(&self, address: &str) -> Result<(), CarryError> {
+    /// Streams queued messages until the peer closes the call.
+    async fn carry(&self, address: &str) -> Result<(), SendError> {
         let channel = rpc::connect_closely(address, Arc::clone(&self.tls)).await?;
         let mut queue = Arc::clone(&self.waiting).lock_owned().await;
-        while queue.try_recv().is_ok() {} // what waited for the connection is old by now
+        while queue.try_recv().is_ok() {} // Messages queued before connecting are stale.
         let (member, address) = self.own.clone();
         let hello = Cargo::Hello(CarryHello { member, address });
         let messages = stream::unfold(queue, |mut queue| async move {

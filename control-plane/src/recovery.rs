@@ -1,8 +1,9 @@
-//! For when members are lost for good: `backup` copies what a member knows, also while it runs; `recover`
-//! makes the only member of a new group of such a copy, or of the one that is left.
+//! Disaster recovery. `backup` copies a member's data, even while it runs. `recover` turns a
+//! backup, or a surviving member, into the only member of a new group.
 //!
-//! Its raft id is new, so that nobody takes it for who it was. The new log is written beside the old one and
-//! takes its place at once; a recovery that was cut short is ended by the next start.
+//! The recovered member gets a new Raft id, so that it is not mistaken for the old one. The new log
+//! is written next to the old one and then swapped in. The next start completes an interrupted
+//! recovery.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,9 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use towline_control_core::Recovered;
 use towline_control_core::raft::command::VERSION;
+use towline_control_core::raft::snapshot;
 use towline_control_core::raft::wal::Wal;
-use towline_control_core::{Recovered, snapshot};
 use towline_link::authority::write_private;
 use towline_proto::v1::{ConfState, HardState, MemberRecord, SnapshotRecord, WalRecord};
 
@@ -21,16 +23,17 @@ use crate::disk::{FileDisk, lock};
 use crate::keys::{self, Keys, MEMBER_FILE, MemberFile, unix_ms};
 use crate::offline::{self, ReadOnly};
 
-/// The member file of a recovery whose new log is whole.
+/// The new member file. Its presence means that the recovered log is complete.
 const RECOVERED_FILE: &str = "recovered.toml";
 const NEW_LOG: &str = "log.new";
-/// How often a log is looked at that is being written, and the pause before the next look.
-const LOOKS_MAX: usize = 20;
+/// Number of attempts to read a log that is being written, and the interval between them.
+const READ_ATTEMPTS_MAX: usize = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Entries that are written at once.
-const PIECE: usize = 64;
+/// Number of entries per record in a backup.
+const ENTRIES_PER_RECORD: usize = 64;
 
-/// Copies a member's keys, and its state and log as they are now, into a new folder; says what there is.
+/// Copies a member's keys, state and log to a new directory, and returns the copy's verification
+/// report.
 pub fn backup(config: &Config, to: &Path) -> Result<Value> {
     let dir = &config.data_dir;
     ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
@@ -47,16 +50,18 @@ pub fn backup(config: &Config, to: &Path) -> Result<Value> {
     offline::verify(&Config { data_dir: to.to_owned(), ..config.clone() })
 }
 
-/// What is half written at the first look is whole at the next.
+/// Reads a live log, retrying if it catches a write in progress.
 fn read_while_written(log: &Path, member: u64) -> Result<Recovered> {
-    let mut looks = 1;
+    let mut attempts = 1;
     loop {
         match Wal::open(ReadOnly(log.to_owned()), member) {
             Ok((_, recovered)) => return Ok(recovered),
-            Err(error) if looks == LOOKS_MAX => return Err(error).context("reading the log"),
+            Err(error) if attempts == READ_ATTEMPTS_MAX => {
+                return Err(error).context("reading the log");
+            }
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
-        looks += 1;
+        attempts += 1;
     }
 }
 
@@ -65,7 +70,7 @@ fn write_log(dir: &Path, member: u64, recovered: &Recovered) -> Result<()> {
     if let Some(snapshot) = &recovered.snapshot {
         wal.install(snapshot, WalRecord::default())?;
     }
-    for entries in recovered.entries.chunks(PIECE) {
+    for entries in recovered.entries.chunks(ENTRIES_PER_RECORD) {
         wal.append(&WalRecord { entries: entries.to_vec(), ..WalRecord::default() })?;
     }
     let hard_state = Some(recovered.hard_state);
@@ -73,8 +78,8 @@ fn write_log(dir: &Path, member: u64, recovered: &Recovered) -> Result<()> {
     Ok(wal.sync()?)
 }
 
-/// Makes a stopped member, or a backup, the only member of a new group. Without `others_are_gone` it only
-/// says, as an error, what would be lost.
+/// Makes a stopped member, or a backup, the only member of a new group. Without `others_are_gone`,
+/// it only returns an error that describes what would be lost.
 pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let dir = &config.data_dir;
     ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
@@ -85,24 +90,24 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let (_, recovered) = Wal::open(ReadOnly(dir.join("log")), was).context("opening the log")?;
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
-    // What was never known to be committed may have been acknowledged all the same.
+    // Replay uncommitted entries too: the leader may have acknowledged them.
     let state = offline::replay(&recovered, last, |_, _| Ok(()))?;
     let (sandboxes, nodes) = (state.sandboxes.len(), state.nodes.iter().count());
     let as_of = std::time::UNIX_EPOCH + Duration::from_millis(state.now_ms);
     let as_of = humantime::format_rfc3339_seconds(as_of).to_string();
     ensure!(
         others_are_gone,
-        "nothing was changed. `{}` would go on alone with what this member knows: {sandboxes} \
-         sandboxes and {nodes} nodes, as of {as_of}. What others acknowledged later is lost, except \
-         that sandboxes made later are taken in again from their nodes. If one of the other members \
-         ever ran again, there would be two clusters: delete their data_dir first, then repeat this \
-         with --others-are-gone",
+        "nothing was changed. `{}` would continue alone with this member's state: {sandboxes} \
+         sandboxes and {nodes} nodes, as of {as_of}. Changes acknowledged later are lost, except \
+         that sandboxes created later are adopted from their nodes. If another member ever ran \
+         again, there would be two clusters: delete their data_dir first, then repeat this with \
+         --others-are-gone",
         config.member_name
     );
     let own = MemberRecord {
         id: was,
         name: config.member_name.clone(),
-        // It says itself where it is, once it runs.
+        // The member announces its actual address once it runs.
         address: config.advertise.clone().unwrap_or_else(|| config.listen.to_string()),
         understands: VERSION,
         ..MemberRecord::default()
@@ -112,7 +117,7 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     offline::check(&state, index)?;
     let new = dir.join(NEW_LOG);
     if new.exists() {
-        std::fs::remove_dir_all(&new).context("removing what an earlier recovery left")?;
+        std::fs::remove_dir_all(&new).context("removing the log of an earlier recovery")?;
     }
     let group = ConfState { voters: vec![id], ..ConfState::default() };
     let state = snapshot::encode(&state);
@@ -140,11 +145,11 @@ fn old_log(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("log.before-{id}"))
 }
 
-/// Puts a new log and who its member is in their places, if a recovery got so far.
+/// Moves the recovered log and member file into place, if a recovery has written them.
 pub(crate) fn finish(dir: &Path) -> Result<()> {
-    let said = dir.join(RECOVERED_FILE);
-    let Ok(text) = std::fs::read_to_string(&said) else { return Ok(()) };
-    let member: MemberFile = toml::from_str(&text).context("reading what a recovery left")?;
+    let recovered_file = dir.join(RECOVERED_FILE);
+    let Ok(text) = std::fs::read_to_string(&recovered_file) else { return Ok(()) };
+    let member: MemberFile = toml::from_str(&text).context("reading the recovered member file")?;
     let (log, new) = (dir.join("log"), dir.join(NEW_LOG));
     let put = || -> std::io::Result<()> {
         if new.exists() {
@@ -154,18 +159,18 @@ pub(crate) fn finish(dir: &Path) -> Result<()> {
             std::fs::rename(&new, &log)?;
             File::open(dir)?.sync_all()?;
         }
-        std::fs::rename(&said, dir.join(MEMBER_FILE))?;
+        std::fs::rename(&recovered_file, dir.join(MEMBER_FILE))?;
         File::open(dir)?.sync_all()
     };
-    put().with_context(|| format!("putting the recovered log in its place in `{}`", dir.display()))
+    put().with_context(|| format!("installing the recovered log in `{}`", dir.display()))
 }
 
-/// What `recover` did, for people.
+/// Formats the result of [`recover`] for display.
 pub fn summary(done: &Value) -> String {
     let text = |name: &str| done[name].as_str().unwrap_or_default().to_owned();
     format!(
-        "member {} is the only one now, with {} sandboxes and {} nodes as of {}. Start it, then add \
-         others (`tow member add`). The log of before is in `{}`",
+        "member {} is now the only member, with {} sandboxes and {} nodes as of {}. Start it, then add \
+         others (`tow member add`). The previous log is in `{}`",
         done["member"],
         done["sandboxes"],
         done["nodes"],

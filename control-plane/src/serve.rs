@@ -1,4 +1,4 @@
-//! Puts the parts together: lock, keys, log, core, driver, listeners; and takes them apart again.
+//! Startup and shutdown: wires up the lock, keys, log, core, driver and listeners.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -19,7 +19,8 @@ use towline_link::tls::{ALPN_H2, CertStore, ClientAuth, server_config};
 use tracing::{info, warn};
 
 use crate::api::Service;
-use crate::api::revoked::Door;
+use crate::api::revoked::RevocationInterceptor;
+use crate::api::status::WithDetails;
 use crate::config::Config;
 use crate::disk::{FileDisk, lock};
 use crate::driver::{Driver, Handle};
@@ -27,25 +28,25 @@ use crate::join::join;
 use crate::keys::{Keys, random};
 use crate::log_store::LogStore;
 use crate::metrics::{self, Durations};
-use crate::peers::{Own, Peers};
-use crate::snapshot_receiver::Arriving;
+use crate::peers::{LocalMember, Peers};
+use crate::snapshot_receiver::SnapshotReceiver;
 use crate::{bootstrap, recovery};
 
-/// Holds the listen address of the latest start, in the data directory.
+/// The file in the data directory that holds the listen address of the latest start.
 pub(crate) const ENDPOINT_FILE: &str = "endpoint";
-/// A snapshot is due after so many log entries.
+/// Number of log entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
-/// How often to see whether our own certificate wants renewal.
+/// Interval for checking whether this member's certificate needs renewal.
 const RENEW_INTERVAL: Duration = Duration::from_secs(300);
-/// How often to see whether a snapshot that broke off is still sent.
-const FORGET_INTERVAL: Duration = Duration::from_secs(60);
-/// Calls under way have so long to end when the process stops.
+/// Interval for dropping an abandoned partial snapshot.
+const SNAPSHOT_CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+/// Grace period for calls in progress at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A control plane that runs.
+/// A running member.
 #[derive(Debug)]
 pub struct Running {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     stop: watch::Sender<bool>,
     tasks: JoinSet<Result<()>>,
@@ -66,19 +67,24 @@ pub async fn start(config: Config) -> Result<Running> {
     let keys = Keys::load_or_create(&config.data_dir)?;
     ensure!(
         keys.member.backup_ms.is_none(),
-        "`{}` is a backup: make a member of it with `recover` first",
+        "`{}` is a backup: turn it into a member with `recover` first",
         config.data_dir.display()
     );
     let (driver, handle) = open_core(&config, &keys, &advertise)?;
     let keys = Arc::new(keys);
-    let store = keys.own_store(&config.member_name).context("issuing our own certificate")?;
+    let store = keys.own_store(&config.member_name).context("issuing this member's certificate")?;
     let ca = keys.authority.certificate();
     let tls = server_config(&store, ca, ClientAuth::Optional, &[ALPN_H2])?;
-    let own =
-        Own { id: keys.member.member, address: advertise, store: store.clone(), ca: ca.clone() };
+    let own = LocalMember {
+        id: keys.member.member,
+        address: advertise,
+        store: store.clone(),
+        ca: ca.clone(),
+    };
     let mut peers = Peers::new(own, handle.clone())?;
     peers.set(&keys.member.peers.iter().cloned().map(Into::into).collect::<Vec<_>>());
-    // Whoever reaches the admin socket finds the endpoint of this start.
+    // Write the endpoint before binding the admin socket, so that its clients never read a stale
+    // one.
     towline_link::authority::write_private(
         &config.data_dir.join(ENDPOINT_FILE),
         &format!("{address}\n"),
@@ -87,26 +93,26 @@ pub async fn start(config: Config) -> Result<Running> {
     let (stop, stopped) = watch::channel(false);
     let mut tasks = JoinSet::new();
     tasks.spawn(driver.run(peers, until(stopped.clone())));
-    let arriving = Arc::default();
-    let service = Service { core: handle.clone(), keys: Arc::clone(&keys), arriving };
+    let receiver = Arc::default();
+    let service = Service { core: handle.clone(), keys: Arc::clone(&keys), receiver };
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         tasks.spawn(serve(listener, routes(&service), stopped.clone()));
     }
-    tasks.spawn(forget_idle(service.arriving, stopped.clone()));
+    tasks.spawn(drop_idle(service.receiver, stopped.clone()));
     if let Some(address) = config.metrics_listen {
         let listener = TcpListener::bind(address)
             .await
             .with_context(|| format!("listening on {address} for metrics (is it in use?)"))?;
-        info!(address = %listener.local_addr()?, "metrics are served");
+        info!(address = %listener.local_addr()?, "serving metrics");
         tasks.spawn(metrics::serve(listener, handle.clone(), until(stopped.clone())));
     }
     tasks.spawn(renew(store, Arc::clone(&keys), config.member_name.clone(), stopped));
-    info!(%address, cluster = keys.member.cluster_id, "control plane serves");
+    info!(%address, cluster = keys.member.cluster_id, "control plane started");
     Ok(Running { address, stop, tasks, _lock: lock })
 }
 
 impl Running {
-    /// Waits until a part fails; then the process must end.
+    /// Waits until a task fails, after which the process must exit.
     pub async fn failed(&mut self) -> anyhow::Error {
         while let Some(ended) = self.tasks.join_next().await {
             match ended {
@@ -115,10 +121,10 @@ impl Running {
                 Err(error) => return error.into(),
             }
         }
-        anyhow::anyhow!("every part of the control plane has ended")
+        anyhow::anyhow!("every task of the control plane has ended")
     }
 
-    /// Ends calls and sessions, and writes what the log was given.
+    /// Ends calls and sessions, and flushes the log.
     pub async fn shutdown(mut self) -> Result<()> {
         let _ = self.stop.send(true);
         while let Some(ended) = self.tasks.join_next().await {
@@ -149,7 +155,7 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
     };
     let core = ControlPlane::new(core_config, recovered)
         .map_err(|reason| anyhow::anyhow!("starting from the log: {reason}"))?;
-    // Bounded by the writes in flight: the log's thread reports at most one per write.
+    // Bounded by the writes in flight: the log thread reports at most once per write.
     let (report, written) = mpsc::unbounded_channel();
     let durations = Durations::default();
     let snapshots = FileDisk::open(&config.data_dir.join("log"))?;
@@ -160,18 +166,18 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
 }
 
 fn routes(service: &Service) -> Routes {
-    let door = Door(service.core.clone());
+    let interceptor = RevocationInterceptor(service.core.clone());
     let (clients, nodes, members) = (
         rpc::control_plane_server(service.clone()),
         rpc::node_uplink_server(service.clone()),
         rpc::replication_server(service.clone()),
     );
-    Routes::new(InterceptedService::new(clients, door.clone()))
-        .add_service(InterceptedService::new(nodes, door.clone()))
-        .add_service(InterceptedService::new(members, door))
+    Routes::new(WithDetails(InterceptedService::new(clients, interceptor.clone())))
+        .add_service(WithDetails(InterceptedService::new(nodes, interceptor.clone())))
+        .add_service(WithDetails(InterceptedService::new(members, interceptor)))
 }
 
-/// Binds the admin socket; a stale one is ours, because we hold the lock.
+/// Binds the admin socket. The directory lock guarantees that an existing socket file is stale.
 fn bind_admin(path: &Path) -> Result<UnixListener> {
     let _ = std::fs::remove_file(path);
     let listener =
@@ -197,18 +203,18 @@ async fn until(mut stopped: watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stopped| *stopped).await;
 }
 
-/// Drops what has arrived of a snapshot whose sender does not go on.
-async fn forget_idle(arriving: Arc<Arriving>, stopped: watch::Receiver<bool>) -> Result<()> {
-    let mut interval = tokio::time::interval(FORGET_INTERVAL);
+/// Periodically drops a partial snapshot that its sender has abandoned.
+async fn drop_idle(receiver: Arc<SnapshotReceiver>, stopped: watch::Receiver<bool>) -> Result<()> {
+    let mut interval = tokio::time::interval(SNAPSHOT_CLEANUP_INTERVAL);
     loop {
         tokio::select! {
             () = until(stopped.clone()) => return Ok(()),
-            _ = interval.tick() => arriving.forget_idle(Instant::now()),
+            _ = interval.tick() => receiver.drop_idle(Instant::now()),
         }
     }
 }
 
-/// Renews our own certificate at half its life.
+/// Renews this member's certificate at half its lifetime.
 async fn renew(
     store: CertStore,
     keys: Arc<Keys>,
@@ -228,7 +234,7 @@ async fn renew(
             Ok(store.replace(&certificate, &key, keys.authority.certificate())?)
         });
         if let Err(error) = renewed {
-            warn!(%error, "our own certificate was not renewed; trying again");
+            warn!(%error, "cannot renew this member's certificate; will retry");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! The snapshot that another member sends, as far as it has arrived. It outlives the stream that
-//! brings it, so that the next one goes on from there.
+//! The partial snapshot that another member is sending. It outlives the stream that delivers it, so
+//! that an interrupted transfer can resume.
 //!
-//! There is one at a time, and none for long to which nothing is added. Left out: streams, and what
-//! the state means.
+//! There is at most one partial snapshot, and it is dropped when idle.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,131 +9,146 @@ use std::time::{Duration, Instant};
 
 use towline_proto::v1::SnapshotLabel;
 
-/// Largest state that is taken from another member: what does not fit here would not be served
-/// from here either.
+/// Maximum size of a received state. This member could not serve a larger one either.
 const STATE_BYTES_MAX: u64 = 2 << 30;
-/// What nothing was added to for so long is dropped.
+/// Idle time after which a partial snapshot is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Says why a stream cannot go on.
+/// The reason why a stream cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotTaken {
-    #[error("a newer leader sends a snapshot to this member")]
+pub(crate) enum ReceiveError {
+    #[error("a newer leader is sending a snapshot to this member")]
     Outdated,
-    #[error("the state has more than {0} bytes, and no more are taken")]
+    #[error("the snapshot exceeds {0} bytes")]
     TooLarge(u64),
-    #[error("another stream began, or not so much has arrived: ask how much, and go on from there")]
-    Elsewhere,
-    #[error("the snapshot was damaged on its way")]
+    #[error("the stream was superseded or its offset is wrong: query the offset and resume")]
+    StaleStream,
+    #[error("the snapshot was corrupted in transit")]
     Damaged,
 }
 
-/// Who sends which state.
+/// The identity of a transfer: its sender and its snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Source {
-    /// Name of the member.
+    /// The sending member's name.
     pub(crate) member: String,
-    /// Its default is what members say that know no labels.
+    /// The snapshot's label. Older builds send none, which is the default value.
     pub(crate) label: SnapshotLabel,
 }
 
-/// What has arrived.
+/// The receiver of snapshot transfers.
 #[derive(Debug, Default)]
-pub(crate) struct Arriving {
-    half: Mutex<Option<Half>>,
-    /// How many streams have begun.
+pub(crate) struct SnapshotReceiver {
+    partial: Mutex<Option<Partial>>,
+    /// The number of streams started so far.
     streams: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Half {
+struct Partial {
     source: Source,
-    /// In which its sender leads.
+    /// The sender's term as leader.
     term: u64,
-    /// The only stream that may add to it.
+    /// The only stream that can append.
     stream: u64,
     state: Vec<u8>,
     touched: Instant,
 }
 
-impl Arriving {
-    /// Bytes that are here of a state.
+impl SnapshotReceiver {
+    /// Returns the number of bytes received so far from `source`.
     pub(crate) fn arrived(&self, source: &Source) -> u64 {
-        let half = self.half();
-        let known = half.as_ref().filter(|half| half.source == *source);
-        known.map_or(0, |half| half.state.len() as u64)
+        let partial = self.partial();
+        let known = partial.as_ref().filter(|partial| partial.source == *source);
+        known.map_or(0, |partial| partial.state.len() as u64)
     }
 
-    /// A stream brings the state from this byte on; gives its number. It takes the place of every
-    /// other stream, and of another state, unless that is of a newer leader: raft would not look at
-    /// this one any more.
+    /// Starts a stream at byte `from` and returns its id.
+    ///
+    /// It supersedes all other streams and any other partial snapshot, unless that one is from a
+    /// newer leader, in which case Raft would ignore this one.
     pub(crate) fn begin(
         &self,
         source: Source,
         term: u64,
         from: u64,
         now: Instant,
-    ) -> Result<u64, NotTaken> {
+    ) -> Result<u64, ReceiveError> {
         if source.label.length > STATE_BYTES_MAX {
-            return Err(NotTaken::TooLarge(STATE_BYTES_MAX));
+            return Err(ReceiveError::TooLarge(STATE_BYTES_MAX));
         }
-        let mut half = self.half();
-        if half.as_ref().is_some_and(|half| half.term > term) {
-            return Err(NotTaken::Outdated);
+        let mut partial = self.partial();
+        if partial.as_ref().is_some_and(|partial| partial.term > term) {
+            return Err(ReceiveError::Outdated);
         }
         let from = usize::try_from(from).unwrap_or(usize::MAX);
-        let known = half.take_if(|half| half.source == source && half.state.len() >= from);
+        let known =
+            partial.take_if(|partial| partial.source == source && partial.state.len() >= from);
         if known.is_none() && from > 0 {
-            return Err(NotTaken::Elsewhere);
+            return Err(ReceiveError::StaleStream);
         }
-        let mut state = known.map(|half| half.state).unwrap_or_default();
+        let mut state = known.map(|partial| partial.state).unwrap_or_default();
         state.truncate(from);
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
-        *half = Some(Half { source, term, stream, state, touched: now });
+        *partial = Some(Partial { source, term, stream, state, touched: now });
         Ok(stream)
     }
 
-    /// Adds a piece, with its CRC if the sender gave one.
+    /// Appends a chunk, verifying its CRC if the sender provided one.
     pub(crate) fn add(
         &self,
         stream: u64,
         piece: &[u8],
         crc: Option<u32>,
         now: Instant,
-    ) -> Result<(), NotTaken> {
+    ) -> Result<(), ReceiveError> {
         if crc.is_some_and(|crc| crc != crc32c::crc32c(piece)) {
-            return Err(NotTaken::Damaged);
+            return Err(ReceiveError::Damaged);
         }
-        let mut half = self.half();
-        let half = half.as_mut().filter(|half| half.stream == stream).ok_or(NotTaken::Elsewhere)?;
-        let most = match half.source.label.length {
+        let mut partial = self.partial();
+        let partial = partial
+            .as_mut()
+            .filter(|partial| partial.stream == stream)
+            .ok_or(ReceiveError::StaleStream)?;
+        let limit = match partial.source.label.length {
             0 => STATE_BYTES_MAX,
             length => length,
         };
-        if (half.state.len() + piece.len()) as u64 > most {
-            return Err(NotTaken::TooLarge(most));
+        if (partial.state.len() + piece.len()) as u64 > limit {
+            return Err(ReceiveError::TooLarge(limit));
         }
-        half.state.extend_from_slice(piece);
-        half.touched = now;
+        partial.state.extend_from_slice(piece);
+        partial.touched = now;
         Ok(())
     }
 
-    /// Gives the whole state away. If it is damaged nobody knows where: it is dropped.
-    pub(crate) fn finish(&self, stream: u64, crc: u32) -> Result<Vec<u8>, NotTaken> {
-        let half = self.half().take_if(|half| half.stream == stream).ok_or(NotTaken::Elsewhere)?;
-        if crc32c::crc32c(&half.state) == crc { Ok(half.state) } else { Err(NotTaken::Damaged) }
-    }
-
-    /// Drops what nobody has added to for long.
-    pub(crate) fn forget_idle(&self, now: Instant) {
-        let mut half = self.half();
-        if half.as_ref().is_some_and(|half| now.duration_since(half.touched) > IDLE_TIMEOUT) {
-            *half = None;
+    /// Returns the complete state. If the checksum fails, all of it is dropped, because the
+    /// corruption cannot be located.
+    pub(crate) fn finish(&self, stream: u64, crc: u32) -> Result<Vec<u8>, ReceiveError> {
+        let partial = self
+            .partial()
+            .take_if(|partial| partial.stream == stream)
+            .ok_or(ReceiveError::StaleStream)?;
+        if crc32c::crc32c(&partial.state) == crc {
+            Ok(partial.state)
+        } else {
+            Err(ReceiveError::Damaged)
         }
     }
 
-    fn half(&self) -> MutexGuard<'_, Option<Half>> {
-        self.half.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Drops a partial snapshot that has been idle for too long.
+    pub(crate) fn drop_idle(&self, now: Instant) {
+        let mut partial = self.partial();
+        if partial
+            .as_ref()
+            .is_some_and(|partial| now.duration_since(partial.touched) > IDLE_TIMEOUT)
+        {
+            *partial = None;
+        }
+    }
+
+    fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
+        self.partial.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -150,37 +164,37 @@ mod tests {
         Source { member: "m1".into(), label }
     }
 
-    /// Four bytes have arrived; gives the stream that brought them, too.
-    fn half_way(now: Instant) -> (Arriving, u64) {
-        let arriving = Arriving::default();
-        let stream = arriving.begin(source(7), 3, 0, now).unwrap();
-        arriving.add(stream, &STATE[..4], Some(crc32c::crc32c(&STATE[..4])), now).unwrap();
-        (arriving, stream)
+    /// Returns a receiver with four bytes, and the stream that delivered them.
+    fn interrupted(now: Instant) -> (SnapshotReceiver, u64) {
+        let receiver = SnapshotReceiver::default();
+        let stream = receiver.begin(source(7), 3, 0, now).unwrap();
+        receiver.add(stream, &STATE[..4], Some(crc32c::crc32c(&STATE[..4])), now).unwrap();
+        (receiver, stream)
     }
 
     #[test]
-    fn the_next_stream_goes_on_where_one_broke() {
+    fn broken_transfer_resumes() {
         let now = Instant::now();
-        let (arriving, broken) = half_way(now);
-        assert_eq!(arriving.arrived(&source(7)), 4);
-        assert_eq!(arriving.begin(source(7), 3, 5, now), Err(NotTaken::Elsewhere), "a gap");
-        // The leader may have been elected again meanwhile.
-        let next = arriving.begin(source(7), 4, 4, now).unwrap();
-        let late = arriving.add(broken, &STATE[4..], None, now);
-        assert_eq!(late, Err(NotTaken::Elsewhere), "what was on its way in the broken one");
-        arriving.add(next, &STATE[4..], None, now).unwrap();
-        assert_eq!(arriving.finish(next, source(7).label.crc32c).unwrap(), STATE);
-        assert_eq!(arriving.arrived(&source(7)), 0);
+        let (receiver, broken) = interrupted(now);
+        assert_eq!(receiver.arrived(&source(7)), 4);
+        assert_eq!(receiver.begin(source(7), 3, 5, now), Err(ReceiveError::StaleStream), "a gap");
+        // The leader may have been re-elected meanwhile.
+        let next = receiver.begin(source(7), 4, 4, now).unwrap();
+        let late = receiver.add(broken, &STATE[4..], None, now);
+        assert_eq!(late, Err(ReceiveError::StaleStream), "a late chunk of the broken stream");
+        receiver.add(next, &STATE[4..], None, now).unwrap();
+        assert_eq!(receiver.finish(next, source(7).label.crc32c).unwrap(), STATE);
+        assert_eq!(receiver.arrived(&source(7)), 0);
     }
 
     #[test]
-    fn what_came_after_the_sender_had_asked_is_not_there_twice() {
+    fn bytes_after_the_queried_offset_are_not_duplicated() {
         let now = Instant::now();
-        let (arriving, broken) = half_way(now);
-        arriving.add(broken, &STATE[4..6], None, now).unwrap();
-        let next = arriving.begin(source(7), 3, 4, now).unwrap();
-        arriving.add(next, &STATE[4..], None, now).unwrap();
-        assert_eq!(arriving.finish(next, source(7).label.crc32c).unwrap(), STATE);
+        let (receiver, broken) = interrupted(now);
+        receiver.add(broken, &STATE[4..6], None, now).unwrap();
+        let next = receiver.begin(source(7), 3, 4, now).unwrap();
+        receiver.add(next, &STATE[4..], None, now).unwrap();
+        assert_eq!(receiver.finish(next, source(7).label.crc32c).unwrap(), STATE);
     }
 
     #[test]
@@ -194,51 +208,54 @@ mod tests {
             Source { label: SnapshotLabel { length: 11, ..label }, ..source(7) },
             Source { label: SnapshotLabel { crc32c: 1, ..label }, ..source(7) },
         ] {
-            let (arriving, stream) = half_way(now);
-            assert_eq!(arriving.arrived(&other), 0);
-            assert_eq!(arriving.begin(other.clone(), 3, 4, now), Err(NotTaken::Elsewhere));
-            assert_eq!(arriving.arrived(&source(7)), 4, "a refusal changes nothing");
-            // From its first byte on it takes the other's place.
-            arriving.begin(other, 3, 0, now).unwrap();
-            assert_eq!(arriving.add(stream, &STATE[4..], None, now), Err(NotTaken::Elsewhere));
-            assert_eq!(arriving.finish(stream, label.crc32c), Err(NotTaken::Elsewhere));
+            let (receiver, stream) = interrupted(now);
+            assert_eq!(receiver.arrived(&other), 0);
+            assert_eq!(receiver.begin(other.clone(), 3, 4, now), Err(ReceiveError::StaleStream));
+            assert_eq!(receiver.arrived(&source(7)), 4, "a refusal changes nothing");
+            // A stream from offset 0 replaces the partial snapshot.
+            receiver.begin(other, 3, 0, now).unwrap();
+            assert_eq!(
+                receiver.add(stream, &STATE[4..], None, now),
+                Err(ReceiveError::StaleStream)
+            );
+            assert_eq!(receiver.finish(stream, label.crc32c), Err(ReceiveError::StaleStream));
         }
     }
 
     #[test]
-    fn a_deposed_leader_does_not_take_the_place_of_the_next() {
+    fn deposed_leader_does_not_supersede_its_successor() {
         let now = Instant::now();
-        let (arriving, _) = half_way(now);
+        let (receiver, _) = interrupted(now);
         let deposed = Source { member: "m2".into(), ..source(6) };
-        assert_eq!(arriving.begin(deposed, 2, 0, now), Err(NotTaken::Outdated));
-        assert_eq!(arriving.arrived(&source(7)), 4);
+        assert_eq!(receiver.begin(deposed, 2, 0, now), Err(ReceiveError::Outdated));
+        assert_eq!(receiver.arrived(&source(7)), 4);
     }
 
     #[test]
-    fn damage_costs_the_piece_and_where_nobody_knows_the_place_everything() {
+    fn corruption_drops_the_chunk_or_the_whole_snapshot() {
         let now = Instant::now();
-        let (arriving, stream) = half_way(now);
+        let (receiver, stream) = interrupted(now);
         let crc = Some(crc32c::crc32c(&STATE[4..]));
-        assert_eq!(arriving.add(stream, b"45x789", crc, now), Err(NotTaken::Damaged));
-        assert_eq!(arriving.arrived(&source(7)), 4);
-        arriving.add(stream, b"45x789", None, now).unwrap();
-        assert_eq!(arriving.finish(stream, source(7).label.crc32c), Err(NotTaken::Damaged));
-        assert_eq!(arriving.arrived(&source(7)), 0);
+        assert_eq!(receiver.add(stream, b"45x789", crc, now), Err(ReceiveError::Damaged));
+        assert_eq!(receiver.arrived(&source(7)), 4);
+        receiver.add(stream, b"45x789", None, now).unwrap();
+        assert_eq!(receiver.finish(stream, source(7).label.crc32c), Err(ReceiveError::Damaged));
+        assert_eq!(receiver.arrived(&source(7)), 0);
     }
 
     #[test]
-    fn it_is_bounded_in_bytes_and_in_time() {
+    fn size_and_idle_time_are_bounded() {
         let now = Instant::now();
-        let (arriving, stream) = half_way(now);
-        let much = arriving.add(stream, b"456789x", None, now);
-        assert_eq!(much, Err(NotTaken::TooLarge(10)), "more than it said");
+        let (receiver, stream) = interrupted(now);
+        let much = receiver.add(stream, b"456789x", None, now);
+        assert_eq!(much, Err(ReceiveError::TooLarge(10)), "longer than its label");
         let label = SnapshotLabel { length: STATE_BYTES_MAX + 1, ..source(7).label };
         let large = Source { label, ..source(7) };
-        let refused = Err(NotTaken::TooLarge(STATE_BYTES_MAX));
-        assert_eq!(arriving.begin(large, 3, 0, now), refused);
-        arriving.forget_idle(now + IDLE_TIMEOUT);
-        assert_eq!(arriving.arrived(&source(7)), 4);
-        arriving.forget_idle(now + IDLE_TIMEOUT + Duration::from_secs(1));
-        assert_eq!(arriving.arrived(&source(7)), 0);
+        let refused = Err(ReceiveError::TooLarge(STATE_BYTES_MAX));
+        assert_eq!(receiver.begin(large, 3, 0, now), refused);
+        receiver.drop_idle(now + IDLE_TIMEOUT);
+        assert_eq!(receiver.arrived(&source(7)), 4);
+        receiver.drop_idle(now + IDLE_TIMEOUT + Duration::from_secs(1));
+        assert_eq!(receiver.arrived(&source(7)), 0);
     }
 }

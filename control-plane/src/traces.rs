@@ -1,24 +1,24 @@
-//! Lets a node go on with the trace of who asked for a sandbox: what a request changed is told to the node in
-//! the very step of the core in which the request is answered.
+//! Propagates a request's trace context to the node that acts on it. The core sends the node its
+//! directive in the same step in which it responds to the request.
 //!
-//! Nothing of it is replicated or kept: told again, the same is wanted without a trace.
+//! The context is neither replicated nor stored, so a resent directive has none.
 
 use std::collections::BTreeMap;
 
 use towline_control_core::{Answer, Refusal};
 use towline_proto::v1::{NodeDirective, Sandbox, node_directive::Directive};
 
-/// The sandboxes of traced requests that were answered in this step, each with who asked (`traceparent`).
+/// The `traceparent` of each sandbox that a traced request changed in the current step.
 #[derive(Debug, Default)]
 pub(crate) struct Traces(BTreeMap<Vec<u8>, String>);
 
 impl Traces {
-    /// Begins a step.
+    /// Starts a new step.
     pub(crate) fn begin(&mut self) {
         self.0.clear();
     }
 
-    /// Notes what was answered to who asked from the step `traceparent`; it is empty where there is none.
+    /// Records the sandboxes in a response. `traceparent` is empty for an untraced request.
     pub(crate) fn answered(&mut self, traceparent: &str, answer: &Result<Answer, Refusal>) {
         if traceparent.is_empty() {
             return;
@@ -33,8 +33,8 @@ impl Traces {
         }
     }
 
-    /// Names to a node who asked for what it is told.
-    pub(crate) fn name(&self, directive: &mut NodeDirective) {
+    /// Adds the trace context of the originating request to a directive.
+    pub(crate) fn annotate(&self, directive: &mut NodeDirective) {
         if let Some(Directive::Desired(desired)) = &directive.directive
             && let Some(traceparent) = self.0.get(&desired.sandbox_id)
         {
@@ -50,21 +50,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_told_who_asked_for_a_sandbox_and_for_no_other() {
+    fn directive_carries_the_trace_of_its_own_request() {
         let mut traces = Traces::default();
         let made = |id: u8| Sandbox { id: vec![id], ..Default::default() };
         traces.answered("one", &Ok(Answer::Sandbox(Box::new(made(1)))));
         traces.answered("two", &Ok(Answer::Several(vec![made(2), made(3)])));
         traces.answered("", &Ok(Answer::Sandbox(Box::new(made(4)))));
-        let told = |traces: &Traces, id: u8| {
+        let context_of = |traces: &Traces, id: u8| {
             let desired = DesiredSandbox { sandbox_id: vec![id], ..Default::default() };
             let directive = Some(Directive::Desired(desired));
             let mut directive = NodeDirective { directive, ..Default::default() };
-            traces.name(&mut directive);
+            traces.annotate(&mut directive);
             directive.traceparent
         };
-        assert_eq!([1, 2, 3, 4].map(|id| told(&traces, id)), ["one", "two", "two", ""]);
+        assert_eq!([1, 2, 3, 4].map(|id| context_of(&traces, id)), ["one", "two", "two", ""]);
         traces.begin();
-        assert_eq!(told(&traces, 1), "");
+        assert_eq!(context_of(&traces, 1), "");
     }
 }

@@ -1,7 +1,11 @@
 //! Paths that release 476c286 exported and that have since moved or been renamed.
 
 pub use crate::metrics::{Metrics as Figures, MetricsSnapshot as Uncounted};
+pub use crate::scheduler::placement::Requirements as Want;
+pub use crate::scheduler::resources::Shortage as Short;
 pub use crate::state::ApplyResult as Done;
+pub use crate::state::preemption::PREEMPTED_REASON as MADE_ROOM;
+pub use crate::state::quotas::Usage as Used;
 
 pub mod command {
     pub use crate::raft::command::*;
@@ -32,5 +36,15 @@ impl crate::ControlPlane {
     #[doc(hidden)]
     pub fn figures(&self) -> crate::MetricsSnapshot {
         self.metrics()
+    }
+}
+
+impl crate::state::dedup::Dedup {
+    #[doc(hidden)]
+    pub fn earlier(
+        &self,
+        key: &towline_proto::v1::Idempotency,
+    ) -> Option<Result<Done, crate::Refusal>> {
+        self.stored_response(key)
     }
 }

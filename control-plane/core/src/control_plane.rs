@@ -1,8 +1,8 @@
-//! The core itself: one member's replica, state and soft state, and `step`.
+//! [`ControlPlane`]: one member's Raft replica, replicated state and soft state.
 //!
-//! A step takes inputs in, proposes what they ask as few log entries, and runs raft's rounds until
-//! nothing is left to do. Left out: IO of any kind. The invariant: callers and nodes hear only of
-//! what is committed and applied.
+//! A step handles inputs, proposes their commands in as few log entries as possible, and runs Raft
+//! until it is idle. It performs no IO. Invariant: callers and nodes see only committed and applied
+//! state.
 
 mod apply;
 
@@ -15,11 +15,11 @@ use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, Wa
 use crate::planted::{Planted, is_planted};
 use crate::raft::clocks::Clocks;
 use crate::raft::command::{
-    self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, UNANSWERED, internal,
-    is_unanswered,
+    self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, UNRESPONSIVE_GUESTS,
+    internal, is_unresponsive,
 };
 use crate::raft::proposals::{Proposals, Waiter};
-use crate::raft::replica::{Replica, Start};
+use crate::raft::replica::{InitialState, Replica};
 use crate::raft::snapshot;
 use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
@@ -28,55 +28,55 @@ use crate::requests::follower_reads::FollowerReads;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement;
 use crate::scheduler::liveness::{LEASE_MS, Liveness};
-use crate::scheduler::placement::{Placement, View, Want, place, room_for};
-use crate::scheduler::preempt::Expectant;
+use crate::scheduler::placement::{Placement, Requirements, View, place, try_node};
+use crate::scheduler::preempt::PendingPreemption;
 use crate::scheduler::ranking::Ranking;
 use crate::state::State;
 use crate::watch::node_sessions::{Sessions, directive, must_reset};
 use crate::watch::sandbox::Watches;
 use crate::watch::watch_cache::WatchCache;
 
-/// Entries of the log that are kept behind a snapshot for slow members.
+/// Log entries retained behind a snapshot for slow members.
 const TAIL_ENTRIES: u64 = 5000;
-/// A snapshot is due after so many bytes of entries, whatever their number.
+/// Log size at which a snapshot is due before the configured entry count is reached.
 const SNAPSHOT_BYTES: usize = 16 << 20;
-/// Ticks after which a read that raft dropped is asked again, and is given up.
-pub(crate) const READ_AGAIN_TICKS: u64 = 3;
-const READ_GIVE_UP_TICKS: u64 = 50;
-/// Ticks between two entries that only bring time forward.
+/// Ticks after which a read that Raft dropped is retried, and after which it fails.
+pub(crate) const READ_RETRY_TICKS: u64 = 3;
+const READ_TIMEOUT_TICKS: u64 = 50;
+/// Minimum ticks between entries that only advance replicated time.
 const ADVANCE_TICKS: u64 = 600;
-/// Ticks between two thoughts about which images lie where.
-const HOLD_TICKS: u64 = 10;
-/// Ticks after which time is asked to go forward again when a timeout has come and nothing happened.
-const EXPIRE_AGAIN_TICKS: u64 = 10;
+/// Ticks between recomputations of image placement.
+const IMAGE_PLACEMENT_INTERVAL_TICKS: u64 = 10;
+/// Ticks after which a proposal to advance time is repeated if a due timeout has not fired.
+const EXPIRE_RETRY_TICKS: u64 = 10;
 
-/// What a member is told about itself.
+/// The configuration of one member.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Raft id, never 0 and never used again.
+    /// The Raft id. Never 0 and never reused.
     pub member: u64,
-    /// Voters at the group's birth; a snapshot or the log overrides it.
+    /// The group's initial voters. A snapshot or the log overrides them.
     pub voters: Vec<u64>,
-    /// The name of the cluster, written into the log once.
+    /// The cluster id, written to the log once.
     pub cluster_id: String,
     /// The name in this member's certificate.
     pub name: String,
-    /// `host:port` where others reach it.
+    /// The advertised `host:port`.
     pub address: String,
-    /// For ids and election timeouts.
+    /// The seed for ids and election timeouts.
     pub seed: [u64; 2],
-    /// A snapshot is due after so many entries.
+    /// Number of log entries between snapshots.
     pub snapshot_entries: u64,
 }
 
-/// What was found on disk.
+/// The durable state read at startup.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Recovered {
     /// The newest snapshot.
     pub snapshot: Option<v1::SnapshotRecord>,
     /// The newest term, vote and commit.
     pub hard_state: v1::HardState,
-    /// Entries, contiguous; those before the snapshot's end are ignored.
+    /// Contiguous log entries. Those that the snapshot covers are ignored.
     pub entries: Vec<v1::LogEntry>,
 }
 
@@ -96,58 +96,58 @@ pub struct ControlPlane {
     ranking: Ranking,
     pub(crate) demand: Demand,
     pub(crate) reads: Reads,
-    /// Those that this member answers though another may lead.
+    /// Reads that this member serves from its own replica.
     pub(crate) follower_reads: FollowerReads,
     pub(crate) sessions: Sessions,
     watches: Watches,
     watch_cache: WatchCache,
-    /// Images or nodes changed since it was last thought about which lie where.
-    images_moved: bool,
-    /// Nodes that have an image, by its manifest digest.
+    /// Whether images or nodes have changed since image placement was last computed.
+    image_placement_stale: bool,
+    /// The nodes assigned to each image, by manifest digest.
     pub(crate) near: BTreeMap<String, Vec<NodeId>>,
-    /// Nodes whose labels were left out, as not all members know labels.
+    /// Nodes whose labels were stripped because some member does not support labels.
     pub(crate) unlabelled: BTreeSet<String>,
     pub(crate) liveness: Liveness,
-    /// By the node that they leave: sandboxes that are being placed anew.
+    /// Sandboxes with a pending rescheduling proposal, by their current node.
     pub(crate) replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
-    /// Creations for which others make room.
-    pub(crate) waiting: Vec<Expectant>,
-    /// With the drain's number: sandboxes whose leave was proposed.
+    /// Creations that wait for preemption.
+    pub(crate) waiting: Vec<PendingPreemption>,
+    /// Sandboxes with a pending eviction proposal, and the number of their drain.
     pub(crate) leaving: BTreeMap<SandboxId, u64>,
-    /// Some node was drained at the last look, or nodes have changed since.
+    /// Whether the last scan found a drained node, or nodes have changed since.
     pub(crate) may_drain: bool,
     led: bool,
-    /// It leads and has applied an entry of its own term, so its state holds all that was ever
-    /// acknowledged. Before that it must not decide on it.
+    /// Whether this member is the leader and has applied an entry of its own term, so that its
+    /// state includes every acknowledged change. It makes no decisions before that.
     pub(crate) ready: bool,
-    /// Requests that came before it was.
+    /// Requests that arrived before the leader was ready.
     pub(crate) early: Vec<(RequestId, Caller, Request)>,
     init_proposed: bool,
     advanced_at: u64,
-    /// The expiry for which time was asked to go forward, and when.
+    /// The expiry for which advancing time was proposed, and the tick of that proposal.
     expiring: Option<(u64, u64)>,
     saving: Option<u64>,
-    /// A snapshot for another member is being encoded.
+    /// Whether a snapshot for another member is being encoded.
     encoding: bool,
     /// Index of the newest snapshot on disk.
     saved: u64,
-    /// Index of the last change of the group that this leader asked for.
+    /// Index of the last configuration change that this leader proposed.
     pub(crate) changing: u64,
-    /// The members that the driver was told of.
-    pub(crate) members_told: Vec<v1::MemberRecord>,
-    /// Somebody was shut out, and nobody was told yet.
-    pub(crate) revoked_untold: bool,
+    /// The member list last published to the driver.
+    pub(crate) published_members: Vec<v1::MemberRecord>,
+    /// Whether the revocation list has changed since it was last published.
+    pub(crate) revocations_changed: bool,
     halted: bool,
 }
 
-/// Questions that wait until it is known that this member still leads.
+/// Reads that wait for confirmation that this member is still the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     pub(crate) fresh: Vec<Read>,
-    /// Heartbeats that came since the last tick, which asks for all of them at once.
+    /// Heartbeats since the last tick. The next tick confirms leadership for all of them at once.
     beats: Vec<(SessionId, v1::Heartbeat)>,
     asked: Vec<ReadRound>,
-    /// Of the newest question to raft: by it the answer is known.
+    /// The context of the latest read-index request, which identifies its response.
     pub(crate) context: u64,
 }
 
@@ -156,7 +156,7 @@ struct ReadRound {
     context: u64,
     asked_at: u64,
     first_asked_at: u64,
-    /// Known once raft confirmed it.
+    /// The read index, once Raft has confirmed it.
     index: Option<u64>,
     reads: Vec<Read>,
 }
@@ -166,12 +166,12 @@ pub(crate) enum Read {
     Request(RequestId, Caller, Box<Request>),
     Watch(WatchId, Caller, v1::GetSandboxRequest),
     WatchAll(WatchId, Caller, u64),
-    /// A lease is granted only by whoever led when it was asked for.
+    /// Heartbeats. A lease is granted only by a member that was the leader when it was requested.
     Beats(Vec<(SessionId, v1::Heartbeat)>),
 }
 
 impl ControlPlane {
-    /// Starts from what is on disk.
+    /// Creates a member from its recovered durable state.
     pub fn new(config: Config, recovered: Recovered) -> Result<Self, String> {
         let base = recovered.snapshot.as_ref().map_or((0, 0), |s| (s.index, s.term));
         let (state, conf_state) = match &recovered.snapshot {
@@ -185,14 +185,15 @@ impl ControlPlane {
             ),
         };
         let entries = recovered.entries.into_iter().filter(|entry| entry.index > base.0).collect();
-        let replica = Replica::new(Start {
+        let replica = Replica::new(InitialState {
             member: config.member,
             seed: config.seed[0],
             base,
             conf_state,
             hard_state: recovered.hard_state,
             entries,
-        })?;
+        })
+        .map_err(|error| error.to_string())?;
         let ids = IdSource::new(config.seed);
         let reads = Reads { context: first_context(&config), ..Reads::default() };
         let mut watch_cache = WatchCache::default();
@@ -215,7 +216,7 @@ impl ControlPlane {
             sessions: Sessions::default(),
             watches: Watches::default(),
             watch_cache,
-            images_moved: true,
+            image_placement_stale: true,
             near: BTreeMap::new(),
             unlabelled: BTreeSet::new(),
             liveness: Liveness::default(),
@@ -233,21 +234,21 @@ impl ControlPlane {
             encoding: false,
             saved: base.0,
             changing: 0,
-            members_told: Vec::new(),
-            revoked_untold: false,
+            published_members: Vec::new(),
+            revocations_changed: false,
             halted: false,
         })
     }
 
-    /// Takes one input (or a batch) in, and gives what must be done, in order.
+    /// Handles one input or batch, and returns the effects to perform in order.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         if self.halted {
             return effects;
         }
         self.now = now;
-        self.take_in(input, &mut effects);
-        // A creation that lost a race is placed again, which proposes again; attempts are bounded.
+        self.handle_input(input, &mut effects);
+        // A creation that lost a race is placed and proposed again, a bounded number of times.
         loop {
             self.flush(&mut effects);
             if let Err(halt) = self.drive(&mut effects) {
@@ -263,49 +264,49 @@ impl ControlPlane {
                 break;
             }
         }
-        self.answer_questions(&mut effects);
-        self.tell_members(&mut effects);
-        self.tell_revoked(&mut effects);
-        self.tell_time(&mut effects);
+        self.serve_follower_reads(&mut effects);
+        self.publish_members(&mut effects);
+        self.publish_revocations(&mut effects);
+        self.stamp_messages(&mut effects);
         effects
     }
 
-    /// The applied state, for checks.
+    /// Returns the applied state.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader.
     pub fn leads(&self) -> bool {
         self.replica.leads()
     }
 
-    /// Index of the last entry that was applied.
+    /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
         self.applied
     }
 
-    /// Raft's term.
+    /// Returns the current Raft term.
     pub fn term(&self) -> u64 {
         self.replica.term()
     }
 
-    /// Whether it stopped for good.
+    /// Returns whether this member has halted permanently.
     pub fn is_halted(&self) -> bool {
         self.halted
     }
 
     fn halt(&mut self, halt: &Halt, effects: &mut Vec<Effect>) {
         self.halted = true;
-        self.resign(effects);
+        self.step_down(effects);
         effects.push(Effect::Halt(halt.to_string()));
     }
 
-    fn take_in(&mut self, input: Input, effects: &mut Vec<Effect>) {
+    fn handle_input(&mut self, input: Input, effects: &mut Vec<Effect>) {
         match input {
             Input::Batch(inputs) => {
                 for input in inputs {
-                    self.take_in(input, effects);
+                    self.handle_input(input, effects);
                 }
             }
             Input::Tick => self.tick(effects),
@@ -318,7 +319,7 @@ impl ControlPlane {
                 self.replica.offer_snapshot(snapshot);
             }
             Input::Received(message) => {
-                self.clocks.hear(message.from, message.unix_ms, self.now.mono_ms);
+                self.clocks.record(message.from, message.unix_ms, self.now.mono_ms);
                 self.replica.receive(message);
             }
             Input::SnapshotSent { to, arrived } => self.replica.snapshot_sent(to, arrived),
@@ -327,11 +328,11 @@ impl ControlPlane {
             Input::Observed(id, batch) => self.observed(id, batch, effects),
             Input::Forgotten(id, sandbox) => self.adopt(id, *sandbox),
             Input::CloseSession(id) => self.sessions.close(id),
-            Input::Watch(id, caller, which) => match self.not_leading() {
+            Input::Watch(id, caller, which) => match self.redirect_to_leader() {
                 None => self.reads.fresh.push(Read::Watch(id, caller, which)),
                 Some(refusal) => effects.push(Effect::WatchEnd(id, Some(refusal))),
             },
-            Input::WatchAll(id, caller, after) => match self.not_leading() {
+            Input::WatchAll(id, caller, after) => match self.redirect_to_leader() {
                 None => self.reads.fresh.push(Read::WatchAll(id, caller, after)),
                 Some(refusal) => effects.push(Effect::WatchEnd(id, Some(refusal))),
             },
@@ -342,33 +343,34 @@ impl ControlPlane {
         }
     }
 
-    pub(crate) fn not_leading(&self) -> Option<Refusal> {
+    pub(crate) fn redirect_to_leader(&self) -> Option<Refusal> {
         if self.replica.leads() {
             return None;
         }
         let leader = self.replica.leader();
         let kind = RefusalKind::NotLeader { leader };
         let Some(member) = self.state.members.get(leader) else {
-            return Some(Refusal::new(kind, "no member leads at the moment: try again"));
+            return Some(Refusal::new(kind, "the control plane has no leader: try again"));
         };
         let ask = Some(member.address.clone());
-        let message = format!("member `{}` leads: ask it at {}", member.name, member.address);
+        let message =
+            format!("member `{}` is the leader: retry at {}", member.name, member.address);
         Some(Refusal { ask, ..Refusal::new(kind, message) })
     }
 
     fn tick(&mut self, effects: &mut Vec<Effect>) {
         self.ticks += 1;
         self.replica.tick();
-        self.hurry_questions(effects);
+        self.retry_follower_reads(effects);
         if !self.replica.leads() {
             return;
         }
-        self.read_again(effects);
+        self.retry_reads(effects);
         if !self.ready {
             return;
         }
         for set in self.liveness.transitions(&self.state, self.now.mono_ms) {
-            self.pending.push((Waiter::Nobody, internal(What::SetNodeState(set))));
+            self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
         }
         let beats = std::mem::take(&mut self.reads.beats);
         if !beats.is_empty() {
@@ -376,51 +378,54 @@ impl ControlPlane {
         }
         self.replace_lost();
         self.drain();
-        self.serve_waiting(effects);
-        self.note_versions();
-        self.label_again(effects);
-        if self.ticks.is_multiple_of(HOLD_TICKS) && std::mem::take(&mut self.images_moved) {
+        self.retry_preemptions(effects);
+        self.record_peer_versions();
+        self.reregister_unlabelled(effects);
+        if self.ticks.is_multiple_of(IMAGE_PLACEMENT_INTERVAL_TICKS)
+            && std::mem::take(&mut self.image_placement_stale)
+        {
             let holders = image_placement::holders(&self.state);
             self.near = image_placement::by_digest(&holders);
             effects.extend(self.sessions.hold(&holders));
         }
-        self.arrange_members();
+        self.reconcile_members();
         self.expire();
         let due = self.state.dedup.next_expiry_ms().is_some_and(|at| at <= self.time_ms());
         if due && self.ticks - self.advanced_at >= ADVANCE_TICKS {
             self.advanced_at = self.ticks;
-            self.pending.push((Waiter::Nobody, internal(What::AdvanceTime(true))));
+            self.pending.push((Waiter::Internal, internal(What::AdvanceTime(true))));
         }
     }
 
-    /// When a leader brings time forward next, because a timeout has come then.
+    /// Returns the next sandbox timeout, at which the leader advances time. `None` on a follower.
     pub fn next_deadline_unix_ms(&self) -> Option<u64> {
         self.state.sandboxes.next_expiry_ms().filter(|_| self.replica.leads())
     }
 
-    /// Proposes that time goes forward once the next timeout has come.
+    /// Proposes to advance replicated time once the next timeout is due.
     fn expire(&mut self) {
         let next = self.next_deadline_unix_ms();
         let Some(at) = next.filter(|at| *at <= self.time_ms()) else { return };
         let asked = self.expiring.is_some_and(|(expiry, asked_at)| {
-            expiry == at && self.ticks - asked_at < EXPIRE_AGAIN_TICKS
+            expiry == at && self.ticks - asked_at < EXPIRE_RETRY_TICKS
         });
         if !asked {
             self.expiring = Some((at, self.ticks));
-            self.pending.push((Waiter::Nobody, internal(What::AdvanceTime(true))));
+            self.pending.push((Waiter::Internal, internal(What::AdvanceTime(true))));
         }
     }
 
-    /// raft-rs drops reads before the first commit of a term and on other occasions, silently.
-    fn read_again(&mut self, effects: &mut Vec<Effect>) {
+    /// Retries unconfirmed reads. raft-rs silently drops them, for example before the first commit
+    /// of a term.
+    fn retry_reads(&mut self, effects: &mut Vec<Effect>) {
         for mut round in std::mem::take(&mut self.reads.asked) {
             let waits = round.index.is_none();
-            if waits && self.ticks - round.first_asked_at > READ_GIVE_UP_TICKS {
-                let why = Refusal::unavailable("no majority of members answers: try again");
+            if waits && self.ticks - round.first_asked_at > READ_TIMEOUT_TICKS {
+                let why = Refusal::unavailable("a majority of members is unreachable: try again");
                 effects.extend(round.reads.into_iter().filter_map(|read| refuse_read(read, &why)));
                 continue;
             }
-            if waits && self.ticks - round.asked_at >= READ_AGAIN_TICKS {
+            if waits && self.ticks - round.asked_at >= READ_RETRY_TICKS {
                 self.reads.context += 1;
                 round.context = self.reads.context;
                 round.asked_at = self.ticks;
@@ -431,7 +436,7 @@ impl ControlPlane {
     }
 
     fn open_session(&mut self, id: SessionId, node: v1::RegisterNode, effects: &mut Vec<Effect>) {
-        if let Some(refusal) = self.not_leading() {
+        if let Some(refusal) = self.redirect_to_leader() {
             effects.push(Effect::EndSession(id, refusal));
             return;
         }
@@ -442,14 +447,14 @@ impl ControlPlane {
 
     fn heartbeat(&mut self, id: SessionId, beat: v1::Heartbeat, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get(id) else { return };
-        self.liveness.heard(session.node, self.now.mono_ms);
+        self.liveness.record_heartbeat(session.node, self.now.mono_ms);
         if is_planted(Planted::LeaseUnconfirmed) {
             return self.renew_lease(id, beat, effects);
         }
         self.reads.beats.push((id, beat));
     }
 
-    /// Answers a heartbeat, unless a sandbox is about to leave the node.
+    /// Renews a node's lease, unless one of its sandboxes is being rescheduled.
     fn renew_lease(&self, id: SessionId, beat: v1::Heartbeat, effects: &mut Vec<Effect>) {
         let session = self.sessions.get(id);
         if session.is_none_or(|session| self.replacing.contains_key(&session.node)) {
@@ -466,9 +471,10 @@ impl ControlPlane {
             return;
         };
         let mut observed = batch.observed;
-        if self.floor() < UNANSWERED {
-            // Some members do not know what that is. If it lasts, it is told again by the next session.
-            observed.retain(|observed| !is_unanswered(observed));
+        if self.cluster_version() < UNRESPONSIVE_GUESTS {
+            // Some members do not support this phase. If it persists, the next session reports it
+            // again.
+            observed.retain(|observed| !is_unresponsive(observed));
         }
         let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
         let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
@@ -476,7 +482,7 @@ impl ControlPlane {
         self.pending.push((waiter, internal(What::ReportObserved(command))));
     }
 
-    /// A node has what this control plane may have forgotten.
+    /// Proposes to adopt a sandbox whose record may have been lost in a recovery.
     fn adopt(&mut self, id: SessionId, mut sandbox: v1::ForgottenSandbox) {
         let Some(session) = self.sessions.get(id) else { return };
         let spec = sandbox.desired.as_mut().and_then(|desired| desired.spec.as_mut());
@@ -488,21 +494,23 @@ impl ControlPlane {
             self.restore_owner(desired);
         }
         let command = v1::AdoptSandboxCommand { node_id, node_epoch, sandbox: Some(sandbox) };
-        self.pending.push((Waiter::Nobody, internal(What::AdoptSandbox(command))));
+        self.pending.push((Waiter::Internal, internal(What::AdoptSandbox(command))));
     }
 
-    /// The node for a new sandbox, if one has room beside all that is on its way.
-    pub(crate) fn find_room(&mut self, want: &Want) -> Option<Placement> {
+    /// Chooses a node for a sandbox, taking proposed reservations into account.
+    pub(crate) fn find_placement(&mut self, want: &Requirements) -> Option<Placement> {
         self.note_changed_nodes();
         let (nodes, in_flight) = (&self.state.nodes, self.proposals.reserved());
         let view = View { nodes, in_flight, demand: &self.demand };
         let found = match want.near.as_slice() {
             [] => self.ranking.find(view, want),
             near => {
-                // The best of all nodes, as if none had the image, or one that has it.
-                let any = self.ranking.find(view, &Want { near: Vec::new(), ..want.clone() });
+                // The winner is either the best node regardless of image locality, or a node that
+                // has the image.
+                let any =
+                    self.ranking.find(view, &Requirements { near: Vec::new(), ..want.clone() });
                 let nodes = any.iter().map(|placed| placed.node).chain(near.iter().copied());
-                let placed = nodes.filter_map(|node| room_for(view, node, want));
+                let placed = nodes.filter_map(|node| try_node(view, node, want));
                 placed.min_by_key(|(rank, placed)| (*rank, placed.node)).map(|(_, placed)| placed)
             }
         };
@@ -510,7 +518,7 @@ impl ControlPlane {
         found
     }
 
-    /// Nodes that have the image of this manifest digest.
+    /// Returns the nodes assigned to an image.
     pub(crate) fn near(&self, digest: &str) -> Vec<NodeId> {
         self.near.get(digest).cloned().unwrap_or_default()
     }
@@ -520,10 +528,12 @@ impl ControlPlane {
         View { nodes: &self.state.nodes, in_flight, demand: &self.demand }
     }
 
-    /// Why there is none, from a look at all nodes.
-    pub(crate) fn no_room(&self, want: &Want) -> Refusal {
+    /// Explains, from a scan of all nodes, why none fits.
+    pub(crate) fn unschedulable(&self, want: &Requirements) -> Refusal {
         let refusal = place(self.view(), want).err();
-        refusal.unwrap_or_else(|| Refusal::unavailable("room was found late: try again"))
+        refusal.unwrap_or_else(|| {
+            Refusal::unavailable("capacity has just become available: try again")
+        })
     }
 
     fn note_changed_nodes(&mut self) {
@@ -536,7 +546,7 @@ impl ControlPlane {
         *towline_proto::ids::SandboxId::from_parts(self.time_ms(), self.ids.next()).as_bytes()
     }
 
-    /// What time it is for the cluster. It never goes back, and no single clock decides it.
+    /// Returns the cluster's time. It never decreases, and no single clock determines it.
     pub(crate) fn time_ms(&self) -> u64 {
         let unix_ms = match is_planted(Planted::ClockTrusted) {
             true => self.now.unix_ms,
@@ -545,8 +555,8 @@ impl ControlPlane {
         unix_ms.max(self.state.now_ms)
     }
 
-    /// Says with each message to another member what this one's clock shows.
-    fn tell_time(&self, effects: &mut [Effect]) {
+    /// Stamps outgoing Raft messages with this member's wall-clock time.
+    fn stamp_messages(&self, effects: &mut [Effect]) {
         for effect in effects {
             if let Effect::Send(messages) = effect {
                 messages.iter_mut().for_each(|message| message.unix_ms = self.now.unix_ms);
@@ -558,26 +568,27 @@ impl ControlPlane {
         self.ready && self.state.cluster_id.is_empty() && !self.init_proposed
     }
 
-    /// Proposes what is pending, in as few entries as bounds allow, and asks raft about reads.
+    /// Proposes pending commands in as few entries as the limits allow, and requests a read index
+    /// for new reads.
     fn flush(&mut self, effects: &mut Vec<Effect>) {
         if self.init_due() {
             self.init_proposed = true;
             let name = self.config.cluster_id.clone();
-            self.pending.insert(0, (Waiter::Nobody, internal(What::InitCluster(name))));
+            self.pending.insert(0, (Waiter::Internal, internal(What::InitCluster(name))));
         }
         let mut waiters = Vec::new();
         let mut commands = Vec::new();
-        let (mut bytes, floor) = (0, self.floor());
+        let (mut bytes, floor) = (0, self.cluster_version());
         for (waiter, command) in std::mem::take(&mut self.pending) {
             if command::version_of(&command) > floor {
-                let too_new = self.too_new();
-                self.fail(waiter, &too_new, effects);
+                let version_skew = self.version_skew();
+                self.fail(waiter, &version_skew, effects);
                 continue;
             }
             let size = prost::Message::encoded_len(&command);
             if size > COMMAND_BYTES_MAX {
                 let text = format!(
-                    "the request needs {size} bytes in the log; at most {COMMAND_BYTES_MAX} are possible"
+                    "the request needs {size} bytes in the log; the limit is {COMMAND_BYTES_MAX}"
                 );
                 self.fail(waiter, &Refusal::invalid(text), effects);
                 continue;
@@ -610,7 +621,7 @@ impl ControlPlane {
     }
 
     fn propose(&mut self, waiters: Vec<Waiter>, commands: Vec<Command>, effects: &mut Vec<Effect>) {
-        let refusal = match self.not_leading() {
+        let refusal = match self.redirect_to_leader() {
             Some(refusal) => refusal,
             None => match self.replica.propose(command::encode(self.time_ms(), commands)) {
                 Ok(place) => return self.proposals.add(place, waiters),
@@ -637,7 +648,7 @@ impl ControlPlane {
             }
             Waiter::Replace(replacement) => self.replaced(&replacement),
             Waiter::Leave(id, room) => self.left(id, room),
-            Waiter::Nobody => {}
+            Waiter::Internal => {}
         }
     }
 
@@ -647,21 +658,22 @@ impl ControlPlane {
         let keep = if self.replica.is_alone() { 0 } else { TAIL_ENTRIES };
         let slowest = self.replica.slowest().unwrap_or(index);
         let through = index.min(slowest.max(index.saturating_sub(keep)));
-        // What follows a snapshot that is on its way: without it the member needs another one, and so on.
+        // Retain the entries after a snapshot in transit, or its receiver would need another
+        // snapshot.
         let through = through.min(self.replica.pending_snapshot().unwrap_or(through));
-        // Raft looks at what it does not know to be applied, which waits for a slow disk.
+        // Raft still reads entries that it does not know to be applied, which lags on a slow disk.
         let through = through.min(self.replica.applied_in_raft());
         self.replica.compact(through);
         effects.push(Effect::Compact(through));
     }
 
-    /// Tells everybody that this member does not lead any more.
-    fn resign(&mut self, effects: &mut Vec<Effect>) {
+    /// Fails all pending requests, sessions and watches after losing leadership.
+    fn step_down(&mut self, effects: &mut Vec<Effect>) {
         let unknown = Refusal::unknown();
         for waiter in self.proposals.take_all() {
             self.fail(waiter, &unknown, effects);
         }
-        let lost = Refusal::unavailable("this member leads no more: ask another");
+        let lost = Refusal::unavailable("this member is no longer the leader: try another");
         for (waiter, _) in std::mem::take(&mut self.pending) {
             self.fail(waiter, &lost, effects);
         }
@@ -673,7 +685,7 @@ impl ControlPlane {
         let reads = rounds.into_iter().flat_map(|round| round.reads).chain(fresh);
         effects.extend(reads.filter_map(|read| refuse_read(read, &lost)));
         self.reads.beats.clear();
-        effects.extend(self.end_waiting(&lost));
+        effects.extend(self.fail_preemptions(&lost));
         effects.extend(self.sessions.end_all(&lost));
         effects.extend(self.watches.end_all(&lost));
         effects.extend(self.watch_cache.end_all(&lost));
@@ -684,11 +696,11 @@ impl ControlPlane {
     }
 }
 
-/// Where the contexts of a member's life begin. The leader gets those of all members, and takes two that are
-/// alike for one; and what was answered to an earlier life says nothing to this one.
+/// Returns a pseudorandom first read-index context for this run of the member. The leader merges
+/// equal contexts from different members, and responses to an earlier run must not match.
 fn first_context(config: &Config) -> u64 {
     let [high, low] = config.seed;
-    // The upper half of all numbers is left to count on.
+    // Leave the upper half of the range for increments.
     mix(config.member ^ mix(high ^ mix(low))) >> 1
 }
 
@@ -698,7 +710,7 @@ fn refuse_read(read: Read, why: &Refusal) -> Option<Effect> {
         Read::Watch(id, ..) | Read::WatchAll(id, ..) => {
             Some(Effect::WatchEnd(id, Some(why.clone())))
         }
-        // The next one comes in a second.
+        // The node sends another heartbeat within a second.
         Read::Beats(_) => None,
     }
 }

@@ -1,4 +1,4 @@
-//! All that can enter or leave the core.
+//! The inputs and effects of the core.
 
 use towline_proto::ids::TokenId;
 use towline_proto::v1;
@@ -6,299 +6,304 @@ use towline_proto::v1;
 use crate::raft::snapshot::Unencoded;
 use crate::refusal::Refusal;
 
-/// The driver's clocks, read once per input.
+/// The driver's clocks, sampled once per input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
-    /// Never goes back.
+    /// Monotonic time.
     pub mono_ms: u64,
-    /// Told to other members. The log gets what most of them say, and that never goes back.
+    /// Wall-clock time, sent to other members. The log records the time that a majority has
+    /// reached, which never decreases.
     pub unix_ms: u64,
 }
 
-/// The driver's number of a waiting caller.
+/// Driver-assigned id of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// The driver's number of a node's session.
+/// Driver-assigned id of a node session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
-/// The driver's number of a watch.
+/// Driver-assigned id of a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchId(pub u64);
 
-/// As what a caller proved itself.
+/// The authenticated role of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Sees and changes what is its own.
+    /// A user, who can read and modify only their own resources.
     User,
-    /// Sees and changes all.
+    /// An operator, who can read and modify all resources.
     Operator,
-    /// Reports what it runs.
+    /// A node agent.
     Node,
-    /// Belongs to the control plane, or is about to.
+    /// A current or joining member of the control plane.
     Member,
-    /// Has proved nothing yet (it brings a join token).
+    /// An unauthenticated caller, such as one that presents a join token.
     Stranger,
 }
 
-/// Who asks.
+/// The sender of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// As what.
+    /// The caller's role.
     pub role: Role,
-    /// Name in the certificate.
+    /// The name in the caller's certificate.
     pub name: String,
 }
 
-/// What a caller asks.
+/// A request to the control plane.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "few are held at once, each is moved a few times")]
 pub enum Request {
-    /// Admit, place and reserve.
+    /// Validates a sandbox, places it and reserves its resources.
     CreateSandbox(v1::CreateSandboxRequest),
-    /// The same for several, all or none.
+    /// Creates several sandboxes atomically.
     CreateGang(v1::CreateGangRequest),
-    /// Start, pause, stop, delete.
+    /// Starts, pauses, stops or deletes a sandbox.
     SetDesired(v1::SetDesiredRequest),
-    /// Copy a running one.
+    /// Clones a running sandbox.
     ForkSandbox(v1::ForkSandboxRequest),
-    /// When to stop it.
+    /// Sets the timeout after which a sandbox is stopped.
     SetExpiry(v1::SetExpiryRequest),
-    /// CPUs and memory of the next start.
+    /// Sets the CPUs and memory for a sandbox's next start.
     ResizeSandbox(v1::ResizeSandboxRequest),
-    /// One by id or name.
+    /// Gets a sandbox by id or name.
     GetSandbox(v1::GetSandboxRequest),
-    /// Pages of the caller's.
+    /// Lists one page of the caller's sandboxes.
     ListSandboxes(v1::ListSandboxesRequest),
-    /// What a ticket needs to say; the driver signs it.
+    /// Looks up the contents of a ticket, which the driver then signs.
     IssueTicket(v1::IssueTicketRequest),
-    /// Name an image.
+    /// Points an image name at a digest.
     PutImage(v1::PutImageRequest),
-    /// The images that the caller's project can use.
+    /// Lists the images that the caller's project can use.
     ListImages,
-    /// The images of every project.
+    /// Lists the images of every project.
     ListAllImages,
-    /// A node has received an image from a user.
+    /// Records that a node has received an image from a user.
     RecordImageUpload(v1::RecordImageUploadRequest),
-    /// A node asks whether a user may read an image.
+    /// Checks, on behalf of a node, that a user is authorized to read an image.
     AuthorizeImageRead(v1::AuthorizeImageReadRequest),
-    /// Forget a name.
+    /// Deletes an image name.
     DeleteImage(v1::DeleteImageRequest),
-    /// All nodes.
+    /// Lists all nodes.
     ListNodes,
-    /// One node, by its name.
+    /// Gets a node by name.
     GetNode(String),
-    /// Let nothing new be placed on a node, or let it again.
+    /// Cordons or uncordons a node.
     CordonNode(v1::CordonNodeRequest),
-    /// Give a node labels, or take some away.
+    /// Adds or removes node labels.
     LabelNode(v1::LabelNodeRequest),
-    /// Give up a silent node and what it had.
+    /// Declares an unresponsive node and its sandboxes lost.
     DeclareNodeLost(v1::DeclareNodeLostRequest),
-    /// Forget a node that is gone and has nothing.
+    /// Removes an unresponsive node that has no sandboxes.
     RemoveNode(v1::RemoveNodeRequest),
-    /// Empty nodes.
+    /// Drains nodes.
     DrainNodes(v1::DrainNodesRequest),
-    /// Where a sandbox would fit, and why not elsewhere.
+    /// Reports, for each node, whether a sandbox would fit and why not.
     ExplainPlacement(v1::ExplainPlacementRequest),
-    /// How many sandboxes of a kind there is room for.
+    /// Counts how many sandboxes of a given spec would fit.
     ListOffers(v1::ListOffersRequest),
-    /// Projects, with what they have and may have.
+    /// Lists projects with their usage and quotas.
     ListProjects,
-    /// What a project may have.
+    /// Sets a project's quota.
     SetQuota(v1::SetQuotaRequest),
-    /// How the group is.
+    /// Gets the status of the Raft group.
     ClusterStatus,
-    /// Who belongs to the group.
+    /// Lists the members of the Raft group.
     ListMembers,
-    /// Let a member vote, go, or lead.
+    /// Promotes or removes a member, or transfers leadership to it.
     ChangeMember(v1::ChangeMemberRequest),
-    /// Make a new member, which learns first.
+    /// Adds a member, initially as a learner, or updates a member's address.
     AddMember {
-        /// The name in its certificate.
+        /// The name in the member's certificate.
         name: String,
-        /// What it says of itself.
+        /// The member's join request.
         request: v1::JoinRequest,
     },
-    /// A join token; the driver made id and secret.
+    /// Creates a join token with an id and a secret that the driver generated.
     CreateToken {
-        /// As asked.
+        /// The caller's request.
         request: v1::CreateTokenRequest,
-        /// Used unless the key was seen before.
+        /// The token id. Ignored if the idempotency key was used before.
         id: TokenId,
-        /// Digest of the secret.
+        /// The digest of the secret.
         secret_sha256: Vec<u8>,
     },
-    /// Forget a token.
+    /// Revokes a join token.
     RevokeToken(v1::RevokeTokenRequest),
-    /// Join tokens that can still be used.
+    /// Lists the join tokens that are still valid.
     ListTokens,
-    /// Who was let in, and who was shut out.
+    /// Lists enrolled and revoked identities.
     ListAccess,
-    /// Shut somebody out.
+    /// Revokes an identity.
     RevokeAccess(v1::RevokeAccessRequest),
-    /// Let somebody in by a token.
+    /// Enrolls an identity with a join token.
     UseToken {
-        /// Which token, and who comes.
+        /// The token and the name to enroll.
         used: v1::UseTokenCommand,
-        /// Digest of the public key that they want a certificate for.
+        /// The digest of the public key to be certified.
         key_sha256: Vec<u8>,
-        /// The driver saw that they are the node of this name that was let in before.
+        /// Whether the driver verified that the caller is the node previously enrolled under this
+        /// name.
         is_back: bool,
     },
 }
 
-/// What the core answers.
+/// The response to a successful request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Answer {
     /// One sandbox.
     Sandbox(Box<v1::Sandbox>),
-    /// Those that were made together: copies of one, or a gang.
+    /// Sandboxes that were created together, by a fork or as a gang.
     Several(Vec<v1::Sandbox>),
-    /// A page of them.
+    /// One page of sandboxes.
     Sandboxes(v1::ListSandboxesResponse),
-    /// What to put into a ticket.
+    /// The contents of a ticket.
     Ticket {
-        /// Absent: for the node's image store.
+        /// The target sandbox, or `None` for the node's image store.
         sandbox: Option<Box<v1::Sandbox>>,
-        /// Where.
+        /// The target node.
         node: Box<v1::Node>,
-        /// To remove all images but these from the node's image store, and for nothing else.
+        /// If set, the ticket only authorizes removing all images except these from the node's
+        /// image store.
         keep: Option<Vec<String>>,
     },
     /// One image.
     Image(v1::Image),
-    /// All images.
+    /// A list of images.
     Images(Vec<v1::Image>),
     /// All nodes.
     Nodes(Vec<v1::Node>),
     /// One node.
     Node(Box<v1::Node>),
-    /// Where a sandbox would fit.
+    /// A placement explanation.
     Placement(v1::ExplainPlacementResponse),
-    /// How many would fit, pool by pool.
+    /// Free capacity per pool.
     Offers(Vec<v1::Offer>),
     /// One project.
     Project(v1::Project),
-    /// Projects.
+    /// A list of projects.
     Projects(Vec<v1::Project>),
-    /// How the group is; the driver adds its version.
+    /// The status of the Raft group. The driver fills in the release version.
     Status(v1::ClusterStatus),
-    /// The token that was made, now or by the key's first request.
+    /// The token created by this request, or by the first one with its idempotency key.
     Token(TokenId),
-    /// Join tokens.
+    /// A list of join tokens.
     Tokens(Vec<v1::Token>),
-    /// Who was let in, and who was shut out.
+    /// Enrolled and revoked identities.
     Access(Vec<v1::Access>),
     /// All members.
     Members(Vec<v1::Member>),
-    /// One member, after its change was accepted.
+    /// A member, after its change was accepted.
     Member(v1::MemberRecord),
-    /// Let in.
+    /// A successful enrollment.
     Admitted {
-        /// As what.
+        /// The granted role.
         role: v1::TokenRole,
-        /// To which project.
+        /// The project that was joined.
         project: String,
     },
-    /// It was done.
+    /// Success without a payload.
     Done,
 }
 
-/// What enters.
+/// An event that the driver feeds to the core.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
-    /// 100 ms went by.
+    /// A timer tick, every 100 ms.
     Tick,
-    /// Several at once; their commands share log entries.
+    /// Several inputs, whose commands share log entries.
     Batch(Vec<Input>),
-    /// A caller asks.
+    /// A request from a caller.
     Request(RequestId, Caller, Request),
-    /// Nobody waits for its answer any more.
+    /// The caller of a request has disconnected.
     Abandon(RequestId),
-    /// All `Persist` and `InstallSnapshot` up to this number are on disk.
+    /// Every `Persist` and `InstallSnapshot` up to this number is on disk.
     Persisted(u64),
-    /// The snapshot of `SaveSnapshot` at this index is on disk.
+    /// The `SaveSnapshot` for this index is on disk.
     SnapshotSaved(u64),
-    /// The snapshot of `EncodeSnapshot`, encoded.
+    /// The result of `EncodeSnapshot`.
     SnapshotEncoded(v1::SnapshotRecord),
-    /// From another member.
+    /// A Raft message from another member.
     Received(v1::RaftMessage),
-    /// Whether a snapshot reached a member.
+    /// The outcome of a snapshot transfer.
     SnapshotSent {
-        /// The member.
+        /// The receiving member.
         to: u64,
-        /// Whether it did.
+        /// Whether the transfer succeeded.
         arrived: bool,
     },
-    /// A node's session begins; the name is that of its certificate.
+    /// A node opens a session. The name is the one in its certificate.
     OpenSession(SessionId, v1::RegisterNode),
-    /// A node lives.
+    /// A node's heartbeat.
     Heartbeat(SessionId, v1::Heartbeat),
-    /// A node saw something.
+    /// A node's report of observed sandbox states.
     Observed(SessionId, v1::ObservedBatch),
-    /// A node has a sandbox that this control plane may have forgotten.
+    /// A node offers a sandbox whose record may have been lost in a recovery.
     Forgotten(SessionId, Box<v1::ForgottenSandbox>),
-    /// A node's session ended.
+    /// A node's session has ended.
     CloseSession(SessionId),
-    /// Somebody wants to see each change of a sandbox.
+    /// Starts a watch on one sandbox.
     Watch(WatchId, Caller, v1::GetSandboxRequest),
-    /// Somebody wants to see all that changes after a revision.
+    /// Starts a watch on all changes after a revision.
     WatchAll(WatchId, Caller, u64),
-    /// Nobody does any more.
+    /// Cancels a watch.
     Unwatch(WatchId),
 }
 
-/// What leaves. The driver does them in order; nothing else may touch disk or network for raft.
+/// An action for the driver, which performs effects in order. All of Raft's disk and network IO
+/// goes through effects.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// Write, sync if asked, then say `Persisted(number)`.
+    /// Writes to the log, syncs if requested, then reports `Persisted(number)`.
     Persist {
-        /// Of this write; they are acknowledged in order.
+        /// The sequence number of this write. Writes are acknowledged in order.
         number: u64,
-        /// Replace what the log has from the first one's index on.
+        /// Entries that replace the log from the first one's index on.
         entries: Vec<v1::LogEntry>,
         /// Term, vote and commit.
         hard_state: Option<v1::HardState>,
-        /// Whether it must be on disk before it is acknowledged.
+        /// Whether the write must be durable before it is acknowledged.
         sync: bool,
     },
-    /// Replace log and state by this snapshot, then say `Persisted(number)`.
+    /// Replaces the log and state with a snapshot, then reports `Persisted(number)`.
     InstallSnapshot {
-        /// As in `Persist`.
+        /// The sequence number, shared with `Persist`.
         number: u64,
-        /// What to write.
+        /// The snapshot to install.
         snapshot: v1::SnapshotRecord,
-        /// Term, vote and commit to keep with it.
+        /// Term, vote and commit to store with the snapshot.
         hard_state: v1::HardState,
-        /// Entries that follow it.
+        /// Entries that follow the snapshot.
         entries: Vec<v1::LogEntry>,
     },
-    /// Encode a snapshot and write it beside the log, then say `SnapshotSaved(index)`. It takes long, and
-    /// other writes need not wait for it.
+    /// Encodes a snapshot, writes it next to the log, then reports `SnapshotSaved(index)`. This is
+    /// slow, and other writes need not wait for it.
     SaveSnapshot(Box<Unencoded>),
-    /// Encode a snapshot for a member that is far behind, then say `SnapshotEncoded`.
+    /// Encodes a snapshot for a lagging member, then reports `SnapshotEncoded`.
     EncodeSnapshot(Box<Unencoded>),
-    /// Log entries up to this index are not needed any more.
+    /// Discards log entries up to this index.
     Compact(u64),
-    /// To other members.
+    /// Sends Raft messages to other members.
     Send(Vec<v1::RaftMessage>),
-    /// Who the members are and where, whenever that changed.
+    /// Publishes the members and their addresses after a change.
     Members(Vec<v1::MemberRecord>),
-    /// Who was shut out, whenever that changed. What was in the snapshot of the start is not told.
+    /// Publishes the revocation list after a change. Not emitted for the snapshot loaded at
+    /// startup.
     Revoked(Vec<v1::Revocation>),
-    /// To a caller.
+    /// Responds to a request.
     Answer(RequestId, Result<Answer, Refusal>),
-    /// To a node, in order. Ticket keys and who was shut out the driver fills in.
+    /// Sends directives to a node, in order. The driver fills in ticket keys and revocations.
     Directives(SessionId, Vec<v1::NodeDirective>),
-    /// The session is over.
+    /// Ends a node's session.
     EndSession(SessionId, Refusal),
-    /// To a watcher; only the newest counts.
+    /// Updates the watcher of one sandbox. The driver can skip all but the latest update.
     WatchUpdate(WatchId, Box<v1::Sandbox>),
-    /// To a watcher of all; none may be left out.
+    /// Sends events to a watcher of all sandboxes. The driver must not skip any.
     WatchEvents(WatchId, Vec<v1::WatchEvent>),
-    /// The watch is over: the sandbox is gone, or why not.
+    /// Ends a watch, with a refusal unless the sandbox was removed.
     WatchEnd(WatchId, Option<Refusal>),
-    /// This member must stop; the message says what to do.
+    /// Stops this member. The message gives the cause and the next step.
     Halt(String),
 }

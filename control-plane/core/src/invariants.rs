@@ -1,5 +1,5 @@
-//! What must always hold of the committed state. Checked by tests and by the simulator after every
-//! event, and by a member after it restored a snapshot.
+//! Invariants of the committed state. Tests and the simulator check them after every event, and a
+//! member checks them after installing a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,28 +8,28 @@ use towline_proto::v1::Desired;
 
 use crate::scheduler::resources::Resources;
 use crate::state::State;
-use crate::state::draining::{drain_of, held_there, leaves_for};
+use crate::state::draining::{drain_of, move_reservation, move_target};
 use crate::state::nodes::{ceiling_of, limits_of, reserved_of};
-use crate::state::quotas::Used;
+use crate::state::quotas::Usage;
 use crate::state::replacing::may_be_replaced;
 use crate::state::sandboxes::{has_ended, held_by, runs};
 
-/// A rule that the state breaks.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invariant broken: {0}")]
 pub struct Violation(pub String);
 
-/// Checks every rule.
+/// Checks every invariant.
 pub fn check(state: &State) -> Result<(), Violation> {
-    every_sandbox_is_whole(state)?;
+    sandboxes_are_consistent(state)?;
     names_are_unique(state)?;
-    timeouts_are_kept(state)?;
+    timeouts_are_tracked(state)?;
     drains_are_bounded(state)?;
     projects_are_counted(state)?;
     nothing_is_oversold(state)
 }
 
-fn every_sandbox_is_whole(state: &State) -> Result<(), Violation> {
+fn sandboxes_are_consistent(state: &State) -> Result<(), Violation> {
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else {
             return Err(Violation(format!("{id} has no record")));
@@ -56,7 +56,7 @@ fn every_sandbox_is_whole(state: &State) -> Result<(), Violation> {
     Ok(())
 }
 
-fn timeouts_are_kept(state: &State) -> Result<(), Violation> {
+fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
     let mut next = None;
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else { continue };
@@ -75,7 +75,7 @@ fn timeouts_are_kept(state: &State) -> Result<(), Violation> {
         next = next.into_iter().chain(counts.then_some(sandbox.expires_ms)).min();
     }
     if state.sandboxes.next_expiry_ms() != next {
-        return Err(Violation(format!("the next timeout is at {next:?}, and is not found there")));
+        return Err(Violation(format!("the next timeout is at {next:?}, but the index disagrees")));
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ fn names_are_unique(state: &State) -> Result<(), Violation> {
         }
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
         if name.is_empty() || !names.insert((sandbox.project.as_str(), name)) {
-            return Err(Violation(format!("{id}: the name `{name}` is empty or twice there")));
+            return Err(Violation(format!("{id}: the name `{name}` is empty or a duplicate")));
         }
         if state.sandboxes.by_name(&sandbox.project, name).map(|(found, _)| found) != Some(id) {
             return Err(Violation(format!("{id} is not found by its name `{name}`")));
@@ -99,11 +99,11 @@ fn names_are_unique(state: &State) -> Result<(), Violation> {
 }
 
 fn projects_are_counted(state: &State) -> Result<(), Violation> {
-    let mut used: BTreeMap<&str, Used> = BTreeMap::new();
+    let mut used: BTreeMap<&str, Usage> = BTreeMap::new();
     for (_, record) in state.sandboxes.after(None) {
         let project = record.sandbox.as_ref().map_or("", |sandbox| sandbox.project.as_str());
         let before = used.entry(project).or_default();
-        *before = before.plus(Used::of(record));
+        *before = before.plus(Usage::of(record));
     }
     match used.into_iter().find(|(project, used)| state.sandboxes.used_by(project) != *used) {
         Some((project, used)) => Err(Violation(format!(
@@ -116,7 +116,7 @@ fn projects_are_counted(state: &State) -> Result<(), Violation> {
 
 fn drains_are_bounded(state: &State) -> Result<(), Violation> {
     for (id, _) in state.sandboxes.moving() {
-        let record = state.sandboxes.get(id).filter(|record| leaves_for(record).is_some());
+        let record = state.sandboxes.get(id).filter(|record| move_target(record).is_some());
         if record.is_some_and(|record| !may_be_replaced(record)) {
             return Err(Violation(format!("{id} leaves its node and cannot be started anew")));
         }
@@ -125,7 +125,7 @@ fn drains_are_bounded(state: &State) -> Result<(), Violation> {
         let moving = state.sandboxes.moving_by(drain.number);
         if moving > usize::try_from(drain.at_once).unwrap_or(usize::MAX) {
             return Err(Violation(format!(
-                "{moving} sandboxes leave drained nodes at once, and {} may",
+                "{moving} sandboxes leave drained nodes at once, and the limit is {}",
                 drain.at_once
             )));
         }
@@ -138,15 +138,15 @@ fn nothing_is_oversold(state: &State) -> Result<(), Violation> {
         let Some(node) = &record.node else {
             return Err(Violation(format!("{id} has no record")));
         };
-        let there = state.sandboxes.on_node(id).filter_map(|sandbox| state.sandboxes.get(sandbox));
+        let placed = state.sandboxes.on_node(id).filter_map(|sandbox| state.sandboxes.get(sandbox));
         let coming = state.sandboxes.moving().filter_map(|(sandbox, _)| {
-            let (to, held) = held_there(state.sandboxes.get(sandbox)?)?;
+            let (to, held) = move_reservation(state.sandboxes.get(sandbox)?)?;
             (to == id).then_some(held)
         });
-        let held = there.map(held_by).chain(coming).fold(Resources::default(), Resources::plus);
+        let held = placed.map(held_by).chain(coming).fold(Resources::default(), Resources::plus);
         if held != reserved_of(node) {
             return Err(Violation(format!(
-                "{id} says that {:?} is reserved, and its sandboxes hold {held:?}",
+                "{id} has {:?} reserved, and its sandboxes hold {held:?}",
                 reserved_of(node)
             )));
         }

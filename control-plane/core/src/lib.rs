@@ -1,4 +1,4 @@
-//! The control plane's decisions, sans-IO: raft, replicated state, placement, liveness, reconcile.
+//! The sans-IO core of the control plane: Raft, replicated state, scheduling and watches.
 //!
 //! ```text
 //!            Input ──▶ step ──▶ propose ─▶ raft ─▶ Persist ──▶ (driver's disk)
@@ -6,8 +6,8 @@
 //!   sockets, disk)       │                  ▼ committed
 //!            Effect ◀────┴── answers ◀── apply to State ──▶ node sessions, watches
 //! ```
-//! Left to the driver: disk, sockets, clocks, randomness (it gives a seed). The invariant: nothing
-//! is answered or told to a node before the log entry that decided it is committed.
+//! The driver provides the disk, sockets, clocks and a random seed. Invariant: no response or node
+//! directive is sent before the log entry that decided it is committed.
 
 pub mod input;
 pub mod invariants;

@@ -1,4 +1,4 @@
-//! What an operator watches of a member, counted when it is asked for.
+//! A member's metrics, computed on demand.
 
 use std::collections::BTreeMap;
 
@@ -9,40 +9,40 @@ use crate::control_plane::ControlPlane;
 use crate::scheduler::gpus::Gpus;
 use crate::scheduler::resources::Resources;
 use crate::state::nodes::{limits_of, reserved_of};
-use crate::state::phase_among;
 use crate::state::sandboxes::phase_name;
 use crate::state::table::Table;
+use crate::state::visible_phase;
 
-/// One member's figures. What is not the member's own is as far as it has applied the log.
+/// One member's metrics. Cluster-wide values reflect the log as far as this member has applied it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Metrics {
-    /// Whether it leads.
+    /// Whether this member is the leader.
     pub leads: bool,
-    /// Whether it knows who leads.
+    /// Whether this member knows a leader.
     pub has_leader: bool,
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// Log entries that a majority has.
+    /// The commit index.
     pub committed: u64,
-    /// Log entries that are in the state.
+    /// The applied index.
     pub applied: u64,
     /// All members, as this one sees them.
     pub members: Vec<v1::Member>,
-    /// How many nodes are in which state.
+    /// The number of nodes in each state.
     pub nodes: BTreeMap<String, u64>,
-    /// What all nodes offer.
+    /// The total capacity of all nodes.
     pub offered: Resources,
-    /// What is reserved of it.
+    /// The total reservations on all nodes.
     pub reserved: Resources,
-    /// Thousandths of GPUs that all nodes offer.
+    /// The total GPU capacity, in thousandths of a GPU.
     pub gpus_offered_milli: u64,
-    /// How many of them are reserved.
+    /// The total GPU reservations, in thousandths of a GPU.
     pub gpus_reserved_milli: u64,
-    /// How many sandboxes are in which phase.
+    /// The number of sandboxes in each phase.
     pub sandboxes: BTreeMap<String, u64>,
 }
 
-/// The figures of one moment, before nodes and sandboxes are counted: that can be done while the state goes on.
+/// A point-in-time copy from which metrics can be computed on another thread.
 #[derive(Debug)]
 pub struct MetricsSnapshot {
     metrics: Metrics,
@@ -51,7 +51,7 @@ pub struct MetricsSnapshot {
 }
 
 impl ControlPlane {
-    /// Those of now. It costs little however large the state is.
+    /// Takes a snapshot for computing metrics. Cheap even for a large state.
     pub fn metrics(&self) -> MetricsSnapshot {
         let status = self.status();
         let metrics = Metrics {
@@ -70,7 +70,7 @@ impl ControlPlane {
 }
 
 impl MetricsSnapshot {
-    /// Takes long for a large state.
+    /// Counts nodes and sandboxes. Slow for a large state.
     pub fn count(self) -> Metrics {
         let Self { mut metrics, nodes, sandboxes } = self;
         for node in nodes.values().filter_map(|record| record.node.as_ref()) {
@@ -84,14 +84,14 @@ impl MetricsSnapshot {
             let (offered, reserved) = (limits_of(node), reserved_of(node));
             metrics.gpus_offered_milli += offered.gpus.total();
             metrics.gpus_reserved_milli += reserved.gpus.total();
-            // The GPUs of different nodes have the same numbers.
+            // GPU indexes are per node, so they cannot be summed across nodes.
             let but_gpus = |of: Resources| Resources { gpus: Gpus::default(), ..of };
             metrics.offered = metrics.offered.plus(but_gpus(offered));
             metrics.reserved = metrics.reserved.plus(but_gpus(reserved));
         }
         let mut phases: BTreeMap<v1::Phase, u64> = BTreeMap::new();
         for record in sandboxes.values() {
-            *phases.entry(phase_among(&nodes, record)).or_default() += 1;
+            *phases.entry(visible_phase(&nodes, record)).or_default() += 1;
         }
         metrics.sandboxes =
             phases.into_iter().map(|(phase, count)| (phase_name(phase), count)).collect();

@@ -1,60 +1,60 @@
-//! Bugs that the simulator plants to prove that its checkers catch them. Without the feature `planted-bugs`,
-//! which only the simulator turns on, none is ever planted and the question costs nothing.
+//! Bugs that the simulator injects to prove that its checkers catch them. Only the simulator
+//! enables the `planted-bugs` feature. Without it, the checks compile to nothing.
 
-/// A bug of this crate.
+/// An injectable bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Planted {
-    /// `fits()` says yes to everything.
+    /// `fits()` accepts everything.
     FitsSkipped,
-    /// A repeated idempotency key is done again.
+    /// A retried request is applied again.
     DedupSkipped,
     /// No timeout ever stops a sandbox.
     ExpirySkipped,
-    /// A sandbox is resized whatever it does.
+    /// A running sandbox can be resized.
     ResizeUnguarded,
-    /// A snapshot of before a change of the group is still sent after it.
+    /// A snapshot taken before a configuration change is still sent after it.
     SnapshotKept,
-    /// Heartbeats are answered by whoever believes that it leads.
+    /// Leases are granted without confirming leadership.
     LeaseUnconfirmed,
-    /// Sandboxes are placed anew after two missed heartbeats.
+    /// Sandboxes are rescheduled after two missed heartbeats.
     LeaseIgnored,
-    /// A node that lost sandboxes need not register again.
+    /// A node that lost sandboxes is not fenced.
     StaleNodeHeard,
-    /// Who watches again is not told the first change that he missed.
+    /// A resumed watch skips the first missed change.
     WatchGap,
-    /// Who watches is not told what is gone.
+    /// Watchers are not notified of removals.
     RemovalUntold,
-    /// Questions are answered by whoever believes that it leads.
+    /// Reads are served without confirming leadership.
     ReadUnconfirmed,
-    /// Members that follow answer without asking the leader.
+    /// Followers serve reads without a read index.
     LeaderUnasked,
-    /// What a deleted sandbox held stays reserved.
+    /// A deleted sandbox's resources stay reserved.
     RoomKept,
-    /// A sandbox that has ended gives its CPU and memory back each time that it is said.
+    /// An exited sandbox's CPU and memory are released on every report.
     ReleasedTwice,
-    /// What is paused gives its CPU and memory back.
+    /// A paused sandbox releases its CPU and memory.
     PauseFreesRoom,
-    /// The timeout of a sandbox that starts is not counted.
+    /// Starting a sandbox does not start its timeout.
     TimeoutUncounted,
-    /// Nodes hear what is wanted only when they register.
+    /// Nodes receive desired state only when they register.
     ChangeUntold,
-    /// Nodes never hear that a report was committed.
+    /// Nodes' reports are never acknowledged.
     ReportUnanswered,
-    /// Snapshots lack the answers that are kept for repeated requests.
+    /// Snapshots omit the idempotency records.
     SnapshotPartial,
-    /// A sandbox that is placed anew keeps its epoch.
+    /// Rescheduling does not increment a sandbox's epoch.
     EpochKept,
-    /// More sandboxes leave drained nodes at once than is allowed.
+    /// A drain ignores its limit on concurrent moves.
     DrainUnbounded,
-    /// A sandbox that leaves a drained node is started elsewhere at once.
+    /// A drained sandbox starts on its target before it has stopped on its source.
     MovedEarly,
-    /// Of a gang, those are made that fit.
+    /// A gang is created partially.
     GangPartial,
-    /// Whoever needs room has others stopped, whatever their priority.
+    /// Sandboxes of any priority are preempted.
     PriorityIgnored,
-    /// Replicated time is what the leader's clock says.
+    /// Replicated time follows the leader's clock alone.
     ClockTrusted,
-    /// A leader whose disk stands still goes on leading.
+    /// A leader with a stalled disk does not transfer leadership.
     SlowLeaderKept,
 }
 
@@ -68,7 +68,7 @@ mod switch {
         static PLANTED: Cell<Option<Planted>> = const { Cell::new(None) };
     }
 
-    /// Plants a bug in this thread, or removes the one that is planted.
+    /// Injects a bug in this thread, or clears it with `None`.
     pub fn plant(bug: Option<Planted>) {
         PLANTED.set(bug);
     }

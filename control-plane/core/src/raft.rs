@@ -1,4 +1,5 @@
-//! Replication: the raft-rs replica, the formats of log entries and snapshots, and the write-ahead log.
+//! Replication: the raft-rs replica, the formats of log entries and snapshots, and the write-ahead
+//! log.
 
 pub(crate) mod clocks;
 pub mod command;

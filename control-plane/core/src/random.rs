@@ -1,7 +1,7 @@
-//! Pure mixing of numbers: ids from the driver's seed, and election timeouts that are the same on
-//! every run. Not for secrets.
+//! Deterministic hashing for ids and election timeouts, derived from the driver's seed. Not for
+//! secrets.
 
-/// Mixes one number well (the finaliser of SplitMix64).
+/// Mixes a 64-bit value with the SplitMix64 finalizer.
 pub(crate) fn mix(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -9,8 +9,8 @@ pub(crate) fn mix(value: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A fingerprint of bytes that tells requests apart that should be alike. A caller who forges a
-/// collision fools only himself.
+/// Returns a non-cryptographic fingerprint, used to detect an idempotency key that is reused for a
+/// different request. A forged collision affects only the caller.
 pub(crate) fn fingerprint(bytes: &[u8]) -> u64 {
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -18,7 +18,7 @@ pub(crate) fn fingerprint(bytes: &[u8]) -> u64 {
     mix(hash)
 }
 
-/// The random part of ids: a counter behind a 128-bit seed.
+/// A generator of the random part of ids, from a counter and a 128-bit seed.
 #[derive(Debug)]
 pub(crate) struct IdSource {
     seed: [u64; 2],

@@ -1,50 +1,88 @@
-//! Why the control plane said no. The driver maps a kind to a status code and shows the message as
-//! it is, so a message says what was wrong and what would change the answer.
+//! Refusals of requests. The driver maps the kind to a gRPC status code and sends the message
+//! verbatim.
+//!
+//! A message states the cause and the next step in terms that suit any client. It never names a
+//! `tow` command or flag: the CLI derives that advice from the [`Remedy`].
 
 use std::fmt;
 
-/// What kind of no it is.
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
+
+/// The category of a refusal, which determines its status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// The request itself is wrong, whatever the state.
+    /// The request is malformed, whatever the state.
     Invalid,
-    /// No such thing, or not the caller's.
+    /// The resource does not exist, or is not visible to the caller.
     NotFound,
-    /// A name or key is taken.
+    /// A name or key is already in use.
     AlreadyExists,
-    /// The state does not allow it now.
+    /// The current state does not allow the request.
     Precondition,
-    /// No node has the room.
+    /// Node capacity, a quota or a table limit is exhausted.
     Exhausted,
-    /// The caller may not.
+    /// The caller is not authenticated or not authorized.
     Denied,
-    /// This member does not lead; `leader` does, if known.
+    /// This member is not the leader.
     NotLeader {
-        /// Raft id of the leader, 0 if unknown.
+        /// The leader's Raft id, or 0 if unknown.
         leader: u64,
     },
-    /// Nothing was done, and it may work when tried again.
+    /// The request was not applied, and a retry may succeed.
     Unavailable,
-    /// It may or may not have been done; the same request with the same key tells.
+    /// The request may have been applied. A retry with the same idempotency key returns the
+    /// outcome.
     Unknown,
-    /// The state changed between plan and commit; the core plans again.
+    /// The state changed between placement and commit. The core places the sandbox again.
     Raced,
 }
 
-/// A refusal with its reason, for people.
+impl RefusalKind {
+    /// Returns the most common reason for this kind.
+    fn default_reason(self) -> Reason {
+        match self {
+            Self::Invalid => Reason::InvalidArgument,
+            Self::NotFound => Reason::NotFound,
+            Self::AlreadyExists => Reason::AlreadyExists,
+            Self::Precondition => Reason::FailedPrecondition,
+            Self::Exhausted => Reason::NoCapacity,
+            Self::Denied => Reason::Forbidden,
+            Self::NotLeader { .. } => Reason::NotLeader,
+            Self::Unavailable | Self::Raced => Reason::Unavailable,
+            Self::Unknown => Reason::OutcomeUnknown,
+        }
+    }
+}
+
+/// A refused request. Refusals are never replicated or stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// What kind.
+    /// The category.
     pub kind: RefusalKind,
-    /// What was wrong and what would change the answer.
+    /// The cause and the next step, for display.
     pub message: String,
-    /// `host:port` of the member to ask instead, where there is one.
+    /// The leader's `host:port`, if the request should be retried there.
     pub ask: Option<String>,
+    /// The machine-readable cause, which is more specific than `kind`.
+    pub reason: Reason,
+    /// The machine-readable next step, if there is one.
+    pub remedy: Option<Box<Remedy>>,
 }
 
 impl Refusal {
-    pub(crate) fn new(kind: RefusalKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), ask: None }
+    /// Creates a refusal with the default reason for its kind and no remedy.
+    pub fn new(kind: RefusalKind, message: impl Into<String>) -> Self {
+        let reason = kind.default_reason();
+        Self { kind, message: message.into(), ask: None, reason, remedy: None }
+    }
+
+    pub(crate) fn with_reason(self, reason: Reason) -> Self {
+        Self { reason, ..self }
+    }
+
+    pub(crate) fn with_remedy(self, remedy: impl Into<Option<Remedy>>) -> Self {
+        Self { remedy: remedy.into().map(Box::new), ..self }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -59,7 +97,15 @@ impl Refusal {
         Self::new(RefusalKind::Precondition, message)
     }
 
-    pub(crate) fn denied(message: impl Into<String>) -> Self {
+    pub(crate) fn no_capacity(message: impl Into<String>) -> Self {
+        Self::new(RefusalKind::Exhausted, message)
+    }
+
+    pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
+        Self::new(RefusalKind::Denied, message).with_reason(Reason::NotLoggedIn)
+    }
+
+    pub(crate) fn forbidden(message: impl Into<String>) -> Self {
         Self::new(RefusalKind::Denied, message)
     }
 

@@ -23,7 +23,7 @@ use crate::refusal::Refusal;
 use crate::state::labels;
 use admission::check_timeout;
 use authorize::authorize;
-use writes::{idempotency_for, owner_asked};
+use writes::{idempotency_for, required_owner};
 
 impl ControlPlane {
     pub(crate) fn request(
@@ -46,10 +46,10 @@ impl ControlPlane {
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         authorize(&caller, &request)?;
-        if let Some(needs) = self.needs(&request) {
-            return self.take_question(id, caller, request, needs);
+        if let Some(consistency) = self.read_consistency(&request) {
+            return self.queue_follower_read(id, caller, request, consistency);
         }
-        if let Some(refusal) = self.not_leading() {
+        if let Some(refusal) = self.redirect_to_leader() {
             return Err(refusal);
         }
         if self.proposals.is_full() || self.early.len() >= IN_FLIGHT_MAX {
@@ -74,7 +74,7 @@ impl ControlPlane {
             Request::SetExpiry(set) => {
                 check_timeout(set.ttl_s)?;
                 let key = idempotency_for(&caller, &set.idempotency_key, &set)?;
-                let owner = owner_asked(&caller);
+                let owner = required_owner(&caller);
                 let command = v1::SetExpiryCommand { id: set.id, ttl_s: set.ttl_s, owner };
                 self.queue_proposal(id, Some(key), What::SetExpiry(command));
                 Ok(())

@@ -1,7 +1,8 @@
-//! Scheduling: places sandboxes and images on nodes, and moves sandboxes off lost or draining nodes.
+//! Scheduling: places sandboxes and images on nodes, and moves sandboxes off lost or draining
+//! nodes.
 //!
-//! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain` and
-//! `reschedule` run on the leader and propose the resulting commands.
+//! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain`
+//! and `reschedule` run on the leader and propose the resulting commands.
 
 mod create;
 mod drain;

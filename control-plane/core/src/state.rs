@@ -1,8 +1,9 @@
-//! The replicated tables and what each command does to them.
+//! The replicated state machine: its tables and the effect of each command.
 //!
-//! `apply` is total: every decodable command is done or refused, never a panic. It reads no clock
-//! (time comes with the batch), no randomness, no float and no hash order, so that all members come
-//! to the same state. Left out: how a batch is decided (`admission`, `placement`) and replicated.
+//! `apply` is total: every decodable command is applied or refused, and none panics. It uses no
+//! clock (time comes with the batch), randomness, floating point or hash order, so all members
+//! reach the same state. For the same reason, text that is stored in the state, such as
+//! `desired_reason` and the reasons in [`State::view`], must not be reworded.
 
 pub mod access;
 pub mod dedup;
@@ -33,12 +34,12 @@ use towline_proto::v1::{self, Command, CommandBatch, command::What};
 pub use crate::compat::Done;
 use crate::refusal::{Refusal, RefusalKind};
 
-/// All that is replicated.
+/// All replicated state.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct State {
-    /// Empty until the first batch names it.
+    /// The cluster id. Empty until the first batch sets it.
     pub cluster_id: String,
-    /// Grows by one with each command that changed something.
+    /// A counter that each state change increments.
     pub revision: u64,
     /// Replicated time, Unix milliseconds.
     pub now_ms: u64,
@@ -46,76 +47,76 @@ pub struct State {
     pub sandboxes: sandboxes::Sandboxes,
     /// Nodes.
     pub nodes: nodes::Nodes,
-    /// Projects and who belongs to which.
+    /// Projects and their users.
     pub projects: projects::Projects,
     /// Join tokens.
     pub tokens: tokens::Tokens,
-    /// Who was shut out.
+    /// Revoked identities.
     pub revoked: access::Revoked,
     /// Imported images.
     pub images: images::Images,
-    /// Answers kept for repeated requests.
+    /// Stored responses for idempotent retries.
     pub dedup: dedup::Dedup,
     /// Members of the control plane.
     pub members: members::Members,
-    /// Times of which something may be missing here, because the control plane was recovered.
+    /// Data-loss windows: periods whose log entries may have been lost in a recovery.
     pub forgotten: Vec<v1::Forgotten>,
 }
 
-/// What one command did.
+/// The result of applying one command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ApplyResult {
-    /// The sandbox after it.
+    /// The created or updated sandbox.
     Sandbox(Box<v1::Sandbox>),
-    /// What it made together.
+    /// Sandboxes that were created together, by a fork or as a gang.
     Several(Vec<v1::Sandbox>),
-    /// The image after it.
+    /// The created or updated image.
     Image(v1::Image),
-    /// The token it made.
+    /// The created join token.
     Token(TokenId),
-    /// A token let somebody in.
+    /// An identity was enrolled with a join token.
     Admitted {
-        /// As what.
+        /// The granted role.
         role: v1::TokenRole,
-        /// To which project.
+        /// The project that was joined.
         project: String,
     },
     /// A node registered.
     Node {
-        /// Its id.
+        /// The node's id.
         id: NodeId,
-        /// Its new epoch.
+        /// The node's new epoch.
         epoch: u64,
     },
-    /// A node after an operator's word about it.
+    /// The node, after an operator cordoned it, labelled it or declared it lost.
     Judged(Box<v1::Node>),
-    /// The project after it.
+    /// The updated project.
     Project(v1::Project),
-    /// A member after it.
+    /// The added or updated member.
     Member(v1::MemberRecord),
-    /// Nothing to say.
+    /// Success without a payload.
     Nothing,
 }
 
-/// Which records a batch touched, for sessions and watches.
+/// The records that a batch changed, used to notify node sessions and watches.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Changes {
-    /// Sandboxes whose record or view changed, removed ones among them.
+    /// Sandboxes whose record or view changed, including removed ones.
     pub sandboxes: BTreeSet<SandboxId>,
-    /// Sandboxes whose node must hear of it.
+    /// Sandboxes whose desired state must be sent to their node.
     pub desired: BTreeSet<SandboxId>,
-    /// Sandboxes whose record is gone, with their last state.
+    /// Removed sandboxes, with their last state.
     pub removed: Vec<v1::Sandbox>,
-    /// Sandboxes as they are to be removed from nodes that they have left.
+    /// Deletion records for the nodes that sandboxes have moved away from.
     pub left: Vec<v1::Sandbox>,
-    /// Nodes that have lost sandboxes: what they say counts only once they have registered again.
+    /// Fenced nodes, whose reports are ignored until they register again.
     pub fenced: BTreeSet<NodeId>,
-    /// Somebody was shut out.
+    /// Whether an identity was revoked.
     pub revoked: bool,
 }
 
 impl State {
-    /// Applies one batch: results are in the order of its commands.
+    /// Applies one batch. The results are in command order.
     pub fn apply(&mut self, batch: &CommandBatch) -> (Vec<Result<ApplyResult, Refusal>>, Changes) {
         let mut changes = Changes::default();
         self.now_ms = self.now_ms.max(batch.now_ms);
@@ -134,9 +135,9 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         if let Some(key) = &command.idempotency
-            && let Some(earlier) = self.dedup.earlier(key)
+            && let Some(stored_response) = self.dedup.stored_response(key)
         {
-            return earlier;
+            return stored_response;
         }
         let done = self.apply_command(command, changes)?;
         if let Some(key) = &command.idempotency {
@@ -192,7 +193,7 @@ impl State {
             Some(What::SetMember(set)) => self.set_member(set),
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
-            None => Err(Refusal::invalid("an empty command")),
+            None => Err(Refusal::invalid("the command is empty")),
         }
     }
 
@@ -219,13 +220,14 @@ impl State {
         Ok(ApplyResult::Admitted { role, project })
     }
 
-    /// The sandbox as people see it: what its silent node last said of it is `unknown`.
+    /// Returns the sandbox as the API shows it. An active sandbox on an unresponsive node has phase
+    /// `unknown`.
     pub fn view(&self, record: &v1::SandboxRecord) -> v1::Sandbox {
         let mut sandbox = record.sandbox.clone().unwrap_or_default();
         let node =
             NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| self.nodes.get(id));
         let Some(node) = node else { return sandbox };
-        if draining::leaves_for(record).is_some() {
+        if draining::move_target(record).is_some() {
             let name = node.node.as_ref().map_or("", |node| node.name.as_str());
             sandbox.observed.get_or_insert_default().reason =
                 format!("it goes on elsewhere: node `{name}` is drained");
@@ -249,8 +251,8 @@ impl State {
     }
 }
 
-/// The phase that people see, which is `unknown` where its node is silent.
-pub(crate) fn phase_among(
+/// Returns the phase that the API shows, which is `unknown` if the sandbox's node is unresponsive.
+pub(crate) fn visible_phase(
     nodes: &table::Table<NodeId, v1::NodeRecord>,
     record: &v1::SandboxRecord,
 ) -> v1::Phase {

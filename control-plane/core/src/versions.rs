@@ -1,12 +1,12 @@
 //! The version table: which command version and snapshot version each replicated feature needs.
 //!
-//! A log entry or snapshot is written with the oldest version that holds all of its content. A member that
-//! does not know that version halts, instead of dropping unknown fields and diverging.
+//! A log entry or snapshot is written with the oldest version that holds all of its content. A
+//! member that does not know that version halts, instead of dropping unknown fields and diverging.
 //!
-//! Every match here is exhaustive and every message is destructured without `..`, so a new command, field or
-//! enum value does not compile until it is classified. To add one: append a [`Feature`], give it a row in
-//! [`Feature::versions`], move [`Feature::LATEST`], and add a golden snapshot to the tests. A field bound to
-//! `_` needs no newer version than the message that contains it.
+//! Every match here is exhaustive and every message is destructured without `..`, so a new command,
+//! field or enum value does not compile until it is classified. To add one: append a [`Feature`],
+//! give it a row in [`Feature::versions`], move [`Feature::LATEST`], and add a golden snapshot to
+//! the tests. A field bound to `_` needs no newer version than the message that contains it.
 
 mod commands;
 mod negotiation;
@@ -16,7 +16,8 @@ pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
 use towline_proto::v1::{self, Desired, OnNodeLoss, Phase, Priority, TokenRole};
 
-/// A change of the replicated formats. Ordered by age: a member that supports one supports all before it.
+/// A change of the replicated formats. Ordered by age: a member that supports one supports all
+/// before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Feature {
     /// The first format.
@@ -80,13 +81,13 @@ impl Feature {
         Versions { command, snapshot }
     }
 
-    /// This feature if it is in use, else [`Feature::Base`].
+    /// Returns this feature if it is in use, else [`Feature::Base`].
     fn when(self, in_use: bool) -> Self {
         if in_use { self } else { Self::Base }
     }
 }
 
-/// The newest of `features`; [`Feature::Base`] if there are none.
+/// Returns the newest of `features`, or [`Feature::Base`] if there are none.
 pub(crate) fn newest(features: impl IntoIterator<Item = Feature>) -> Feature {
     features.into_iter().max().unwrap_or(Feature::Base)
 }

@@ -1,4 +1,4 @@
-//! What laptops ask: sandboxes, tickets, images, nodes.
+//! The client API: sandboxes, tickets, images, nodes and access.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::Stream;
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Request, Response, Status};
-use towline_control_core::{Answer, Caller, Request as Ask};
+use towline_control_core::{Answer, Caller, Request as CoreRequest};
 use towline_link::identity::check_name;
 use towline_link::rpc::ControlPlane;
 use towline_link::ticket::keep_digest;
@@ -16,14 +16,15 @@ use towline_proto::limits::TICKET_LIFE_MAX;
 use towline_proto::v1::{self, create_outcome::Outcome};
 
 use super::revoked::until_revoked;
-use super::{Service, caller, status};
-use crate::driver::Watched;
+use super::status::{permission_denied, refused, unavailable};
+use super::{Service, caller};
+use crate::driver::WatchState;
 use crate::keys::{random, unix_ms};
 
-/// Most sandboxes that one call makes.
+/// Maximum number of sandboxes in one batch creation.
 const CREATE_MAX: usize = 1000;
 
-/// While nothing happens, a watcher of all hears that nothing happens.
+/// Interval at which an idle watch repeats its bookmark.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -31,7 +32,7 @@ type EventStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + S
 type SandboxStream = Pin<Box<dyn Stream<Item = Result<v1::Sandbox, Status>> + Send>>;
 
 fn unexpected(answer: &Answer) -> Status {
-    Status::internal(format!("the core answered something else: {answer:?}"))
+    Status::internal(format!("unexpected response from the core: {answer:?}"))
 }
 
 macro_rules! expect {
@@ -69,7 +70,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Reply<v1::RevokeTokenResponse> {
-        let answer = self.ask(&request, Ask::RevokeToken(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::RevokeToken(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::RevokeTokenResponse {})
     }
 
@@ -77,7 +79,7 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListTokensRequest>,
     ) -> Reply<v1::ListTokensResponse> {
-        let answer = self.ask(&request, Ask::ListTokens).await?;
+        let answer = self.call(&request, CoreRequest::ListTokens).await?;
         expect!(answer, Answer::Tokens(tokens) => v1::ListTokensResponse { tokens })
     }
 
@@ -85,7 +87,7 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListAccessRequest>,
     ) -> Reply<v1::ListAccessResponse> {
-        let answer = self.ask(&request, Ask::ListAccess).await?;
+        let answer = self.call(&request, CoreRequest::ListAccess).await?;
         expect!(answer, Answer::Access(access) => v1::ListAccessResponse { access })
     }
 
@@ -95,7 +97,8 @@ impl ControlPlane for Service {
     ) -> Reply<v1::RevokeAccessResponse> {
         check_name(&request.get_ref().name)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let answer = self.ask(&request, Ask::RevokeAccess(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::RevokeAccess(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::RevokeAccessResponse {})
     }
 
@@ -104,8 +107,8 @@ impl ControlPlane for Service {
         request: Request<v1::CreateSandboxRequest>,
     ) -> Reply<v1::Sandbox> {
         let caller = self.caller(&request)?;
-        let ask = Ask::CreateSandbox(request.into_inner());
-        expect!(self.core.request(caller, ask).await?, Answer::Sandbox(sandbox) => *sandbox)
+        let call = CoreRequest::CreateSandbox(request.into_inner());
+        expect!(self.core.request(caller, call).await?, Answer::Sandbox(sandbox) => *sandbox)
     }
 
     async fn create_sandboxes(
@@ -116,19 +119,19 @@ impl ControlPlane for Service {
         let requests = request.into_inner().requests;
         if requests.len() > CREATE_MAX {
             return Err(Status::invalid_argument(format!(
-                "{} sandboxes are asked for: at most {CREATE_MAX} are made at once",
+                "{} sandboxes requested: a batch has at most {CREATE_MAX}",
                 requests.len()
             )));
         }
-        let asked = requests
+        let calls = requests
             .into_iter()
-            .map(|request| self.core.request(caller.clone(), Ask::CreateSandbox(request)));
+            .map(|request| self.core.request(caller.clone(), CoreRequest::CreateSandbox(request)));
         let mut outcomes = Vec::new();
-        for answer in futures_util::future::join_all(asked).await {
+        for answer in futures_util::future::join_all(calls).await {
             let outcome = match answer {
                 Ok(Answer::Sandbox(sandbox)) => Outcome::Sandbox(*sandbox),
                 Ok(other) => return Err(unexpected(&other)),
-                // Another member leads, or nobody knows whether it was made: that is said of the call.
+                // A redirect or an unknown outcome fails the whole call.
                 Err(status) if status.code() == Code::Unavailable => return Err(status),
                 Err(status) => Outcome::Refusal(status.message().to_owned()),
             };
@@ -142,8 +145,8 @@ impl ControlPlane for Service {
         request: Request<v1::CreateGangRequest>,
     ) -> Reply<v1::CreateGangResponse> {
         let caller = self.caller(&request)?;
-        let ask = Ask::CreateGang(request.into_inner());
-        let answer = self.core.request(caller, ask).await?;
+        let call = CoreRequest::CreateGang(request.into_inner());
+        let answer = self.core.request(caller, call).await?;
         expect!(answer, Answer::Several(sandboxes) => v1::CreateGangResponse { sandboxes })
     }
 
@@ -151,7 +154,7 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListProjectsRequest>,
     ) -> Reply<v1::ListProjectsResponse> {
-        let answer = self.look(&request, Ask::ListProjects).await?;
+        let answer = self.read(&request, CoreRequest::ListProjects).await?;
         expect!(answer, Answer::Projects(projects) => v1::ListProjectsResponse { projects })
     }
 
@@ -159,17 +162,19 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListOffersRequest>,
     ) -> Reply<v1::ListOffersResponse> {
-        let answer = self.ask(&request, Ask::ListOffers(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::ListOffers(request.get_ref().clone())).await?;
         expect!(answer, Answer::Offers(offers) => v1::ListOffersResponse { offers })
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Reply<v1::Project> {
-        let answer = self.ask(&request, Ask::SetQuota(request.get_ref().clone())).await?;
+        let answer = self.call(&request, CoreRequest::SetQuota(request.get_ref().clone())).await?;
         expect!(answer, Answer::Project(project) => project)
     }
 
     async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Reply<v1::Sandbox> {
-        let answer = self.look(&request, Ask::GetSandbox(request.get_ref().clone())).await?;
+        let answer =
+            self.read(&request, CoreRequest::GetSandbox(request.get_ref().clone())).await?;
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
@@ -177,7 +182,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListSandboxesRequest>,
     ) -> Reply<v1::ListSandboxesResponse> {
-        let answer = self.look(&request, Ask::ListSandboxes(request.get_ref().clone())).await?;
+        let answer =
+            self.read(&request, CoreRequest::ListSandboxes(request.get_ref().clone())).await?;
         expect!(answer, Answer::Sandboxes(page) => page)
     }
 
@@ -189,9 +195,9 @@ impl ControlPlane for Service {
     ) -> Reply<Self::WatchSandboxStream> {
         let peer = self.peer(&request)?;
         let caller = caller(&peer)?;
-        may_look(&caller)?;
+        authorize_watch(&caller)?;
         let mut watched = self.core.watch(caller, request.into_inner()).await?;
-        // The first view, or the reason why there is none, comes before the stream.
+        // An initial error fails the call instead of the stream.
         let first = next_view(&mut watched).await;
         if let Some(Err(error)) = first {
             return Err(error);
@@ -204,16 +210,17 @@ impl ControlPlane for Service {
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<Self::WatchStream> {
         let peer = self.peer(&request)?;
         let caller = caller(&peer)?;
-        may_look(&caller)?;
+        authorize_watch(&caller)?;
         let after = request.get_ref().after_revision;
         let mut events = self.core.watch_all(caller, after).await?;
-        // The first events, or the reason why there are none, come before the stream.
-        let first = events.recv().await.ok_or_else(slow)??;
+        // An initial error fails the call instead of the stream.
+        let first = events.recv().await.ok_or_else(watch_ended)??;
         Ok(Response::new(until_revoked(self.core.clone(), peer, with_bookmarks(first, events))))
     }
 
     async fn set_desired(&self, request: Request<v1::SetDesiredRequest>) -> Reply<v1::Sandbox> {
-        let answer = self.ask(&request, Ask::SetDesired(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::SetDesired(request.get_ref().clone())).await?;
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
@@ -221,12 +228,13 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ForkSandboxRequest>,
     ) -> Reply<v1::ForkSandboxResponse> {
-        let answer = self.ask(&request, Ask::ForkSandbox(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::ForkSandbox(request.get_ref().clone())).await?;
         expect!(answer, Answer::Several(sandboxes) => v1::ForkSandboxResponse { sandboxes })
     }
 
     async fn set_expiry(&self, request: Request<v1::SetExpiryRequest>) -> Reply<v1::Sandbox> {
-        let answer = self.ask(&request, Ask::SetExpiry(request.get_ref().clone())).await?;
+        let answer = self.call(&request, CoreRequest::SetExpiry(request.get_ref().clone())).await?;
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
@@ -234,7 +242,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ResizeSandboxRequest>,
     ) -> Reply<v1::Sandbox> {
-        let answer = self.ask(&request, Ask::ResizeSandbox(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::ResizeSandbox(request.get_ref().clone())).await?;
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
@@ -246,11 +255,11 @@ impl ControlPlane for Service {
         let caller = caller(&peer)?;
         let (Some(identity), Some(client_key)) = (&peer.identity, peer.spki_sha256) else {
             return Err(Status::failed_precondition(
-                "a ticket is bound to a certificate: ask over mutual TLS, not the admin socket",
+                "a ticket is bound to a certificate: use mutual TLS, not the admin socket",
             ));
         };
-        let ask = Ask::IssueTicket(request.get_ref().clone());
-        let answer = self.core.request(caller, ask).await?;
+        let call = CoreRequest::IssueTicket(request.get_ref().clone());
+        let answer = self.core.request(caller, call).await?;
         let Answer::Ticket { sandbox, node, keep } = answer else {
             return Err(unexpected(&answer));
         };
@@ -281,7 +290,7 @@ impl ControlPlane for Service {
     }
 
     async fn put_image(&self, request: Request<v1::PutImageRequest>) -> Reply<v1::Image> {
-        let answer = self.ask(&request, Ask::PutImage(request.get_ref().clone())).await?;
+        let answer = self.call(&request, CoreRequest::PutImage(request.get_ref().clone())).await?;
         expect!(answer, Answer::Image(image) => image)
     }
 
@@ -289,8 +298,12 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListImagesRequest>,
     ) -> Reply<v1::ListImagesResponse> {
-        let ask = if request.get_ref().all_projects { Ask::ListAllImages } else { Ask::ListImages };
-        let answer = self.look(&request, ask).await?;
+        let call = if request.get_ref().all_projects {
+            CoreRequest::ListAllImages
+        } else {
+            CoreRequest::ListImages
+        };
+        let answer = self.read(&request, call).await?;
         expect!(answer, Answer::Images(images) => v1::ListImagesResponse { images })
     }
 
@@ -298,7 +311,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::DeleteImageRequest>,
     ) -> Reply<v1::DeleteImageResponse> {
-        let answer = self.ask(&request, Ask::DeleteImage(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::DeleteImage(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::DeleteImageResponse {})
     }
 
@@ -306,7 +320,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::RecordImageUploadRequest>,
     ) -> Reply<v1::RecordImageUploadResponse> {
-        let answer = self.ask(&request, Ask::RecordImageUpload(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::RecordImageUpload(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::RecordImageUploadResponse {})
     }
 
@@ -314,7 +329,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::AuthorizeImageReadRequest>,
     ) -> Reply<v1::AuthorizeImageReadResponse> {
-        let answer = self.ask(&request, Ask::AuthorizeImageRead(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::AuthorizeImageRead(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::AuthorizeImageReadResponse {})
     }
 
@@ -322,7 +338,7 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListNodesRequest>,
     ) -> Reply<v1::ListNodesResponse> {
-        let answer = self.look(&request, Ask::ListNodes).await?;
+        let answer = self.read(&request, CoreRequest::ListNodes).await?;
         expect!(answer, Answer::Nodes(nodes) => v1::ListNodesResponse { nodes })
     }
 
@@ -330,7 +346,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::DrainNodesRequest>,
     ) -> Reply<v1::DrainNodesResponse> {
-        let answer = self.ask(&request, Ask::DrainNodes(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::DrainNodes(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::DrainNodesResponse {})
     }
 
@@ -338,17 +355,19 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ExplainPlacementRequest>,
     ) -> Reply<v1::ExplainPlacementResponse> {
-        let answer = self.ask(&request, Ask::ExplainPlacement(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Placement(told) => told)
+        let answer =
+            self.call(&request, CoreRequest::ExplainPlacement(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Placement(explanation) => explanation)
     }
 
     async fn cordon_node(&self, request: Request<v1::CordonNodeRequest>) -> Reply<v1::Node> {
-        let answer = self.ask(&request, Ask::CordonNode(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::CordonNode(request.get_ref().clone())).await?;
         expect!(answer, Answer::Node(node) => *node)
     }
 
     async fn label_node(&self, request: Request<v1::LabelNodeRequest>) -> Reply<v1::Node> {
-        let answer = self.ask(&request, Ask::LabelNode(request.get_ref().clone())).await?;
+        let answer = self.call(&request, CoreRequest::LabelNode(request.get_ref().clone())).await?;
         expect!(answer, Answer::Node(node) => *node)
     }
 
@@ -356,7 +375,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Reply<v1::RemoveNodeResponse> {
-        let answer = self.ask(&request, Ask::RemoveNode(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::RemoveNode(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::RemoveNodeResponse {})
     }
 
@@ -364,7 +384,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::DeclareNodeLostRequest>,
     ) -> Reply<v1::Node> {
-        let answer = self.ask(&request, Ask::DeclareNodeLost(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::DeclareNodeLost(request.get_ref().clone())).await?;
         expect!(answer, Answer::Node(node) => *node)
     }
 
@@ -372,7 +393,7 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListMembersRequest>,
     ) -> Reply<v1::ListMembersResponse> {
-        let answer = self.ask(&request, Ask::ListMembers).await?;
+        let answer = self.call(&request, CoreRequest::ListMembers).await?;
         expect!(answer, Answer::Members(members) => v1::ListMembersResponse { members })
     }
 
@@ -380,7 +401,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ChangeMemberRequest>,
     ) -> Reply<v1::MemberRecord> {
-        let answer = self.ask(&request, Ask::ChangeMember(request.get_ref().clone())).await?;
+        let answer =
+            self.call(&request, CoreRequest::ChangeMember(request.get_ref().clone())).await?;
         expect!(answer, Answer::Member(member) => member)
     }
 
@@ -388,42 +410,43 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::GetClusterStatusRequest>,
     ) -> Reply<v1::ClusterStatus> {
-        let answer = self.ask(&request, Ask::ClusterStatus).await?;
+        let answer = self.call(&request, CoreRequest::ClusterStatus).await?;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         expect!(answer, Answer::Status(status) => v1::ClusterStatus { version, ..status })
     }
 }
 
 impl Service {
-    async fn ask<T>(&self, request: &Request<T>, ask: Ask) -> Result<Answer, Status> {
-        self.core.request(self.caller(request)?, ask).await
+    async fn call<T>(&self, request: &Request<T>, call: CoreRequest) -> Result<Answer, Status> {
+        self.core.request(self.caller(request)?, call).await
     }
 
-    /// Asks what a member that follows answers, too. It may hear only with the log entries that the answer
-    /// waited for that the caller was shut out.
-    async fn look<T>(&self, request: &Request<T>, ask: Ask) -> Result<Answer, Status> {
-        let answer = self.ask(request, ask).await;
+    /// Sends a read that a follower can serve, then checks revocation again: the caller's
+    /// revocation may be among the entries that the read waited for.
+    async fn read<T>(&self, request: &Request<T>, call: CoreRequest) -> Result<Answer, Status> {
+        let answer = self.call(request, call).await;
         self.peer(request)?;
         answer
     }
 }
 
-fn may_look(caller: &Caller) -> Result<(), Status> {
+fn authorize_watch(caller: &Caller) -> Result<(), Status> {
     use towline_control_core::Role;
     match caller.role {
         Role::User | Role::Operator => Ok(()),
         Role::Node | Role::Member | Role::Stranger => {
-            Err(Status::permission_denied("only users and operators may watch sandboxes"))
+            let is_authenticated = caller.role != Role::Stranger;
+            Err(permission_denied(is_authenticated, "only users and operators may watch sandboxes"))
         }
     }
 }
 
-fn slow() -> Status {
-    Status::unavailable("the watch ended: watch again from the last bookmark")
+fn watch_ended() -> Status {
+    unavailable("the watch ended: watch again from the last bookmark")
 }
 
-/// Events one by one; while nothing happens, the last bookmark again and again, so that a watcher knows
-/// that he is not cut off.
+/// Flattens batches into a stream of events. While idle, it repeats the last bookmark as a
+/// keepalive.
 fn with_bookmarks(
     first: Vec<v1::WatchEvent>,
     batches: mpsc::Receiver<Result<Vec<v1::WatchEvent>, Status>>,
@@ -435,7 +458,7 @@ fn with_bookmarks(
                 Ok(Some(Ok(events))) => waiting.extend(events),
                 Ok(Some(Err(status))) => return Some((Err(status), (waiting, closed(), None))),
                 Ok(None) if last.is_none() => return None,
-                Ok(None) => return Some((Err(slow()), (waiting, batches, None))),
+                Ok(None) => return Some((Err(watch_ended()), (waiting, batches, None))),
                 Err(_) => waiting.extend(last.clone()),
             }
         }
@@ -447,19 +470,21 @@ fn with_bookmarks(
     })
 }
 
-/// From which nothing comes any more.
+/// Returns a closed channel.
 fn closed<T>() -> mpsc::Receiver<T> {
     mpsc::channel(1).1
 }
 
-/// The next view that was not seen; `None` at the end.
-async fn next_view(watched: &mut watch::Receiver<Watched>) -> Option<Result<v1::Sandbox, Status>> {
+/// Waits for the next view of the sandbox. Returns `None` at the end of the watch.
+async fn next_view(
+    watched: &mut watch::Receiver<WatchState>,
+) -> Option<Result<v1::Sandbox, Status>> {
     let changed = watched.changed().await;
     let now = watched.borrow_and_update();
     match (&now.end, &now.sandbox) {
-        (Some(Err(refusal)), _) => Some(Err(status(refusal))),
+        (Some(Err(refusal)), _) => Some(Err(refused(refusal))),
         (None, _) if changed.is_err() => {
-            Some(Err(Status::unavailable("the control plane is stopping: watch again")))
+            Some(Err(unavailable("the control plane is stopping: watch again")))
         }
         (_, sandbox) => sandbox.clone().map(Ok),
     }
@@ -467,7 +492,7 @@ async fn next_view(watched: &mut watch::Receiver<Watched>) -> Option<Result<v1::
 
 fn views(
     first: Option<Result<v1::Sandbox, Status>>,
-    watched: watch::Receiver<Watched>,
+    watched: watch::Receiver<WatchState>,
 ) -> impl Stream<Item = Result<v1::Sandbox, Status>> + Send {
     futures_util::stream::unfold((first, watched), |(first, mut watched)| async move {
         if let Some(first) = first {

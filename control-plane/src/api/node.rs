@@ -1,4 +1,4 @@
-//! The nodes' sessions: reports in, directives out, each on its own task.
+//! The node API: one bidirectional session per node, with reports in and directives out.
 
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
@@ -14,16 +14,17 @@ use towline_proto::limits::NODE_LEASE;
 use towline_proto::v1::{self, node_report::Report};
 use tracing::{debug, info};
 
+use super::status::permission_denied;
 use super::{Service, caller, peer, revoked};
 use crate::driver::Handle;
 
 type DirectiveStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDirective, Status>> + Send>>;
 
-/// Longest id or model of a GPU.
+/// Maximum length of a GPU's id or model.
 const GPU_TEXT_MAX: usize = 64;
-/// A node registers at once, or is not one.
+/// Deadline for a new session's registration.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session that says nothing for so long is over, whatever its connection thinks.
+/// Time without reports after which a session is closed, even if its connection is still open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() * 3);
 
 #[tonic::async_trait]
@@ -40,21 +41,21 @@ impl NodeUplink for Service {
         revoked::check(&self.core, &peer)?;
         let (id, directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
-        let until = life(&peer);
+        let until = remaining_validity(&peer);
         let reader = tokio::spawn(async move {
             tokio::select! {
                 () = read_reports(&core, id, reports) => {}
-                () = tokio::time::sleep(until) => info!(session = id.0, "certificate ended"),
-                () = core.refusal(&peer) => info!(session = id.0, "node shut out"),
+                () = tokio::time::sleep(until) => info!(session = id.0, "node certificate expired"),
+                () = core.wait_until_revoked(&peer) => info!(session = id.0, "node revoked"),
             }
             let _ = core.report(Input::CloseSession(id)).await;
         });
-        let ends = EndsWith { reader: reader.abort_handle(), core: self.core.clone(), id };
+        let guard = SessionGuard { reader: reader.abort_handle(), core: self.core.clone(), id };
         let stream = ReceiverStream::new(directives).flat_map(move |batch| {
-            let held = &ends;
+            let held = &guard;
             let items: Vec<_> = match batch {
                 Ok(directives) => {
-                    directives.into_iter().map(|it| Ok(held.core.complete(it))).collect()
+                    directives.into_iter().map(|it| Ok(held.core.fill_revocations(it))).collect()
                 }
                 Err(status) => vec![Err(status)],
             };
@@ -64,14 +65,14 @@ impl NodeUplink for Service {
     }
 }
 
-/// Ends the session in the core when the stream of its directives is dropped.
-struct EndsWith {
+/// Closes the session in the core when its directive stream is dropped.
+struct SessionGuard {
     reader: tokio::task::AbortHandle,
     core: Handle,
     id: SessionId,
 }
 
-impl Drop for EndsWith {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.reader.abort();
         let (core, id) = (self.core.clone(), self.id);
@@ -81,7 +82,7 @@ impl Drop for EndsWith {
     }
 }
 
-/// Reads the first report, which says who the node is; its certificate must agree.
+/// Reads and validates the registration, which must match the node's certificate.
 async fn register(
     peer: &Peer,
     reports: &mut Streaming<v1::NodeReport>,
@@ -103,9 +104,12 @@ async fn register(
                 node.name.escape_debug()
             )));
         }
-        // The machine's owner, over the admin socket.
+        // The machine's owner, on the admin socket.
         Role::Operator if peer.uid.is_some() => {}
-        _ => return Err(Status::permission_denied("only a node may open a node's session")),
+        role => {
+            let is_authenticated = role != Role::Stranger;
+            return Err(permission_denied(is_authenticated, "only a node may open a node session"));
+        }
     }
     towline_link::identity::check_name(&node.name)
         .map_err(|error| Status::invalid_argument(format!("the node's name: {error}")))?;
@@ -117,17 +121,17 @@ async fn register(
     let long = |gpu: &v1::Gpu| gpu.id.len() > GPU_TEXT_MAX || gpu.model.len() > GPU_TEXT_MAX;
     if node.gpus.len() > GPUS_MAX || node.gpus.iter().any(long) {
         return Err(Status::invalid_argument(format!(
-            "a node has at most {GPUS_MAX} GPUs and parts of GPUs, with names of up to {GPU_TEXT_MAX} bytes"
+            "a node has at most {GPUS_MAX} GPUs and GPU partitions, with names of up to {GPU_TEXT_MAX} bytes"
         )));
     }
     if node.drivers.len() > 32 || node.link_endpoint.len() > 512 || node.version.len() > 128 {
-        return Err(Status::invalid_argument("the node says too much about itself"));
+        return Err(Status::invalid_argument("the node's registration is too large"));
     }
     Ok(node)
 }
 
-/// How long the node's certificate still holds: a session does not outlive it.
-fn life(peer: &Peer) -> Duration {
+/// Returns the remaining validity of the node's certificate, which bounds the session.
+fn remaining_validity(peer: &Peer) -> Duration {
     let Some(not_after) = peer.not_after else { return Duration::from_secs(24 * 3600) };
     not_after.duration_since(SystemTime::now()).unwrap_or(Duration::ZERO)
 }
@@ -137,8 +141,8 @@ async fn read_reports(core: &Handle, id: SessionId, mut reports: Streaming<v1::N
         let report = match tokio::time::timeout(IDLE_TIMEOUT, reports.message()).await {
             Ok(Ok(Some(report))) => report,
             Ok(Ok(None)) => return debug!(session = id.0, "node closed its session"),
-            Ok(Err(error)) => return info!(session = id.0, %error, "node session cut"),
-            Err(_) => return info!(session = id.0, "node session silent: cut"),
+            Ok(Err(error)) => return info!(session = id.0, %error, "node session failed"),
+            Err(_) => return info!(session = id.0, "node session timed out"),
         };
         let input = match report.report {
             Some(Report::Heartbeat(beat)) => Input::Heartbeat(id, beat),

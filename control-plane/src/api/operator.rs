@@ -1,4 +1,4 @@
-//! Letting people and machines in: join tokens, enrolment, renewal.
+//! Enrollment: join tokens, and issuing and renewing certificates.
 
 use std::time::SystemTime;
 
@@ -13,13 +13,16 @@ use towline_link::revoked::renew_at;
 use towline_link::tls;
 use towline_proto::ids::TokenId;
 use towline_proto::limits::{LEAF_LIFE, LEAF_RETURN_MAX};
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole};
 use tracing::info;
 
+use super::status::StatusExt as _;
 use super::{Service, revoked};
 use crate::keys::{random, secret_digest, unix_ms};
 
-/// Longest certificate, and longest request for one.
+/// Maximum size of a certificate or certificate signing request.
 const PEM_BYTES_MAX: usize = 16 << 10;
 
 impl Service {
@@ -32,9 +35,9 @@ impl Service {
         let token = self.keys.join_token(id).map_err(internal)?;
         let ask = Request::CreateToken { request, id, secret_sha256: secret_digest(&token.secret) };
         let Answer::Token(id) = self.core.request(caller, ask).await? else {
-            return Err(Status::internal("the core did not answer with a token"));
+            return Err(Status::internal("the core did not return a token"));
         };
-        // A repeated request is answered with the id of the first, and so with the same secret.
+        // A retried request returns the first token's id, and so the same secret.
         let token = self.keys.join_token(id).map_err(internal)?;
         Ok(v1::CreateTokenResponse { token: token.to_string(), token_id: id.to_vec() })
     }
@@ -45,7 +48,7 @@ impl Service {
     ) -> Result<v1::EnrollResponse, Status> {
         check_csr(&request.csr_pem)?;
         if request.token.is_empty() {
-            return self.take_back(request).await;
+            return self.renew_expired(request).await;
         }
         check_name(&request.name).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let token: JoinToken = request
@@ -64,7 +67,7 @@ impl Service {
         let stranger = Caller { role: Role::Stranger, name: String::new() };
         let answer = self.core.request(stranger, ask).await?;
         let Answer::Admitted { role, project } = answer else {
-            return Err(Status::internal("the core did not answer with a role"));
+            return Err(Status::internal("the core did not return a role"));
         };
         let role = match role {
             TokenRole::User => LinkRole::User,
@@ -76,32 +79,35 @@ impl Service {
         let identity =
             Identity::new(&self.keys.member.cluster_id, role, &request.name).map_err(internal)?;
         info!(%identity, project, "enrolled");
-        // In this order: whoever is shut out again in between stays so.
+        // Read the revocation before the time, so that a new revocation in between still applies.
         let earliest = self.core.issue_at(&identity, SystemTime::UNIX_EPOCH);
         let issued = earliest.max(self.core.time().await?);
         self.certify(&identity, &request.csr_pem, issued)
     }
 
-    /// Whether this is the node that was let in under this name before. One that was off for longer than a
-    /// certificate lives shows the old one.
+    /// Returns whether the caller is the node previously enrolled under this name. A node that was
+    /// offline beyond its certificate's lifetime proves this with the expired certificate.
     fn is_back(&self, request: &v1::EnrollRequest) -> Result<bool, Status> {
         let pem = &request.former_pem;
         if pem.is_empty() || pem.len() > PEM_BYTES_MAX {
             return Ok(false);
         }
-        // One of another cluster, or for another key, says nothing.
+        // A certificate from another cluster, or for another key, proves nothing.
         let ca = self.keys.authority.certificate();
         let Ok(former) = tls::former(pem, &request.csr_pem, ca) else { return Ok(false) };
         let identity = former.identity;
-        let is_it = identity.role() == LinkRole::Node && identity.name() == request.name;
+        let is_same_node = identity.role() == LinkRole::Node && identity.name() == request.name;
         let (identity, not_before) = (Some(identity), Some(former.not_before));
-        // A key that was shut out gets no new certificate: somebody else may have it, too.
+        // A revoked key may be compromised, so it gets no new certificate.
         revoked::check(&self.core, &Peer { identity, not_before, ..Peer::default() })?;
-        Ok(is_it)
+        Ok(is_same_node)
     }
 
-    /// Renews a certificate that is over, which no connection can show any more.
-    async fn take_back(&self, request: v1::EnrollRequest) -> Result<v1::EnrollResponse, Status> {
+    /// Renews an expired certificate, which the caller cannot present in a TLS handshake.
+    async fn renew_expired(
+        &self,
+        request: v1::EnrollRequest,
+    ) -> Result<v1::EnrollResponse, Status> {
         let ca = self.keys.authority.certificate();
         let former = match request.former_pem.len() {
             0 | PEM_BYTES_MAX.. => None,
@@ -112,24 +118,29 @@ impl Service {
             over <= LEAF_RETURN_MAX && former.identity.role() != LinkRole::Member
         };
         let former = former.filter(is_recent).ok_or_else(|| {
-            Status::unauthenticated("this machine was away for too long: join again with a token")
+            Status::unauthenticated("the certificate expired too long ago: join again with a token")
+                .with_remedy(Reason::NotLoggedIn, &Remedy::CreateToken)
         })?;
         if former.identity.role() == LinkRole::Node {
-            self.check_place(former.identity.name()).await?;
+            self.check_node_can_rejoin(former.identity.name()).await?;
         }
         let (identity, not_before) = (Some(former.identity), Some(former.not_before));
         let peer = Peer { identity, not_before, ..Peer::default() };
         self.renew(&peer, &v1::RenewCertificateRequest { csr_pem: request.csr_pem }).await
     }
 
-    /// Refuses a node that was removed, or that another machine is by now.
-    async fn check_place(&self, name: &str) -> Result<(), Status> {
-        let own = Caller { role: Role::Operator, name: String::new() };
-        match self.core.request(own, Request::GetNode(name.to_owned())).await {
+    /// Refuses a node that was removed, or whose name another machine is using.
+    async fn check_node_can_rejoin(&self, name: &str) -> Result<(), Status> {
+        let member = Caller { role: Role::Operator, name: String::new() };
+        match self.core.request(member, Request::GetNode(name.to_owned())).await {
             Ok(Answer::Node(node)) if node.state() == v1::NodeState::Suspect => Ok(()),
             Ok(_) => Err(Status::unauthenticated(format!(
-                "node `{name}` is there: this machine needs a token of its own to take its place"
-            ))),
+                "node `{name}` is already connected: to replace it, use a join token for that name"
+            ))
+            .with_remedy(
+                Reason::AlreadyExists,
+                &Remedy::CreateNodeToken { node: name.to_owned() },
+            )),
             Err(status) if status.code() == Code::NotFound => Err(removed(name)),
             Err(status) => Err(status),
         }
@@ -144,16 +155,18 @@ impl Service {
         let Some(identity) = &peer.identity else {
             return Err(Status::unauthenticated(
                 "only the holder of a certificate can renew it: enroll with a join token",
-            ));
+            )
+            .with_remedy(Reason::NotLoggedIn, &Remedy::LogIn));
         };
         revoked::check(&self.core, peer)?;
-        // Any member renews, also one that has lost the others and may not have heard who was shut out.
+        // Any member can renew, even a partitioned one that has missed a revocation. Dating the
+        // certificate at this member's applied time leaves it subject to that revocation.
         let applied = self.core.time().await?;
         revoked::check(&self.core, peer)?;
         self.certify(identity, &request.csr_pem, renew_at(peer, applied))
     }
 
-    /// A certificate that ends a life from now, as of when it counts as issued.
+    /// Issues a certificate that is dated `issued` and expires one lifetime from now.
     fn certify(
         &self,
         identity: &Identity,
@@ -185,10 +198,10 @@ fn check_csr(csr_pem: &str) -> Result<(), Status> {
 
 fn removed(name: &str) -> Status {
     Status::unauthenticated(format!(
-        "node `{name}` was removed from the cluster: for it to come back, put a new join token \
-         (`tow token create --role node --name {name}`) into its `token_file` and restart its node \
-         agent"
+        "node `{name}` was removed from the cluster: to rejoin, put a new join token for that node \
+         into its `token_file` and restart its node agent"
     ))
+    .with_remedy(Reason::NotLoggedIn, &Remedy::CreateNodeToken { node: name.to_owned() })
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {

@@ -1,18 +1,21 @@
-//! What other members say: raft's messages, snapshots, and that they want to belong to the group.
+//! The member API: Raft messages, snapshot transfers and join requests.
 
 use std::time::{Duration, Instant};
 
 use tonic::{Request, Response, Status, Streaming};
-use towline_control_core::{Answer, Caller, Input, Request as Ask, Role};
+use towline_control_core::{Answer, Caller, Input, Request as CoreRequest, Role};
 use towline_link::identity::Role as LinkRole;
 use towline_link::rpc::Replication;
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, carry_request::Cargo, snapshot_piece::Piece};
 use tracing::{info, warn};
 
+use super::status::{StatusExt as _, permission_denied};
 use super::{Service, peer};
-use crate::snapshot_receiver::{NotTaken, Source};
+use crate::snapshot_receiver::{ReceiveError, Source};
 
-/// A member that is refused waits so long for the answer: it comes again at once, and each time is logged.
+/// Delay before refusing a member. It reconnects immediately, and each refusal is logged.
 const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 #[tonic::async_trait]
@@ -24,12 +27,12 @@ impl Replication for Service {
         let name = member_name(&request)?;
         let join = request.into_inner();
         let caller = Caller { role: Role::Member, name: name.clone() };
-        let ask = Ask::AddMember { name: name.clone(), request: join.clone() };
-        let answer = self.core.request(caller, ask).await?;
+        let add = CoreRequest::AddMember { name: name.clone(), request: join.clone() };
+        let answer = self.core.request(caller, add).await?;
         let Answer::Member(record) = answer else {
-            return Err(Status::internal("the core did not answer with a member"));
+            return Err(Status::internal("the core did not return a member"));
         };
-        // Where it is reached is no news that needs the keys again.
+        // An address update does not need the keys.
         let keys = match join.member {
             0 => Some(
                 self.keys.for_member().map_err(|error| Status::internal(format!("{error:#}")))?,
@@ -55,14 +58,14 @@ impl Replication for Service {
         while let Some(request) = requests.message().await? {
             match request.cargo {
                 Some(Cargo::Hello(hello)) => {
-                    self.check_speaker(&name, hello.member).await?;
-                    self.core.heard_member(hello).await?;
+                    self.check_sender(&name, hello.member).await?;
+                    self.core.member_announced(hello).await?;
                 }
                 Some(Cargo::Message(message)) if message.to == own => {
-                    self.check_speaker(&name, message.from).await?;
+                    self.check_sender(&name, message.from).await?;
                     self.core.report(Input::Received(message)).await?;
                 }
-                // Members that changed places are looked for where they were.
+                // The sender has a stale address that now belongs to this member.
                 _ => return Err(Status::failed_precondition(format!("this is member {own}"))),
             }
         }
@@ -84,41 +87,41 @@ impl Replication for Service {
         request: Request<v1::SnapshotLabel>,
     ) -> Result<Response<v1::SnapshotArrived>, Status> {
         let source = Source { member: member_name(&request)?, label: request.into_inner() };
-        Ok(Response::new(v1::SnapshotArrived { bytes: self.arriving.arrived(&source) }))
+        Ok(Response::new(v1::SnapshotArrived { bytes: self.receiver.arrived(&source) }))
     }
 }
 
 impl Service {
-    /// Refuses a member that speaks as another one, or as one that was removed.
-    async fn check_speaker(&self, name: &str, id: u64) -> Result<(), Status> {
-        if self.core.may_speak_as(name, id) {
+    /// Refuses a member that uses another member's id, or the id of a removed one.
+    async fn check_sender(&self, name: &str, id: u64) -> Result<(), Status> {
+        if self.core.is_valid_sender(name, id) {
             return Ok(());
         }
-        warn!(member = name, id, "refused a member that was removed, or has another's name");
+        warn!(member = name, id, "refused a member that was removed, or uses another's id");
         tokio::time::sleep(REFUSAL_DELAY).await;
-        let text = format!("`{name}` is not member {id}, or not any more: see `tow member ls`");
-        Err(Status::permission_denied(text))
+        let text = format!("`{name}` is not member {id}, or was removed");
+        Err(Status::permission_denied(text).with_remedy(Reason::Forbidden, &Remedy::ListMembers))
     }
 
-    /// A snapshot's pieces as the one message that they are, if they are whole.
+    /// Reassembles a snapshot message from its chunks and verifies it.
     async fn assemble(
         &self,
         member: String,
         mut pieces: Streaming<v1::SnapshotPiece>,
     ) -> Result<v1::RaftMessage, Status> {
-        let damaged = || Status::data_loss("the snapshot's pieces do not make a whole");
+        let damaged = || Status::data_loss("the snapshot stream is incomplete or malformed");
         let first = pieces.message().await?.ok_or_else(damaged)?;
         let Some(Piece::Message(mut message)) = first.piece else { return Err(damaged()) };
-        self.check_speaker(&member, message.from).await?;
+        self.check_sender(&member, message.from).await?;
         let source = Source { member, label: first.label.unwrap_or_default() };
-        let stream = self.arriving.begin(source, message.term, first.from, Instant::now())?;
+        let stream = self.receiver.begin(source, message.term, first.from, Instant::now())?;
         while let Some(piece) = pieces.message().await? {
             match piece.piece {
                 Some(Piece::State(part)) => {
-                    self.arriving.add(stream, &part, piece.part_crc32c, Instant::now())?;
+                    self.receiver.add(stream, &part, piece.part_crc32c, Instant::now())?;
                 }
                 Some(Piece::Crc32c(crc)) => {
-                    let state = self.arriving.finish(stream, crc)?;
+                    let state = self.receiver.finish(stream, crc)?;
                     message.snapshot.as_mut().ok_or_else(damaged)?.state = state;
                     return Ok(message);
                 }
@@ -129,22 +132,25 @@ impl Service {
     }
 }
 
-/// The name of the member that calls; nobody else may.
+/// Returns the calling member's name, and refuses all other callers.
 fn member_name<T>(request: &Request<T>) -> Result<String, Status> {
     match peer(request)?.identity {
         Some(identity) if identity.role() == LinkRole::Member => Ok(identity.name().to_owned()),
-        _ => Err(Status::permission_denied("only a member of the control plane may do this")),
+        other => Err(permission_denied(
+            other.is_some(),
+            "only a member of the control plane may do this",
+        )),
     }
 }
 
-impl From<NotTaken> for Status {
-    fn from(why: NotTaken) -> Self {
+impl From<ReceiveError> for Status {
+    fn from(why: ReceiveError) -> Self {
         let text = why.to_string();
         match why {
-            // The sender need not try again.
-            NotTaken::Outdated | NotTaken::TooLarge(_) => Status::failed_precondition(text),
-            NotTaken::Elsewhere => Status::aborted(text),
-            NotTaken::Damaged => Status::data_loss(text),
+            // These codes make the sender stop retrying.
+            ReceiveError::Outdated | ReceiveError::TooLarge(_) => Status::failed_precondition(text),
+            ReceiveError::StaleStream => Status::aborted(text),
+            ReceiveError::Damaged => Status::data_loss(text),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps out who was shut out: each of their calls is refused, and what they watch ends.
+//! Enforces revocations: refuses the calls of revoked identities and ends their streams.
 
 use std::pin::Pin;
 
@@ -7,18 +7,20 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 use towline_link::identity::Role;
 use towline_link::peer::Peer;
-use towline_link::status::RpcError;
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 
+use super::status::StatusExt as _;
 use crate::driver::Handle;
 
-/// What a call answers with, one after the other.
-pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+/// A response stream.
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Stands before every service.
+/// An interceptor that refuses revoked callers, installed on every service.
 #[derive(Debug, Clone)]
-pub(crate) struct Door(pub(crate) Handle);
+pub(crate) struct RevocationInterceptor(pub(crate) Handle);
 
-impl Interceptor for Door {
+impl Interceptor for RevocationInterceptor {
     fn call(&mut self, call: Request<()>) -> Result<Request<()>, Status> {
         if let Some(peer) = call.extensions().get::<Peer>() {
             check(&self.0, peer)?;
@@ -27,22 +29,22 @@ impl Interceptor for Door {
     }
 }
 
-/// Refuses whoever was shut out.
+/// Refuses a revoked peer.
 pub(super) fn check(core: &Handle, peer: &Peer) -> Result<(), Status> {
-    match core.refuses(peer) {
+    match core.is_revoked(peer) {
         true => Err(refusal(peer)),
         false => Ok(()),
     }
 }
 
-/// Ends a stream of answers as soon as whoever it is for is shut out.
+/// Ends a response stream with an error as soon as its peer is revoked.
 pub(super) fn until_revoked<T: Send + 'static>(
     core: Handle,
     peer: Peer,
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
-) -> Answers<T> {
+) -> ResponseStream<T> {
     let end = async move {
-        core.refusal(&peer).await;
+        core.wait_until_revoked(&peer).await;
         refusal(&peer)
     };
     let start = Some((Box::pin(answers), Box::pin(end)));
@@ -56,17 +58,24 @@ pub(super) fn until_revoked<T: Send + 'static>(
 }
 
 fn refusal(peer: &Peer) -> Status {
-    let Some(identity) = &peer.identity else { return Status::permission_denied("shut out") };
+    let Some(identity) = &peer.identity else {
+        return Status::permission_denied("access revoked").with_reason(Reason::NotLoggedIn);
+    };
     let name = identity.name();
-    let text = match identity.role() {
-        Role::Node => format!(
-            "node `{name}` was shut out: for it to come back, remove `identity` from its data_dir \
-             and give it a new join token (`tow token create --role node --name {name}`)"
+    let (text, remedy) = match identity.role() {
+        Role::Node => (
+            format!(
+                "node `{name}` was revoked: to rejoin, remove `identity` from its data_dir and \
+     give it a new join token for that node"
+            ),
+            Remedy::CreateNodeToken { node: name.to_owned() },
         ),
-        _ => format!(
-            "`{name}` was shut out: ask an operator for a new join token (`tow token create --name \
-             {name}`) and use it with `tow login`"
+        _ => (
+            format!(
+                "`{name}` was revoked: ask an operator for a new join token and log in with it"
+            ),
+            Remedy::CreateUserToken { user: name.to_owned() },
         ),
     };
-    RpcError::Unauthenticated(text).into()
+    Status::unauthenticated(text).with_remedy(Reason::NotLoggedIn, &remedy)
 }

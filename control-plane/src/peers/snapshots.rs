@@ -1,5 +1,6 @@
-//! Carries snapshots to one member, however often the connection breaks: each goes on from what has
-//! arrived there. raft hears only how it ended. Left out: what the other end keeps (`arriving.rs`).
+//! Resumable snapshot transfers to one member. After a broken connection, the transfer continues
+//! from the offset that the member has received (see `snapshot_receiver`). Raft sees only the final
+//! outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,25 +19,26 @@ use towline_proto::v1::snapshot_piece::Piece;
 use towline_proto::v1::{RaftMessage, SnapshotLabel, SnapshotPiece};
 use tracing::{debug, info, warn};
 
-use super::{CarryError, PAUSES, lock};
+use super::{RECONNECT, SendError, lock};
 use crate::driver::Handle;
 
-/// Bytes of the state in one piece: what is half there when a connection breaks comes again.
+/// Chunk size. A partially received chunk is sent again after a reconnect.
 const PIECE_BYTES: usize = 256 << 10;
-/// A snapshot that takes longer has failed. The core waits for that a little longer.
+/// Deadline for a whole transfer. The core's own timeout is slightly longer.
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The snapshots for one member, one at a time.
+/// The snapshot transfers to one member, one at a time.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// In which the last one was sent.
+    /// The term of the latest transfer.
     term: u64,
     busy: Arc<AtomicBool>,
-    carrying: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Snapshots {
-    /// Carries the snapshot of this message, unless one is on its way: raft hears of that.
+    /// Starts sending this message's snapshot, unless a transfer is in progress, whose outcome Raft
+    /// will receive.
     pub(super) fn carry(
         &mut self,
         message: RaftMessage,
@@ -44,22 +46,22 @@ impl Snapshots {
         tls: Arc<ClientConfig>,
         core: Handle,
     ) {
-        // One of an earlier term would arrive for nothing: no member listens to it any more.
+        // A transfer from an earlier term is replaced, because the member would ignore it.
         if self.busy.load(Ordering::Relaxed) && self.term >= message.term {
             return;
         }
         let (to, busy) = (message.to, Arc::new(AtomicBool::new(true)));
         self.term = message.term;
         self.busy = Arc::clone(&busy);
-        self.carrying = JoinSet::new(); // which ends the one before
-        self.carrying.spawn(async move {
+        self.tasks = JoinSet::new(); // Aborts the previous transfer.
+        self.tasks.spawn(async move {
             let snapshot = Snapshot::new(message, addresses, tls);
             let index = snapshot.label.index;
             let sent = tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshot.carry()).await;
-            let result = sent.map_err(CarryError::from).and_then(|sent| sent);
+            let result = sent.map_err(SendError::from).and_then(|sent| sent);
             match &result {
                 Ok(()) => info!(to, index, "snapshot sent"),
-                Err(error) => warn!(to, index, %error, "snapshot not sent"),
+                Err(error) => warn!(to, index, %error, "snapshot transfer failed"),
             }
             busy.store(false, Ordering::Relaxed);
             let _ = core.report(Input::SnapshotSent { to, arrived: result.is_ok() }).await;
@@ -67,9 +69,9 @@ impl Snapshots {
     }
 }
 
-/// One of them.
+/// One snapshot transfer.
 struct Snapshot {
-    /// Without the state.
+    /// The Raft message, without the state.
     message: RaftMessage,
     state: Bytes,
     label: SnapshotLabel,
@@ -91,39 +93,41 @@ impl Snapshot {
         Self { message, state, label, addresses, tls }
     }
 
-    /// Tries until it has arrived, or is refused.
-    async fn carry(&self) -> Result<(), CarryError> {
-        let mut backoff = Backoff::new(PAUSES);
+    /// Retries until the snapshot is delivered or refused.
+    async fn carry(&self) -> Result<(), SendError> {
+        let mut backoff = Backoff::new(RECONNECT);
         loop {
             let address = lock(&self.addresses).current().to_owned();
-            let Err(error) = self.go_on(&address).await else { return Ok(()) };
-            if let CarryError::Status(status) = &error
+            let Err(error) = self.resume(&address).await else { return Ok(()) };
+            if let SendError::Status(status) = &error
                 && matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied)
             {
                 return Err(error);
             }
-            debug!(address, %error, "a snapshot broke off");
-            tokio::time::sleep(backoff.next(Duration::ZERO).unwrap_or(PAUSES.longest)).await;
+            debug!(address, %error, "snapshot transfer interrupted");
+            tokio::time::sleep(backoff.next(Duration::ZERO).unwrap_or(RECONNECT.longest)).await;
         }
     }
 
-    /// Sends what has not arrived yet, over a connection of its own. It is not as close as that for
-    /// messages: a slow link takes seconds for a sign of life while a snapshot fills it.
-    async fn go_on(&self, address: &str) -> Result<(), CarryError> {
+    /// Sends the remaining bytes over a dedicated connection. Its keepalive is more lenient than
+    /// that of the message connection, because a snapshot can delay pings on a slow link by
+    /// seconds.
+    async fn resume(&self, address: &str) -> Result<(), SendError> {
         let mut member = rpc::replication(rpc::connect(address, Arc::clone(&self.tls)).await?);
         let arrived = match member.ask_snapshot(self.label).await {
             Ok(arrived) => arrived.into_inner().bytes,
-            // A member of before this could be asked keeps nothing.
+            // Older builds cannot resume.
             Err(status) if status.code() == Code::Unimplemented => 0,
             Err(status) => return Err(status.into()),
         };
         let from = usize::try_from(arrived).unwrap_or(usize::MAX).min(self.state.len());
-        debug!(address, from, "a snapshot goes on");
+        debug!(address, from, "sending snapshot");
         member.carry_snapshot(stream::iter(self.pieces(from))).await?;
         Ok(())
     }
 
-    /// The message, the state from there on, and the CRC of all of it.
+    /// Returns the stream's chunks: the message, the state from offset `from`, and the CRC of the
+    /// whole state.
     fn pieces(&self, from: usize) -> impl Iterator<Item = SnapshotPiece> + use<> {
         let first = SnapshotPiece {
             piece: Some(Piece::Message(self.message.clone())),

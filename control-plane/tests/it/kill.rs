@@ -1,5 +1,6 @@
-//! kill -9 of the real binary at random moments of a create, stop, remove load: afterwards every
-//! acknowledged change is there, and none is there twice. `TOWLINE_KILLS` asks for more kills.
+//! Sends SIGKILL to the real binary at varying moments of a create, stop and remove workload.
+//! Afterwards every acknowledged change must exist exactly once. `TOWLINE_KILLS` sets the number of
+//! kills.
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::collections::BTreeMap;
@@ -16,15 +17,15 @@ use towline_proto::v1::{self, Desired};
 
 const CLIENTS: usize = 8;
 
-/// What one client knows to be so, by name of sandbox.
+/// The state acknowledged to one client, by sandbox name.
 type Acknowledged = BTreeMap<String, (Vec<u8>, Desired)>;
 
-/// Repeats one call, with its key, until it is answered.
-async fn insist<F, T>(socket: &Path, mut call: impl FnMut(ControlPlaneClient<Channel>) -> F) -> T
+/// Retries a call with the same idempotency key until it succeeds.
+async fn retry<F, T>(socket: &Path, mut call: impl FnMut(ControlPlaneClient<Channel>) -> F) -> T
 where
     F: Future<Output = Result<tonic::Response<T>, Status>>,
 {
-    let insist = async {
+    let retry = async {
         loop {
             match call(client(socket.to_owned()).await).await {
                 Ok(answer) => return answer.into_inner(),
@@ -38,7 +39,7 @@ where
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, insist).await.expect("a repeated request is answered")
+    tokio::time::timeout(TEST_TIMEOUT, retry).await.expect("a repeated request is answered")
 }
 
 async fn load(
@@ -54,29 +55,29 @@ async fn load(
         }
         let name = format!("c{me}-{n}");
         let create = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec(&name)) };
-        let made = insist(&socket, |mut c| {
+        let created = retry(&socket, |mut c| {
             let create = create.clone();
             async move { c.create_sandbox(create).await }
         })
         .await;
-        acknowledged.insert(name.clone(), (made.id.clone(), Desired::Running));
+        acknowledged.insert(name.clone(), (created.id.clone(), Desired::Running));
         done.fetch_add(1, Ordering::Relaxed);
         for desired in [Desired::Stopped, Desired::Deleted].into_iter().take(n % 3) {
-            let change = set(&made.id, desired);
-            let changed = insist(&socket, |mut c| {
+            let change = set(&created.id, desired);
+            let changed = retry(&socket, |mut c| {
                 let change = change.clone();
                 async move { c.set_desired(change).await }
             })
             .await;
             assert_eq!(changed.desired(), desired);
-            acknowledged.insert(name.clone(), (made.id.clone(), desired));
+            acknowledged.insert(name.clone(), (created.id.clone(), desired));
             done.fetch_add(1, Ordering::Relaxed);
         }
     }
     acknowledged
 }
 
-/// Kills once the load has come so much further, or after the pause if it is stuck.
+/// Waits until the workload has completed `by` more changes.
 async fn progress(done: &AtomicUsize, by: usize) {
     let target = done.load(Ordering::Relaxed) + by;
     let wait = async {
@@ -84,11 +85,11 @@ async fn progress(done: &AtomicUsize, by: usize) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the load goes on after a restart");
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the workload continues after a restart");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_kills_exactly_once() {
+async fn acknowledged_changes_survive_kills_exactly_once() {
     let kills: usize =
         std::env::var("TOWLINE_KILLS").ok().and_then(|n| n.parse().ok()).unwrap_or(5);
     let mut server = Server::start().await;
@@ -107,7 +108,7 @@ async fn what_was_acknowledged_survives_kills_exactly_once() {
         .map(|me| tokio::spawn(load(server.socket(), me, Arc::clone(&stop), Arc::clone(&done))))
         .collect();
     for kill in 0..kills {
-        // Uneven numbers of changes, so that the kills fall at different moments of a batch.
+        // Vary the number of changes, so that kills hit different points of a batch.
         progress(&done, 7 + (kill * 13) % 40).await;
         server.kill();
         server.spawn();
@@ -137,17 +138,17 @@ async fn check(
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let found = tokio::time::timeout(TEST_TIMEOUT, settled).await.expect("removed records go");
+    let found = tokio::time::timeout(TEST_TIMEOUT, settled).await.expect("deletions complete");
     let mut names = BTreeMap::new();
     for sandbox in &found {
         let name = sandbox.spec.as_ref().unwrap().name.clone();
         let twice = names.insert(name.clone(), (sandbox.id.clone(), sandbox.desired()));
-        assert!(twice.is_none(), "{name} is there twice");
+        assert!(twice.is_none(), "{name} exists twice");
     }
     let mut wanted = acknowledged.clone();
     wanted.retain(|_, (_, desired)| *desired != Desired::Deleted);
-    assert_eq!(names, wanted, "exactly what was acknowledged is there");
-    assert!(wanted.len() > 5, "the load did something");
+    assert_eq!(names, wanted, "the state matches the acknowledged changes");
+    assert!(wanted.len() > 5, "the workload made progress");
     let on_node = async {
         loop {
             let there: Vec<_> = node.has.lock().unwrap().keys().cloned().collect();
@@ -157,5 +158,5 @@ async fn check(
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, on_node).await.expect("the node has exactly what is wanted");
+    tokio::time::timeout(TEST_TIMEOUT, on_node).await.expect("the node converges");
 }

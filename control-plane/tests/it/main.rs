@@ -1,7 +1,9 @@
-//! Integration tests of the control plane, as real processes. One binary, because each link costs seconds.
+//! Integration tests of the control plane, as real processes. One binary, because each link costs
+//! seconds.
 
 mod bootstrap;
 mod common;
+mod errors;
 mod kill;
 mod members;
 mod metrics;

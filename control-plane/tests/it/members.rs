@@ -1,5 +1,5 @@
-//! Several real members on one machine: joining by token, leaders that are killed, members that
-//! move, are removed and are replaced. Whatever was acknowledged stays.
+//! Several real members on one machine: joining by token, killed leaders, address changes, removal
+//! and replacement. No acknowledged change is lost.
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use towline_link::rpc::{self, ControlPlaneClient};
 use towline_link::status::RpcError;
 use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
 
-/// Between two looks at something that is awaited.
+/// Interval between checks of an awaited condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Client = ControlPlaneClient<Channel>;
@@ -22,7 +22,7 @@ struct Group {
 }
 
 impl Group {
-    /// One member, and those of these names join it.
+    /// Starts one member, then joins members with these names.
     async fn start(names: &[&str]) -> Self {
         let first = Server::start().await;
         first.configure(&first.endpoint(), "");
@@ -46,13 +46,13 @@ impl Group {
         self.ask(call).await.unwrap().token
     }
 
-    /// Where all who run are, as a configuration says it.
+    /// Returns the members' endpoints, formatted for a configuration file.
     fn endpoints(&self) -> String {
         let endpoints = self.members.iter().map(|member| format!("{:?}", member.endpoint()));
         endpoints.collect::<Vec<_>>().join(", ")
     }
 
-    /// A new member joins, and has a vote when this returns.
+    /// Adds a member and waits until it is a voter.
     async fn join(&mut self, name: &str) {
         let mut member = Server::named(name);
         let token_file = member.dir.path().join("token");
@@ -69,7 +69,7 @@ impl Group {
         .await;
     }
 
-    /// Asks one after the other until one that leads has answered.
+    /// Tries the members in turn until one gives a final response.
     async fn ask<T>(
         &self,
         call: impl AsyncFn(Client) -> Result<tonic::Response<T>, tonic::Status>,
@@ -95,7 +95,7 @@ impl Group {
     }
 
     async fn until(&self, wanted: impl Fn(&[v1::Member]) -> bool) -> Vec<v1::Member> {
-        let look = async {
+        let wait = async {
             loop {
                 let members = self.seen().await;
                 if wanted(&members) {
@@ -104,9 +104,9 @@ impl Group {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(TEST_TIMEOUT, look).await {
+        match tokio::time::timeout(TEST_TIMEOUT, wait).await {
             Ok(members) => members,
-            Err(_) => panic!("the group does not come to look as wanted: {:#?}", self.seen().await),
+            Err(_) => panic!("the group did not converge: {:#?}", self.seen().await),
         }
     }
 
@@ -120,7 +120,7 @@ impl Group {
         self.ask(call).await.unwrap();
     }
 
-    /// Index of who leads.
+    /// Returns the index of the leader.
     async fn leader(&self) -> usize {
         let members = self.until(|members| members.iter().any(|member| member.leads)).await;
         let leader = members.iter().find(|member| member.leads).unwrap();
@@ -154,7 +154,7 @@ impl Group {
         let all = list(&mut self.members[leader].client().await).await;
         let names: Vec<String> = all.into_iter().map(|s| s.spec.unwrap().name).collect();
         let unique: BTreeSet<String> = names.iter().cloned().collect();
-        assert_eq!(unique.len(), names.len(), "nothing was made twice: {names:?}");
+        assert_eq!(unique.len(), names.len(), "duplicate sandboxes: {names:?}");
         unique
     }
 }
@@ -164,20 +164,20 @@ fn named(member: &v1::Member, name: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_members_keep_what_was_acknowledged_while_leaders_are_killed() {
+async fn acknowledged_changes_survive_killed_leaders() {
     let mut group = Group::start(&["m2", "m3"]).await;
     let _node = group.node();
     group.first().await;
-    let mut made = BTreeSet::from(["first".to_owned()]);
+    let mut created = BTreeSet::from(["first".to_owned()]);
     let kills: u32 = std::env::var("TOWLINE_KILLS").ok().and_then(|n| n.parse().ok()).unwrap_or(5);
     for kill in 0..kills {
         let leader = group.leader().await;
         group.members[leader].kill();
-        // Two of three go on, and the third finds out what it missed.
+        // The other two continue, and the third catches up later.
         for number in 0..3 {
             let name = format!("s-{kill}-{number}");
             group.create(&name).await.unwrap();
-            made.insert(name);
+            created.insert(name);
         }
         group.members[leader].spawn();
         let back = group.members[leader].name.clone();
@@ -185,16 +185,16 @@ async fn three_members_keep_what_was_acknowledged_while_leaders_are_killed() {
             .until(|members| members.iter().any(|m| named(m, &back) && m.answers && m.behind == 0))
             .await;
     }
-    assert_eq!(group.names().await, made);
+    assert_eq!(group.names().await, created);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_move_hand_over_and_are_replaced() {
+async fn members_change_address_transfer_leadership_and_are_replaced() {
     let mut group = Group::start(&["m2", "m3"]).await;
     let _node = group.node();
     group.first().await;
 
-    // Each in turn leads, and is then started elsewhere: the others find it again.
+    // Each member becomes leader, then restarts on another port. The others must find it.
     for index in 0..3 {
         let name = group.members[index].name.clone();
         group.change(&name, MemberChange::Lead).await;
@@ -214,7 +214,7 @@ async fn members_move_hand_over_and_are_replaced() {
             .await;
     }
 
-    // One loses its disk: it cannot come back as who it was, but under its name.
+    // One member loses its disk. It can rejoin under its name, but with a new id.
     group.members.remove(1);
     let refused = group.token(TokenRole::Member, "m2").await;
     assert!(refused.starts_with("tow1."));
@@ -225,7 +225,7 @@ async fn members_move_hand_over_and_are_replaced() {
     let again = members.iter().find(|member| named(member, "m2")).unwrap();
     assert_eq!(again.record.as_ref().unwrap().id, 4, "an id is never used again");
 
-    // The first goes as well; who is left has everything.
+    // Remove the founding member too. The remaining ones have all data.
     group.change("m1", MemberChange::Remove).await;
     group.until(|members| members.len() == 2).await;
     group.members.remove(0);
@@ -233,7 +233,7 @@ async fn members_move_hand_over_and_are_replaced() {
     let all = BTreeSet::from(["first".to_owned(), "last".to_owned()]);
     assert_eq!(group.names().await, all);
 
-    // Until it is out, the vote of the one that goes is needed.
+    // A departing member's vote is needed until its removal is complete.
     group.change("m3", MemberChange::Remove).await;
     group.until(|members| members.len() == 1).await;
     group.members.retain(|member| member.name != "m3");
@@ -251,21 +251,21 @@ async fn only_a_members_token_makes_a_member() {
     let more = format!("join = [{}]\ntoken_file = {token_file:?}", group.endpoints());
     member.configure("127.0.0.1:0", &more);
     let output = member.command().output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
+    let text = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
-    assert!(said.contains("tow member add"), "{said}");
-    assert!(!member.data().join("member.toml").exists(), "it made no cluster of its own");
+    assert!(text.contains("tow member add"), "{text}");
+    assert!(!member.data().join("member.toml").exists(), "no cluster was founded");
     assert_eq!(group.seen().await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_stood_still_answers_nothing_old() {
+async fn paused_leader_serves_no_stale_reads() {
     let mut group = Group::start(&["m2", "m3"]).await;
     let _node = group.node();
     group.first().await;
     let leader = group.leader().await;
     group.members[leader].signal(Signal::STOP);
-    // The others take over. What they acknowledge is the truth from now on.
+    // The others elect a new leader and acknowledge a write.
     let stopped = group.members.remove(leader);
     group.create("second").await.unwrap();
     stopped.signal(Signal::CONT);
@@ -274,30 +274,30 @@ async fn a_leader_that_stood_still_answers_nothing_old() {
     let found = client.get_sandbox(v1::GetSandboxRequest { which }).await.map_err(RpcError::from);
     match found {
         Ok(found) => assert_eq!(found.into_inner().spec.unwrap().name, "second"),
-        Err(error) => assert!(error.may_retry(), "it says that there is no such sandbox: {error}"),
+        Err(error) => assert!(error.may_retry(), "stale read: {error}"),
     }
     group.members.push(stopped);
     assert_eq!(group.names().await, BTreeSet::from(["first".to_owned(), "second".to_owned()]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_member_answers_and_the_last_one_says_what_it_knows() {
+async fn followers_serve_reads_and_stale_reads_need_no_quorum() {
     let mut group = Group::start(&["m2", "m3"]).await;
     let _node = group.node();
     group.first().await;
     let leader = group.leader().await;
     let mut follower = group.members[(leader + 1) % 3].client().await;
-    let made = group.create("second").await.unwrap();
-    let look = async {
+    let created = group.create("second").await.unwrap();
+    let wait = async {
         loop {
-            match follower.get_sandbox(by_id(&made.id)).await.map_err(RpcError::from) {
+            match follower.get_sandbox(by_id(&created.id)).await.map_err(RpcError::from) {
                 Err(error) if error.may_retry() => tokio::time::sleep(POLL_INTERVAL).await,
                 found => return found,
             }
         }
     };
-    let found = tokio::time::timeout(TEST_TIMEOUT, look).await.expect("it answers by itself");
-    assert_eq!(found.unwrap().into_inner().id, made.id);
+    let found = tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the follower responds");
+    assert_eq!(found.unwrap().into_inner().id, created.id);
 
     group.members[leader].kill();
     group.members[(leader + 2) % 3].kill();

@@ -1,4 +1,4 @@
-//! What operators' own tools read of a member, as they read it: plain HTTP.
+//! The metrics and health endpoints, over plain HTTP.
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ fn get(address: SocketAddr, path: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prometheus_finds_what_a_member_does_and_whether_it_is_well() {
+async fn metrics_and_health_are_served() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut server = Server::prepare();
     server.configure("127.0.0.1:0", &format!("metrics_listen = \"{free}\""));
@@ -25,12 +25,12 @@ async fn prometheus_finds_what_a_member_does_and_whether_it_is_well() {
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 1 << 20);
     let request = CreateSandboxRequest { idempotency_key: key(), spec: Some(spec("one")) };
-    let made = async {
+    let created = async {
         while client.create_sandbox(request.clone()).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, made).await.expect("the node registers");
+    tokio::time::timeout(TEST_TIMEOUT, created).await.expect("the node registers");
 
     let answer = tokio::task::spawn_blocking(move || get(free, "/healthz")).await.unwrap();
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok\n"), "{answer}");

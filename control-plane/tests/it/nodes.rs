@@ -1,5 +1,5 @@
-//! Nodes, seen from the real binary's sockets: the labels that operators give them, who they are told was
-//! shut out, and what one hears that was removed.
+//! Nodes, tested through the real binary's sockets: operator labels, revocation lists, and the
+//! refusal of a removed node.
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::time::{Duration, SystemTime};
@@ -29,20 +29,21 @@ impl Session {
         session
     }
 
-    /// Waits until the node is told such a thing.
+    /// Waits for a directive that `wanted` accepts.
     async fn next<T>(&mut self, wanted: impl Fn(Directive) -> Option<T>) -> T {
         let told = async {
             loop {
-                let next = self.directives.message().await.unwrap().expect("the session goes on");
+                let next =
+                    self.directives.message().await.unwrap().expect("the session stays open");
                 if let Some(found) = next.directive.and_then(&wanted) {
                     return found;
                 }
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, told).await.expect("the node is told")
+        tokio::time::timeout(TEST_TIMEOUT, told).await.expect("the directive arrives")
     }
 
-    async fn shut_out(&mut self) -> Vec<String> {
+    async fn revoked_names(&mut self) -> Vec<String> {
         let revocations = |directive: Directive| match directive {
             Directive::Revoked(told) => Some(told.revocations),
             _ => None,
@@ -52,7 +53,7 @@ impl Session {
 }
 
 #[tokio::test]
-async fn a_label_is_there_before_and_after_the_node_registers_again() {
+async fn operator_label_survives_registration() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let _first = Session::open(&server).await;
@@ -71,7 +72,7 @@ async fn a_label_is_there_before_and_after_the_node_registers_again() {
 }
 
 #[tokio::test]
-async fn nodes_are_told_who_was_shut_out() {
+async fn nodes_receive_revocations() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let revoke = |name: &str| {
@@ -80,13 +81,13 @@ async fn nodes_are_told_who_was_shut_out() {
     };
     admin.revoke_access(revoke("ada")).await.unwrap();
     let mut node = Session::open(&server).await;
-    assert_eq!(node.shut_out().await, ["ada"], "when it registers");
+    assert_eq!(node.revoked_names().await, ["ada"], "when it registers");
     admin.revoke_access(revoke("bob")).await.unwrap();
-    assert_eq!(node.shut_out().await, ["ada", "bob"], "and whenever that changes");
+    assert_eq!(node.revoked_names().await, ["ada", "bob"], "and whenever that changes");
 }
 
 #[tokio::test]
-async fn a_node_that_was_removed_hears_how_to_come_back() {
+async fn removed_node_gets_rejoin_instructions() {
     let server = Server::start().await;
     let authority = CertificateAuthority::load(&server.data().join("ca")).unwrap();
     let ca = authority.certificate();
@@ -95,7 +96,7 @@ async fn a_node_that_was_removed_hears_how_to_come_back() {
     let (csr, pem, past) = (own.csr_pem().unwrap(), own.to_pem(), SystemTime::now() - 3 * day);
     let former = authority.issue(&csr, &identity, past, day).unwrap();
     let refused = enroll::renew_ended(&server.endpoint(), ca, &pem, &former).await.unwrap_err();
-    let said = refused.to_string();
-    assert!(said.contains("`gone` was removed from the cluster"), "{said}");
-    assert!(said.contains("`tow token create --role node --name gone`"), "{said}");
+    let text = refused.to_string();
+    assert!(text.contains("`gone` was removed from the cluster"), "{text}");
+    assert!(text.contains("new join token"), "{text}");
 }

@@ -1,9 +1,11 @@
-//! The real binary, seen from its sockets: sandboxes, identity, tickets, refusals, restarts.
+//! The real binary, tested through its sockets: sandboxes, identity, tickets, refusals and
+//! restarts.
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::time::{Duration, SystemTime};
 
 use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, set, spec, until};
+use crate::errors::{reason_of, remedy_of};
 use tonic::Code;
 use towline_link::authority::CertificateAuthority;
 use towline_link::enroll::{self, JoinToken};
@@ -12,6 +14,8 @@ use towline_link::rpc;
 use towline_link::ticket::{TicketContext, TicketVerifier};
 use towline_link::tls::{ALPN_H2, Trust, client_config};
 use towline_proto::ids::NodeId;
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, TokenRole};
 
 const GIB: u64 = 1024;
@@ -21,7 +25,7 @@ fn create(name: &str) -> v1::CreateSandboxRequest {
 }
 
 /// Waits until the node has registered.
-async fn node_is_there(client: &mut rpc::ControlPlaneClient<tonic::transport::Channel>) {
+pub(crate) async fn wait_for_node(client: &mut rpc::ControlPlaneClient<tonic::transport::Channel>) {
     let wait = async {
         while client
             .list_nodes(v1::ListNodesRequest {})
@@ -38,55 +42,55 @@ async fn node_is_there(client: &mut rpc::ControlPlaneClient<tonic::transport::Ch
 }
 
 #[tokio::test]
-async fn a_sandbox_lives_stops_starts_and_goes() {
+async fn sandbox_lifecycle() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let refused = client.create_sandbox(create("a")).await.unwrap_err();
     assert!(refused.message().contains("no node yet"), "{refused}");
     let node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut client).await;
+    wait_for_node(&mut client).await;
 
     let request = create("");
-    let made = client.create_sandbox(request.clone()).await.unwrap().into_inner();
+    let created = client.create_sandbox(request.clone()).await.unwrap().into_inner();
     let again = client.create_sandbox(request.clone()).await.unwrap().into_inner();
-    assert_eq!(made.id, again.id, "the same key is the same sandbox");
+    assert_eq!(created.id, again.id, "the same key is the same sandbox");
     let other = v1::CreateSandboxRequest { spec: Some(spec("b")), ..request };
     let refused = client.create_sandbox(other).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
-    let shape = made.spec.as_ref().unwrap().shape.unwrap();
+    let shape = created.spec.as_ref().unwrap().shape.unwrap();
     assert_eq!((shape.cpus, shape.processes_max), (4, 4096), "the shape is complete");
-    assert!(made.spec.as_ref().unwrap().name.contains('-'), "it got a name");
+    assert!(created.spec.as_ref().unwrap().name.contains('-'), "a name was generated");
 
     let phase = |wanted: Phase| {
         move |s: &v1::Sandbox| {
             s.observed.as_ref().is_some_and(|o| o.phase() == wanted && o.generation == s.generation)
         }
     };
-    until(&mut client, &made.id, phase(Phase::Running)).await;
-    client.set_desired(set(&made.id, Desired::Stopped)).await.unwrap();
-    until(&mut client, &made.id, phase(Phase::Stopped)).await;
-    client.set_desired(set(&made.id, Desired::Running)).await.unwrap();
-    let running = until(&mut client, &made.id, phase(Phase::Running)).await;
+    until(&mut client, &created.id, phase(Phase::Running)).await;
+    client.set_desired(set(&created.id, Desired::Stopped)).await.unwrap();
+    until(&mut client, &created.id, phase(Phase::Stopped)).await;
+    client.set_desired(set(&created.id, Desired::Running)).await.unwrap();
+    let running = until(&mut client, &created.id, phase(Phase::Running)).await;
     assert_eq!(running.generation, 3);
-    client.set_desired(set(&made.id, Desired::Deleted)).await.unwrap();
-    // A watch that comes too late finds nothing; one that is there sees it go.
+    client.set_desired(set(&created.id, Desired::Deleted)).await.unwrap();
+    // A watch that starts too late gets `NotFound`. An earlier one sees the removal.
     let gone = async {
-        while client.get_sandbox(by_id(&made.id)).await.is_ok() {
+        while client.get_sandbox(by_id(&created.id)).await.is_ok() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("the record goes");
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("the record is removed");
     assert!(node.has.lock().unwrap().is_empty());
     let nodes = client.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
     assert_eq!(nodes[0].reserved, Some(v1::Capacity::default()), "nothing stays reserved");
 }
 
 #[tokio::test]
-async fn of_many_at_once_each_is_made_or_refused_by_itself() {
+async fn batch_creation_has_independent_outcomes() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut client).await;
+    wait_for_node(&mut client).await;
     let twice = create("a");
     let mut large = create("large");
     let shape = v1::Shape { memory_mib: 65 * GIB, ..Default::default() };
@@ -94,14 +98,14 @@ async fn of_many_at_once_each_is_made_or_refused_by_itself() {
     let requests = vec![twice.clone(), create("b"), create("b"), large, twice];
     let many = v1::CreateSandboxesRequest { requests };
     let outcomes = client.create_sandboxes(many).await.unwrap().into_inner().outcomes;
-    let said = |at: usize| match outcomes[at].outcome.clone().unwrap() {
-        v1::create_outcome::Outcome::Sandbox(made) => format!("{:02x?}", made.id),
+    let text = |at: usize| match outcomes[at].outcome.clone().unwrap() {
+        v1::create_outcome::Outcome::Sandbox(created) => format!("{:02x?}", created.id),
         v1::create_outcome::Outcome::Refusal(why) => why,
     };
     assert_eq!(outcomes.len(), 5);
-    assert!(said(0) == said(4) && said(0) != said(1), "the same key is the same sandbox");
-    assert!(said(2).contains("is taken by"), "{}", said(2));
-    assert!(said(3).contains("no node has 65 GiB of memory"), "{}", said(3));
+    assert!(text(0) == text(4) && text(0) != text(1), "the same key is the same sandbox");
+    assert!(text(2).contains("is taken by"), "{}", text(2));
+    assert!(text(3).contains("no node has 65 GiB of memory"), "{}", text(3));
     assert_eq!(list(&mut client).await.len(), 2);
     let many = v1::CreateSandboxesRequest { requests: vec![create(""); 1001] };
     let refused = client.create_sandboxes(many).await.unwrap_err();
@@ -109,17 +113,17 @@ async fn of_many_at_once_each_is_made_or_refused_by_itself() {
 }
 
 #[tokio::test]
-async fn gangs_are_whole_quotas_hold_and_offers_count() {
+async fn gangs_quotas_and_offers() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 8 * GIB);
-    node_is_there(&mut client).await;
+    wait_for_node(&mut client).await;
     let of = |count: usize| v1::CreateGangRequest {
         idempotency_key: create("").idempotency_key,
         specs: vec![create("").spec.unwrap(); count],
     };
-    let made = client.create_gang(of(2)).await.unwrap().into_inner().sandboxes;
-    assert_eq!(made.len(), 2);
+    let created = client.create_gang(of(2)).await.unwrap().into_inner().sandboxes;
+    assert_eq!(created.len(), 2);
     let refused = client.create_gang(of(200)).await.unwrap_err();
     assert!(refused.message().contains("of 200 fit together"), "{refused}");
     assert_eq!(list(&mut client).await.len(), 2);
@@ -129,7 +133,7 @@ async fn gangs_are_whole_quotas_hold_and_offers_count() {
     let request = v1::SetQuotaRequest { idempotency_key, project, quota };
     client.set_quota(request).await.unwrap();
     let refused = client.create_sandbox(create("x")).await.unwrap_err();
-    assert!(refused.message().contains("may have 2 sandboxes"), "{refused}");
+    assert_eq!(reason_of(&refused), Reason::OverQuota);
     let projects = client.list_projects(v1::ListProjectsRequest {}).await.unwrap().into_inner();
     let default = &projects.projects[0];
     assert_eq!((default.name.as_str(), default.used.unwrap().sandboxes), ("default", Some(2)));
@@ -140,11 +144,11 @@ async fn gangs_are_whole_quotas_hold_and_offers_count() {
 }
 
 #[tokio::test]
-async fn refusals_say_what_would_change_them() {
+async fn refusals_name_cause_and_remedy() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 18 * GIB);
-    node_is_there(&mut client).await;
+    wait_for_node(&mut client).await;
     let mut request = create("big");
     request.spec.as_mut().unwrap().shape.as_mut().unwrap().memory_mib = 64 * GIB;
     let refused = client.create_sandbox(request).await.unwrap_err();
@@ -154,18 +158,18 @@ async fn refusals_say_what_would_change_them() {
     let mut request = create("net");
     request.spec.as_mut().unwrap().policy = "web".into();
     let refused = client.create_sandbox(request).await.unwrap_err();
-    assert!(refused.message().contains("there is no policy `web`"), "{refused}");
+    assert!(refused.message().contains("unknown policy `web`"), "{refused}");
     let mut request = create("img");
     let source = Some(v1::image_ref::Source::Oci("nosuch:1".into()));
     request.spec.as_mut().unwrap().image = Some(v1::ImageRef { source });
     let refused = client.create_sandbox(request).await.unwrap_err();
-    assert!(refused.message().contains("tow image import"), "{refused}");
+    assert_eq!(remedy_of(&refused), Some(Remedy::AddImage));
     client.create_sandbox(create("one")).await.unwrap();
     let refused = client.create_sandbox(create("one")).await.unwrap_err();
-    assert!(refused.message().contains("is taken by sbx_"), "{refused}");
+    assert_eq!(reason_of(&refused), Reason::AlreadyExists);
 }
 
-async fn enrolled(
+pub(crate) async fn enrolled(
     server: &Server,
     role: TokenRole,
     name: &str,
@@ -198,17 +202,17 @@ async fn users_see_their_own_and_get_tickets_for_it() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut admin).await;
+    wait_for_node(&mut admin).await;
     let (ada, mut ada_client) = enrolled(&server, TokenRole::User, "ada").await;
     let (_, mut bob_client) = enrolled(&server, TokenRole::User, "bob").await;
-    let made = ada_client.create_sandbox(create("hers")).await.unwrap().into_inner();
-    assert_eq!(made.owner, "ada");
+    let created = ada_client.create_sandbox(create("hers")).await.unwrap().into_inner();
+    assert_eq!(created.owner, "ada");
     let code = |status: tonic::Status| status.code();
     assert_eq!(
-        bob_client.get_sandbox(by_id(&made.id)).await.map_err(code).err(),
+        bob_client.get_sandbox(by_id(&created.id)).await.map_err(code).err(),
         Some(Code::NotFound)
     );
-    let stop = set(&made.id, Desired::Stopped);
+    let stop = set(&created.id, Desired::Stopped);
     assert_eq!(bob_client.set_desired(stop).await.map_err(code).err(), Some(Code::NotFound));
     assert!(list(&mut bob_client).await.is_empty());
     assert_eq!(list(&mut ada_client).await.len(), 1);
@@ -219,7 +223,7 @@ async fn users_see_their_own_and_get_tickets_for_it() {
         Some(Code::Unauthenticated)
     );
 
-    let ask = v1::IssueTicketRequest { sandbox_id: made.id.clone(), ..Default::default() };
+    let ask = v1::IssueTicketRequest { sandbox_id: created.id.clone(), ..Default::default() };
     assert!(bob_client.issue_ticket(ask.clone()).await.is_err());
     assert!(admin.issue_ticket(ask.clone()).await.is_err(), "no certificate to bind it to");
     let ticket = ada_client.issue_ticket(ask).await.unwrap().into_inner();
@@ -242,7 +246,7 @@ async fn users_see_their_own_and_get_tickets_for_it() {
 }
 
 #[tokio::test]
-async fn whoever_is_shut_out_is_refused_until_a_new_token_lets_them_in() {
+async fn revoked_user_is_refused_until_enrolled_again() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let (ada, mut client) = enrolled(&server, TokenRole::User, "ada").await;
@@ -259,21 +263,22 @@ async fn whoever_is_shut_out_is_refused_until_a_new_token_lets_them_in() {
     let list_all = v1::ListSandboxesRequest::default();
     let refused = client.list_sandboxes(list_all.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
-    assert!(refused.message().contains("`tow token create --name ada`"), "{refused}");
+    assert_eq!(reason_of(&refused), Reason::NotLoggedIn);
+    assert_eq!(remedy_of(&refused), Some(Remedy::CreateUserToken { user: "ada".into() }));
     let refused = client.renew_certificate(renewal).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     let end = async {
         loop {
             match watched.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("the watch ended and did not say why"),
+                Ok(None) => panic!("the watch ended without an error"),
                 Err(status) => return status,
             }
         }
     };
-    let end = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("what she watches ends");
-    assert_eq!(end.code(), Code::Unauthenticated, "{end}");
-    assert!(list(&mut bob).await.is_empty(), "nobody else is meant");
+    let end = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("the watch ends");
+    assert_eq!((end.code(), reason_of(&end)), (Code::Unauthenticated, Reason::NotLoggedIn));
+    assert!(list(&mut bob).await.is_empty(), "other users are unaffected");
 
     let (_, mut again) = enrolled(&server, TokenRole::User, "ada").await;
     assert!(list(&mut again).await.is_empty());
@@ -282,7 +287,7 @@ async fn whoever_is_shut_out_is_refused_until_a_new_token_lets_them_in() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_over_is_renewed_for_a_month() {
+async fn expired_certificate_is_renewable_for_a_month() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let authority = CertificateAuthority::load(&server.data().join("ca")).unwrap();
@@ -304,15 +309,15 @@ async fn a_certificate_that_is_over_is_renewed_for_a_month() {
     let (role, name) = (TokenRole::User.into(), "ada".to_owned());
     let revoke = v1::RevokeAccessRequest { idempotency_key: key(), role, name, force: true };
     admin.revoke_access(revoke).await.unwrap();
-    enroll::renew_ended(&endpoint, ca, &pem, &over_for(3)).await.expect_err("she was shut out");
+    enroll::renew_ended(&endpoint, ca, &pem, &over_for(3)).await.expect_err("the user is revoked");
 }
 
 #[tokio::test]
-async fn a_node_whose_certificate_is_over_comes_back_by_its_key() {
+async fn node_with_expired_certificate_rejoins_by_its_key() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut admin).await;
+    wait_for_node(&mut admin).await;
     let request = v1::CreateTokenRequest {
         idempotency_key: key(),
         role: TokenRole::Node.into(),
@@ -323,7 +328,7 @@ async fn a_node_whose_certificate_is_over_comes_back_by_its_key() {
     let token = admin.create_token(request).await.unwrap().into_inner().token;
     let token: JoinToken = token.parse().unwrap();
     let refused = enroll::enroll(&server.endpoint(), &token, "node-1").await.unwrap_err();
-    assert!(refused.to_string().contains("there is a node `node-1` already"), "{refused}");
+    assert!(refused.to_string().contains("node `node-1` already exists"), "{refused}");
 
     let ca = CertificateAuthority::load(&server.data().join("ca")).unwrap();
     let identity = Identity::new(ca.certificate().cluster(), Role::Node, "node-1").unwrap();
@@ -335,29 +340,29 @@ async fn a_node_whose_certificate_is_over_comes_back_by_its_key() {
 }
 
 #[tokio::test]
-async fn a_second_process_is_kept_out_and_sigterm_ends_well() {
+async fn data_dir_is_locked_and_sigterm_exits_cleanly() {
     let mut server = Server::start().await;
     let second = server.command().output().unwrap();
     assert!(!second.status.success());
-    let said = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(said.contains("is in use by another control plane"), "{said}");
+    let text = String::from_utf8_lossy(&second.stderr).into_owned();
+    assert!(text.contains("is in use by another control plane"), "{text}");
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut client).await;
-    let made = client.create_sandbox(create("kept")).await.unwrap().into_inner();
+    wait_for_node(&mut client).await;
+    let created = client.create_sandbox(create("kept")).await.unwrap().into_inner();
     assert!(server.terminate().success());
     server.spawn();
     let mut client = server.client().await;
-    let found = client.get_sandbox(by_id(&made.id)).await.unwrap().into_inner();
+    let found = client.get_sandbox(by_id(&created.id)).await.unwrap().into_inner();
     assert_eq!(found.spec.unwrap().name, "kept");
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_refused_with_what_to_do() {
+async fn damaged_log_is_refused_with_instructions() {
     let mut server = Server::start().await;
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut client).await;
+    wait_for_node(&mut client).await;
     for n in 0..5 {
         client.create_sandbox(create(&format!("s{n}"))).await.unwrap();
     }
@@ -367,16 +372,16 @@ async fn a_damaged_log_is_refused_with_what_to_do() {
     bytes[100] ^= 1;
     std::fs::write(&log, bytes).unwrap();
     let output = server.command().output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success());
     assert!(
-        said.contains("is damaged at byte") && said.contains("restore") | said.contains("Restore"),
-        "{said}"
+        text.contains("is damaged at byte") && text.contains("restore") | text.contains("Restore"),
+        "{text}"
     );
 }
 
-/// Does something with a member's data: whether it could, what it printed, what it said.
-fn look(server: &Server, what: &[&str]) -> (bool, String, String) {
+/// Runs an offline subcommand. Returns whether it succeeded, its stdout and its stderr.
+fn run_offline(server: &Server, what: &[&str]) -> (bool, String, String) {
     let output = server.command().args(what).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.success(), text(output.stdout), text(output.stderr))
@@ -387,31 +392,31 @@ async fn a_backup_of_a_running_member_becomes_a_member() {
     let mut server = Server::start().await;
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut client).await;
-    let made = client.create_sandbox(create("kept")).await.unwrap().into_inner();
+    wait_for_node(&mut client).await;
+    let created = client.create_sandbox(create("kept")).await.unwrap().into_inner();
     let backup = server.dir.path().join("backup");
     let to = ["backup", backup.to_str().unwrap()];
-    let (ok, said, why) = look(&server, &to);
-    assert!(ok && said.contains("1 sandboxes"), "{said}{why}");
-    let (ok, _, why) = look(&server, &to);
+    let (ok, text, why) = run_offline(&server, &to);
+    assert!(ok && text.contains("1 sandboxes"), "{text}{why}");
+    let (ok, _, why) = run_offline(&server, &to);
     assert!(!ok && why.contains("exists already"), "{why}");
 
     server.kill();
     std::fs::remove_dir_all(server.data()).unwrap();
     std::fs::rename(&backup, server.data()).unwrap();
-    let (ok, _, why) = look(&server, &[]);
+    let (ok, _, why) = run_offline(&server, &[]);
     assert!(!ok && why.contains("is a backup"), "{why}");
-    let (ok, _, why) = look(&server, &["recover"]);
+    let (ok, _, why) = run_offline(&server, &["recover"]);
     assert!(!ok && why.contains("--others-are-gone"), "{why}");
-    let (ok, done, why) = look(&server, &["recover", "--others-are-gone", "--json"]);
+    let (ok, done, why) = run_offline(&server, &["recover", "--others-are-gone", "--json"]);
     assert!(ok, "{why}");
     let done: serde_json::Value = serde_json::from_str(&done).unwrap();
     assert_eq!((&done["member"], &done["sandboxes"]), (&2.into(), &1.into()));
     server.spawn();
     let mut client = server.client().await;
-    let back = client.get_sandbox(by_id(&made.id)).await.unwrap().into_inner();
-    assert_eq!((back.spec, back.created_ms), (made.spec, made.created_ms));
-    assert!(back.generation > made.generation);
+    let back = client.get_sandbox(by_id(&created.id)).await.unwrap().into_inner();
+    assert_eq!((back.spec, back.created_ms), (created.spec, created.created_ms));
+    assert!(back.generation > created.generation);
 }
 
 #[tokio::test]
@@ -419,30 +424,30 @@ async fn a_stopped_members_log_is_checked_and_printed_and_not_changed() {
     let mut server = Server::start().await;
     let mut client = server.client().await;
     let _node = FakeNode::start(server.socket(), 64 * GIB);
-    node_is_there(&mut client).await;
+    wait_for_node(&mut client).await;
     let mut secret = spec("a");
     secret.env = vec![b"TOKEN=s3cret".to_vec()];
     let create = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(secret) };
     client.create_sandbox(create).await.unwrap();
-    let (ok, _, said) = look(&server, &["verify"]);
-    assert!(!ok && said.contains("in use"), "{said}");
+    let (ok, _, text) = run_offline(&server, &["verify"]);
+    assert!(!ok && text.contains("in use"), "{text}");
     server.kill();
 
     let log = server.data().join("log/wal-0000000000000001");
     let before = std::fs::read(&log).unwrap();
-    let (ok, seen, said) = look(&server, &["verify", "--json"]);
-    assert!(ok, "{said}");
+    let (ok, seen, text) = run_offline(&server, &["verify", "--json"]);
+    assert!(ok, "{text}");
     let seen: serde_json::Value = serde_json::from_str(&seen).unwrap();
     assert_eq!((&seen["sandboxes"], &seen["nodes"]), (&1.into(), &1.into()));
-    let (ok, entries, said) = look(&server, &["dump"]);
-    assert!(ok, "{said}");
+    let (ok, entries, text) = run_offline(&server, &["dump"]);
+    assert!(ok, "{text}");
     assert!(entries.contains("CreateSandbox") && !entries.contains("s3cret"), "{entries}");
-    assert_eq!(std::fs::read(&log).unwrap(), before, "not a byte is changed");
+    assert_eq!(std::fs::read(&log).unwrap(), before, "the log is unmodified");
 
-    // A bit that rots below what was acknowledged is found, with its place.
+    // A flipped bit in acknowledged data is reported with its position.
     let mut rotten = before;
     rotten[100] ^= 1;
     std::fs::write(&log, rotten).unwrap();
-    let (ok, _, said) = look(&server, &["verify"]);
-    assert!(!ok && said.contains("wal-0000000000000001` is damaged at byte"), "{said}");
+    let (ok, _, text) = run_offline(&server, &["verify"]);
+    assert!(!ok && text.contains("wal-0000000000000001` is damaged at byte"), "{text}");
 }

@@ -1,5 +1,5 @@
-//! A new member that needs the whole state, behind connections that each break after some of it: it
-//! arrives all the same, because each goes on where the one before broke.
+//! A snapshot transfer to a new member over connections that keep breaking. It completes because
+//! each connection resumes where the previous one ended.
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::path::PathBuf;
@@ -13,17 +13,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use towline_proto::v1::{self, TokenRole};
 
-/// Between two looks at something that is awaited.
+/// Interval between checks of an awaited condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bytes towards the new member after which a connection breaks.
 const BREAKS_AFTER: u64 = 2 << 20;
-/// Sandboxes, and what each adds to the state: several times that.
+/// The size of the state, which is several times `BREAKS_AFTER`.
 const SANDBOXES: usize = 7;
 const VARIABLES: usize = 10;
 const VARIABLE_BYTES: usize = 100_000;
 
-/// The way to who listens at the endpoint that this file names. Counts the connections that broke.
-async fn lossy_way(listener: TcpListener, endpoint: PathBuf, broken: Arc<AtomicUsize>) {
+/// Proxies connections to the address in the file `endpoint`, and counts those that it breaks.
+async fn breaking_proxy(listener: TcpListener, endpoint: PathBuf, broken: Arc<AtomicUsize>) {
     let mut connections = JoinSet::new();
     while let Ok((near, _)) = listener.accept().await {
         let Ok(endpoint) = std::fs::read_to_string(&endpoint) else { continue };
@@ -44,7 +44,7 @@ async fn lossy_way(listener: TcpListener, endpoint: PathBuf, broken: Arc<AtomicU
     }
 }
 
-/// A member whose state is large, and whose log does not begin at the beginning.
+/// Returns a member with a large state and a compacted log.
 async fn large_member() -> Server {
     let mut server = Server::start().await;
     server.configure(&server.endpoint(), "");
@@ -95,10 +95,10 @@ async fn a_snapshot_arrives_over_connections_that_break() {
     );
     second.configure("127.0.0.1:0", &more);
     let (broken, mut ways) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
-    ways.spawn(lossy_way(listener, second.data().join("endpoint"), Arc::clone(&broken)));
+    ways.spawn(breaking_proxy(listener, second.data().join("endpoint"), Arc::clone(&broken)));
     second.spawn();
 
-    let look = async {
+    let wait = async {
         loop {
             let members = client.list_members(v1::ListMembersRequest {}).await.unwrap();
             let mut members = members.into_inner().members.into_iter();
@@ -111,6 +111,6 @@ async fn a_snapshot_arrives_over_connections_that_break() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, look).await.expect("the new member gets all of the state");
-    assert!(broken.load(Ordering::Relaxed) > 1, "one connection was enough: this shows nothing");
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the new member gets all of the state");
+    assert!(broken.load(Ordering::Relaxed) > 1, "the transfer was not interrupted");
 }

@@ -1,9 +1,9 @@
-//! One client: creates, pauses, copies, stops, starts and removes sandboxes of its own, repeats each
-//! request with its key until it is answered, and remembers what it was told.
+//! A simulated client. It creates, pauses, forks, stops, starts and removes its own sandboxes,
+//! retries each request with its idempotency key, and records the acknowledged state.
 
 use std::collections::BTreeMap;
 
-use towline_control_core::state::preemption::MADE_ROOM;
+use towline_control_core::state::preemption::PREEMPTED_REASON;
 use towline_control_core::{Answer, Caller, Refusal, RefusalKind, Request, Role};
 use towline_proto::v1::{
     self, Desired, OnNodeLoss, Priority, get_sandbox_request::Which, image_ref::Source,
@@ -12,7 +12,7 @@ use towline_proto::v1::{
 use crate::rng::Rng;
 use crate::world::Setup;
 
-/// What sandboxes are made of that no laptop's machine serves.
+/// The image for sandboxes that run on remote nodes.
 const IMAGE: &str = "base";
 
 #[derive(Debug)]
@@ -22,12 +22,12 @@ pub(crate) struct Client {
     pub(crate) operation: u64,
     pub(crate) attempt: u64,
     pub(crate) left: u64,
-    /// The nodes are not on its own: its sandboxes are of an image that all can have.
+    /// Whether the nodes are remote, so that sandboxes need a named image.
     on_other_machines: bool,
     current: Option<Operation>,
-    /// By mark: what was acknowledged last.
+    /// The last acknowledged state of each sandbox, by mark.
     pub(crate) acknowledged: BTreeMap<String, Known>,
-    /// Creations whose refusal came after attempts of unknown fate.
+    /// Marks of creations that were refused after an attempt with an unknown outcome.
     pub(crate) maybe: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ struct Operation {
 }
 
 impl Operation {
-    /// Of what it may make.
+    /// Returns the marks of the sandboxes that the operation can create.
     fn marks(&self) -> Vec<String> {
         match &self.request {
             Request::ForkSandbox(fork) if fork.count > 1 => {
@@ -53,12 +53,12 @@ impl Operation {
     }
 }
 
-/// What a client knows of one sandbox.
+/// A client's knowledge of one sandbox.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Known {
     pub(crate) id: Vec<u8>,
     pub(crate) desired: Desired,
-    /// A change of unknown fate was tried since.
+    /// Whether a later change has an unknown outcome.
     pub(crate) unsure: bool,
 }
 
@@ -78,7 +78,7 @@ impl Client {
     }
 
     pub(crate) fn caller(&self, request: &Request) -> Caller {
-        // No node reports uploads here, and only an operator may name an image without one.
+        // Simulated nodes report no uploads, and only an operator can name an image without one.
         let role =
             if matches!(request, Request::PutImage(_)) { Role::Operator } else { Role::User };
         Caller { role, name: self.name.clone() }
@@ -88,18 +88,18 @@ impl Client {
         self.left == 0 && self.current.is_none()
     }
 
-    /// The request of the next attempt, if there is one to make.
+    /// Returns the request for the next attempt, if any operation remains.
     pub(crate) fn next(&mut self) -> Option<Request> {
         if self.current.is_none() {
             self.left = self.left.checked_sub(1)?;
             self.operation += 1;
-            self.current = Some(self.invent());
+            self.current = Some(self.generate());
         }
         self.attempt += 1;
         self.current.as_ref().map(|operation| operation.request.clone())
     }
 
-    fn invent(&mut self) -> Operation {
+    fn generate(&mut self) -> Operation {
         let mut key = self.name.clone().into_bytes();
         key.extend(self.operation.to_be_bytes());
         if self.on_other_machines && self.operation == 1 {
@@ -120,11 +120,11 @@ impl Client {
             .map(|(mark, known)| (mark.clone(), known.id.clone()))
             .collect();
         if live.is_empty() || self.rng.percent(40) {
-            return self.invent_creation(key);
+            return self.generate_creation(key);
         }
         let (mark, id) = live[self.rng.index(live.len())].clone();
         if self.rng.percent(15) {
-            // Also of what was removed: it must not come back.
+            // Read removed sandboxes too: they must not reappear.
             let all: Vec<_> = self.acknowledged.iter().collect();
             let (mark, known) = all[self.rng.index(all.len())];
             let which = Some(Which::Id(known.id.clone()));
@@ -132,13 +132,13 @@ impl Client {
             return Operation { request, mark: mark.clone(), unsure: false };
         }
         if self.rng.percent(15) {
-            // Seconds, so that many come while faults go on; sometimes none at all.
+            // A few seconds, so that many expire during the faults. Zero disables the timeout.
             let ttl_s = self.rng.range(0, 12);
             let set = v1::SetExpiryRequest { idempotency_key: key, id, ttl_s };
             return Operation { request: Request::SetExpiry(set), mark, unsure: false };
         }
         if self.rng.percent(12) {
-            return self.invent_fork(key, id);
+            return self.generate_fork(key, id);
         }
         if self.rng.percent(10) {
             let (cpus, memory_mib) = (0, 256 * self.rng.range(1, 6));
@@ -160,7 +160,7 @@ impl Client {
         Operation { request, mark, unsure: false }
     }
 
-    fn invent_fork(&mut self, key: Vec<u8>, id: Vec<u8>) -> Operation {
+    fn generate_fork(&mut self, key: Vec<u8>, id: Vec<u8>) -> Operation {
         let mark = format!("{}-{}", self.name, self.operation);
         let request = Request::ForkSandbox(v1::ForkSandboxRequest {
             idempotency_key: key,
@@ -171,7 +171,7 @@ impl Client {
         Operation { request, mark, unsure: false }
     }
 
-    fn invent_creation(&mut self, key: Vec<u8>) -> Operation {
+    fn generate_creation(&mut self, key: Vec<u8>) -> Operation {
         let mark = format!("{}-{}", self.name, self.operation);
         let source = match self.on_other_machines {
             true => Source::Oci(IMAGE.to_owned()),
@@ -220,21 +220,21 @@ impl Client {
         Operation { request, mark, unsure: false }
     }
 
-    /// An attempt got no answer in time, or one that means nothing.
+    /// Records that an attempt timed out or had an unknown outcome.
     pub(crate) fn missed(&mut self) {
         if let Some(operation) = &mut self.current {
             operation.unsure = true;
         }
     }
 
-    /// Takes an answer in; false if the request must be tried again.
+    /// Handles a response. Returns `false` if the request must be retried.
     pub(crate) fn answered(&mut self, answer: &Result<Answer, Refusal>) -> Result<bool, String> {
         let Some(operation) = self.current.clone() else { return Ok(true) };
         match answer {
             Ok(Answer::Sandbox(sandbox)) => {
                 let mark = mark_of(sandbox);
                 if mark != operation.mark {
-                    return Err(format!("asked about {}, answered about {mark}", operation.mark));
+                    return Err(format!("requested {}, got a response for {mark}", operation.mark));
                 }
                 if let Request::GetSandbox(_) = &operation.request {
                     self.read(&mark, sandbox)?;
@@ -242,7 +242,7 @@ impl Client {
                     return Ok(true);
                 }
                 let unsure = match &operation.request {
-                    // It changes nothing of what is desired.
+                    // Setting a timeout does not resolve an uncertain desired state.
                     Request::SetExpiry(_) => {
                         self.acknowledged.get(&mark).is_some_and(|known| known.unsure)
                     }
@@ -254,7 +254,7 @@ impl Client {
             Ok(Answer::Several(copies)) => {
                 let made: Vec<String> = copies.iter().map(mark_of).collect();
                 if made != operation.marks() {
-                    return Err(format!("asked for {:?}, got {made:?}", operation.marks()));
+                    return Err(format!("requested {:?}, got {made:?}", operation.marks()));
                 }
                 for sandbox in copies {
                     let (id, desired) = (sandbox.id.clone(), sandbox.desired());
@@ -263,7 +263,7 @@ impl Client {
                 }
             }
             Ok(Answer::Image(_)) => {}
-            Ok(other) => return Err(format!("a strange answer: {other:?}")),
+            Ok(other) => return Err(format!("unexpected response: {other:?}")),
             Err(refusal) => match refusal.kind {
                 RefusalKind::NotLeader { .. } | RefusalKind::Unavailable => return Ok(false),
                 RefusalKind::Unknown => {
@@ -277,23 +277,25 @@ impl Client {
         Ok(true)
     }
 
-    /// Nobody else changes what is this client's, so it must be as it was acknowledged.
+    /// Checks a read against the acknowledged state. No other client modifies this client's
+    /// sandboxes.
     fn read(&self, mark: &str, sandbox: &v1::Sandbox) -> Result<(), String> {
         let Some(known) = self.acknowledged.get(mark).filter(|known| !known.unsure) else {
             return Ok(());
         };
-        let right = sandbox.desired() == known.desired || was_timed_out(sandbox, known.desired);
+        let right = sandbox.desired() == known.desired
+            || was_stopped_by_control_plane(sandbox, known.desired);
         if right {
             Ok(())
         } else {
-            Err(format!("{mark}: {known:?}, and an old answer: {sandbox:?}"))
+            Err(format!("{mark}: {known:?}, but a stale read returned: {sandbox:?}"))
         }
     }
 
     fn refused(&mut self, operation: &Operation, refusal: &Refusal) -> Result<(), String> {
         match (&operation.request, self.acknowledged.get_mut(&operation.mark)) {
             (Request::SetDesired(set), Some(known)) => {
-                // Only its own removal may make it unknown, and no other client touches it.
+                // Only this client's own removal can make the sandbox disappear.
                 let gone = refusal.kind == RefusalKind::NotFound;
                 let removing = set.desired() == Desired::Deleted && operation.unsure;
                 if gone && !removing && !known.unsure {
@@ -326,9 +328,9 @@ impl Client {
     }
 }
 
-/// Which operation made a sandbox.
+/// Returns the mark that identifies the operation that created a sandbox.
 pub(crate) fn mark_of(sandbox: &v1::Sandbox) -> String {
-    // Copies have all of what they are copies of, but its name.
+    // A clone inherits its source's environment, so its name is the mark.
     if sandbox.forked_from.is_some() {
         return sandbox.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     }
@@ -336,14 +338,14 @@ pub(crate) fn mark_of(sandbox: &v1::Sandbox) -> String {
     String::from_utf8_lossy(&env).trim_start_matches("MARK=").to_owned()
 }
 
-/// Whether a timeout stopped what was acknowledged as running, a drain did, or somebody who needed the room
-/// of one with a low priority. They never do more than that.
-pub(crate) fn was_timed_out(sandbox: &v1::Sandbox, acknowledged: Desired) -> bool {
+/// Returns whether the control plane stopped a sandbox that was acknowledged as running, because of
+/// a timeout, a drain or preemption. These never do more than stop it.
+pub(crate) fn was_stopped_by_control_plane(sandbox: &v1::Sandbox, acknowledged: Desired) -> bool {
     acknowledged.is_up()
         && sandbox.desired() == Desired::Stopped
         && (sandbox.desired_reason.starts_with("timeout ")
             || sandbox.desired_reason.ends_with(" was drained")
-            || (sandbox.desired_reason == MADE_ROOM && is_low(sandbox)))
+            || (sandbox.desired_reason == PREEMPTED_REASON && is_low(sandbox)))
 }
 
 fn is_low(sandbox: &v1::Sandbox) -> bool {

@@ -1,4 +1,4 @@
-//! A disk that loses, tears and reorders what was not synced when its machine crashes.
+//! A simulated disk that loses, tears and reorders unsynced writes when its machine crashes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,22 +8,22 @@ use towline_control_core::raft::wal::{Disk, DiskError};
 
 use crate::rng::Rng;
 
-/// Sectors are written whole or not at all.
+/// The unit of atomic writes.
 const SECTOR: usize = 512;
 
 #[derive(Debug, Default)]
 struct Files {
     durable: BTreeMap<String, Vec<u8>>,
-    /// Written and not synced, in order.
+    /// Unsynced writes, in order.
     pending: Vec<(String, usize, Vec<u8>)>,
 }
 
-/// A handle: the files stay when the process that held them is gone.
+/// A handle to files that outlive the simulated process.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SimDisk(Rc<RefCell<Files>>);
 
 impl SimDisk {
-    /// The machine goes: each sector that was not synced is there or not.
+    /// Simulates a power loss: each unsynced sector is either persisted or lost.
     pub(crate) fn crash(&self, rng: &mut Rng) {
         let mut files = self.0.borrow_mut();
         for (name, offset, bytes) in std::mem::take(&mut files.pending) {

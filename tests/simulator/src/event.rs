@@ -1,4 +1,4 @@
-//! What can happen, and when.
+//! Simulation events and their queue.
 
 use std::collections::BTreeMap;
 
@@ -6,60 +6,60 @@ use towline_control_core::{Answer, Caller, Input, Refusal, Request};
 use towline_node_core::Input as NodeInput;
 use towline_proto::v1;
 
-/// One thing that happens. `life` numbers tell the lives of a process apart: what was meant for an
-/// earlier one is lost.
+/// A simulation event. `life` counts the restarts of a process, and an event for an earlier life is
+/// dropped.
 #[derive(Debug, Clone)]
 #[expect(clippy::large_enum_variant, reason = "few are held at once, each is moved a few times")]
 pub(crate) enum Event {
-    /// A member's clock.
+    /// A member's timer tick.
     Tick { member: usize, life: u64 },
-    /// A member's disk has done what was asked up to here.
+    /// A member's disk completes its writes up to this one.
     Written { member: usize, life: u64, sync: bool, input: Input },
     /// A raft message arrives.
     Raft(v1::RaftMessage),
-    /// A member hears what became of a snapshot it sent.
+    /// A member learns the outcome of a snapshot transfer.
     SnapshotSent { member: usize, to: u64, arrived: bool },
-    /// A client's next operation, or the next attempt at it.
+    /// A client starts its next operation or retries the current one.
     Attempt { client: usize, operation: u64, attempt: u64 },
     /// A client's request arrives.
     Ask { member: usize, client: usize, attempt: u64, request: Box<Request> },
-    /// A client's answer arrives.
+    /// A response reaches a client.
     Reply { client: usize, attempt: u64, answer: Box<Result<Answer, Refusal>> },
-    /// The operator's next change of the group, or the next attempt at it.
+    /// The operator starts its next change or retries the current one.
     Operate { attempt: u64 },
     /// The operator's request arrives.
-    AskGroup { member: usize, attempt: u64, asked: Box<(Caller, Request)> },
-    /// The operator's answer arrives.
-    ReplyGroup { attempt: u64, answer: Box<Result<Answer, Refusal>> },
+    OperatorRequest { member: usize, attempt: u64, asked: Box<(Caller, Request)> },
+    /// A response reaches the operator.
+    OperatorReply { attempt: u64, answer: Box<Result<Answer, Refusal>> },
     /// A node tries to open a session.
     Connect { node: usize, life: u64 },
-    /// What a node sent next in a session arrives.
+    /// A session's next report reaches the member.
     ToMember { session: u64 },
-    /// What a member sent next in a session arrives.
+    /// A session's next directives reach the node.
     ToNode { session: u64 },
-    /// A session is cut, as a node sees it.
+    /// A session's connection closes.
     Cut { session: u64 },
-    /// A node's clock.
+    /// A node's timer tick.
     Beat { node: usize, life: u64 },
-    /// A node's disk, VM or guest answers.
+    /// A node's disk, VM or guest completes an operation.
     Done { node: usize, life: u64, input: Box<NodeInput> },
-    /// The onlooker watches anew.
-    Look,
-    /// What he is told arrives.
-    Seen { watch: u64, events: Vec<v1::WatchEvent> },
-    /// Something goes wrong.
+    /// The watcher starts a new watch.
+    Rewatch,
+    /// Events reach the watcher.
+    WatchBatch { watch: u64, events: Vec<v1::WatchEvent> },
+    /// Injects a crash, pause or partition.
     Nemesis,
-    /// Something goes wrong with a member's machine.
-    Ail,
-    /// A member or node comes back.
+    /// Injects a clock, disk or one-way network fault on a member's machine.
+    MachineFault,
+    /// A member starts or restarts.
     StartMember(usize),
-    /// As above.
+    /// A node starts or restarts.
     StartNode(usize),
-    /// Two members hear each other again.
+    /// The partition between two members heals.
     Heal(usize, usize),
 }
 
-/// Events in order of time; those of one time in order of scheduling.
+/// Events ordered by time, then by insertion.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     events: BTreeMap<(u64, u64), Event>,

@@ -1,18 +1,20 @@
-//! Both cores under one seed: members on disks that lose writes, node agents, clients, a network
-//! that loses, delays and cuts. Invariants are checked after every event.
+//! Deterministic simulation of the control plane's and the node agent's cores, with clients, disks
+//! that lose writes, and a network that drops, delays and partitions. Invariants are checked after
+//! every event.
 //!
-//! `run` plays one seed to its end: faults for a while, then peace, then everything acknowledged
-//! must be there once, and every node must have what is wanted of it. The same seed gives the same
-//! `trace`. No tokio, no clock, no threads. Planted bugs prove that the checkers catch them.
+//! [`run`] plays one seed: it injects faults for a while, lets the cluster settle, then checks that
+//! every acknowledged change exists exactly once and that every node has its desired state. The
+//! same seed gives the same `trace`. The simulation uses no async runtime, clock or threads.
+//! Planted bugs prove that the checkers work.
 
 mod client;
 mod disk;
 mod event;
 mod member;
 mod node;
-mod onlooker;
 mod operator;
 mod rng;
+mod watcher;
 mod world;
 
 pub use world::{Bug, Failure, Report, Setup, run};

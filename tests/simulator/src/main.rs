@@ -1,6 +1,7 @@
-//! `cargo sim --seed N --until M`: plays seeds, each in every setup, and says how many hours clusters ran and
-//! what failed. Ends with 1 at the first violation, which it can replay. The same seeds give the same trace.
-#![expect(clippy::print_stdout, reason = "what it finds is read by people")]
+//! `cargo sim --seed N --until M`: runs each seed in every setup, and prints the simulated
+//! cluster-hours and any failure. Exits with 1 at the first violation, which can be replayed. The
+//! same seeds give the same trace.
+#![expect(clippy::print_stdout, reason = "the results go to stdout")]
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,25 +10,25 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use towline_simulator::{Failure, Setup, run};
 
-/// Plays simulated clusters with faults.
+/// Simulate clusters under faults
 #[derive(Debug, Parser)]
 struct Arguments {
     /// First seed
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Last seed; without it, until a violation or `--for`
+    /// Last seed [default: run until a violation or `--for`]
     #[arg(long, value_name = "M")]
     until: Option<u64>,
-    /// Begin no seed after so many seconds
+    /// Start no new seed after this many seconds
     #[arg(long = "for", value_name = "SECONDS")]
     lasts: Option<u64>,
-    /// Threads; 0: as many as there are CPUs
+    /// Number of threads; 0 uses all CPUs
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
 }
 
-/// Between two lines of progress.
-const NEWS: Duration = Duration::from_secs(60);
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -41,7 +42,7 @@ fn main() -> ExitCode {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
         threads => threads,
     };
-    let tell = |seed: u64| {
+    let print_progress = |seed: u64| {
         let hours = simulated_ms.load(Ordering::Relaxed) as f64 / 3_600_000.0;
         let real = began.elapsed().as_secs_f64() / 3600.0 * threads as f64;
         println!(
@@ -52,7 +53,7 @@ fn main() -> ExitCode {
         );
     };
     let play = || -> Result<(), Failure> {
-        let mut told = Instant::now();
+        let mut last_report = Instant::now();
         while began.elapsed() < lasts && !failed.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed > until {
@@ -61,12 +62,12 @@ fn main() -> ExitCode {
             for setup in Setup::all(seed) {
                 let report = run(setup).inspect_err(|_| failed.store(true, Ordering::Relaxed))?;
                 simulated_ms.fetch_add(report.time_ms, Ordering::Relaxed);
-                // Threads end their runs in any order.
+                // XOR is independent of the order in which threads finish.
                 trace.fetch_xor(report.trace, Ordering::Relaxed);
             }
-            if told.elapsed() > NEWS {
-                told = Instant::now();
-                tell(seed);
+            if last_report.elapsed() > PROGRESS_INTERVAL {
+                last_report = Instant::now();
+                print_progress(seed);
             }
         }
         Ok(())
@@ -79,7 +80,7 @@ fn main() -> ExitCode {
     for failure in &failures {
         println!("{failure}");
     }
-    tell(next.load(Ordering::Relaxed).saturating_sub(1).min(until));
+    print_progress(next.load(Ordering::Relaxed).saturating_sub(1).min(until));
     println!("trace: {:#018x}", trace.load(Ordering::Relaxed));
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,20 +1,21 @@
-//! One member: its core, its log, and the disk that outlives it.
+//! A simulated member: its core, its log, and a disk that survives crashes.
 
+use towline_control_core::raft::snapshot;
 use towline_control_core::raft::wal::Wal;
-use towline_control_core::{Config, ControlPlane, Effect, Input, Now, snapshot};
+use towline_control_core::{Config, ControlPlane, Effect, Input, Now};
 use towline_proto::v1::{ConfState, MemberRecord, WalRecord};
 
 use crate::disk::SimDisk;
 use crate::world::Bug;
 
-/// Small, so that runs cross many segments.
+/// A small segment size, so that runs span many segments.
 const SEGMENT_BYTES: u64 = 16 << 10;
-/// Few, so that runs take and send many snapshots.
+/// A short snapshot interval, so that runs take and send many snapshots.
 const SNAPSHOT_ENTRIES: u64 = 60;
-/// A clock that is right differs so much from that of the next member.
-pub(crate) const CLOCKS_APART_MS: u64 = 777;
+/// The normal clock skew between members with consecutive ids.
+pub(crate) const CLOCK_SKEW_MS: u64 = 777;
 
-/// What a clock would show that is right.
+/// Returns the true wall-clock time.
 pub(crate) fn true_ms(now: u64) -> u64 {
     1_800_000_000_000 + now
 }
@@ -26,31 +27,31 @@ pub(crate) struct Member {
     pub(crate) core: Option<ControlPlane>,
     pub(crate) disk: SimDisk,
     wal: Option<Wal<SimDisk>>,
-    /// Writes are acknowledged in order: not before this time.
+    /// The completion time of the latest write. Writes complete in order.
     written_at: u64,
     digested: Option<u64>,
-    /// Not heard of, and hearing nothing, until then.
+    /// The time until which the process is paused.
     pub(crate) paused_until: u64,
-    /// The members that its driver knows of.
-    pub(crate) told: Vec<MemberRecord>,
+    /// The member list that the core last published to the driver.
+    pub(crate) published_members: Vec<MemberRecord>,
     pub(crate) machine: Machine,
 }
 
-/// What is wrong with a member's machine. It outlives the member.
+/// Faults of a member's machine, which persist across restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
-    /// Its clock shows so much too much until then.
+    /// The clock's offset, and the time until which it applies.
     pub(crate) ahead_ms: i64,
     pub(crate) wrong_until: u64,
-    /// Its disk does nothing until then.
-    pub(crate) stands_until: u64,
-    /// Since when a sync waits for that and others could lead, if that is so.
+    /// The time until which the disk is stalled.
+    pub(crate) stalled_until: u64,
+    /// The time since which a sync has been stalled while other members could lead.
     pub(crate) waits_since: Option<u64>,
-    /// Its disk's next sync fails.
+    /// Whether the next sync fails.
     pub(crate) fails: bool,
 }
 
-/// What a disk will say, and after how long at least.
+/// A write in progress: its completion input, and whether it needs a sync.
 #[derive(Debug)]
 pub(crate) struct Writing {
     pub(crate) input: Input,
@@ -68,12 +69,12 @@ impl Member {
             written_at: 0,
             digested: None,
             paused_until: 0,
-            told: Vec::new(),
+            published_members: Vec::new(),
             machine: Machine::default(),
         }
     }
 
-    /// Starts it; `members` is how many there were at the group's birth.
+    /// Starts the member. `members` is the group's initial size.
     pub(crate) fn start(&mut self, seed: u64, members: u64, bug: Bug) -> Result<(), String> {
         let voters = match bug {
             Bug::QuorumOfOne => vec![self.id],
@@ -113,25 +114,25 @@ impl Member {
         self.core = None;
         self.wal = None;
         self.digested = None;
-        self.told.clear();
+        self.published_members.clear();
         self.life += 1;
     }
 
-    /// Whether somebody belongs to the group, as this member knows it.
+    /// Returns whether `id` is in the group, as this member sees it.
     pub(crate) fn is_member(&self, id: u64) -> bool {
         let members = self.core.as_ref().map(ControlPlane::members).unwrap_or_default();
         members.iter().filter_map(|member| member.record.as_ref()).any(|record| record.id == id)
     }
 
     pub(crate) fn step(&mut self, now: u64, input: Input) -> Vec<Effect> {
-        // Members' clocks differ; nothing may depend on their agreement.
+        // Members' clocks differ, and nothing must depend on their agreement.
         let ahead_ms = if now < self.machine.wrong_until { self.machine.ahead_ms } else { 0 };
-        let unix_ms = true_ms(now) + self.id * CLOCKS_APART_MS;
+        let unix_ms = true_ms(now) + self.id * CLOCK_SKEW_MS;
         let now = Now { mono_ms: now, unix_ms: unix_ms.saturating_add_signed(ahead_ms) };
         self.core.as_mut().map_or_else(Vec::new, |core| core.step(now, input))
     }
 
-    /// Puts a write of the core on disk; gives what the disk will say when it is done.
+    /// Performs a write effect and returns its pending completion.
     pub(crate) fn write(&mut self, effect: Effect) -> Result<Option<Writing>, String> {
         let Some(wal) = &mut self.wal else { return Ok(None) };
         let fail = |error: towline_control_core::raft::wal::WalError| error.to_string();
@@ -165,7 +166,7 @@ impl Member {
         Ok(Some(writing))
     }
 
-    /// When a write that takes so long is done: writes end in order.
+    /// Returns the completion time of a write, no earlier than that of previous writes.
     pub(crate) fn written_at(&mut self, time: u64) -> u64 {
         self.written_at = self.written_at.max(time);
         self.written_at
@@ -175,7 +176,8 @@ impl Member {
         self.wal.as_mut().map_or(Ok(()), |wal| wal.sync().map_err(|error| error.to_string()))
     }
 
-    /// Index of what is applied and a hash of the state, if something was applied since.
+    /// Returns the applied index and a hash of the state, if the index has changed since the last
+    /// call.
     pub(crate) fn new_digest(&mut self) -> Option<(u64, u64)> {
         let core = self.core.as_ref()?;
         let index = core.applied_index();

@@ -1,4 +1,4 @@
-//! One node: the node agent's core, and the records and VMs that outlive it.
+//! A simulated node: the node agent's core, and the records and VMs that survive its crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,17 +11,17 @@ use towline_proto::v1::{self, Capacity, Desired};
 
 use crate::world::{Bug, Setup};
 
-/// Room for a few sandboxes, so that runs meet refusals.
+/// Capacity for only a few sandboxes, so that runs encounter refusals.
 pub(crate) const CAPACITY: Capacity = Capacity { cpus: 16, memory_mib: 4096, disk_mib: 64 << 10 };
 
-/// Clocks differ by less than a thousandth.
+/// Maximum clock drift, in parts per million.
 const DRIFT_MAX: u64 = 1000;
 
-/// Guests always answer here: more pings would only take time.
-const PING_EVERY: Duration = Duration::from_secs(300);
+/// Simulated guests always respond, so frequent pings would only slow the run.
+const PING_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Half of a lease, or so long that the control plane must end the session.
-const PATIENCE_MS: [u64; 2] = [5000, 600_000];
+/// Session timeouts: half a lease, or so long that the control plane must end the session.
+const TIMEOUT_MS: [u64; 2] = [5000, 600_000];
 
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -31,33 +31,35 @@ pub(crate) struct Node {
     watcher: Watcher,
     pub(crate) session: Option<u64>,
     records: BTreeMap<SandboxId, Record>,
-    /// VMs that live, and their size.
+    /// Live VMs and their memory sizes.
     pub(crate) vms: BTreeMap<SandboxId, u64>,
-    /// Those of them that are halted.
+    /// Paused VMs.
     pub(crate) halted: BTreeSet<SandboxId>,
-    /// Those of them that are copies and do not know it yet.
-    unaware: BTreeSet<SandboxId>,
-    /// What was saved to make copies of.
+    /// Cloned VMs that have not received their new identity.
+    unidentified_clones: BTreeSet<SandboxId>,
+    /// Saved fork snapshots.
     pub(crate) forks: BTreeSet<ForkId>,
-    /// Copies that were handed out too early.
-    let_in: BTreeSet<SandboxId>,
-    /// Started since the record's last rest.
+    /// Clones whose streams were opened before they had their new identity.
+    exposed_early: BTreeSet<SandboxId>,
+    /// Sandboxes started since their record last came to rest.
     started: BTreeSet<SandboxId>,
-    /// On a laptop's own machine: it serves local images, and is never given up.
+    /// Whether the node is on the client's machine. Such a node serves local images and is never
+    /// lost.
     embedded: bool,
-    /// Its agent does nothing until then; VMs go on.
-    pub(crate) stands_until: u64,
-    /// No member reaches it, and it reaches none, until then.
+    /// The time until which the node agent is frozen. Its VMs continue to run.
+    pub(crate) stalled_until: u64,
+    /// The time until which the node is partitioned from all members.
     pub(crate) cut_until: u64,
-    /// When the newest heartbeat was sent that was answered.
+    /// The send time of the latest acknowledged heartbeat.
     pub(crate) answered: u64,
-    /// It gives a session up that is silent for longer.
-    pub(crate) patience: u64,
-    /// How wrong its clock goes, in millionths.
+    /// The node closes a session that is idle for longer than this.
+    pub(crate) session_timeout: u64,
+    /// The clock's drift, in parts per million.
     drift: u64,
-    /// Streams of these are let through.
+    /// Sandboxes whose streams are allowed.
     open: BTreeSet<SandboxId>,
-    /// Those of them that need a lease only until then, on its own clock.
+    /// The lease's expiry on the node's own clock, after which streams that need a lease are
+    /// blocked.
     lease: Duration,
     lease_checked: bool,
 }
@@ -73,15 +75,15 @@ impl Node {
             records: BTreeMap::new(),
             vms: BTreeMap::new(),
             halted: BTreeSet::new(),
-            unaware: BTreeSet::new(),
+            unidentified_clones: BTreeSet::new(),
             forks: BTreeSet::new(),
-            let_in: BTreeSet::new(),
+            exposed_early: BTreeSet::new(),
             started: BTreeSet::new(),
             embedded: !setup.losses,
-            stands_until: 0,
+            stalled_until: 0,
             cut_until: 0,
             answered: 0,
-            patience: PATIENCE_MS[number % PATIENCE_MS.len()],
+            session_timeout: TIMEOUT_MS[number % TIMEOUT_MS.len()],
             drift: (setup.seed ^ number as u64) % DRIFT_MAX,
             open: BTreeSet::new(),
             lease: Duration::ZERO,
@@ -89,14 +91,15 @@ impl Node {
         }
     }
 
-    /// What its own clock says. It is slow, so that its leases seem longer to it than they are.
+    /// Returns the node's own time. Its clock runs slow, so it overestimates its leases.
     pub(crate) fn clock(&self, now: u64) -> Duration {
         Duration::from_micros(now * 1000 - now * self.drift / 1000)
     }
 
-    /// Sandboxes of which others notice something: they run, and the agent lets their streams through.
+    /// Returns the sandboxes with observable effects: they are running and their streams are
+    /// allowed.
     pub(crate) fn acting(&self, now: u64) -> BTreeSet<SandboxId> {
-        let Some(agent) = self.agent.as_ref().filter(|_| now >= self.stands_until) else {
+        let Some(agent) = self.agent.as_ref().filter(|_| now >= self.stalled_until) else {
             return BTreeSet::new();
         };
         let has_lease = self.clock(now) < self.lease || !self.lease_checked;
@@ -108,9 +111,9 @@ impl Node {
         self.open.iter().filter(runs).copied().collect()
     }
 
-    /// Starts the agent; the first input is what the earlier one left.
+    /// Starts the node agent and returns its first input, the state that its predecessor left.
     pub(crate) fn start(&mut self) -> Input {
-        self.agent = Some(NodeAgent::new(CAPACITY).pinging_every(PING_EVERY));
+        self.agent = Some(NodeAgent::new(CAPACITY).pinging_every(PING_INTERVAL));
         self.watcher = Watcher::new();
         let found = self.records.iter().map(|(id, record)| Found::Known {
             record: Box::new(record.clone()),
@@ -125,7 +128,7 @@ impl Node {
         Input::Recovered(found.collect())
     }
 
-    /// The agent dies; with `host` the machine does, and the VMs with it.
+    /// Crashes the node agent. With `host`, the machine and its VMs crash too.
     pub(crate) fn crash(&mut self, host: bool) {
         self.agent = None;
         self.open.clear();
@@ -135,13 +138,13 @@ impl Node {
         if host {
             self.vms.clear();
             self.halted.clear();
-            self.unaware.clear();
+            self.unidentified_clones.clear();
         }
     }
 
     pub(crate) fn step(&mut self, now: u64, input: Input) -> Result<Vec<Effect>, String> {
         if self.agent.is_some() {
-            self.told(&input);
+            self.assign_identity(&input);
         }
         let clock = self.clock(now);
         let Some(agent) = &mut self.agent else { return Ok(Vec::new()) };
@@ -181,8 +184,8 @@ impl Node {
         }
     }
 
-    /// Does what the agent's effect says, at once where a crash could come between; gives the
-    /// answer that comes later.
+    /// Performs an effect immediately, so that a crash can precede its result. Returns the input
+    /// that reports the result.
     pub(crate) fn perform(&mut self, effect: Effect) -> Option<Input> {
         match effect {
             Effect::Persist { version, record } => {
@@ -199,7 +202,7 @@ impl Node {
                     && !self.forks.contains(&fork.id)
                 {
                     if !self.vms.contains_key(&fork.source) || self.halted.contains(&fork.source) {
-                        let reason = "what it is a copy of does not run".to_owned();
+                        let reason = "the fork source is not running".to_owned();
                         let failure = Failure { reason, transient: false };
                         return Some(Input::PrepareFailed { sandbox, run, failure });
                     }
@@ -211,11 +214,11 @@ impl Node {
                 let sandbox = assignment.sandbox;
                 if let Some(fork) = assignment.copies() {
                     if !self.forks.contains(&fork.id) {
-                        let reason = "what it is a copy of is gone".to_owned();
+                        let reason = "the fork snapshot is gone".to_owned();
                         let failure = Failure { reason, transient: false };
                         return Some(Input::VmFailed { sandbox, run, failure });
                     }
-                    self.unaware.insert(sandbox);
+                    self.unidentified_clones.insert(sandbox);
                 }
                 let shape = assignment.spec.shape.unwrap_or_default();
                 self.vms.insert(sandbox, shape.memory_mib);
@@ -240,7 +243,7 @@ impl Node {
                 None
             }
             Effect::Gate { sandbox, gate: Gate::Open { .. } } => {
-                self.let_in.extend(self.unaware.get(&sandbox));
+                self.exposed_early.extend(self.unidentified_clones.get(&sandbox));
                 self.open.insert(sandbox);
                 None
             }
@@ -267,27 +270,28 @@ impl Node {
         }
     }
 
-    /// The VM of a sandbox ends.
+    /// Terminates a sandbox's VM.
     fn end(&mut self, sandbox: SandboxId) {
         self.vms.remove(&sandbox);
         self.halted.remove(&sandbox);
-        self.unaware.remove(&sandbox);
+        self.unidentified_clones.remove(&sandbox);
     }
 
-    /// What the node's machine does before it tells: a copy is told who it is.
-    fn told(&mut self, input: &Input) {
-        // One that is taken up is told nothing.
+    /// Models the step before `VmStarted` is reported: a clone receives its new identity.
+    fn assign_identity(&mut self, input: &Input) {
+        // An adopted VM receives nothing.
         if let Input::VmStarted { sandbox, start, .. } = input
             && !start.is_empty()
         {
-            self.unaware.remove(sandbox);
+            self.unidentified_clones.remove(sandbox);
         }
     }
 
-    /// All VMs' memory fits the machine, and no copy was handed out that does not know that it is.
+    /// Checks that the VMs fit in memory and that no clone was exposed before it had its new
+    /// identity.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if let Some(sandbox) = self.let_in.first() {
-            return Err(format!("{sandbox} was handed out before it was told who it is"));
+        if let Some(sandbox) = self.exposed_early.first() {
+            return Err(format!("{sandbox} was exposed before it had its new identity"));
         }
         let used: u64 = self.vms.values().sum();
         if used > CAPACITY.memory_mib {
@@ -299,13 +303,13 @@ impl Node {
         Ok(())
     }
 
-    /// What is here, for the end of a run.
+    /// Returns the sandboxes that the node has records for.
     pub(crate) fn has(&self) -> BTreeSet<SandboxId> {
         self.records.keys().copied().collect()
     }
 }
 
-/// What a node is called.
+/// Returns the name of a node.
 pub(crate) fn node_name(number: usize) -> String {
     format!("node-{number}")
 }

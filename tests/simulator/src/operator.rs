@@ -1,6 +1,5 @@
-//! An operator who lets members join the control plane and takes others out of it, or drains nodes and
-//! takes them into service again, one after the other, while everything else goes on. Each request is
-//! repeated with its key until it is answered.
+//! A simulated operator. It adds and removes members, or drains and uncordons nodes, one change at
+//! a time during the workload. Each request is retried with its idempotency key.
 
 use towline_control_core::{Answer, Caller, Refusal, RefusalKind, Request, Role};
 use towline_proto::v1::{self, MemberChange};
@@ -9,21 +8,21 @@ use crate::node::node_name;
 use crate::rng::Rng;
 use crate::world::Setup;
 
-/// Fewest and most members that the operator wants.
+/// The range of group sizes that the operator maintains.
 const WANTED: std::ops::RangeInclusive<usize> = 3..=5;
 
 #[derive(Debug)]
 pub(crate) struct Operator {
     rng: Rng,
-    /// Names of those who joined and were not taken out.
+    /// The names of the current members.
     present: Vec<String>,
-    /// Names of nodes that may be drained, of which most stay in service.
+    /// The names of the nodes that can be drained. At least half stay in service.
     nodes: Vec<String>,
     drained: Vec<String>,
     made: u64,
     pub(crate) attempt: u64,
     current: Option<(Caller, Request)>,
-    /// What was done.
+    /// The number of completed changes.
     pub(crate) changes: u64,
 }
 
@@ -46,21 +45,21 @@ impl Operator {
         self.current.is_none()
     }
 
-    /// The request of the next attempt; a new one only if there may be any.
+    /// Returns the request for the next attempt. Starts a new change only if `may_begin`.
     pub(crate) fn next(&mut self, may_begin: bool) -> Option<(Caller, Request)> {
         if self.current.is_none() && may_begin {
-            self.current = Some(self.invent());
+            self.current = Some(self.generate());
         }
         self.attempt += 1;
         self.current.clone()
     }
 
-    fn invent(&mut self) -> (Caller, Request) {
+    fn generate(&mut self) -> (Caller, Request) {
         self.made += 1;
         let idempotency_key = format!("operator-{:08}", self.made).into_bytes();
         if !self.nodes.is_empty() {
             let caller = Caller { role: Role::Operator, name: "operator".to_owned() };
-            return (caller, self.invent_drain(idempotency_key));
+            return (caller, self.generate_drain(idempotency_key));
         }
         let count = self.present.len();
         if count < *WANTED.start() || (count < *WANTED.end() && self.rng.percent(50)) {
@@ -77,9 +76,9 @@ impl Operator {
         (caller, Request::ChangeMember(request))
     }
 
-    fn invent_drain(&mut self, idempotency_key: Vec<u8>) -> Request {
+    fn generate_drain(&mut self, idempotency_key: Vec<u8>) -> Request {
         if self.made == 1 {
-            // Of four nodes' 16 GiB, so that runs meet it.
+            // Less than the four nodes' 16 GiB, so that runs reach the quota.
             let quota = v1::Amounts { memory_mib: Some(10 << 10), ..Default::default() };
             let project = "default".to_owned();
             let request = v1::SetQuotaRequest { idempotency_key, project, quota: Some(quota) };
@@ -107,7 +106,8 @@ impl Operator {
         })
     }
 
-    /// Takes an answer in; the member that joined, if one did. An error is a broken promise.
+    /// Handles a response and returns the id of the member that joined, if any. An error is a
+    /// violation.
     pub(crate) fn answered(
         &mut self,
         answer: &Result<Answer, Refusal>,
@@ -127,13 +127,13 @@ impl Operator {
             {
                 None
             }
-            // A node that has not registered yet.
+            // The node has not registered yet.
             (Err(refusal), _)
                 if refusal.kind == RefusalKind::NotFound && !self.nodes.is_empty() =>
             {
                 None
             }
-            (Ok(other), _) => return Err(format!("a strange answer: {other:?}")),
+            (Ok(other), _) => return Err(format!("unexpected response: {other:?}")),
             (Err(refusal), _) => match refusal.kind {
                 RefusalKind::NotLeader { .. } | RefusalKind::Unavailable | RefusalKind::Unknown => {
                     return Ok(None);

@@ -1,4 +1,4 @@
-//! The world: who is up, what is on its way, what goes wrong, and what must hold after each event.
+//! The simulated cluster: its processes, the messages in flight, and the checks after each event.
 
 mod ending;
 mod faults;
@@ -17,64 +17,64 @@ use towline_proto::v1::{self, node_directive::Directive};
 
 use crate::client::Client;
 use crate::event::{Event, Queue};
-use crate::member::{CLOCKS_APART_MS, Member, true_ms};
+use crate::member::{CLOCK_SKEW_MS, Member, true_ms};
 use crate::node::Node;
-use crate::onlooker::Onlooker;
 use crate::operator::Operator;
 use crate::rng::Rng;
+use crate::watcher::Watcher;
 
 /// A bug to plant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// None.
+    /// No bug.
     None,
-    /// One of the control plane's core.
+    /// A bug in the control plane's core.
     Core(Planted),
-    /// Writes are reported as done before they are synced.
+    /// Writes are acknowledged before they are synced.
     AckBeforePersist,
-    /// What is to be synced is not.
+    /// Syncs are skipped.
     SyncIgnored,
     /// A restarted member drops the last entry of its log.
     TailDropped,
-    /// A restarted member takes the group's first voters for those of its snapshot.
+    /// A restarted member uses the initial voters instead of its snapshot's configuration.
     GroupForgotten,
-    /// A restarted member takes itself for a majority.
+    /// A restarted member treats itself as a majority.
     QuorumOfOne,
-    /// What sandboxes do leaves their node without a lease, too.
+    /// A node allows a sandbox's streams without a lease.
     LeaseUnchecked,
-    /// A sync that fails is taken for one that is done.
+    /// A failed sync is treated as successful.
     FailureIgnored,
 }
 
-/// What to play.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
-    /// Of everything that is by chance.
+    /// The seed of all randomness.
     pub seed: u64,
-    /// Members of the control plane, to begin with.
+    /// The initial number of members.
     pub members: usize,
-    /// Whether members join and go.
+    /// Whether members join and leave.
     pub changes: bool,
-    /// Whether nodes are lost or drained, and some sandboxes placed anew then.
+    /// Whether nodes are lost or drained, which reschedules some sandboxes.
     pub losses: bool,
-    /// Whether members' clocks jump, their disks stand still or fail, and some hear others and are not heard.
+    /// Whether members suffer clock jumps, stalled or failing disks, and one-way partitions.
     pub ailing: bool,
-    /// Whether clients also read at members that follow. Others look for who leads.
+    /// Whether clients also read from followers. Otherwise they are redirected to the leader.
     pub reads_anywhere: bool,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Clients.
+    /// The number of clients.
     pub clients: usize,
-    /// Operations of each client.
+    /// The number of operations per client.
     pub operations: u64,
-    /// Whether things go wrong.
+    /// Whether faults are injected.
     pub faults: bool,
-    /// What is planted.
+    /// The planted bug.
     pub bug: Bug,
 }
 
 impl Setup {
-    /// A usual run with faults.
+    /// Returns the default setup, with faults.
     pub fn new(seed: u64, members: usize) -> Self {
         Self {
             seed,
@@ -91,27 +91,27 @@ impl Setup {
         }
     }
 
-    /// A run that begins with one member; others join and go.
+    /// Returns a setup that starts with one member, in which others join and leave.
     pub fn changing(seed: u64) -> Self {
         Self { changes: true, ..Self::new(seed, 1) }
     }
 
-    /// A run in which nodes stand still, are not heard of or are gone for longer than their lease.
+    /// Returns a setup in which nodes are frozen, partitioned or down for longer than their lease.
     pub fn losing(seed: u64) -> Self {
         Self { losses: true, nodes: 4, ..Self::new(seed, 3) }
     }
 
-    /// A run in which it is the members' machines that go wrong, some for a minute.
+    /// Returns a setup with faults of the members' machines, lasting up to a minute.
     pub fn ailing(seed: u64, members: usize) -> Self {
         Self { ailing: true, ..Self::new(seed, members) }
     }
 
-    /// A run in which clients read at whichever member they reach.
+    /// Returns a setup in which clients read from any member.
     pub fn reading(seed: u64) -> Self {
         Self { reads_anywhere: true, ..Self::new(seed, 3) }
     }
 
-    /// Every kind of run.
+    /// Returns every setup for a seed.
     pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));
@@ -119,7 +119,7 @@ impl Setup {
         [one, three, five, changing, losing, few, more, Self::reading(seed)]
     }
 
-    /// When faults end.
+    /// Returns the time at which fault injection ends.
     fn faults_end(&self) -> u64 {
         match (self.faults, self.is_long()) {
             (false, _) => 0,
@@ -128,43 +128,43 @@ impl Setup {
         }
     }
 
-    /// Whether what goes wrong takes long, so that clients take their time, too.
+    /// Returns whether faults are long, so that clients spread their operations too.
     fn is_long(&self) -> bool {
         self.losses || self.ailing
     }
 }
 
-/// What a run came to.
+/// The statistics of a successful run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Hash over every event in order.
+    /// A hash of all events in order.
     pub trace: u64,
-    /// How many.
+    /// The number of events.
     pub events: u64,
     /// Simulated milliseconds.
     pub time_ms: u64,
-    /// Changes that were acknowledged.
+    /// The number of sandboxes with an acknowledged state.
     pub acknowledged: usize,
-    /// Crashes of members.
+    /// The number of member crashes.
     pub crashes: u64,
-    /// Members that joined or were taken out.
+    /// The number of changes that the operator completed.
     pub changes: u64,
-    /// Sandboxes that were placed anew because their node was lost.
+    /// The number of times that a sandbox was rescheduled.
     pub replaced: usize,
-    /// Times that a member's machine went wrong.
+    /// The number of faults of members' machines.
     pub ailments: u64,
-    /// Requests that members answered which did not lead.
+    /// The number of reads that followers served.
     pub read_elsewhere: u64,
 }
 
-/// A broken rule, with how to see it again.
+/// A violation, with the information needed to replay it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// The seed.
     pub seed: u64,
-    /// Which event.
+    /// The number of the failing event.
     pub event: u64,
-    /// What is wrong.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -178,12 +178,12 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// When faults end, and how long everything may then take to settle.
+/// The duration of fault injection, and the time allowed afterwards for settling.
 const FAULTS_MS: u64 = 40_000;
 const LONG_FAULTS_MS: u64 = 120_000;
 const SETTLE_MS: u64 = 600_000;
-/// A client waits so long for an answer.
-const PATIENCE_MS: u64 = 1500;
+/// A client's timeout for one attempt.
+const TIMEOUT_MS: u64 = 1500;
 
 #[derive(Debug)]
 struct Session {
@@ -191,10 +191,10 @@ struct Session {
     node_life: u64,
     member: usize,
     member_life: u64,
-    /// Nothing that is sent now arrives before this time.
+    /// The latest delivery time in each direction. Later messages never arrive before it.
     up_at: u64,
     down_at: u64,
-    /// What is on its way: a stream keeps its order, also where its end stood still.
+    /// The messages in flight. A stream preserves order, even while its receiver is paused.
     up: VecDeque<Input>,
     down: VecDeque<Vec<v1::NodeDirective>>,
 }
@@ -203,7 +203,7 @@ struct Session {
 struct World {
     setup: Setup,
     rng: Rng,
-    /// Which machines go wrong, when and how.
+    /// A separate generator for the faults of members' machines.
     machines_rng: Rng,
     now: u64,
     events: u64,
@@ -213,28 +213,28 @@ struct World {
     nodes: Vec<Node>,
     clients: Vec<Client>,
     operator: Operator,
-    onlooker: Onlooker,
+    watcher: Watcher,
     sessions: BTreeMap<u64, Session>,
     next_session: u64,
-    /// Members that are not heard, and by whom.
+    /// Blocked links between members, as (from, to).
     cut: BTreeSet<(usize, usize)>,
-    /// Requests that members hold: (client, attempt).
+    /// Pending client requests, as (client, attempt) by request id.
     asked: BTreeMap<u64, (usize, u64)>,
-    /// The same of the operator's: attempt.
-    asked_group: BTreeMap<u64, u64>,
+    /// Pending operator requests, as the attempt by request id.
+    operator_requests: BTreeMap<u64, u64>,
     next_request: u64,
-    /// By index: a hash of the state after applying it.
+    /// The hash of the state after applying each index.
     agreed: BTreeMap<u64, u64>,
-    /// By term: when somebody led in it first.
+    /// The time at which each term first had a leader.
     led: BTreeMap<u64, u64>,
     crashes: u64,
     ailments: u64,
     read_elsewhere: u64,
-    /// Where each sandbox was placed, by epoch.
+    /// The node of each sandbox, by epoch.
     placed: BTreeMap<(Vec<u8>, u64), usize>,
 }
 
-/// Plays one seed to its end.
+/// Runs one setup to completion.
 pub fn run(setup: Setup) -> Result<Report, Failure> {
     planted::plant(if let Bug::Core(bug) = setup.bug { Some(bug) } else { None });
     let mut world = World::new(setup);
@@ -261,12 +261,12 @@ impl World {
         for client in 0..setup.clients {
             queue.at(2000, Event::Attempt { client, operation: 1, attempt: 0 });
         }
-        queue.at(1500, Event::Look);
+        queue.at(1500, Event::Rewatch);
         if setup.faults {
             queue.at(3000, Event::Nemesis);
         }
         if setup.ailing {
-            queue.at(10_000, Event::Ail);
+            queue.at(10_000, Event::MachineFault);
         }
         if setup.changes || setup.losses {
             queue.at(2000, Event::Operate { attempt: 0 });
@@ -283,12 +283,12 @@ impl World {
             nodes: (0..setup.nodes).map(|number| Node::new(number, &setup)).collect(),
             clients: (0..setup.clients).map(|number| Client::new(number, &setup)).collect(),
             operator: Operator::new(&setup),
-            onlooker: Onlooker::default(),
+            watcher: Watcher::default(),
             sessions: BTreeMap::new(),
             next_session: 0,
             cut: BTreeSet::new(),
             asked: BTreeMap::new(),
-            asked_group: BTreeMap::new(),
+            operator_requests: BTreeMap::new(),
             next_request: 0,
             agreed: BTreeMap::new(),
             led: BTreeMap::new(),
@@ -306,15 +306,15 @@ impl World {
             self.events += 1;
             let line = format!("{time} {event:?}");
             self.trace = self.trace.rotate_left(7) ^ hash(line.as_bytes());
-            self.happen(event)?;
+            self.handle(event)?;
             if self.now > end && self.events.is_multiple_of(256) && self.settled()? {
                 return Ok(self.report());
             }
             if self.now > end + SETTLE_MS {
-                return Err(format!("it does not settle: {}", self.unsettled()));
+                return Err(format!("the cluster does not settle: {}", self.unsettled()));
             }
         }
-        Err("nothing happens any more".to_owned())
+        Err("the event queue is empty".to_owned())
     }
 
     fn report(&self) -> Report {
@@ -331,18 +331,18 @@ impl World {
         }
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), String> {
+    fn handle(&mut self, event: Event) -> Result<(), String> {
         let member = member_of(&event, &self.sessions).and_then(|member| self.members.get(member));
         if let Some(later) = member.map(|member| member.paused_until)
             && later > self.now
         {
-            // What others said in other connections it reads in any order.
+            // After a pause, messages from different connections are read in any order.
             let after = if let Event::Raft(_) = event { self.rng.range(0, 50) } else { 0 };
             self.queue.at(later + after, event);
             return Ok(());
         }
         let node = node_of(&event, &self.sessions).and_then(|node| self.nodes.get(node));
-        if let Some(later) = node.map(|node| node.stands_until)
+        if let Some(later) = node.map(|node| node.stalled_until)
             && later > self.now
         {
             self.queue.at(later, event);
@@ -389,14 +389,14 @@ impl World {
                 }
             }
             Event::Operate { attempt } => self.operate(attempt),
-            Event::AskGroup { member, attempt, asked } => {
+            Event::OperatorRequest { member, attempt, asked } => {
                 self.next_request += 1;
-                self.asked_group.insert(self.next_request, attempt);
+                self.operator_requests.insert(self.next_request, attempt);
                 let (caller, request) = *asked;
                 let id = RequestId(self.next_request);
                 self.member_input(member, Input::Request(id, caller, request))?;
             }
-            Event::ReplyGroup { attempt, answer } => self.group_answered(attempt, &answer)?,
+            Event::OperatorReply { attempt, answer } => self.operator_answered(attempt, &answer)?,
             Event::Connect { node, life } => self.connect(node, life),
             Event::ToMember { session } => {
                 if let Some(open) = self.sessions.get_mut(&session)
@@ -415,14 +415,14 @@ impl World {
                     self.node_input(node, *input)?;
                 }
             }
-            Event::Look => self.look()?,
-            Event::Seen { watch, events } => {
-                if self.onlooker.watch == watch {
-                    self.onlooker.see(events);
+            Event::Rewatch => self.rewatch()?,
+            Event::WatchBatch { watch, events } => {
+                if self.watcher.watch == watch {
+                    self.watcher.see(events);
                 }
             }
             Event::Nemesis => self.nemesis(),
-            Event::Ail => self.ail(),
+            Event::MachineFault => self.inject_machine_fault(),
             Event::StartMember(member) => self.start_member(member)?,
             Event::StartNode(node) => {
                 let life = self.nodes[node].life;
@@ -444,7 +444,7 @@ impl World {
     fn start_member(&mut self, member: usize) -> Result<(), String> {
         let (seed, bug) = (self.setup.seed, self.setup.bug);
         let state = &mut self.members[member];
-        // A first start has nothing to forget.
+        // Restart bugs do not apply to a first start.
         let bug = if state.life == 0 { Bug::None } else { bug };
         state.start(seed, self.setup.members as u64, bug)?;
         let life = state.life;
@@ -465,9 +465,9 @@ impl World {
     }
 
     fn check_member(&mut self, member: usize) -> Result<(), String> {
-        let apart_ms = self.members.len() as u64 * CLOCKS_APART_MS;
+        let apart_ms = self.members.len() as u64 * CLOCK_SKEW_MS;
         let state = &mut self.members[member];
-        // Nothing changes without an entry that is applied.
+        // The state changes only when an entry is applied.
         let Some((index, digest)) = state.new_digest() else { return Ok(()) };
         let Some(core) = &state.core else { return Ok(()) };
         invariants::check(core.state())
@@ -488,18 +488,22 @@ impl World {
         match effect {
             Effect::Send(messages) => messages.into_iter().for_each(|m| self.send(member, m)),
             Effect::Answer(RequestId(id), answer) => {
-                if let Some(attempt) = self.asked_group.remove(&id) {
-                    // The driver's answer to one that joins says where all are. It may come late, when that one
-                    // has been removed.
+                if let Some(attempt) = self.operator_requests.remove(&id) {
+                    // The driver's response to a join lists all members, so the list must be
+                    // published first. A late response may refer to a member that was already
+                    // removed.
                     let state = &self.members[member];
                     if let Ok(Answer::Member(record)) = &answer
                         && state.is_member(record.id)
-                        && !state.told.iter().any(|known| known.id == record.id)
+                        && !state.published_members.iter().any(|known| known.id == record.id)
                     {
-                        return Err(format!("`{}` joins and hears of nobody", record.name));
+                        return Err(format!(
+                            "`{}` joined before the member list was published",
+                            record.name
+                        ));
                     }
                     let at = self.now + self.rng.range(1, 20);
-                    self.queue.at(at, Event::ReplyGroup { attempt, answer: Box::new(answer) });
+                    self.queue.at(at, Event::OperatorReply { attempt, answer: Box::new(answer) });
                 } else if let Some((client, attempt)) = self.asked.remove(&id) {
                     self.read_elsewhere += u64::from(answer.is_ok() && self.follows(member));
                     let at = self.now + self.rng.range(1, 20);
@@ -525,11 +529,11 @@ impl World {
                 self.queue.at(at, Event::Cut { session });
             }
             Effect::Halt(why) => return Err(format!("a member halts: {why}")),
-            Effect::Members(members) => self.members[member].told = members,
-            Effect::WatchEvents(WatchId(watch), events) if watch == self.onlooker.watch => {
-                let at = self.onlooker.seen_at.max(self.now + self.rng.range(1, 20));
-                self.onlooker.seen_at = at;
-                self.queue.at(at, Event::Seen { watch, events });
+            Effect::Members(members) => self.members[member].published_members = members,
+            Effect::WatchEvents(WatchId(watch), events) if watch == self.watcher.watch => {
+                let at = self.watcher.seen_at.max(self.now + self.rng.range(1, 20));
+                self.watcher.seen_at = at;
+                self.queue.at(at, Event::WatchBatch { watch, events });
             }
             Effect::WatchUpdate(..) | Effect::WatchEnd(..) | Effect::WatchEvents(..) => {}
             write => self.write(member, write)?,
@@ -537,12 +541,12 @@ impl World {
         Ok(())
     }
 
-    /// Nobody grants a lease on a heartbeat that was sent after another had taken the lead.
+    /// Checks that no member grants a lease for a heartbeat sent after a later leader was elected.
     fn check_leases(&self, member: usize, directives: &[v1::NodeDirective]) -> Result<(), String> {
         let term = self.members[member].core.as_ref().map_or(0, ControlPlane::term);
         let Some((_, since)) = self.led.range(term + 1..).next() else { return Ok(()) };
         let late = directives.iter().any(|directive| match &directive.directive {
-            // Nodes' clocks are slow: it was sent later than it says.
+            // Nodes' clocks run slow, so the real send time is even later.
             Some(Directive::Heartbeat(answer)) => answer.sent_boottime_ms > *since,
             _ => false,
         });
@@ -568,7 +572,7 @@ impl World {
         let to = usize::try_from(message.to).unwrap_or(1) - 1;
         let cut = self.cut.contains(&(from, to));
         let lost = cut || (self.now < self.setup.faults_end() && self.rng.percent(2));
-        // Every third message takes long: messages overtake each other.
+        // Delay about a third of the messages, so that they are reordered.
         let delay =
             if self.rng.percent(30) { self.rng.range(1, 150) } else { self.rng.range(1, 5) };
         if message.snapshot.is_some() {
@@ -582,7 +586,7 @@ impl World {
 
     fn deliver(&mut self, message: v1::RaftMessage) -> Result<(), String> {
         let to = usize::try_from(message.to).unwrap_or(1) - 1;
-        // A member that was let in and has not started yet hears nothing.
+        // A member that was added but has not started receives nothing.
         if to >= self.members.len() {
             return Ok(());
         }
@@ -601,12 +605,12 @@ impl World {
         let member = self.rng.index(self.members.len());
         if !self.rng.percent(5) {
             let at = self.now + self.rng.range(1, 20);
-            self.queue.at(at, Event::AskGroup { member, attempt, asked: Box::new(asked) });
+            self.queue.at(at, Event::OperatorRequest { member, attempt, asked: Box::new(asked) });
         }
-        self.queue.at(self.now + PATIENCE_MS, Event::Operate { attempt });
+        self.queue.at(self.now + TIMEOUT_MS, Event::Operate { attempt });
     }
 
-    fn group_answered(
+    fn operator_answered(
         &mut self,
         attempt: u64,
         answer: &Result<Answer, Refusal>,
@@ -628,24 +632,24 @@ impl World {
         Ok(())
     }
 
-    /// Somebody watches all, at whichever member answers.
-    fn look(&mut self) -> Result<(), String> {
-        self.queue.at(self.now + self.rng.range(500, 4000), Event::Look);
-        self.onlooker.watch += 1;
+    /// Starts the watcher's next watch, on a random member.
+    fn rewatch(&mut self) -> Result<(), String> {
+        self.queue.at(self.now + self.rng.range(500, 4000), Event::Rewatch);
+        self.watcher.watch += 1;
         let member = self.rng.index(self.members.len());
         if self.members[member].paused_until > self.now {
             return Ok(());
         }
         let caller = Caller { role: Role::Operator, name: "onlooker".to_owned() };
-        let watch = WatchId(self.onlooker.watch);
-        self.member_input(member, Input::WatchAll(watch, caller, self.onlooker.revision))
+        let watch = WatchId(self.watcher.watch);
+        self.member_input(member, Input::WatchAll(watch, caller, self.watcher.revision))
     }
 
     // Clients.
 
     fn attempt(&mut self, client: usize, operation: u64, attempt: u64) {
         let state = &mut self.clients[client];
-        // Only the newest plan counts: an answer makes the time-out of its attempt void.
+        // Ignore superseded events: a response cancels the timeout of its attempt.
         if state.attempt != attempt || operation < state.operation {
             return;
         }
@@ -660,7 +664,7 @@ impl World {
         if !lost {
             self.queue.at(at, Event::Ask { member, client, attempt, request: Box::new(request) });
         }
-        self.queue.at(self.now + PATIENCE_MS, Event::Attempt { client, operation, attempt });
+        self.queue.at(self.now + TIMEOUT_MS, Event::Attempt { client, operation, attempt });
     }
 
     fn ask(&mut self, member: usize, client: usize, request: Request) -> Result<(), String> {
@@ -668,7 +672,7 @@ impl World {
         let looks = matches!(request, Request::GetSandbox(_));
         if looks && !self.setup.reads_anywhere && self.follows(member) {
             let kind = RefusalKind::NotLeader { leader: 0 };
-            let refusal = Refusal { kind, message: "another member leads".to_owned(), ask: None };
+            let refusal = Refusal::new(kind, "another member is the leader");
             return self.member_effect(member, Effect::Answer(id, Err(refusal)));
         }
         let caller = self.clients[client].caller(&request);
@@ -711,7 +715,7 @@ impl World {
         self.queue.at(at, Event::ToMember { session });
     }
 
-    fn tell_member(&mut self, session: u64, input: Input) {
+    fn send_to_member(&mut self, session: u64, input: Input) {
         let at = self.now + self.rng.range(1, 20);
         if let Some(open) = self.sessions.get_mut(&session) {
             open.up_at = open.up_at.max(at).max(self.nodes[open.node].cut_until);
@@ -726,13 +730,13 @@ impl World {
         }
         self.queue.at(self.now + 500, Event::Beat { node, life });
         if let Some(session) = self.nodes[node].session {
-            if self.now - self.nodes[node].answered > self.nodes[node].patience {
+            if self.now - self.nodes[node].answered > self.nodes[node].session_timeout {
                 self.hang_up(node, session)?;
             } else {
                 let sent = self.nodes[node].clock(self.now);
                 let sent_boottime_ms = u64::try_from(sent.as_millis()).unwrap_or(u64::MAX);
                 let beat = v1::Heartbeat { sent_boottime_ms };
-                self.tell_member(session, Input::Heartbeat(SessionId(session), beat));
+                self.send_to_member(session, Input::Heartbeat(SessionId(session), beat));
             }
         }
         self.node_input(node, NodeInput::Tick)
@@ -779,7 +783,7 @@ impl World {
         Ok(())
     }
 
-    /// A node gives up a session that is silent. The member hears of it when it hears of the node.
+    /// Closes an idle session on the node's side. The member notices once the node is reachable.
     fn hang_up(&mut self, node: usize, session: u64) -> Result<(), String> {
         self.nodes[node].session = None;
         let (life, reached) = (self.nodes[node].life, self.nodes[node].cut_until);
@@ -805,15 +809,15 @@ impl World {
     }
 
     fn node_input(&mut self, node: usize, input: NodeInput) -> Result<(), String> {
-        // Its streams may be served before its agent looks at anything.
+        // Streams may be served before the node agent handles any input.
         self.check_single(node)?;
         let effects = self.nodes[node].step(self.now, input)?;
         for effect in effects {
             if let NodeEffect::Report { session, sequence, observed } = effect {
                 let batch = v1::ObservedBatch { sequence, observed };
-                self.tell_member(session, Input::Observed(SessionId(session), batch));
+                self.send_to_member(session, Input::Observed(SessionId(session), batch));
             } else if let NodeEffect::Offer { session, sandbox } = effect {
-                self.tell_member(session, Input::Forgotten(SessionId(session), sandbox));
+                self.send_to_member(session, Input::Forgotten(SessionId(session), sandbox));
             } else if let Some(answer) = self.nodes[node].perform(effect) {
                 let at = self.now + self.rng.range(1, 60);
                 let life = self.nodes[node].life;
@@ -824,7 +828,7 @@ impl World {
         self.check_single(node)
     }
 
-    /// No sandbox does anything on two nodes that others could see.
+    /// Checks that no sandbox has observable effects on two nodes.
     fn check_single(&self, node: usize) -> Result<(), String> {
         let acts = self.nodes[node].acting(self.now);
         let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != node);
@@ -837,14 +841,14 @@ impl World {
     }
 }
 
-/// The member that an event is for, to hold it back while the member is paused.
+/// Returns the member that an event is for, so that it can be deferred while the member is paused.
 fn member_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> {
     match event {
         Event::Tick { member, .. }
         | Event::Written { member, .. }
         | Event::SnapshotSent { member, .. }
         | Event::Ask { member, .. }
-        | Event::AskGroup { member, .. }
+        | Event::OperatorRequest { member, .. }
         | Event::StartMember(member) => Some(*member),
         Event::Raft(message) => usize::try_from(message.to).ok().map(|to| to - 1),
         Event::ToMember { session } => sessions.get(session).map(|open| open.member),
@@ -852,7 +856,8 @@ fn member_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> 
     }
 }
 
-/// The node that an event is for, to hold it back while its agent stands still.
+/// Returns the node that an event is for, so that it can be deferred while the node agent is
+/// frozen.
 fn node_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> {
     match event {
         Event::Connect { node, .. } | Event::Beat { node, .. } | Event::Done { node, .. } => {

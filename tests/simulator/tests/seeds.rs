@@ -1,5 +1,5 @@
-//! Seeds: many with faults, each of which must end well; the same one twice, which must be the same;
-//! and planted bugs, each of which must be caught. `TOWLINE_SIM_SEEDS` asks for more seeds,
+//! Simulator runs: many seeds with faults must pass, the same seed must give the same trace, and
+//! every planted bug must be caught. `TOWLINE_SIM_SEEDS` sets the number of seeds, and
 //! `TOWLINE_SIM_SEED` replays one.
 
 use towline_control_core::planted::Planted::*;
@@ -26,25 +26,25 @@ fn play(members: usize, count: u64) {
 }
 
 #[test]
-fn one_member_keeps_what_it_acknowledged() {
+fn one_member_loses_no_acknowledged_change() {
     play(1, seeds(16));
 }
 
 #[test]
-fn three_members_agree_and_keep_what_they_acknowledged() {
+fn three_members_agree_and_lose_no_acknowledged_change() {
     play(3, seeds(16));
 }
 
 #[test]
-fn members_join_and_go_and_nothing_acknowledged_is_lost() {
+fn membership_changes_lose_no_acknowledged_change() {
     let mut changes = 0;
     for seed in 1..=seeds(16) {
         match run(Setup::changing(seed)) {
             Ok(report) => changes += report.changes,
-            Err(failure) => panic!("members join and go: {failure}"),
+            Err(failure) => panic!("membership changes: {failure}"),
         }
     }
-    assert!(changes >= 3 * seeds(16), "members joined and went: {changes} changes");
+    assert!(changes >= 3 * seeds(16), "only {changes} membership changes");
 }
 
 #[test]
@@ -56,25 +56,25 @@ fn nodes_are_lost_and_nothing_runs_twice() {
             Err(failure) => panic!("nodes are lost: {failure}"),
         }
     }
-    assert!(replaced > 0, "sandboxes were placed anew");
+    assert!(replaced > 0, "no sandbox was rescheduled");
 }
 
 #[test]
-fn machines_go_wrong_and_nothing_acknowledged_is_lost() {
+fn machine_faults_lose_no_acknowledged_change() {
     for members in [3, 5] {
         let mut ailments = 0;
         for seed in 1..=seeds(8) {
             match run(Setup::ailing(seed, members)) {
                 Ok(report) => ailments += report.ailments,
-                Err(failure) => panic!("machines of {members} members go wrong: {failure}"),
+                Err(failure) => panic!("machine faults with {members} members: {failure}"),
             }
         }
-        assert!(ailments >= 3 * seeds(8), "machines went wrong {ailments} times");
+        assert!(ailments >= 3 * seeds(8), "only {ailments} machine faults");
     }
 }
 
 #[test]
-fn members_that_follow_answer_nothing_old() {
+fn follower_reads_are_not_stale() {
     let mut answers = 0;
     for seed in 1..=seeds(16) {
         match run(Setup::reading(seed)) {
@@ -82,7 +82,7 @@ fn members_that_follow_answer_nothing_old() {
             Err(failure) => panic!("clients read anywhere: {failure}"),
         }
     }
-    assert!(answers >= seeds(16), "members that follow answered {answers} times");
+    assert!(answers >= seeds(16), "followers served only {answers} reads");
 }
 
 #[test]
@@ -108,17 +108,17 @@ fn the_same_seed_gives_the_same_trace_in_another_process() {
     let trace = |seed: &str| {
         let mut program = std::process::Command::new(env!("CARGO_BIN_EXE_towline-simulator"));
         let output = program.args(["--seed", seed, "--until", seed]).output().expect("it runs");
-        let text = String::from_utf8(output.stdout).expect("it speaks plain text");
+        let text = String::from_utf8(output.stdout).expect("the output is UTF-8");
         assert!(output.status.success(), "{text}");
         let line = text.lines().find(|line| line.starts_with("trace: "));
-        line.expect("it says its trace").to_owned()
+        line.expect("the output has a trace").to_owned()
     };
     let first = trace("42");
     assert_eq!(first, trace("42"));
     assert_ne!(first, trace("43"));
 }
 
-/// Which runs show a bug.
+/// A constructor of the setup that exposes a bug.
 type Kind = fn(u64) -> Setup;
 
 fn one(seed: u64) -> Setup {
@@ -137,9 +137,9 @@ fn three_ailing(seed: u64) -> Setup {
     Setup::ailing(seed, 3)
 }
 
-/// Some of a bounded number of seeds shows each bug, and for one of its reasons. The first to be tried has
-/// shown it before.
-#[expect(clippy::print_stdout, reason = "how soon each is found is read by people")]
+/// Checks that some seed within a bound catches each bug, for one of the expected reasons. The
+/// hint, which is tried first, is a seed that has caught it before.
+#[expect(clippy::print_stdout, reason = "reports how soon each bug is found")]
 fn caught(bugs: &[(Bug, Kind, u64, &[&str])]) {
     for (bug, kind, hint, reasons) in bugs {
         let began = std::time::Instant::now();
@@ -157,7 +157,7 @@ const STUCK: &[&str] = &["does not settle"];
 
 #[test]
 fn planted_bugs_of_storage_and_raft_are_caught() {
-    let grouped: &[&str] = &["the group is not as it is wanted", "removed all voters"];
+    let grouped: &[&str] = &["membership has not converged", "removed all voters"];
     let forgotten = [LOST, grouped].concat();
     caught(&[
         (Bug::AckBeforePersist, one, 1, LOST),
@@ -166,14 +166,14 @@ fn planted_bugs_of_storage_and_raft_are_caught() {
         (Bug::QuorumOfOne, three, 1, LOST),
         (Bug::GroupForgotten, Setup::changing, 6, &forgotten),
         (Bug::Core(SnapshotKept), Setup::changing, 4, grouped),
-        (Bug::Core(ReadUnconfirmed), three, 476, &["an old answer", "was deposed"]),
-        (Bug::Core(LeaderUnasked), Setup::reading, 1, &["an old answer", "is lost"]),
+        (Bug::Core(ReadUnconfirmed), three, 476, &["a stale read", "was deposed"]),
+        (Bug::Core(LeaderUnasked), Setup::reading, 1, &["a stale read", "is lost"]),
     ]);
 }
 
 #[test]
 fn planted_bugs_of_the_state_are_caught() {
-    let twice: &[&str] = &["made twice", "is taken", "acknowledged", "nobody was told"];
+    let twice: &[&str] = &["created twice", "is taken", "acknowledged"];
     let repeated = [LOST, twice].concat();
     caught(&[
         (Bug::Core(FitsSkipped), one, 1, &["oversold"]),
@@ -185,12 +185,12 @@ fn planted_bugs_of_the_state_are_caught() {
         (Bug::Core(RoomKept), one, 1, &["reserved"]),
         (Bug::Core(ReleasedTwice), one, 1, &["reserved"]),
         (Bug::Core(TimeoutUncounted), one, 1, &["has a timeout"]),
-        (Bug::Core(WatchGap), one, 49, &["the onlooker sees"]),
-        (Bug::Core(RemovalUntold), one, 1, &["the onlooker sees"]),
+        (Bug::Core(WatchGap), one, 49, &["the watcher sees"]),
+        (Bug::Core(RemovalUntold), one, 1, &["the watcher sees"]),
         (Bug::Core(ChangeUntold), one, 7, STUCK),
         (Bug::Core(ReportUnanswered), one, 1, STUCK),
-        (Bug::Core(GangPartial), Setup::losing, 1, &["asked for ["]),
-        (Bug::Core(PriorityIgnored), one, 1, &["was acknowledged", "an old answer"]),
+        (Bug::Core(GangPartial), Setup::losing, 1, &["requested ["]),
+        (Bug::Core(PriorityIgnored), one, 1, &["was acknowledged", "a stale read"]),
     ]);
 }
 
@@ -209,16 +209,16 @@ fn planted_bugs_of_leases_are_caught() {
 }
 
 #[test]
-fn planted_bugs_of_machines_that_go_wrong_are_caught() {
+fn planted_bugs_of_machine_faults_are_caught() {
     caught(&[
         (Bug::FailureIgnored, one_ailing, 1, LOST),
         (Bug::Core(ClockTrusted), three_ailing, 1, &["ahead of the true one"]),
-        (Bug::Core(SlowLeaderKept), three_ailing, 1, &["its disk stands still"]),
+        (Bug::Core(SlowLeaderKept), three_ailing, 1, &["a stalled disk"]),
     ]);
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "a replay is read by people")]
+#[expect(clippy::print_stdout, reason = "a replay prints its reports")]
 fn replay() {
     let Ok(text) = std::env::var("TOWLINE_SIM_SEED") else {
         println!("SKIPPED: TOWLINE_SIM_SEED names no seed to replay");

@@ -1,4 +1,5 @@
-//! Raft's rounds: effects out, committed entries into the state, results to who waits for them.
+//! The Raft ready loop: emits effects, applies committed entries and delivers results to their
+//! waiters.
 
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
@@ -16,7 +17,7 @@ use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
 
-/// Records of a state that is written down in a moment.
+/// Number of records up to which a snapshot is cheap.
 const FEW_RECORDS: usize = 10_000;
 
 impl ControlPlane {
@@ -55,7 +56,7 @@ impl ControlPlane {
             self.early.extend(self.follower_reads.take_for_leader());
         }
         if !leads && self.led {
-            self.resign(effects);
+            self.step_down(effects);
         }
         self.led = leads;
     }
@@ -68,7 +69,7 @@ impl ControlPlane {
         })?;
         self.watch_cache.restart(state.revision);
         self.state = state;
-        self.revoked_untold = true;
+        self.revocations_changed = true;
         self.ranking = Ranking::default();
         self.applied = record.index;
         self.saved = record.index;
@@ -85,12 +86,12 @@ impl ControlPlane {
         }
         let batch = command::decode(entry.index, &entry.data)?;
         let (results, changes) = self.state.apply(&batch);
-        self.images_moved |= batch.commands.iter().any(moves_images);
-        if !batch.commands.iter().all(is_of_sandboxes) {
-            self.liveness.doubt();
+        self.image_placement_stale |= batch.commands.iter().any(affects_image_placement);
+        if !batch.commands.iter().all(affects_only_sandboxes) {
+            self.liveness.invalidate();
             self.may_drain = true;
         }
-        self.revoked_untold |= changes.revoked;
+        self.revocations_changed |= changes.revoked;
         self.applied = entry.index;
         match waiters {
             Ok(waiters) => {
@@ -102,12 +103,12 @@ impl ControlPlane {
         }
         for node in changes.fenced.iter().filter(|_| !is_planted(Planted::StaleNodeHeard)) {
             self.liveness.forget(*node);
-            let why = "sandboxes of this node were placed elsewhere: it must register again";
+            let why = "sandboxes of this node were rescheduled: it must register again";
             effects.extend(self.sessions.end_of(*node, why));
         }
-        effects.extend(self.sessions.tell(&self.state, &changes));
-        effects.extend(self.watches.tell(&self.state, &changes));
-        effects.extend(self.watch_cache.tell(&self.state, &changes));
+        effects.extend(self.sessions.notify(&self.state, &changes));
+        effects.extend(self.watches.notify(&self.state, &changes));
+        effects.extend(self.watch_cache.notify(&self.state, &changes));
         Ok(())
     }
 
@@ -152,7 +153,7 @@ impl ControlPlane {
             Waiter::Open(session) => self.opened(session, result, effects),
             Waiter::Replace(replacement) => self.replaced(&replacement),
             Waiter::Leave(id, room) => self.left(id, room),
-            Waiter::Nobody => {}
+            Waiter::Internal => {}
         }
     }
 
@@ -164,7 +165,7 @@ impl ControlPlane {
     ) {
         match result {
             Ok(ApplyResult::Node { id, epoch }) => {
-                self.liveness.heard(id, self.now.mono_ms);
+                self.liveness.record_heartbeat(id, self.now.mono_ms);
                 let opened = Session { node: id, epoch };
                 effects.extend(self.sessions.open(session, opened, &self.state));
             }
@@ -209,9 +210,9 @@ impl ControlPlane {
         }
     }
 
-    /// Gives raft the state as it is, for a member that the log cannot bring up.
+    /// Starts encoding a snapshot for a member that needs compacted entries.
     fn offer_snapshot(&mut self, effects: &mut Vec<Effect>) {
-        // Raft asks again until it has one.
+        // Raft repeats its request until it has a snapshot.
         if self.replica.snapshot_wanted() && !self.encoding {
             self.encoding = true;
             effects.push(Effect::EncodeSnapshot(self.freeze()));
@@ -229,7 +230,7 @@ impl ControlPlane {
             && entries >= self.config.snapshot_entries / 10;
         let due = entries >= self.config.snapshot_entries || bytes_due;
         let records = self.state.sandboxes.len() + self.state.dedup.by_key.len();
-        let worth = log_worth_a_snapshot(records, mix(self.config.member) ^ self.saved);
+        let worth = snapshot_threshold_bytes(records, mix(self.config.member) ^ self.saved);
         if !due || self.saving.is_some() || self.replica.log_bytes() < worth {
             return;
         }
@@ -238,22 +239,23 @@ impl ControlPlane {
     }
 }
 
-/// Bytes of log for which it pays to write down so many records: about a tenth of what those take (Ongaro,
-/// 2014, section 5.1.2). A little more or less by `chance`, so that a majority is seldom at it together.
-fn log_worth_a_snapshot(records: usize, chance: u64) -> usize {
-    records.saturating_sub(FEW_RECORDS) * (24 + (mix(chance) % 16) as usize)
+/// Returns the log size that justifies a snapshot of `records` records: about a tenth of the
+/// snapshot's size (Ongaro, 2014, section 5.1.2). `jitter` varies it, so that a majority rarely
+/// snapshots at once.
+fn snapshot_threshold_bytes(records: usize, jitter: u64) -> usize {
+    records.saturating_sub(FEW_RECORDS) * (24 + (mix(jitter) % 16) as usize)
 }
 
-/// Whether it changes nothing of nodes but what is reserved on them. Nearly all commands are of these.
-fn is_of_sandboxes(command: &v1::Command) -> bool {
+/// Returns whether a command changes nodes only in their reservations. Nearly all commands do.
+fn affects_only_sandboxes(command: &v1::Command) -> bool {
     matches!(
         command.what,
         Some(What::CreateSandbox(_) | What::ReportObserved(_) | What::SetDesired(_))
     )
 }
 
-/// Whether other nodes may have to keep images after it.
-fn moves_images(command: &v1::Command) -> bool {
+/// Returns whether a command can change the assignment of images to nodes.
+fn affects_image_placement(command: &v1::Command) -> bool {
     matches!(
         command.what,
         Some(
@@ -290,9 +292,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_state_is_written_down_seldom_and_not_by_all_members_at_once() {
-        assert_eq!(log_worth_a_snapshot(FEW_RECORDS, 7), 0);
-        let large = [1, 2, 3].map(|member| log_worth_a_snapshot(500_000, mix(member)));
+    fn snapshot_threshold_grows_with_state_and_differs_per_member() {
+        assert_eq!(snapshot_threshold_bytes(FEW_RECORDS, 7), 0);
+        let large = [1, 2, 3].map(|member| snapshot_threshold_bytes(500_000, mix(member)));
         assert!(large.iter().all(|bytes| (10 << 20..20 << 20).contains(bytes)), "{large:?}");
         assert!(large.iter().any(|bytes| *bytes != large[0]));
     }

@@ -1,55 +1,55 @@
-//! What time it is, when members' clocks may be wrong. Timeouts, tokens and the answers that are kept for
-//! repeated requests go by replicated time, so one clock that jumps must not end them all.
+//! Cluster time that tolerates faulty clocks. Timeouts, tokens and idempotency records expire by
+//! replicated time, so one clock that jumps must not expire them all.
 //!
-//! Each message says what its sender's clock showed. As an entry is committed once a majority has it, time
-//! has come once the clocks of a majority of voters say so: a minority can neither bring it forward nor hold
-//! it up. The invariant: it rather stands still than runs ahead, so who is silent brings nothing forward.
+//! Each Raft message carries its sender's clock. Cluster time is the latest time that a majority of
+//! voters have reached, so a minority can neither advance nor delay it. Invariant: time stalls
+//! rather than runs ahead, so an unreachable member never advances it.
 
 use std::collections::BTreeMap;
 
 use crate::input::Now;
 
-/// How long what a clock showed counts. A leader hears of a majority more often.
-const HEARD_MS: u64 = 2000;
+/// Period for which a clock reading is used. A leader receives messages from a majority more often.
+const READING_LIFETIME_MS: u64 = 2000;
 
-/// What the clocks of other members showed last.
+/// The latest clock readings of other members.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
-    heard: BTreeMap<u64, Heard>,
+    readings: BTreeMap<u64, Reading>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Heard {
-    /// 0: the member is of before clocks were said.
+struct Reading {
+    /// The member's wall-clock time, or 0 if its build does not send one.
     unix_ms: u64,
-    /// When that was, by this member's own time, which never jumps.
+    /// The local monotonic time at which the reading arrived.
     mono_ms: u64,
 }
 
 impl Clocks {
-    /// Notes what a member's clock showed in the message that came now.
-    pub(crate) fn hear(&mut self, member: u64, unix_ms: u64, mono_ms: u64) {
-        self.heard.insert(member, Heard { unix_ms, mono_ms });
+    /// Records the clock reading in a received message.
+    pub(crate) fn record(&mut self, member: u64, unix_ms: u64, mono_ms: u64) {
+        self.readings.insert(member, Reading { unix_ms, mono_ms });
     }
 
-    /// The time that the clocks of a majority have reached.
+    /// Returns the latest time that the clocks of a majority have reached.
     pub(crate) fn time_ms(&self, own: u64, voters: &[u64], now: Now) -> u64 {
         let mut clocks: Vec<u64> = voters.iter().map(|id| self.clock(*id, own, now)).collect();
         clocks.sort_unstable();
-        // The lower median: with an even number, too, more than half have reached it.
+        // Use the lower median, which a majority has reached in an even-sized group too.
         let median = clocks.get(clocks.len().saturating_sub(1) / 2);
         median.copied().unwrap_or(now.unix_ms)
     }
 
-    /// What a voter's clock shows by now.
+    /// Estimates a voter's current clock.
     fn clock(&self, member: u64, own: u64, now: Now) -> u64 {
         if member == own {
             return now.unix_ms;
         }
-        let Some(heard) = self.heard.get(&member) else { return 0 };
-        match (now.mono_ms.saturating_sub(heard.mono_ms), heard.unix_ms) {
-            (HEARD_MS.., _) => 0,
-            // As it was with members of that time: they take the leader's word.
+        let Some(readings) = self.readings.get(&member) else { return 0 };
+        match (now.mono_ms.saturating_sub(readings.mono_ms), readings.unix_ms) {
+            (READING_LIFETIME_MS.., _) => 0,
+            // Older builds accept the leader's clock.
             (_, 0) => now.unix_ms,
             (since, unix_ms) => unix_ms.saturating_add(since),
         }
@@ -65,11 +65,11 @@ mod tests {
     const FAST_MS: u64 = TRUE_MS + HOUR_MS;
     const SLOW_MS: u64 = TRUE_MS - HOUR_MS;
 
-    /// What member 1 of a group takes the time for, so long after others said theirs.
+    /// Returns the cluster time at member 1, `later_ms` after it received the others' readings.
     fn time(voters: &[u64], own_ms: u64, others: &[(u64, u64)], later_ms: u64) -> u64 {
         let mut clocks = Clocks::default();
         for (member, unix_ms) in others {
-            clocks.hear(*member, *unix_ms, 5000);
+            clocks.record(*member, *unix_ms, 5000);
         }
         clocks.time_ms(1, voters, Now { mono_ms: 5000 + later_ms, unix_ms: own_ms })
     }
@@ -86,22 +86,22 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_brings_no_time_forward() {
+    fn unreachable_members_do_not_advance_time() {
         assert_eq!(time(&[1, 2, 3], FAST_MS, &[(2, TRUE_MS)], 0), TRUE_MS);
         assert_eq!(time(&[1, 2, 3, 4, 5], FAST_MS, &[(2, FAST_MS), (3, TRUE_MS)], 0), TRUE_MS);
         assert_eq!(time(&[1, 2], FAST_MS, &[(2, TRUE_MS)], 0), TRUE_MS);
         let others = [(2, TRUE_MS), (3, TRUE_MS)];
-        assert_eq!(time(&[1, 2, 3], FAST_MS, &others, HEARD_MS), 0, "it stands still");
+        assert_eq!(time(&[1, 2, 3], FAST_MS, &others, READING_LIFETIME_MS), 0, "time stalls");
     }
 
     #[test]
-    fn time_goes_on_between_two_messages() {
+    fn readings_are_extrapolated() {
         let others = [(2, TRUE_MS), (3, TRUE_MS)];
         assert_eq!(time(&[1, 2, 3], FAST_MS, &others, 300), TRUE_MS + 300);
     }
 
     #[test]
-    fn who_is_alone_or_among_older_members_has_its_own_clock_only() {
+    fn own_clock_is_used_alone_or_among_older_members() {
         assert_eq!(time(&[1], FAST_MS, &[], 0), FAST_MS);
         assert_eq!(time(&[1], FAST_MS, &[(2, TRUE_MS)], 0), FAST_MS, "2 has no vote");
         assert_eq!(time(&[1, 2, 3], FAST_MS, &[(2, 0), (3, 0)], 0), FAST_MS);

@@ -1,5 +1,5 @@
-//! What the Raft log carries: batches of commands with a version. A member that meets a version it
-//! does not know halts; skipping would make its state differ from the others'.
+//! The payload of Raft log entries: versioned batches of commands. A member halts on a version that
+//! it does not support, because skipping the entry would make its state diverge.
 
 use bytes::Bytes;
 use prost::Message;
@@ -18,53 +18,53 @@ pub(crate) const DEFAULT_PEER_VERSION: u32 = Feature::LostNodes.versions().comma
 /// The first version with drains.
 pub(crate) const DRAINS: u32 = Feature::Drains.versions().command;
 /// The first version with unresponsive guests.
-pub(crate) const UNANSWERED: u32 = Feature::Drains.versions().command;
+pub(crate) const UNRESPONSIVE_GUESTS: u32 = Feature::Drains.versions().command;
 /// The first version with GPUs, priorities and quotas.
-pub(crate) const SHARES: u32 = Feature::Scheduling.versions().command;
+pub(crate) const SCHEDULING: u32 = Feature::Scheduling.versions().command;
 /// The first version with node labels.
 pub(crate) const LABELS: u32 = Feature::NodeLabels.versions().command;
 
-/// Most commands in one log entry.
+/// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;
-/// Most bytes of commands in one log entry (a single larger command gets an entry of its own).
+/// Maximum bytes of commands in one log entry. A single larger command gets its own entry.
 pub const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Most bytes of one command: members must be able to send an entry to each other.
+/// Maximum size of one command, so that an entry fits in a message between members.
 pub const COMMAND_BYTES_MAX: usize = 8 << 20;
 
-/// Why a member must stop applying its log.
+/// A condition that forces a member to stop applying its log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Halt {
-    /// Written by a newer build.
+    /// An entry was written by a newer build.
     #[error(
-        "log entry {index} has command version {version}, and this build knows up to {VERSION}: \
+        "log entry {index} has command version {version}, and this build supports up to {VERSION}: \
          upgrade this member"
     )]
     Version {
-        /// The entry.
+        /// The entry's index.
         index: u64,
-        /// Its version.
+        /// The entry's command version.
         version: u32,
     },
-    /// A command of a kind that this build does not know.
+    /// An entry holds a command that this build does not support.
     #[error("log entry {index} holds a command that this build does not know: upgrade this member")]
     Command {
-        /// The entry.
+        /// The entry's index.
         index: u64,
     },
-    /// Not a batch at all.
+    /// An entry is malformed.
     #[error("log entry {index} cannot be decoded: {reason}")]
     Decode {
-        /// The entry.
+        /// The entry's index.
         index: u64,
-        /// What prost said.
+        /// The decoder's error.
         reason: String,
     },
-    /// A snapshot of a newer layout, or a damaged one.
+    /// A snapshot is corrupt or has a newer format.
     #[error("the snapshot at {index} cannot be used: {reason}")]
     Snapshot {
-        /// Its index.
+        /// The snapshot's index.
         index: u64,
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
@@ -75,17 +75,17 @@ pub fn encode(now_ms: u64, commands: Vec<Command>) -> Bytes {
     CommandBatch { version, now_ms, commands }.encode_to_vec().into()
 }
 
-/// The oldest version that has all of a command.
+/// Returns the oldest version that can represent a command.
 pub(crate) fn version_of(command: &Command) -> u32 {
     versions::of_command(command).versions().command
 }
 
-/// Whether a node says that the guest does not answer.
-pub(crate) fn is_unanswered(observed: &Observed) -> bool {
+/// Returns whether a report marks the guest as unresponsive.
+pub(crate) fn is_unresponsive(observed: &Observed) -> bool {
     observed.phase() == Phase::Unknown
 }
 
-/// Whether the sandbox is started anew elsewhere when its node is lost.
+/// Returns whether the sandbox is rescheduled when its node is lost.
 pub(crate) fn is_replaced(spec: &SandboxSpec) -> bool {
     spec.on_node_loss() == OnNodeLoss::Replace
 }
@@ -100,19 +100,19 @@ pub fn decode(index: u64, data: &[u8]) -> Result<CommandBatch, Halt> {
     if batch.commands.iter().any(|command| command.what.is_none()) {
         return Err(Halt::Command { index });
     }
-    if batch.version < UNANSWERED {
-        // Written by a leader that does not know what a newer node says there. Members of its build ignore
-        // it, and all must come to the same state.
+    if batch.version < UNRESPONSIVE_GUESTS {
+        // An older leader passed on a newer node's report without supporting this phase. Members of
+        // its build ignore the report, and all members must reach the same state.
         for command in &mut batch.commands {
             if let Some(What::ReportObserved(report)) = &mut command.what {
-                report.observed.retain(|observed| !is_unanswered(observed));
+                report.observed.retain(|observed| !is_unresponsive(observed));
             }
         }
     }
     Ok(batch)
 }
 
-/// A command that no client asked for.
+/// Wraps a command that the control plane issues itself, without an idempotency key.
 pub(crate) fn internal(what: What) -> Command {
     Command { idempotency: None, what: Some(what) }
 }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_new_and_nothing_else_asks_for_a_new_version() {
+    fn only_new_features_raise_the_version() {
         let version = |what| {
             let data = encode(5, vec![internal(What::AdvanceTime(true)), internal(what)]);
             decode(1, &data).map(|batch| batch.version)
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_leader_did_not_know_is_ignored_as_it_is_by_its_build() {
+    fn unknown_phase_is_ignored_in_older_batches() {
         let observed = [Phase::Running, Phase::Unknown]
             .map(|phase| Observed { phase: phase.into(), ..Default::default() });
         let report = towline_proto::v1::ReportObservedCommand {
@@ -204,7 +204,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!((seen(1), seen(UNANSWERED)), (1, 2));
+        assert_eq!((seen(1), seen(UNRESPONSIVE_GUESTS)), (1, 2));
     }
 
     #[test]

@@ -1,10 +1,9 @@
-//! The next step from the group that raft has to the one that is wanted: a pure function, asked by
-//! the leader at every tick. So a step that was lost, or a leader that died in the middle, is made
-//! up for by the next tick or leader.
+//! Computes the next step from the current Raft configuration towards the desired membership. The
+//! leader calls this pure function on every tick, so the next tick or leader repeats a lost step.
 //!
-//! A new member learns first and gets its vote once it has caught up; who shall go loses its vote
-//! before it is removed (with an even old group a removed voter could leave nobody electable,
-//! etcd #7625, #12359). Votes that come and go at once are one joint change.
+//! A new member joins as a learner and is promoted once it has caught up. A departing voter is
+//! demoted before it is removed: in an even-sized group, removing it directly could leave no member
+//! electable (etcd #7625, #12359). Simultaneous promotions and demotions form one joint change.
 
 use std::collections::BTreeMap;
 
@@ -12,35 +11,35 @@ use towline_proto::v1::{ConfState, MemberRole, MembershipChange, MembershipStep}
 
 use crate::state::members::Members;
 
-/// Entries that a learner may lack and still get its vote: what it lacks then it gets in one round.
+/// Maximum lag, in entries, of a learner that can be promoted. One round replicates that much.
 const BEHIND_MAX: u64 = 64;
 
-/// Kinds of transitions and steps, as raft's protocol numbers them.
+/// Transition and change types, as numbered in Raft's protocol.
 const SIMPLE: u32 = 0;
 const JOINT: u32 = 1;
 const ADD_VOTER: u32 = 0;
 const REMOVE: u32 = 1;
 const ADD_LEARNER: u32 = 2;
 
-/// What the leader knows of a member.
+/// The leader's view of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Progress {
-    /// It was heard of within an election timeout.
+    /// Whether the member has responded within an election timeout.
     pub(crate) answers: bool,
-    /// Committed entries that it lacks.
+    /// The number of committed entries that the member lacks.
     pub(crate) behind: u64,
 }
 
-/// What to do next.
+/// The leader's next action.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Step {
-    /// Propose this change of the group.
+pub(crate) enum Action {
+    /// Propose this configuration change.
     Change(MembershipChange),
-    /// Let this member lead: the one that leads now shall go.
-    HandOver(u64),
+    /// Transfer leadership to this member, because the current leader is being removed.
+    TransferLeadership(u64),
 }
 
-/// What a member is in the group.
+/// Returns a member's role in a Raft configuration.
 pub(crate) fn role_in(group: &ConfState, id: u64) -> MemberRole {
     if group.voters.contains(&id) {
         MemberRole::Voter
@@ -51,21 +50,21 @@ pub(crate) fn role_in(group: &ConfState, id: u64) -> MemberRole {
     }
 }
 
-/// The next step, if one is due and safe.
+/// Returns the next step, if one is needed and safe.
 pub(crate) fn next_step(
     wanted: &Members,
     group: &ConfState,
     progress: &BTreeMap<u64, Progress>,
     leader: u64,
-) -> Option<Step> {
-    // Raft leaves a joint group by itself.
+) -> Option<Action> {
+    // Raft leaves a joint configuration automatically.
     if !group.voters_outgoing.is_empty() {
         return None;
     }
     let role = |id| role_in(group, id);
     let step = |kind, member| MembershipStep { kind, member };
     let change = |transition, changes| {
-        Some(Step::Change(MembershipChange { transition, changes, context: Vec::new() }))
+        Some(Action::Change(MembershipChange { transition, changes, context: Vec::new() }))
     };
     let single = |kind, member| change(SIMPLE, vec![step(kind, member)]);
     for member in wanted.iter() {
@@ -80,15 +79,15 @@ pub(crate) fn next_step(
     let caught_up = |id: u64| {
         progress.get(&id).is_some_and(|member| member.answers && member.behind <= BEHIND_MAX)
     };
-    let shall = |id: u64, role| wanted.get(id).is_some_and(|member| member.wanted() == role);
+    let is_desired = |id: u64, role| wanted.get(id).is_some_and(|member| member.wanted() == role);
     let promoted: Vec<u64> = group
         .learners
         .iter()
         .copied()
-        .filter(|id| shall(*id, MemberRole::Voter) && caught_up(*id))
+        .filter(|id| is_desired(*id, MemberRole::Voter) && caught_up(*id))
         .collect();
     let demoted: Vec<u64> =
-        group.voters.iter().copied().filter(|id| shall(*id, MemberRole::Removed)).collect();
+        group.voters.iter().copied().filter(|id| is_desired(*id, MemberRole::Removed)).collect();
     let stays = |id: &u64| !demoted.contains(id);
     let after: Vec<u64> =
         group.voters.iter().filter(|id| stays(id)).chain(&promoted).copied().collect();
@@ -97,11 +96,11 @@ pub(crate) fn next_step(
         return None;
     }
     if demoted.contains(&leader) {
-        let heir = group.voters.iter().copied().find(|id| stays(id) && caught_up(*id));
-        if let Some(heir) = heir {
-            return Some(Step::HandOver(heir));
+        let successor = group.voters.iter().copied().find(|id| stays(id) && caught_up(*id));
+        if let Some(successor) = successor {
+            return Some(Action::TransferLeadership(successor));
         }
-        // Whoever gets a vote now leads next.
+        // Promote the learners first, so that one of them can take over.
         let promotions: Vec<_> = promoted.iter().map(|id| step(ADD_VOTER, *id)).collect();
         return if promotions.is_empty() { None } else { change(JOINT, promotions) };
     }
@@ -123,7 +122,7 @@ mod tests {
         Members { by_id: members.iter().map(record).collect() }
     }
 
-    fn all_well(ids: &[u64]) -> BTreeMap<u64, Progress> {
+    fn healthy(ids: &[u64]) -> BTreeMap<u64, Progress> {
         ids.iter().map(|id| (*id, Progress { answers: true, behind: 0 })).collect()
     }
 
@@ -131,24 +130,24 @@ mod tests {
         ConfState { voters: voters.into(), learners: learners.into(), ..Default::default() }
     }
 
-    /// Takes steps until none is left; says each as text.
+    /// Applies steps until none is left, and returns each as text.
     fn play(wanted: &Members, mut group: ConfState, mut leader: u64) -> (Vec<String>, ConfState) {
-        let mut said = Vec::new();
+        let mut steps = Vec::new();
         loop {
             let ids: Vec<u64> = group.voters.iter().chain(&group.learners).copied().collect();
-            let Some(step) = next_step(wanted, &group, &all_well(&ids), leader) else {
-                return (said, group);
+            let Some(step) = next_step(wanted, &group, &healthy(&ids), leader) else {
+                return (steps, group);
             };
             match step {
-                Step::HandOver(to) => {
+                Action::TransferLeadership(to) => {
                     assert!(group.voters.contains(&to));
-                    said.push(format!("lead {to}"));
+                    steps.push(format!("lead {to}"));
                     leader = to;
                 }
-                Step::Change(change) => {
+                Action::Change(change) => {
                     let sign = |step: &MembershipStep| ["+", "-", "~"][step.kind as usize];
                     let text = change.changes.iter().map(|s| format!("{}{}", sign(s), s.member));
-                    said.push(text.collect::<Vec<_>>().join(" "));
+                    steps.push(text.collect::<Vec<_>>().join(" "));
                     for step in change.changes {
                         group.voters.retain(|id| *id != step.member);
                         group.learners.retain(|id| *id != step.member);
@@ -160,41 +159,41 @@ mod tests {
                     }
                 }
             }
-            assert!(said.len() < 20, "it ends: {said:?}");
+            assert!(steps.len() < 20, "too many steps: {steps:?}");
         }
     }
 
     #[test]
-    fn new_members_learn_before_they_vote() {
+    fn new_members_join_as_learners() {
         use MemberRole::{Learner, Voter};
         let wanted = wanted(&[(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);
-        let (said, group) = play(&wanted, group(&[1], &[]), 1);
-        assert_eq!(said, ["~2", "~3", "~4", "+2 +3"]);
+        let (steps, group) = play(&wanted, group(&[1], &[]), 1);
+        assert_eq!(steps, ["~2", "~3", "~4", "+2 +3"]);
         assert_eq!((group.voters, group.learners), (vec![1, 2, 3], vec![4]));
     }
 
     #[test]
-    fn a_member_is_replaced_in_one_joint_change_and_a_leader_hands_over_first() {
+    fn leader_transfers_leadership_before_its_replacement() {
         use MemberRole::{Removed, Voter};
         let wanted = wanted(&[(1, Removed), (2, Voter), (3, Voter), (4, Voter)]);
-        let (said, group) = play(&wanted, group(&[1, 2, 3], &[]), 1);
-        assert_eq!(said, ["~4", "lead 2", "+4 ~1", "-1"]);
+        let (steps, group) = play(&wanted, group(&[1, 2, 3], &[]), 1);
+        assert_eq!(steps, ["~4", "lead 2", "+4 ~1", "-1"]);
         assert_eq!((group.voters, group.learners), (vec![2, 3, 4], vec![]));
     }
 
     #[test]
-    fn the_only_voter_goes_after_its_heir_has_a_vote() {
+    fn sole_voter_is_removed_after_its_successor_is_promoted() {
         use MemberRole::{Removed, Voter};
-        let (said, group) = play(&wanted(&[(1, Removed), (2, Voter)]), group(&[1], &[]), 1);
-        assert_eq!(said, ["~2", "+2", "lead 2", "~1", "-1"]);
+        let (steps, group) = play(&wanted(&[(1, Removed), (2, Voter)]), group(&[1], &[]), 1);
+        assert_eq!(steps, ["~2", "+2", "lead 2", "~1", "-1"]);
         assert_eq!(group.voters, [2]);
     }
 
     #[test]
-    fn nothing_is_changed_that_would_lose_the_majority() {
+    fn changes_that_would_lose_quorum_are_deferred() {
         use MemberRole::{Removed, Voter};
         let wanted = wanted(&[(1, Voter), (2, Voter), (3, Removed)]);
-        let mut progress = all_well(&[1, 2, 3]);
+        let mut progress = healthy(&[1, 2, 3]);
         progress.insert(2, Progress { answers: false, behind: 0 });
         assert_eq!(next_step(&wanted, &group(&[1, 2, 3], &[]), &progress, 1), None);
         progress.insert(2, Progress { answers: true, behind: 1000 });
@@ -205,6 +204,6 @@ mod tests {
     fn a_joint_group_is_left_alone() {
         let joint = ConfState { voters_outgoing: vec![1], ..group(&[1, 2], &[]) };
         let wanted = wanted(&[(1, MemberRole::Removed), (2, MemberRole::Voter)]);
-        assert_eq!(next_step(&wanted, &joint, &all_well(&[1, 2]), 2), None);
+        assert_eq!(next_step(&wanted, &joint, &healthy(&[1, 2]), 2), None);
     }
 }

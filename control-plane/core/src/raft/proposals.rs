@@ -1,5 +1,5 @@
-//! What was proposed and is not applied yet: who waits for it, and what it will reserve. Known
-//! again by (term, index); when this member stops leading, the fate of all of it is unknown.
+//! Proposals that are not yet applied, with their waiters and tentative reservations. A proposal is
+//! identified by (term, index). When this member loses leadership, all their outcomes are unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,62 +10,63 @@ use crate::input::{RequestId, SessionId};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::scheduler::resources::Resources;
 
-/// Most commands in flight; beyond it requests are refused as busy.
+/// Maximum number of commands in flight. Further requests are refused as busy.
 pub(crate) const IN_FLIGHT_MAX: usize = 50_000;
 
-/// Who waits for a command.
+/// The recipient of a command's result.
 #[derive(Debug, Clone)]
 pub(crate) enum Waiter {
-    /// A caller.
+    /// A client request.
     Request(RequestId),
-    /// A caller whose sandbox was placed; if the room was taken meanwhile, it is placed again.
+    /// A creation, which is placed again if it lost a race.
     Create(Box<Creation>),
-    /// A node that reported.
+    /// A node's report, with its sequence number.
     Observed(SessionId, u64),
-    /// A node that registers.
+    /// A node's registration.
     Open(SessionId),
-    /// The leader, for a sandbox that it places anew.
+    /// The leader's rescheduling of a sandbox.
     Replace(Replacement),
-    /// The leader, for a sandbox that leaves its node: for where it is to reserve what.
+    /// The leader's eviction of a sandbox, with the reservation on its target node.
     Leave(SandboxId, Option<(NodeId, Resources)>),
-    /// Nobody.
-    Nobody,
+    /// An internal command whose result is discarded.
+    Internal,
 }
 
-/// A creation on its way.
+/// A creation in progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Creation {
     pub(crate) request_id: RequestId,
-    /// Names the caller, too.
+    /// The idempotency key, which includes the caller's name.
     pub(crate) key: v1::Idempotency,
-    /// As they were asked for.
+    /// The specs as requested.
     pub(crate) specs: Vec<v1::SandboxSpec>,
-    /// All or none.
+    /// Whether the request is for a gang.
     pub(crate) is_gang: bool,
     pub(crate) attempts: u32,
-    /// Where, and what is reserved there; none for a repetition of one in flight.
+    /// The tentative reservations. Empty for a retry of a creation that is in flight.
     pub(crate) placed: Vec<(NodeId, Resources)>,
 }
 
 impl Creation {
-    /// Whether it failed only for what another request has taken meanwhile, and may be had elsewhere.
+    /// Returns whether the creation failed only because of a concurrent request, so that a retry
+    /// may succeed.
     pub(crate) fn is_raced(&self, refusal: &Refusal) -> bool {
         let named = self.specs.iter().any(|spec| !spec.name.is_empty());
         match refusal.kind {
             RefusalKind::Raced => true,
-            // The name was made up.
+            // A generated name collided.
             RefusalKind::AlreadyExists => !named,
             _ => false,
         }
     }
 }
 
-/// A sandbox on its way from a lost node to another.
+/// A sandbox that is being rescheduled from a lost node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Replacement {
     pub(crate) sandbox: SandboxId,
     pub(crate) from: NodeId,
-    /// Where to, and what it reserves there.
+    /// The target node and the reservation on it.
     pub(crate) room: (NodeId, Resources),
 }
 
@@ -79,7 +80,7 @@ fn key_of(key: &v1::Idempotency) -> Key {
 pub(crate) struct Proposals {
     by_index: BTreeMap<u64, (u64, Vec<Waiter>)>,
     reserved: BTreeMap<NodeId, Resources>,
-    /// Nodes whose reservations changed since somebody took them.
+    /// Nodes whose reservations changed since the last `take_changed`.
     changed: Vec<NodeId>,
     keys: BTreeSet<Key>,
     count: usize,
@@ -94,17 +95,17 @@ impl Proposals {
         &self.reserved
     }
 
-    /// Nodes on which more or less is reserved than at the last call.
+    /// Returns the nodes whose reservations changed since the last call.
     pub(crate) fn take_changed(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Whether a creation with this key is on its way.
+    /// Returns whether a creation with this key is in flight.
     pub(crate) fn has_key(&self, key: &v1::Idempotency) -> bool {
         self.keys.contains(&key_of(key))
     }
 
-    /// A creation that has reserved its room is proposed.
+    /// Registers a creation that holds reservations.
     pub(crate) fn begin(&mut self, creation: &Creation) {
         if !creation.placed.is_empty() {
             self.keys.insert(key_of(&creation.key));
@@ -118,7 +119,7 @@ impl Proposals {
         }
     }
 
-    /// Others must not count on that room.
+    /// Adds a tentative reservation, which later placements take into account.
     pub(crate) fn reserve(&mut self, (node, amount): (NodeId, Resources)) {
         let reserved = self.reserved.entry(node).or_default();
         *reserved = reserved.plus(amount);
@@ -140,15 +141,15 @@ impl Proposals {
         self.by_index.insert(index, (term, waiters));
     }
 
-    /// Who waits for the entry that was just applied. An entry of another term is another entry:
-    /// then its waiters are the error.
+    /// Removes the waiters of an applied entry. Returns them as `Err` if the entry is of another
+    /// term, which means that their proposal was overwritten.
     pub(crate) fn take(&mut self, term: u64, index: u64) -> Result<Vec<Waiter>, Vec<Waiter>> {
         let Some((proposed, waiters)) = self.by_index.remove(&index) else { return Ok(vec![]) };
         self.count -= waiters.len();
         if proposed == term { Ok(waiters) } else { Err(waiters) }
     }
 
-    /// All who wait: this member does not lead any more.
+    /// Removes all waiters when this member loses leadership.
     pub(crate) fn take_all(&mut self) -> Vec<Waiter> {
         let all = std::mem::take(self);
         all.by_index.into_values().flat_map(|(_, waiters)| waiters).collect()

@@ -1,10 +1,10 @@
-//! raft-rs's `RawNode`, wrapped: what is committed comes out in order, what must be written or sent
-//! comes out as effects.
+//! A wrapper around raft-rs's `RawNode` that yields committed entries in order and turns writes and
+//! messages into effects.
 //!
-//! Three things are ours. Messages that promise durability are held until the driver says `Persisted`.
-//! A leader whose disk stands still lets another lead. And after every call the election timeout is
-//! overridden by a pure function of (seed, member, term, role changes), because raft-rs draws it from a
-//! thread's generator and a run could not be repeated. Left out: what entries mean.
+//! It adds three behaviours. Messages that promise durability are held until the driver reports
+//! `Persisted`. A leader whose disk has stalled transfers leadership. After every call, the
+//! election timeout is replaced by a pure function of (seed, member, term, role changes), because
+//! raft-rs draws it from a thread-local generator, which would make runs irreproducible.
 
 mod convert;
 
@@ -23,38 +23,37 @@ use crate::raft::membership::Progress;
 use crate::raft::storage::LogStorage;
 use crate::random::mix;
 
-/// An election starts after so many ticks of silence, at least and at most (exclusive).
+/// Range of the election timeout, in ticks.
 const ELECTION_TICKS: std::ops::Range<usize> = 10..20;
 const HEARTBEAT_TICKS: usize = 2;
-/// A member that says nothing for so many ticks does not answer.
-const SILENCE_TICKS_MAX: u64 = 10;
-/// Bytes of entries in one message.
+/// Ticks without a message after which a member counts as unresponsive.
+const PEER_TIMEOUT_TICKS: u64 = 10;
+/// Maximum bytes of entries in one message.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Bytes of proposals that are not committed; beyond it proposals are refused.
+/// Maximum bytes of uncommitted proposals. Further proposals are refused.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of entries applied between two looks at other inputs.
+/// Maximum bytes of committed entries applied in one round.
 const COMMITTED_BYTES_MAX: u64 = 4 << 20;
-/// Ticks after which a snapshot that nobody reported on counts as lost, so that its receiver is
-/// not forgotten. More than the ten minutes that the driver tries for: a second one would come too
-/// early.
-const SNAPSHOT_TICKS_MAX: u64 = 6100;
-/// Bytes of entries up to which those that follow a snapshot are kept for its receiver. If there are
-/// more, it needs another one.
+/// Ticks after which a snapshot transfer without a reported outcome counts as failed. This exceeds
+/// the driver's ten-minute timeout, so that two transfers never overlap.
+const SNAPSHOT_TIMEOUT_TICKS: u64 = 6100;
+/// Maximum log size that is retained for the receiver of a snapshot. Beyond it, the receiver needs
+/// another snapshot.
 const FOLLOWING_BYTES_MAX: usize = 512 << 20;
-/// Ticks that a write may take before a leader lets another lead, and between two attempts at that.
-const WRITE_TICKS_MAX: u64 = 20;
+/// Ticks that a write can take before the leader transfers leadership, and between such attempts.
+const WRITE_TIMEOUT_TICKS: u64 = 20;
 
-/// What one round of raft brought.
+/// The output of one Raft `Ready`.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     pub(crate) effects: Vec<Effect>,
     pub(crate) snapshot: Option<v1::SnapshotRecord>,
     pub(crate) committed: Vec<Committed>,
-    /// Reads that were confirmed: (context, index that must be applied).
+    /// Confirmed reads, as (context, index that must be applied).
     pub(crate) reads: Vec<(u64, u64)>,
 }
 
-/// A committed entry of ours. Entries of raft's own have no data.
+/// A committed entry. Raft's internal entries have no data.
 #[derive(Debug)]
 pub(crate) struct Committed {
     pub(crate) index: u64,
@@ -69,16 +68,16 @@ pub(crate) struct Replica {
     role_changes: u64,
     ticks: u64,
     applied: u64,
-    /// Messages that may go once the write of this number is on disk.
+    /// Messages to send once the write with this number is durable.
     held: BTreeMap<u64, Vec<v1::RaftMessage>>,
-    /// Writes that must be on disk and are not yet: number to tick of asking.
+    /// The start tick of each pending synchronous write, by write number.
     writing: BTreeMap<u64, u64>,
-    /// Tick at which it last let another lead because of them.
-    yielded: u64,
-    /// Snapshots on their way: member to tick of sending.
+    /// The tick of the last leadership transfer due to a stalled disk.
+    transferred_at: u64,
+    /// The start tick of each snapshot transfer, by receiving member.
     sending: BTreeMap<u64, u64>,
-    /// Tick of each member's last message, and the version of commands that it said it applies.
-    heard: BTreeMap<u64, (u64, u32)>,
+    /// The tick of each member's last message, and the command version that it advertised.
+    last_message: BTreeMap<u64, (u64, u32)>,
 }
 
 impl std::fmt::Debug for Replica {
@@ -91,9 +90,23 @@ impl std::fmt::Debug for Replica {
     }
 }
 
-/// What a member starts from.
+/// A failure to start the replica or to append to its log.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReplicaError {
+    #[error(transparent)]
+    Raft(#[from] raft::Error),
+    #[error(transparent)]
+    UnknownKind(#[from] convert::UnknownKind),
+    #[error(
+        "the log ends at {last} but {commit} was known to be committed: acknowledged changes are \
+     missing"
+    )]
+    Truncated { last: u64, commit: u64 },
+}
+
+/// The state that a replica starts from.
 #[derive(Debug)]
-pub(crate) struct Start {
+pub(crate) struct InitialState {
     pub(crate) member: u64,
     pub(crate) seed: u64,
     pub(crate) base: (u64, u64),
@@ -103,7 +116,7 @@ pub(crate) struct Start {
 }
 
 impl Replica {
-    pub(crate) fn new(start: Start) -> Result<Self, String> {
+    pub(crate) fn new(start: InitialState) -> Result<Self, ReplicaError> {
         let config = Config {
             id: start.member,
             election_tick: ELECTION_TICKS.start,
@@ -121,7 +134,7 @@ impl Replica {
         let storage = storage_from(&start)?;
         let alone = start.conf_state.voters == [start.member];
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, storage, &logger).map_err(|error| error.to_string())?;
+        let raw = RawNode::new(&config, storage, &logger)?;
         let mut replica = Self {
             raw,
             seed: start.seed,
@@ -131,13 +144,13 @@ impl Replica {
             applied: start.base.0,
             held: BTreeMap::new(),
             writing: BTreeMap::new(),
-            yielded: 0,
+            transferred_at: 0,
             sending: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_message: BTreeMap::new(),
         };
         replica.pin_timeout();
         if alone {
-            // Nobody else could win: do not wait for a timeout.
+            // A sole voter need not wait for an election timeout.
             let _ = replica.raw.campaign();
             replica.pin_timeout();
         }
@@ -147,59 +160,63 @@ impl Replica {
     pub(crate) fn tick(&mut self) {
         self.ticks += 1;
         let raft = &self.raw.raft;
-        let would_stand = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        if !would_stand || !self.is_installing() {
+        let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
+        if !would_campaign || !self.is_installing() {
             self.raw.tick();
         }
         self.pin_timeout();
-        self.give_up_on_snapshots();
-        self.yield_if_stuck();
+        self.expire_snapshots();
+        self.transfer_if_stalled();
     }
 
-    /// Appends to the leader's log; gives (term, index) by which to know the entry again.
-    pub(crate) fn propose(&mut self, data: Bytes) -> Result<(u64, u64), String> {
+    /// Appends to the leader's log and returns the entry's (term, index).
+    pub(crate) fn propose(&mut self, data: Bytes) -> Result<(u64, u64), ReplicaError> {
         let result = self.raw.propose(Vec::new(), data.to_vec());
         self.pin_timeout();
-        result.map_err(|error| error.to_string())?;
+        result?;
         Ok((self.raw.raft.term, self.raw.raft.raft_log.last_index()))
     }
 
-    /// Asks for a change of the group; gives the index of the entry that holds it. While an earlier
-    /// change is not applied raft puts an empty entry there instead.
-    pub(crate) fn change_group(&mut self, change: &v1::MembershipChange) -> Result<u64, String> {
-        let change = convert::change_to_raft(change).map_err(|error| error.to_string())?;
+    /// Proposes a configuration change and returns its entry's index. While an earlier change is
+    /// not applied, Raft appends an empty entry instead.
+    pub(crate) fn change_group(
+        &mut self,
+        change: &v1::MembershipChange,
+    ) -> Result<u64, ReplicaError> {
+        let change = convert::change_to_raft(change)?;
         let result = self.raw.propose_conf_change(Vec::new(), change);
         self.pin_timeout();
-        result.map_err(|error| error.to_string())?;
+        result?;
         Ok(self.raw.raft.raft_log.last_index())
     }
 
-    /// Lets another voter lead, as soon as it has the whole log.
-    pub(crate) fn hand_over(&mut self, to: u64) {
+    /// Transfers leadership to another voter, once it has the whole log.
+    pub(crate) fn transfer_leadership(&mut self, to: u64) {
         self.raw.transfer_leader(to);
         self.pin_timeout();
     }
 
-    /// Takes a message in. One that cannot be right is dropped: raft-rs would abort on some.
+    /// Handles a message from another member. Drops implausible ones, some of which would make
+    /// raft-rs panic.
     pub(crate) fn receive(&mut self, message: v1::RaftMessage) {
         let version = message.understands;
         let Ok(message) = convert::message_to_raft(message) else { return };
-        let is_to_stand = message.get_msg_type() == MessageType::MsgTimeoutNow;
-        if !self.is_plausible(&message) || is_to_stand && self.is_installing() {
+        let starts_campaign = message.get_msg_type() == MessageType::MsgTimeoutNow;
+        if !self.is_plausible(&message) || starts_campaign && self.is_installing() {
             return;
         }
         let rejected = message.get_msg_type() == MessageType::MsgAppendResponse && message.reject;
         let from = message.from;
-        self.heard.insert(from, (self.ticks, version));
+        self.last_message.insert(from, (self.ticks, version));
         let _ = self.raw.step(message);
         if rejected && self.leads() {
-            self.mend_progress(from);
+            self.repair_progress(from);
         }
         self.pin_timeout();
     }
 
-    /// Whether a snapshot that was received is not on disk yet. Raft takes what it holds for not applied until
-    /// then; before an election it would look for that in the log, and abort.
+    /// Returns whether a received snapshot is not yet durable. Until it is, Raft considers its
+    /// entries unapplied, and would panic when looking them up before an election.
     fn is_installing(&self) -> bool {
         let first = self.raw.store().first_index();
         first.is_ok_and(|first| self.raw.raft.raft_log.applied + 1 < first)
@@ -208,9 +225,9 @@ impl Replica {
     fn is_plausible(&self, message: &eraftpb::Message) -> bool {
         let contiguous = message.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index);
         let follows = match message.get_msg_type() {
-            // Whoever does not lead would pass it on in somebody else's name.
+            // A follower would forward the request under the sender's id.
             MessageType::MsgReadIndex => self.leads() && message.entries.len() == 1,
-            // It holds the question, which is no entry of the log.
+            // The entry holds the read context, not a log entry.
             MessageType::MsgReadIndexResp => message.term != 0,
             _ => message.entries.first().is_none_or(|entry| entry.index == message.index + 1),
         };
@@ -224,7 +241,7 @@ impl Replica {
     }
 
     /// raft-rs 0.7.0 lets a late rejection pull `next_idx` below what is matched (raft-rs #557).
-    fn mend_progress(&mut self, member: u64) {
+    fn repair_progress(&mut self, member: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(member) {
             progress.next_idx = progress.next_idx.max(progress.matched + 1);
         }
@@ -246,11 +263,11 @@ impl Replica {
         self.pin_timeout();
     }
 
-    /// Asks the leader how far the log is committed, which comes back as one of a round's reads.
+    /// Requests the commit index from the leader. The response appears in a round's `reads`.
     ///
-    /// Raft would ask by itself, but only once this member's disk has done all that it was told, and without a
-    /// term: then a member that leads no more passes the question on, and is cut off for speaking as another.
-    pub(crate) fn ask_leader(&self, context: u64) -> Option<Effect> {
+    /// raft-rs can send this request itself, but only after all pending writes, and without a term.
+    /// A former leader would then forward it and be disconnected for impersonating the sender.
+    pub(crate) fn request_read_index(&self, context: u64) -> Option<Effect> {
         let leader = self.leader();
         if self.leads() || leader == raft::INVALID_ID {
             return None;
@@ -273,12 +290,13 @@ impl Replica {
         self.pin_timeout();
     }
 
-    /// raft-rs sends a member nothing until it hears what became of its snapshot.
-    fn give_up_on_snapshots(&mut self) {
+    /// Fails snapshot transfers that have timed out. raft-rs sends a member nothing until the
+    /// outcome is reported.
+    fn expire_snapshots(&mut self) {
         let lost: Vec<u64> = self
             .sending
             .iter()
-            .filter(|(_, sent)| self.ticks - **sent > SNAPSHOT_TICKS_MAX)
+            .filter(|(_, sent)| self.ticks - **sent > SNAPSHOT_TIMEOUT_TICKS)
             .map(|(to, _)| *to)
             .collect();
         for to in lost {
@@ -286,13 +304,13 @@ impl Replica {
         }
     }
 
-    /// Lets another member lead while this one's disk stands still: it applies and answers nothing then,
-    /// and its heartbeats keep the others from choosing a leader. Only if a majority has on disk what this
-    /// one has not: where all wait, nobody would do better.
-    fn yield_if_stuck(&mut self) {
-        let Some(asked) = self.writing.values().next() else { return };
+    /// Transfers leadership while this member's disk is stalled. Such a leader applies nothing, yet
+    /// its heartbeats prevent an election. This happens only if a majority has persisted entries
+    /// that the leader has not: if all disks are slow, a transfer would not help.
+    fn transfer_if_stalled(&mut self) {
+        let Some(started) = self.writing.values().next() else { return };
         let log = &self.raw.raft.raft_log;
-        let waits = self.ticks - self.yielded.max(*asked) > WRITE_TICKS_MAX;
+        let waits = self.ticks - self.transferred_at.max(*started) > WRITE_TIMEOUT_TICKS;
         let is_stuck = self.leads() && waits && log.committed > log.persisted;
         if !is_stuck || is_planted(Planted::SlowLeaderKept) {
             return;
@@ -300,14 +318,15 @@ impl Replica {
         let others = self.raw.raft.prs().iter().filter(|(id, _)| {
             **id != self.member() && self.voters().contains(id) && self.answers(**id)
         });
-        let heir = others.max_by_key(|(id, progress)| (progress.matched, **id));
-        if let Some(heir) = heir.map(|(id, _)| *id) {
-            self.yielded = self.ticks;
-            self.hand_over(heir);
+        let successor = others.max_by_key(|(id, progress)| (progress.matched, **id));
+        if let Some(successor) = successor.map(|(id, _)| *id) {
+            self.transferred_at = self.ticks;
+            self.transfer_leadership(successor);
         }
     }
 
-    /// One round, or nothing to do. The caller applies what is committed, then calls `applied`.
+    /// Processes one `Ready`, if there is one. The caller applies the committed entries, then calls
+    /// `applied`.
     pub(crate) fn round(&mut self) -> Result<Option<Round>, Halt> {
         if !self.raw.has_ready() {
             return Ok(None);
@@ -318,7 +337,7 @@ impl Replica {
         self.send(now, &mut round);
         let read_states = ready.take_read_states();
         round.reads = read_states.iter().filter_map(read_state).collect();
-        self.keep(&mut ready, &mut round)?;
+        self.persist(&mut ready, &mut round)?;
         let committed = ready.take_committed_entries();
         self.raw.advance_append_async(ready);
         self.pin_timeout();
@@ -328,8 +347,9 @@ impl Replica {
         Ok(Some(round))
     }
 
-    /// Puts what is new into the storage and asks the driver to write it.
-    fn keep(&mut self, ready: &mut raft::Ready, round: &mut Round) -> Result<(), Halt> {
+    /// Adds new entries and snapshots to the in-memory storage, and emits the effect that persists
+    /// them.
+    fn persist(&mut self, ready: &mut raft::Ready, round: &mut Round) -> Result<(), Halt> {
         let number = ready.number();
         let sync = ready.must_sync();
         if sync {
@@ -390,8 +410,8 @@ impl Replica {
         let change = convert::change_to_raft(&change).map_err(|error| halt(error.to_string()))?;
         let conf: ConfState =
             self.raw.apply_conf_change(&change).map_err(|error| halt(error.to_string()))?;
-        // A leader can lose its vote when a change of its predecessor is applied. raft-rs lets it go
-        // on, and panics once it is no member at all.
+        // A leader can lose its vote when its predecessor's change is applied. raft-rs lets it
+        // continue, and panics once it is removed entirely.
         let own = self.member();
         if self.leads() && !conf.voters.contains(&own) && !conf.voters_outgoing.contains(&own) {
             self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
@@ -401,8 +421,8 @@ impl Replica {
         Ok(())
     }
 
-    /// What is applied up to `index`. raft hears of it when it is on disk too: a snapshot is
-    /// applied before it is.
+    /// Records that entries up to `index` are applied. Raft is informed only once they are also
+    /// durable, because a snapshot is applied before it is written.
     pub(crate) fn applied(&mut self, index: u64) {
         self.applied = index;
         let log = &self.raw.raft.raft_log;
@@ -428,12 +448,13 @@ impl Replica {
         }
     }
 
-    /// The version of commands that a member said it applies, if it was heard of; 0: it does not say.
+    /// Returns the command version that a member advertised: 0 if it advertises none, `None` if it
+    /// has sent no message.
     pub(crate) fn version_of(&self, member: u64) -> Option<u32> {
-        self.heard.get(&member).map(|(_, version)| *version)
+        self.last_message.get(&member).map(|(_, version)| *version)
     }
 
-    /// Whether raft asked for a snapshot of the state for a member that is far behind.
+    /// Returns whether Raft has requested a snapshot for a lagging member.
     pub(crate) fn snapshot_wanted(&self) -> bool {
         self.raw.store().take_snapshot_wanted()
     }
@@ -442,7 +463,7 @@ impl Replica {
         self.raw.store().offer_snapshot(convert::snapshot_to_raft(snapshot));
     }
 
-    /// Index, term and membership of what is applied, to label a snapshot of the state.
+    /// Returns the metadata for a snapshot at `index`: its term and configuration.
     pub(crate) fn label(&self, index: u64) -> v1::SnapshotRecord {
         v1::SnapshotRecord {
             index,
@@ -456,7 +477,7 @@ impl Replica {
         self.raw.mut_store().compact(index);
     }
 
-    /// Bytes of entries in memory.
+    /// Returns the bytes of entries in memory.
     pub(crate) fn log_bytes(&self) -> usize {
         self.raw.store().bytes()
     }
@@ -465,7 +486,8 @@ impl Replica {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// The lowest index that all members have which are sent entries, for how much of the log to keep.
+    /// Returns the lowest matched index among members that are not receiving a snapshot. It limits
+    /// log compaction.
     pub(crate) fn slowest(&self) -> Option<u64> {
         if !self.leads() {
             return None;
@@ -474,7 +496,8 @@ impl Replica {
         progress.filter(|(_, p)| p.state != ProgressState::Snapshot).map(|(_, p)| p.matched).min()
     }
 
-    /// The oldest snapshot that is being sent, if what follows it is still to be kept.
+    /// Returns the index of the oldest snapshot in transit, if the entries after it should be
+    /// retained.
     pub(crate) fn pending_snapshot(&self) -> Option<u64> {
         let keeps = self.leads() && self.log_bytes() <= FOLLOWING_BYTES_MAX;
         let progress = self.raw.raft.prs().iter().filter(|_| keeps);
@@ -482,12 +505,12 @@ impl Replica {
         sent.map(|(_, p)| p.pending_snapshot).filter(|index| *index > 0).min()
     }
 
-    /// Whether there is no other member, not even one that learns.
+    /// Returns whether the group has no other member, not even a learner.
     pub(crate) fn is_alone(&self) -> bool {
         self.raw.raft.prs().iter().all(|(id, _)| *id == self.member())
     }
 
-    /// What a leader knows of each member.
+    /// Returns the leader's view of each member.
     pub(crate) fn progress(&self) -> BTreeMap<u64, Progress> {
         let committed = self.commit_index();
         let own = self.member();
@@ -498,12 +521,12 @@ impl Replica {
         known.collect()
     }
 
-    /// Whether another member was heard of lately.
+    /// Returns whether another member has sent a message recently.
     fn answers(&self, member: u64) -> bool {
-        self.heard.get(&member).is_some_and(|(at, _)| self.ticks - at <= SILENCE_TICKS_MAX)
+        self.last_message.get(&member).is_some_and(|(at, _)| self.ticks - at <= PEER_TIMEOUT_TICKS)
     }
 
-    /// Who belongs to the group, as what.
+    /// Returns the current Raft configuration.
     pub(crate) fn group(&self) -> v1::ConfState {
         convert::conf_from_raft(&self.raw.store().conf_state)
     }
@@ -520,7 +543,7 @@ impl Replica {
         self.raw.raft.term
     }
 
-    /// What raft knows to be applied: less than what is, until it is on disk.
+    /// Returns Raft's applied index, which lags the state's until the entries are durable.
     pub(crate) fn applied_in_raft(&self) -> u64 {
         self.raw.raft.raft_log.applied
     }
@@ -547,19 +570,15 @@ impl Replica {
     }
 }
 
-fn storage_from(start: &Start) -> Result<LogStorage, String> {
+fn storage_from(start: &InitialState) -> Result<LogStorage, ReplicaError> {
     let mut hard = convert::hard_state_to_raft(&start.hard_state);
     let conf = convert::conf_to_raft(&start.conf_state);
     let entries: Result<Vec<_>, _> =
         start.entries.iter().cloned().map(convert::entry_to_raft).collect();
-    let entries = entries.map_err(|error| error.to_string())?;
+    let entries = entries?;
     let last = entries.last().map_or(start.base.0, |entry| entry.index);
     if hard.commit > last {
-        return Err(format!(
-            "the log ends at {last} but {} was known to be committed: acknowledged changes are \
-             missing",
-            hard.commit
-        ));
+        return Err(ReplicaError::Truncated { last, commit: hard.commit });
     }
     hard.commit = hard.commit.max(start.base.0);
     hard.term = hard.term.max(start.base.1);

@@ -1,5 +1,5 @@
-//! The whole state as versioned bytes and back. Layout changes get a new version in `versions.rs` and a
-//! golden file in the tests; a reader refuses what is newer than itself.
+//! The versioned snapshot format of the replicated state. A format change needs a new version in
+//! `versions.rs` and a golden file in the tests. A reader refuses newer versions.
 
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
@@ -17,21 +17,21 @@ use crate::state::table::Table;
 use crate::state::tokens::token_id;
 use crate::versions::{self, Feature};
 
-/// The newest layout that this build writes and reads; a state is written in the oldest that holds
-/// all of it. `versions.rs` has the table.
+/// The newest format that this build reads and writes. A state is written in the oldest format that
+/// can represent it. `versions.rs` has the table.
 pub const VERSION: u32 = Feature::LATEST.versions().snapshot;
 
-/// The fields of `StateSnapshot` that hold the large tables. Their records are written and read one by one: as
-/// one message they would be in memory twice.
+/// The field numbers of the large tables in `StateSnapshot`. Their records are encoded and decoded
+/// one by one, to avoid a second copy in memory.
 const SANDBOXES: u32 = 5;
 const NODES: u32 = 6;
 const DEDUP: u32 = 10;
 
-/// The state of one moment. Taking it costs little however large the state is; encoding it can wait, and be
-/// done elsewhere while the state goes on.
+/// A point-in-time copy of the state. It is cheap to take, and can be encoded on another thread
+/// while the state changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frozen {
-    /// All but the large tables.
+    /// Everything except the large tables.
     small: StateSnapshot,
     sandboxes: Table<SandboxId, SandboxRecord>,
     nodes: Table<NodeId, NodeRecord>,
@@ -46,7 +46,7 @@ pub struct Unencoded {
 }
 
 impl Unencoded {
-    /// What is written or sent. Takes long for a large state.
+    /// Encodes the snapshot for writing or sending. Slow for a large state.
     pub fn encode(self) -> SnapshotRecord {
         SnapshotRecord { state: self.state.encode(), ..self.label }
     }
@@ -58,7 +58,7 @@ pub fn encode(state: &State) -> Vec<u8> {
 }
 
 impl Frozen {
-    /// The state as it is now.
+    /// Takes a copy of the current state.
     pub fn of(state: &State) -> Self {
         let users = state.projects.users.iter();
         let small = StateSnapshot {
@@ -88,7 +88,7 @@ impl Frozen {
         Self { small, sandboxes, nodes, dedup }
     }
 
-    /// Encodes all of it. A message may come in pieces, one after the other.
+    /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
     pub fn encode(&self) -> Vec<u8> {
         let whole = StateSnapshot { version: self.version(), ..self.small.clone() };
         let mut bytes = whole.encode_to_vec();
@@ -98,7 +98,7 @@ impl Frozen {
         bytes
     }
 
-    /// The oldest layout that holds all of it.
+    /// Returns the oldest format that can represent the state.
     fn version(&self) -> u32 {
         let Self { small, sandboxes, nodes, dedup } = self;
         let features = std::iter::once(versions::of_snapshot(small))
@@ -109,7 +109,7 @@ impl Frozen {
     }
 }
 
-/// Decodes a state; `index` is only for the message.
+/// Decodes a state. `index` is used only in errors.
 pub fn decode(index: u64, bytes: &[u8]) -> Result<State, Halt> {
     let refuse = |reason: String| Halt::Snapshot { index, reason };
     let (snapshot, records) = split(bytes).map_err(|error| refuse(error.to_string()))?;
@@ -122,10 +122,10 @@ pub fn decode(index: u64, bytes: &[u8]) -> Result<State, Halt> {
     from_message(snapshot, &records).map_err(|refusal| refuse(refusal.message))
 }
 
-/// A record of a large table that is not decoded yet: its field, and its length and bytes.
+/// An undecoded record of a large table: its field number and its length-delimited bytes.
 type Encoded<'a> = (u32, &'a [u8]);
 
-/// All but the large tables, and where their records are.
+/// Decodes everything except the large tables, and locates their records.
 fn split(mut bytes: &[u8]) -> Result<(StateSnapshot, Vec<Encoded<'_>>), prost::DecodeError> {
     let (mut small, mut records) = (StateSnapshot::default(), Vec::new());
     while !bytes.is_empty() {

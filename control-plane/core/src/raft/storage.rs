@@ -1,5 +1,5 @@
-//! The tail of the log in memory, as raft-rs reads it. What is durable is the driver's business:
-//! entries are put here when they are handed to it, and raft learns of durability separately.
+//! The in-memory tail of the log, which raft-rs reads. Entries are added when they are handed to
+//! the driver for writing. Raft learns of their durability separately.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ pub(crate) struct LogStorage {
     bytes: usize,
     pub(crate) hard_state: HardState,
     pub(crate) conf_state: ConfState,
-    /// For a member too far behind: made by the core when raft asks.
+    /// The snapshot for lagging members, which the core provides on Raft's request.
     snapshot: RefCell<Option<Snapshot>>,
     snapshot_wanted: Cell<bool>,
 }
@@ -32,7 +32,7 @@ impl LogStorage {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// Bytes of the entries kept.
+    /// Returns the bytes of the stored entries.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -62,7 +62,7 @@ impl LogStorage {
         }
     }
 
-    /// Forgets entries up to `index`.
+    /// Discards entries up to `index`.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_of(index) else { return };
         while self.entries.front().is_some_and(|entry| entry.index <= index) {
@@ -76,7 +76,7 @@ impl LogStorage {
         }
     }
 
-    /// Starts anew from a received snapshot.
+    /// Resets the storage to a received snapshot.
     pub(crate) fn restore(&mut self, index: u64, term: u64, conf_state: ConfState) {
         self.entries.clear();
         self.bytes = 0;
@@ -87,8 +87,8 @@ impl LogStorage {
         self.snapshot.replace(None);
     }
 
-    /// The group changed. A snapshot of before is no use to a member that it does not know: raft
-    /// there ignores it, and is sent the same one for ever.
+    /// Applies a configuration change and drops the cached snapshot. A new member ignores a
+    /// snapshot whose configuration lacks it, and would be sent the same one forever.
     pub(crate) fn change_group(&mut self, conf_state: ConfState) {
         self.conf_state = conf_state;
         if !is_planted(Planted::SnapshotKept) {
@@ -96,13 +96,13 @@ impl LogStorage {
         }
     }
 
-    /// Whether raft asked for a snapshot since the last time.
+    /// Returns whether Raft has requested a snapshot since the last call.
     pub(crate) fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.replace(false)
     }
 
-    /// Takes a snapshot for members that are far behind, unless it is outdated by now: then raft asks
-    /// again.
+    /// Caches a snapshot for lagging members. An outdated one is dropped, and Raft requests
+    /// another.
     pub(crate) fn offer_snapshot(&self, snapshot: Snapshot) {
         let of_group = snapshot.get_metadata().get_conf_state() == &self.conf_state
             || is_planted(Planted::SnapshotKept);
@@ -132,15 +132,16 @@ impl Storage for LogStorage {
         }
         let start = usize::try_from(low - self.base.0 - 1).unwrap_or(usize::MAX);
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
-        // A member that is far behind asks for all the rest each time, and gets a part.
+        // Raft requests all remaining entries for a lagging member each time, so stop cloning at
+        // the size limit.
         let (max_size, mut bytes) = (max_size.into(), 0);
         let may_fit = |entry: &&Entry| {
             let before = bytes;
             bytes += entry.data.len() as u64;
             max_size.is_none_or(|most| before <= most)
         };
-        let asked = self.entries.iter().skip(start).take(count);
-        let mut found: Vec<Entry> = asked.take_while(may_fit).cloned().collect();
+        let requested = self.entries.iter().skip(start).take(count);
+        let mut found: Vec<Entry> = requested.take_while(may_fit).cloned().collect();
         util::limit_size(&mut found, max_size);
         Ok(found)
     }

@@ -1,15 +1,15 @@
-//! The write-ahead log, over a `Disk` that is real files in production and a faulty model in the
-//! simulator: the same code runs on both.
+//! The write-ahead log. It runs on a `Disk`: real files in production, and a fault-injecting model
+//! in the simulator.
 //!
 //! ```text
 //! wal-0000000000000001   header │ record │ record │ … zeros      one writer, appended in order
 //! wal-0000000000000002   header │ record │ …
 //! snapshot-00000000000003e8                                      newest snapshot of the state
 //! ```
-//! Each record has a CRC32C over itself and names the CRC of the one before (a chain), and says up
-//! to where the log was known to be on disk when it was written. So a tail torn by a crash (never
-//! acknowledged: dropped) can be told from damage below an acknowledged record (refused: this
-//! member must not vote on a log that lost something). Any failed write or sync is final.
+//! Each record has a CRC32C, the CRC of the previous record, and the log position that was durable
+//! when it was written. Recovery can thus distinguish a tail torn by a crash, which was never
+//! acknowledged and is dropped, from corruption before an acknowledged record, which is refused
+//! because a member must not vote with an incomplete log. A failed write or sync is fatal.
 
 mod format;
 mod recover;
@@ -19,16 +19,18 @@ use towline_proto::v1::{LogEntry, SnapshotRecord, WalRecord};
 
 use format::{Position, SegmentHeader, encode_record, segment_name, snapshot_name};
 
-/// Size of a segment file, written as zeros when it is made so that a sync changes no metadata.
+/// Size of a segment file. Segments are zero-filled on creation, so that a sync changes no
+/// metadata.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// What the log needs of files. Names are flat. Everything but `write_at` is durable on return.
+/// The file operations that the log needs, in a flat namespace. All except `write_at` are durable
+/// on return.
 pub trait Disk {
-    /// Names of all files.
+    /// Lists all file names.
     fn list(&mut self) -> Result<Vec<String>, DiskError>;
-    /// A file, whole.
+    /// Reads a whole file.
     fn read(&mut self, name: &str) -> Result<Vec<u8>, DiskError>;
-    /// Makes or replaces a file, at once or not at all: `start` and then zeros up to `size`.
+    /// Atomically creates or replaces a file with `start`, followed by zeros up to `size`.
     fn create(&mut self, name: &str, start: &[u8], size: u64) -> Result<(), DiskError>;
     /// Overwrites a part of a file. Durable only after `sync`.
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
@@ -42,21 +44,21 @@ pub trait Disk {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("could not {what} `{name}`: {reason}")]
 pub struct DiskError {
-    /// What was tried.
+    /// The operation.
     pub what: &'static str,
-    /// On which file.
+    /// The file name.
     pub name: String,
-    /// What the system said.
+    /// The operating system's error.
     pub reason: String,
 }
 
-/// Why the log cannot be opened or written.
+/// A failure to open or write the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
     /// The disk failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Something that was acknowledged is damaged.
+    /// Acknowledged data is corrupt.
     #[error(
         "`{file}` is damaged at byte {offset}: {what}. Acknowledged changes may be lost, so this \
          member must not start with it. Remove it and add it again under a new id, or, if it is \
@@ -64,27 +66,27 @@ pub enum WalError {
          with an empty data directory"
     )]
     Damaged {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// Where.
+        /// The byte offset of the corruption.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
-    /// Another member's files.
+    /// The log belongs to another member.
     #[error("the log belongs to member {found}, and this is member {expected}: check `data_dir`")]
     Foreign {
-        /// Whose it is.
+        /// The member id in the log.
         found: u64,
-        /// Who opened it.
+        /// The id of the member that opened it.
         expected: u64,
     },
-    /// An earlier write or sync failed; what is on disk is not known any more.
+    /// An earlier write or sync failed, so the contents of the disk are unknown.
     #[error("an earlier write to the log failed: restart this member")]
     Poisoned,
 }
 
-/// One segment that may be dropped once all its entries are in a snapshot.
+/// A segment file, which can be deleted once a snapshot covers all its entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Segment {
     number: u64,
@@ -97,26 +99,26 @@ pub struct Wal<D> {
     disk: D,
     member: u64,
     segment_bytes: u64,
-    /// Oldest first; the last one is written.
+    /// The segments, oldest first. The last one is active.
     segments: Vec<Segment>,
     end: u64,
     chain: u32,
-    /// Everything before it is known to be on disk.
+    /// The position before which all records are durable.
     synced: Position,
     snapshot: u64,
     poisoned: bool,
 }
 
-/// A log and what is in it.
+/// An opened log and its recovered contents.
 pub type Opened<D> = (Wal<D>, crate::Recovered);
 
 impl<D: Disk> Wal<D> {
-    /// Opens the log of a member, or starts one on an empty disk.
+    /// Opens a member's log, or creates one on an empty disk.
     pub fn open(disk: D, member: u64) -> Result<Opened<D>, WalError> {
         Self::open_sized(disk, member, SEGMENT_BYTES)
     }
 
-    /// As `open`, with segments of another size.
+    /// Like `open`, with a custom segment size.
     pub fn open_sized(disk: D, member: u64, segment_bytes: u64) -> Result<Opened<D>, WalError> {
         recover::open(disk, member, segment_bytes)
     }
@@ -126,17 +128,18 @@ impl<D: Disk> Wal<D> {
         self.guarded(|wal| wal.append_record(record))
     }
 
-    /// Makes what was appended durable.
+    /// Makes all appended records durable.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.guarded(Self::sync_segment)
     }
 
-    /// Writes a snapshot beside the log; older ones go.
+    /// Writes a snapshot next to the log and deletes the previous one.
     pub fn save_snapshot(&mut self, snapshot: &SnapshotRecord) -> Result<(), WalError> {
         self.guarded(|wal| wal.write_snapshot(snapshot))
     }
 
-    /// Says that [`write_snapshot`] has written one on another disk of the same files; older ones go.
+    /// Registers a snapshot that [`write_snapshot`] wrote through another handle to the same
+    /// directory, and deletes the previous one.
     pub fn snapshot_written(&mut self, index: u64) -> Result<(), WalError> {
         self.guarded(|wal| wal.take_snapshot(index))
     }
@@ -167,13 +170,13 @@ impl<D: Disk> Wal<D> {
         })
     }
 
-    /// The disk, for tests and the simulator.
+    /// Returns the disk, for tests and the simulator.
     pub fn disk_mut(&mut self) -> &mut D {
         &mut self.disk
     }
 
-    /// After one failure nothing more is written: a sync that failed once may have thrown data
-    /// away and succeed the next time.
+    /// Runs a write and poisons the log if it fails. A failed sync may have discarded data, yet
+    /// succeed when retried.
     fn guarded(
         &mut self,
         write: impl FnOnce(&mut Self) -> Result<(), WalError>,
@@ -214,8 +217,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Starts the next segment. The one before is on disk first, so that damage in it can only be
-    /// damage.
+    /// Starts the next segment. The previous one is synced first, so that a bad record in it is
+    /// always corruption, never a torn write.
     fn roll(&mut self, needed: u64) -> Result<(), WalError> {
         self.sync_segment()?;
         self.start_segment(self.active() + 1, needed)
@@ -236,7 +239,7 @@ impl<D: Disk> Wal<D> {
         self.take_snapshot(snapshot.index)
     }
 
-    /// Keeps the newest only.
+    /// Retains only the newer of the current snapshot and the one at `index`.
     fn take_snapshot(&mut self, index: u64) -> Result<(), WalError> {
         let older = self.snapshot.min(index);
         self.snapshot = self.snapshot.max(index);
@@ -247,7 +250,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Writes a snapshot's file, which a log that is opened finds. For a thread of its own: see
+/// Writes a snapshot file that the log finds when it is opened. Meant for a background thread: see
 /// [`Wal::snapshot_written`].
 pub fn write_snapshot(disk: &mut impl Disk, snapshot: &SnapshotRecord) -> Result<(), DiskError> {
     let bytes = format::encode_snapshot(snapshot);

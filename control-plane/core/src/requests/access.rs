@@ -1,5 +1,6 @@
-//! Who may use the cluster: what operators see of it, and how they shut somebody out.
+//! Access management: enrolling, listing and revoking identities.
 
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Access, Command, RevokeAccessRequest, TokenRole, command::What};
 
 use crate::control_plane::ControlPlane;
@@ -9,10 +10,11 @@ use crate::refusal::Refusal;
 use crate::requests::writes::idempotency_for;
 
 impl ControlPlane {
-    /// Lets somebody in by a token.
+    /// Enrolls an identity with a join token.
     ///
-    /// Whoever has lost the answer asks again with the same key, and is no newcomer any more. So it is kept for
-    /// a while which key came under which name: as the answer to a command that does nothing else.
+    /// A caller that lost the response retries with the same public key, when its name already
+    /// exists. To recognize that retry, the name and key are stored as the idempotency record of a
+    /// no-op command.
     pub(crate) fn use_token(
         &mut self,
         id: RequestId,
@@ -21,19 +23,19 @@ impl ControlPlane {
         is_back: bool,
     ) -> Result<(), Refusal> {
         let mut noted = None;
-        if let Some(role) = self.state.role_for_anybody(&used) {
-            // No caller's name has a space in it.
+        if let Some(role) = self.state.role_of_unnamed_token(&used) {
+            // Real caller names contain no spaces, so this one cannot collide.
             let newcomer = Caller { role: Role::Stranger, name: format!("join {}", used.name) };
             let key = idempotency_for(&newcomer, key_sha256, &used)?;
-            let came_before = matches!(self.state.dedup.earlier(&key), Some(Ok(_)));
-            // A node that is back is nobody else of that name.
+            let came_before = matches!(self.state.dedup.stored_response(&key), Some(Ok(_)));
+            // A returning node has proved that the name is its own.
             let is_back = is_back && role == TokenRole::Node;
-            self.state.check_newcomer(role, &used.name, is_back || came_before)?;
+            self.state.check_name_available(role, &used.name, is_back || came_before)?;
             noted = Some(Command { idempotency: Some(key), what: Some(What::AdvanceTime(true)) });
         }
         self.queue_proposal(id, None, What::UseToken(used.clone()));
         self.preserve_project(&used);
-        self.pending.extend(noted.map(|noted| (Waiter::Nobody, noted)));
+        self.pending.extend(noted.map(|noted| (Waiter::Internal, noted)));
         Ok(())
     }
 
@@ -46,8 +48,9 @@ impl ControlPlane {
         let key = idempotency_for(caller, &revoke.idempotency_key, &revoke)?;
         if matches!(revoke.role(), TokenRole::Unspecified | TokenRole::Member) {
             return Err(Refusal::invalid(
-                "say whether it is a user or a node; `tow member remove` takes a member out",
-            ));
+                "only users and nodes can be revoked: specify one, or remove the member instead",
+            )
+            .with_remedy(Remedy::RemoveMember { member: revoke.name }));
         }
         if !revoke.force {
             self.check_revoked(caller, &revoke)?;
@@ -57,14 +60,15 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Refuses what may be a mistake.
+    /// Refuses revocations that are likely mistakes: the caller's own name, or an unknown one.
     fn check_revoked(&self, caller: &Caller, revoke: &RevokeAccessRequest) -> Result<(), Refusal> {
         let (is_node, name) = (revoke.role() == TokenRole::Node, &revoke.name);
         if !is_node && *name == caller.name {
             return Err(Refusal::precondition(
-                "that is you, and this machine would be shut out, too: ask another operator, or \
-                 use a member's admin socket (--admin-socket); --force does it all the same",
-            ));
+                "this would revoke your own access: ask another operator, use a member's admin \
+                 socket, or force the revocation",
+            )
+            .with_remedy(Remedy::ForceSelfRevocation));
         }
         let is_known = match is_node {
             true => self.state.nodes.id_of(name).is_some(),
@@ -73,25 +77,25 @@ impl ControlPlane {
         if is_known {
             return Ok(());
         }
-        let who = if is_node { "no node" } else { "nobody" };
+        let kind = if is_node { "node" } else { "user" };
         Err(Refusal::not_found(format!(
-            "{who} called `{name}` is known: see `tow access ls`; --force shuts the name out all \
-             the same"
-        )))
+            "no {kind} `{name}`: check the name, or force the revocation"
+        ))
+        .with_remedy(Remedy::ForceRevocation))
     }
 
-    /// Tells the driver and the nodes who was shut out, if that changed. The driver hears it before
-    /// anybody is answered who was let in again in the same step.
-    pub(crate) fn tell_revoked(&mut self, effects: &mut Vec<Effect>) {
-        if !std::mem::take(&mut self.revoked_untold) {
+    /// Publishes a changed revocation list to the driver and the nodes. The driver receives it
+    /// before the response to any enrollment in the same step.
+    pub(crate) fn publish_revocations(&mut self, effects: &mut Vec<Effect>) {
+        if !std::mem::take(&mut self.revocations_changed) {
             return;
         }
         let revocations: Vec<_> = self.state.revoked.iter().cloned().collect();
-        effects.extend(self.sessions.tell_revoked());
+        effects.extend(self.sessions.publish_revocations());
         effects.insert(0, Effect::Revoked(revocations));
     }
 
-    /// People, nodes and members.
+    /// Lists users, nodes and members.
     pub(crate) fn access(&self) -> Vec<Access> {
         let members = self.members().into_iter().filter_map(|member| member.record);
         let members = members.map(|member| Access {
@@ -102,7 +106,7 @@ impl ControlPlane {
         self.state.access().into_iter().chain(members).collect()
     }
 
-    /// Join tokens that can still be used.
+    /// Lists the join tokens that are still valid.
     pub(crate) fn tokens(&self) -> Vec<v1::Token> {
         let now_ms = self.time_ms();
         let good = self.state.tokens.by_id.values().filter(|token| token.expires_ms > now_ms);

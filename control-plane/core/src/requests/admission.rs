@@ -1,28 +1,30 @@
-//! Checks what a client asks for before it becomes a command: bounds, names, what this version does
-//! not do. Left out: whether it fits (`placement`) and whether the name is free (the applier).
+//! Validation of requests before they become commands: limits, names and unsupported values. The
+//! scheduler checks capacity, and the state machine checks name conflicts.
 
 use prost::Message;
 use towline_proto::labels;
 use towline_proto::limits::SPEC_BYTES_MAX;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Isolation, OnNodeLoss, Priority, SandboxSpec, image_ref::Source};
 
 use crate::refusal::Refusal;
 use crate::requests::names;
 use crate::scheduler::gpus::{GPUS_MAX, WHOLE};
-use crate::scheduler::placement::Want;
+use crate::scheduler::placement::Requirements;
+use crate::state::images::image_required;
 
-/// Bounds of a shape: what no machine has, or no guest can live on, is refused early.
+/// Limits of a shape. Sizes that no machine offers, or that no guest can run in, are refused early.
 const CPUS_MAX: u32 = 1024;
 const MEMORY_MIB: std::ops::RangeInclusive<u64> = 128..=(16 << 20);
 const DISK_MIB: std::ops::RangeInclusive<u64> = 256..=(64 << 20);
 const PROCESSES: std::ops::RangeInclusive<u32> = 32..=4_000_000;
-/// Longest path in a spec.
+/// Maximum length of a path in a spec.
 const PATH_MAX: usize = 4096;
-/// Longest name or address of a git identity.
+/// Maximum length of the name or email of a git identity.
 const GIT_TEXT_MAX: usize = 256;
-/// Longest image name, user name or policy.
+/// Maximum length of an image name, user name or policy.
 const TEXT_MAX: usize = 512;
-/// Most groups of a user, as Linux bounds them.
+/// Linux's limit on a user's groups.
 const GROUPS_MAX: usize = 65536;
 /// Longest `NAME=value` that Linux passes to a program (`MAX_ARG_STRLEN` less the NUL).
 const ENV_ENTRY_MAX: usize = (128 << 10) - 1;
@@ -30,16 +32,16 @@ const ENV_ENTRY_MAX: usize = (128 << 10) - 1;
 const ENV_ENTRY_OVERHEAD: usize = 9;
 /// Size of the environment as Linux counts it. The other half of its limit is left for arguments.
 const ENV_BYTES_MAX: usize = 1 << 20;
-/// Longest name of a pool.
+/// Maximum length of a pool name.
 const POOL_MAX: usize = 63;
-/// Most models of GPUs that one request allows, and the longest name of one.
+/// Maximum number of GPU models in a request, and the maximum length of each.
 const MODELS_MAX: usize = 16;
 const MODEL_MAX: usize = 64;
-/// Longest timeout; no sum of it and a time overflows.
+/// Maximum timeout, chosen so that adding it to a timestamp cannot overflow.
 const TIMEOUT_S_MAX: u64 = 10 * 365 * 24 * 3600;
 /// Egress policies; the first is the default.
 const POLICIES: [&str; 2] = ["public", "none"];
-/// Length of an idempotency key.
+/// Valid lengths of an idempotency key.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 8..=64;
 
 /// Checks an idempotency key.
@@ -55,8 +57,8 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Refusal> {
     )))
 }
 
-/// Checks a spec and writes down what it left unsaid, but for name and shape.
-pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Want, Refusal> {
+/// Validates a spec and fills in its defaults, except for the name and shape.
+pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal> {
     if !spec.name.is_empty() {
         names::check(&spec.name)?;
     }
@@ -66,7 +68,7 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Want, Refusal> {
     check_on_node_loss(spec.on_node_loss, local_image)?;
     let shape = spec.shape.unwrap_or_default();
     check_shape(&shape)?;
-    check_places(spec)?;
+    check_paths(spec)?;
     check_env(&spec.env)?;
     check_timeout(spec.timeout_s)?;
     check_git(spec.git.as_ref())?;
@@ -74,23 +76,24 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Want, Refusal> {
     labels::check_all(&spec.node_labels).map_err(Refusal::invalid)?;
     check_gpus(spec.gpus.as_mut())?;
     if Priority::try_from(spec.priority).is_err() {
-        return Err(Refusal::invalid("this priority is unknown to this version: upgrade it"));
+        return Err(Refusal::invalid("unknown priority: upgrade the control plane"));
     }
     check_size(spec)?;
-    let want = Want::new(spec);
-    // It says where the sandbox may be placed, and is not kept: older members would not keep it.
+    let want = Requirements::new(spec);
+    // `lent` only affects placement. It is not stored, because older members would drop it.
     if let Some(Source::Local(image)) = spec.image.as_mut().and_then(|it| it.source.as_mut()) {
         image.lent = false;
     }
     Ok(want)
 }
 
-/// Checks after how long a sandbox is to be stopped.
+/// Validates a sandbox timeout.
 pub(crate) fn check_timeout(seconds: u64) -> Result<(), Refusal> {
     if seconds <= TIMEOUT_S_MAX {
         return Ok(());
     }
-    Err(Refusal::invalid("a timeout is at most ten years: `never` is none at all"))
+    Err(Refusal::invalid("a timeout is at most ten years: shorten it, or disable it")
+        .with_remedy(Remedy::DisableTimeout))
 }
 
 fn check_policy(policy: &mut String) -> Result<(), Refusal> {
@@ -101,9 +104,9 @@ fn check_policy(policy: &mut String) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
-        "there is no policy `{}`: use `public` (the public internet; the default) or `none` (no \
+        "unknown policy `{}`: use `public` (the public internet; the default) or `none` (no \
          network)",
-        shown(policy)
+        excerpt(policy)
     )))
 }
 
@@ -113,15 +116,15 @@ fn check_isolation(spec: &mut SandboxSpec) -> Result<(), Refusal> {
             spec.set_isolation(Isolation::Vm);
             Ok(())
         }
-        // Which nodes allow it, placement sees by their drivers.
+        // Placement checks which nodes have a driver for it.
         Ok(Isolation::Process) => Ok(()),
-        Err(_) => Err(Refusal::invalid("this isolation is unknown to this version: upgrade it")),
+        Err(_) => Err(Refusal::invalid("unknown isolation: upgrade the control plane")),
     }
 }
 
 fn check_image(image: Option<&v1::ImageRef>) -> Result<bool, Refusal> {
     match image.and_then(|image| image.source.as_ref()) {
-        None => Err(Refusal::invalid("no image: name one with --image, or use --image local")),
+        None => Err(image_required()),
         Some(Source::Oci(name)) if name.is_empty() || name.len() > TEXT_MAX => {
             Err(Refusal::invalid(format!("an image name has 1 to {TEXT_MAX} bytes")))
         }
@@ -139,8 +142,8 @@ fn check_pool(pool: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
-        "`{}` is no pool: one has up to {POOL_MAX} letters, digits, `-`, `_` or `.`",
-        shown(pool)
+        "invalid pool name `{}`: use up to {POOL_MAX} letters, digits, `-`, `_` or `.`",
+        excerpt(pool)
     )))
 }
 
@@ -153,35 +156,36 @@ fn check_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
         )));
     }
     if gpus.count != 0 && gpus.share_milli != 0 {
-        return Err(Refusal::invalid("ask for whole GPUs or for a share of one, not for both"));
+        return Err(Refusal::invalid("request whole GPUs or a share of one, not both"));
     }
     if gpus.models.len() > MODELS_MAX || gpus.models.iter().any(|it| it.len() > MODEL_MAX) {
         return Err(Refusal::invalid(format!(
-            "at most {MODELS_MAX} models of GPUs are named, with up to {MODEL_MAX} bytes each"
+            "a request names at most {MODELS_MAX} GPU models, of up to {MODEL_MAX} bytes each"
         )));
     }
-    // All of one is one, and nothing said is one.
+    // A full share and an empty request both mean one whole GPU.
     if gpus.share_milli == WHOLE.into() || gpus.count == 0 && gpus.share_milli == 0 {
         (gpus.count, gpus.share_milli) = (1, 0);
     }
     Ok(())
 }
 
-fn check_on_node_loss(asked: i32, local_image: bool) -> Result<(), Refusal> {
-    match OnNodeLoss::try_from(asked) {
+fn check_on_node_loss(policy: i32, local_image: bool) -> Result<(), Refusal> {
+    match OnNodeLoss::try_from(policy) {
         Ok(OnNodeLoss::Replace) if local_image => Err(Refusal::invalid(
-            "with `--image local` it cannot be started anew on another node: name an image that \
-             all nodes can have (`--image REF`), or leave `--on-node-loss replace` away",
-        )),
+            "a sandbox with the local system image cannot be rescheduled to another node: use a \
+             named image, or disable rescheduling",
+        )
+        .with_remedy(Remedy::UseNamedImage)),
         Ok(_) => Ok(()),
-        Err(_) => Err(Refusal::invalid("what to do when its node is lost is unknown here")),
+        Err(_) => Err(Refusal::invalid("unknown node-loss policy: upgrade the control plane")),
     }
 }
 
-/// Checks amounts; what is 0 was left out.
+/// Validates a shape. A zero field is unset.
 pub(crate) fn check_shape(shape: &v1::Shape) -> Result<(), Refusal> {
     let bad = |what: &str, range: String| {
-        Err(Refusal::invalid(format!("{what} must be in {range}, or left out")))
+        Err(Refusal::invalid(format!("{what} must be in the range {range}, or unset")))
     };
     if shape.cpus > CPUS_MAX {
         return bad("CPUs", format!("1 to {CPUS_MAX}"));
@@ -198,19 +202,19 @@ pub(crate) fn check_shape(shape: &v1::Shape) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_places(spec: &SandboxSpec) -> Result<(), Refusal> {
+fn check_paths(spec: &SandboxSpec) -> Result<(), Refusal> {
     if let Some(folder) = &spec.folder {
         check_path("the folder", &folder.path)?;
     }
     let Some(user) = &spec.user else { return Ok(()) };
     if user.name.len() > TEXT_MAX || user.groups.len() > GROUPS_MAX {
-        return Err(Refusal::invalid("the user has too long a name or too many groups"));
+        return Err(Refusal::invalid("the user's name is too long, or it has too many groups"));
     }
     check_path("the user's home", &user.home)?;
     check_path("the user's shell", &user.shell)
 }
 
-/// Empty or absolute, without NUL, and no longer than Linux allows.
+/// Checks that a path is empty or absolute, has no NUL, and is within Linux's length limit.
 fn check_path(what: &str, path: &[u8]) -> Result<(), Refusal> {
     let absolute = path.is_empty() || path[0] == b'/';
     if absolute && path.len() <= PATH_MAX && !path.contains(&0) {
@@ -219,7 +223,7 @@ fn check_path(what: &str, path: &[u8]) -> Result<(), Refusal> {
     Err(Refusal::invalid(format!("{what} must be an absolute path of at most {PATH_MAX} bytes")))
 }
 
-/// Both go into a configuration file, a line each.
+/// Validates a git identity. Each field becomes one line of a configuration file.
 fn check_git(git: Option<&v1::GitIdentity>) -> Result<(), Refusal> {
     let texts = git.into_iter().flat_map(|git| [&git.name, &git.email]);
     for text in texts {
@@ -258,21 +262,21 @@ fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
             return Err(Refusal::invalid(format!(
                 "environment variable `{}` has {} bytes; the limit is {ENV_ENTRY_MAX}: put the \
                  value in a file",
-                shown(&String::from_utf8_lossy(name)),
+                excerpt(&String::from_utf8_lossy(name)),
                 entry.len()
             )));
         }
         if entry.contains(&0) || entry.iter().position(|b| *b == b'=').is_none_or(|at| at == 0) {
             return Err(Refusal::invalid(format!(
                 "environment entry `{}` is not NAME=value",
-                shown(&String::from_utf8_lossy(entry))
+                excerpt(&String::from_utf8_lossy(entry))
             )));
         }
     }
     Ok(())
 }
 
-fn shown(text: &str) -> String {
+fn excerpt(text: &str) -> String {
     text.chars().take(80).flat_map(char::escape_debug).collect()
 }
 
@@ -294,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unsaid_is_written_down() {
+    fn defaults_are_filled_in() {
         let mut spec = spec();
         check_spec(&mut spec).unwrap();
         assert_eq!(spec.policy, "public");
@@ -305,14 +309,15 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_to_change() {
+    fn refusals_name_the_fix() {
         let policy = refused(|s| s.policy = "web".into());
         assert!(policy.contains("`public`") && policy.contains("`none`"), "{policy}");
         let mut spec = spec();
         spec.set_isolation(Isolation::Process);
         assert_eq!(check_spec(&mut spec).unwrap().isolation, Isolation::Process);
-        assert!(refused(|s| s.image = None).contains("--image local"));
-        assert!(refused(|s| s.name = "a/b".into()).contains("not a name"));
+        let no_image = check_spec(&mut SandboxSpec::default()).unwrap_err();
+        assert_eq!(no_image.remedy.as_deref(), Some(&Remedy::ChooseImage));
+        assert!(refused(|s| s.name = "a/b".into()).contains("invalid sandbox name"));
         assert!(refused(|s| s.env = vec![b"=x".to_vec()]).contains("NAME=value"));
         assert!(refused(|s| s.env = vec![b"x".to_vec()]).contains("NAME=value"));
         let tiny = v1::Shape { memory_mib: 1, ..Default::default() };
@@ -322,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_bounds() {
+    fn idempotency_key_length_is_bounded() {
         assert!(check_key(b"").is_err());
         assert!(check_key(&[1; 16]).is_ok());
         assert!(check_key(&[1; 65]).is_err());

@@ -1,15 +1,17 @@
-//! Which roles may make each request.
+//! Role-based authorization of requests.
 //!
-//! The match has no wildcard: a new request does not compile until it is given a rule. Ownership of a
-//! particular sandbox or image is checked where the request is answered or applied.
+//! The match has no wildcard: a new request does not compile until it is given a rule. Ownership of
+//! a particular sandbox or image is checked where the request is served or applied.
+
+use towline_proto::remedy::Remedy;
 
 use crate::input::{Caller, Request, Role};
 use crate::refusal::Refusal;
 
-/// The roles that may make a request.
+/// The roles that are authorized for a request.
 #[derive(Debug, Clone, Copy)]
 enum Allowed {
-    /// Every caller, also without a certificate.
+    /// Every caller, even without a certificate.
     Anyone,
     /// Users and operators.
     People,
@@ -30,8 +32,11 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusa
     if permitted {
         return Ok(());
     }
-    Err(Refusal::denied(match (caller.role, allowed(request)) {
-        (Role::Stranger, _) => "enroll first: this call needs a certificate",
+    Err(Refusal::forbidden(match (caller.role, allowed(request)) {
+        (Role::Stranger, _) => {
+            let refusal = Refusal::unauthenticated("enroll first: this call needs a certificate");
+            return Err(refusal.with_remedy(Remedy::LogIn));
+        }
         (Role::Node, _) => "a node may not do this",
         (Role::Member, _) => "a member may not do this",
         (Role::User | Role::Operator, Allowed::Nodes) => "only a node may do this",

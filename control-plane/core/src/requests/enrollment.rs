@@ -1,9 +1,10 @@
 //! Project membership of users: it survives a second join token and is restored after a recovery.
 //!
-//! Applying `UseToken` always puts the user into the token's project. The leader therefore decides here, at
-//! request time and with commands that every member knows, which project that is.
+//! Applying `UseToken` always puts the user into the token's project. The leader therefore decides
+//! here, at request time and with commands that every member knows, which project that is.
 
 use towline_proto::ids::SandboxId;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRecord, TokenRole, command::What};
 
 use crate::control_plane::ControlPlane;
@@ -17,8 +18,8 @@ use crate::state::projects::DEFAULT_PROJECT;
 const INTERNAL_TOKEN_LIFETIME_MS: u64 = 60_000;
 
 impl ControlPlane {
-    /// The project of a new token: the requested one, else that of the named user, else that of the newest
-    /// unused token for the same name, else the default project.
+    /// Returns the project of a new token: the requested one, else that of the named user, else
+    /// that of the newest unused token for the same name, else the default project.
     pub(crate) fn project_for_token<'a>(&'a self, request: &'a v1::CreateTokenRequest) -> &'a str {
         if !request.project.is_empty() {
             return &request.project;
@@ -31,7 +32,8 @@ impl ControlPlane {
         current.or_else(invited).map_or(DEFAULT_PROJECT, String::as_str)
     }
 
-    /// Queues the commands that follow the use of a token, so that no token moves a user by accident.
+    /// Queues the commands that follow the use of a token, so that no token moves a user by
+    /// accident.
     pub(crate) fn preserve_project(&mut self, used: &v1::UseTokenCommand) {
         let token = self.state.tokens.valid_for(used, self.time_ms());
         let Some(token) = token.filter(|token| is_person(token.role())) else { return };
@@ -40,23 +42,23 @@ impl ControlPlane {
             return;
         }
         if token.name.is_empty() && token.project == DEFAULT_PROJECT {
-            // The token names neither a user nor a project, so it is no order to move this user.
+            // The token names neither a user nor a project, so it must not move this user.
             return self.record_membership(&used.name, &current);
         }
-        // The user moves. Tokens for the previous project would move her back.
+        // The user moves. Revoke tokens for the previous project, which would undo that.
         let outdated = self.tokens_for(&used.name).filter(|token| token.project == current);
         let revocations: Vec<What> =
             outdated.map(|token| What::RevokeToken(token.id.clone())).collect();
-        self.pending.extend(revocations.into_iter().map(|what| (Waiter::Nobody, internal(what))));
+        self.pending.extend(revocations.into_iter().map(|what| (Waiter::Internal, internal(what))));
     }
 
-    /// Whether the caller has a valid certificate whose enrollment was lost in a recovery.
+    /// Returns whether the caller has a valid certificate whose enrollment was lost in a recovery.
     pub(crate) fn lost_enrollment(&self, caller: &Caller) -> bool {
         matches!(caller.role, Role::User | Role::Operator) && self.is_unrecorded(&caller.name)
     }
 
-    /// Restores a lost enrollment where the project is known, and refuses the user where it is not: in the
-    /// default project the user would escape the quota.
+    /// Restores a lost enrollment where the project is known, and refuses the user where it is not:
+    /// in the default project the user would escape the quota.
     pub(crate) fn check_enrollment(&mut self, caller: &Caller) -> Result<(), Refusal> {
         if !self.lost_enrollment(caller) {
             return Ok(());
@@ -73,9 +75,10 @@ impl ControlPlane {
         let Some(project) = project else {
             return Err(Refusal::precondition(format!(
                 "the control plane was recovered from a state in which `{name}` was not enrolled \
-                 yet: ask an operator for a new join token (`tow token create --name {name} \
-                 --project PROJECT`) and use it with `tow login`"
-            )));
+                 yet: ask an operator for a new join token for that name and project, and log in \
+                 with it"
+            ))
+            .with_remedy(Remedy::EnrollAgain { user: name.clone() }));
         };
         self.record_membership(name, &project);
         Err(Refusal::unavailable(format!(
@@ -101,15 +104,15 @@ impl ControlPlane {
             && !is_local(user)
     }
 
-    /// Unused tokens that name this person, oldest first.
+    /// Iterates over the unused tokens that name this user, oldest first.
     fn tokens_for<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a TokenRecord> {
         let now_ms = self.time_ms();
         let tokens = self.state.tokens.by_id.values();
         tokens.filter(move |it| it.name == user && is_person(it.role()) && it.expires_ms > now_ms)
     }
 
-    /// Puts a user into a project, by creating a token and using it at once. No caller can use that token:
-    /// no secret has an empty digest.
+    /// Puts a user into a project, by creating a token and using it at once. No caller can use that
+    /// token: no secret has an empty digest.
     fn record_membership(&mut self, user: &str, project: &str) {
         let id = self.new_id().to_vec();
         let token = TokenRecord {
@@ -123,7 +126,7 @@ impl ControlPlane {
         };
         let used = v1::UseTokenCommand { id, secret_sha256: Vec::new(), name: user.to_owned() };
         let commands = [What::CreateToken(token), What::UseToken(used)];
-        self.pending.extend(commands.map(|what| (Waiter::Nobody, internal(what))));
+        self.pending.extend(commands.map(|what| (Waiter::Internal, internal(what))));
     }
 }
 
@@ -131,7 +134,8 @@ fn is_person(role: TokenRole) -> bool {
     matches!(role, TokenRole::User | TokenRole::Operator)
 }
 
-/// Whether the name is that of a caller who never enrolls: the member itself, or `uid-N` on its admin socket.
+/// Returns whether the name is that of a caller that never enrolls: the member itself, or `uid-N`
+/// on its admin socket.
 fn is_local(name: &str) -> bool {
     name.is_empty() || name.strip_prefix("uid-").is_some_and(|uid| uid.parse::<u32>().is_ok())
 }

@@ -1,27 +1,28 @@
-//! Questions that this member answers by itself, though another may lead: it has all that is replicated.
+//! Reads that a member serves from its own replica, even as a follower.
 //!
-//! An answer is either as new as the leader's would be: this member asks the leader how far the log is
-//! committed, and answers once it has applied as much. Or the caller says which revision is new enough. One
-//! question to the leader is on its way at a time, and callers who come meanwhile share the next. Left out:
-//! what only a leader knows. The invariant: nobody is answered from less than they asked for.
+//! A linearizable read requests the commit index from the leader and waits until this member has
+//! applied it. Alternatively, the caller names a minimum revision. One read-index request is in
+//! flight at a time, and reads that arrive meanwhile share the next. Reads of the leader's soft
+//! state are not served here. Invariant: no response is older than the consistency that was
+//! requested.
 
-use crate::control_plane::{ControlPlane, READ_AGAIN_TICKS};
+use crate::control_plane::{ControlPlane, READ_RETRY_TICKS};
 use crate::input::{Caller, Effect, Request, RequestId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 
-/// Ticks that a caller waits here: time enough for many an election, and less than the 2 s after which some
-/// callers give up and do not learn who leads.
-const WAIT_TICKS_MAX: u64 = 15;
-/// Most callers who wait here: they are looked through at each step.
+/// Ticks that a read waits. This covers most elections, and is below the 2 s after which some
+/// callers time out without learning the leader's address.
+const WAIT_TIMEOUT_TICKS: u64 = 15;
+/// Maximum number of waiting reads. Every step scans them.
 const WAITING_MAX: usize = 10_000;
 
-/// Who waits, and the question to the leader that is on its way.
+/// Waiting reads and the read-index request in flight.
 #[derive(Debug, Default)]
 pub(crate) struct FollowerReads {
     waiting: Vec<FollowerRead>,
-    /// Its context, and when it was asked last.
-    asked: Option<(u64, u64)>,
+    /// The context of the request in flight, and the tick at which it was last sent.
+    in_flight: Option<(u64, u64)>,
 }
 
 #[derive(Debug)]
@@ -29,53 +30,56 @@ struct FollowerRead {
     id: RequestId,
     caller: Caller,
     request: Request,
-    needs: ReadConsistency,
-    came_at: u64,
+    consistency: ReadConsistency,
+    queued_at: u64,
 }
 
-/// What this member must have applied before it answers.
+/// The state that this member must have applied before it serves a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadConsistency {
-    /// This revision.
+    /// At least this revision.
     Revision(u64),
-    /// All that was committed when the question came. The leader is still to be asked.
+    /// Everything committed when the read arrived. The commit index has not been requested yet.
     Committed,
-    /// The same, and the leader is being asked.
-    Asked,
-    /// The same: the log up to this index.
+    /// Like `Committed`, with the read-index request in flight.
+    Requested,
+    /// Like `Committed`, resolved to this log index.
     Index(u64),
 }
 
 impl FollowerReads {
-    /// The leader has said how far the log was committed. An answer to an earlier question is none.
+    /// Handles the leader's read-index response. Ignores a response to an earlier request.
     pub(crate) fn answered(&mut self, context: u64, index: u64) {
-        if self.asked.take_if(|(asked, _)| *asked == context).is_some() {
-            let asked =
-                self.waiting.iter_mut().filter(|question| question.needs == ReadConsistency::Asked);
-            asked.for_each(|question| question.needs = ReadConsistency::Index(index));
+        if self.in_flight.take_if(|(in_flight, _)| *in_flight == context).is_some() {
+            let in_flight = self
+                .waiting
+                .iter_mut()
+                .filter(|read| read.consistency == ReadConsistency::Requested);
+            in_flight.for_each(|read| read.consistency = ReadConsistency::Index(index));
         }
     }
 
-    /// Those that go the leader's way from now on: this member leads.
+    /// Removes the linearizable reads, which take the leader's path now that this member leads.
     pub(crate) fn take_for_leader(&mut self) -> Vec<(RequestId, Caller, Request)> {
-        self.asked = None;
+        self.in_flight = None;
         let is_for_leader =
-            |question: &mut FollowerRead| !matches!(question.needs, ReadConsistency::Revision(_));
+            |read: &mut FollowerRead| !matches!(read.consistency, ReadConsistency::Revision(_));
         let taken = self.waiting.extract_if(.., is_for_leader);
-        taken.map(|question| (question.id, question.caller, question.request)).collect()
+        taken.map(|read| (read.id, read.caller, read.request)).collect()
     }
 }
 
 impl ControlPlane {
-    /// What this member needs for an answer of its own; nothing where only the leader answers.
-    pub(crate) fn needs(&self, request: &Request) -> Option<ReadConsistency> {
+    /// Returns the consistency for serving a request locally, or `None` if it must take the
+    /// leader's path.
+    pub(crate) fn read_consistency(&self, request: &Request) -> Option<ReadConsistency> {
         if let Request::ListSandboxes(list) = request
             && let Some(revision) = list.minimum_revision
         {
             return Some(ReadConsistency::Revision(revision));
         }
         let follows = !self.replica.leads() && self.replica.leader() != 0;
-        if !follows || !is_of_state(request) {
+        if !follows || !is_follower_readable(request) {
             return None;
         }
         Some(match is_planted(Planted::LeaderUnasked) {
@@ -84,85 +88,88 @@ impl ControlPlane {
         })
     }
 
-    /// Takes a question in. It is answered at the end of a step.
-    pub(crate) fn take_question(
+    /// Queues a read, to be served at the end of a step.
+    pub(crate) fn queue_follower_read(
         &mut self,
         id: RequestId,
         caller: Caller,
         request: Request,
-        needs: ReadConsistency,
+        consistency: ReadConsistency,
     ) -> Result<(), Refusal> {
         if self.follower_reads.waiting.len() >= WAITING_MAX {
             let busy = || Refusal::unavailable("this member is busy: try again shortly");
-            return Err(self.not_leading().unwrap_or_else(busy));
+            return Err(self.redirect_to_leader().unwrap_or_else(busy));
         }
-        let question = FollowerRead { id, caller, request, needs, came_at: self.ticks };
-        self.follower_reads.waiting.push(question);
+        let read = FollowerRead { id, caller, request, consistency, queued_at: self.ticks };
+        self.follower_reads.waiting.push(read);
         Ok(())
     }
 
-    /// Answers what this member knows by now, and asks the leader on behalf of those who came meanwhile.
-    pub(crate) fn answer_questions(&mut self, effects: &mut Vec<Effect>) {
+    /// Serves the reads that are ready, and requests a read index for new ones.
+    pub(crate) fn serve_follower_reads(&mut self, effects: &mut Vec<Effect>) {
         let (revision, applied) = (self.state.revision, self.applied);
-        let is_known = |question: &mut FollowerRead| match question.needs {
+        let is_known = |read: &mut FollowerRead| match read.consistency {
             ReadConsistency::Revision(least) => least <= revision,
             ReadConsistency::Index(index) => index <= applied,
-            ReadConsistency::Committed | ReadConsistency::Asked => false,
+            ReadConsistency::Committed | ReadConsistency::Requested => false,
         };
         let known: Vec<FollowerRead> =
             self.follower_reads.waiting.extract_if(.., is_known).collect();
-        for question in known {
-            // Only the leader restores or refuses a lost enrollment. A stale read cannot tell one.
-            let is_current = matches!(question.needs, ReadConsistency::Index(_));
-            let for_leader = is_current && self.lost_enrollment(&question.caller);
-            let answer = match for_leader.then(|| self.not_leading()).flatten() {
+        for read in known {
+            // Only the leader restores or refuses a lost enrollment. A stale read cannot detect
+            // one.
+            let is_current = matches!(read.consistency, ReadConsistency::Index(_));
+            let for_leader = is_current && self.lost_enrollment(&read.caller);
+            let answer = match for_leader.then(|| self.redirect_to_leader()).flatten() {
                 Some(redirect) => Err(redirect),
-                None => self.answer(&question.caller, &question.request),
+                None => self.answer(&read.caller, &read.request),
             };
-            effects.push(Effect::Answer(question.id, answer));
+            effects.push(Effect::Answer(read.id, answer));
         }
         let waiting = self.follower_reads.waiting.iter_mut();
         let mut fresh =
-            waiting.filter(|question| question.needs == ReadConsistency::Committed).peekable();
-        if self.follower_reads.asked.is_some() || fresh.peek().is_none() {
+            waiting.filter(|read| read.consistency == ReadConsistency::Committed).peekable();
+        if self.follower_reads.in_flight.is_some() || fresh.peek().is_none() {
             return;
         }
-        fresh.for_each(|question| question.needs = ReadConsistency::Asked);
+        fresh.for_each(|read| read.consistency = ReadConsistency::Requested);
         self.reads.context += 1;
-        self.follower_reads.asked = Some((self.reads.context, self.ticks));
-        effects.extend(self.replica.ask_leader(self.reads.context));
+        self.follower_reads.in_flight = Some((self.reads.context, self.ticks));
+        effects.extend(self.replica.request_read_index(self.reads.context));
     }
 
-    /// Sends on who has waited for too long. Asks again where no answer came: the question may be lost, and
-    /// another member may lead by now.
-    pub(crate) fn hurry_questions(&mut self, effects: &mut Vec<Effect>) {
+    /// Redirects reads that have timed out, and resends the read-index request, which may have been
+    /// lost or sent to a former leader.
+    pub(crate) fn retry_follower_reads(&mut self, effects: &mut Vec<Effect>) {
         let ticks = self.ticks;
-        let is_late = |question: &mut FollowerRead| ticks - question.came_at > WAIT_TICKS_MAX;
+        let is_late = |read: &mut FollowerRead| ticks - read.queued_at > WAIT_TIMEOUT_TICKS;
         let late: Vec<FollowerRead> = self.follower_reads.waiting.extract_if(.., is_late).collect();
-        for question in late {
-            let refusal = self.not_leading().unwrap_or_else(|| {
+        for read in late {
+            let refusal = self.redirect_to_leader().unwrap_or_else(|| {
                 let revision = self.state.revision;
-                Refusal::unavailable(format!("there is nothing newer than revision {revision} yet"))
+                Refusal::unavailable(format!(
+                    "the requested revision is not available yet; the latest is {revision}"
+                ))
             });
-            effects.push(Effect::Answer(question.id, Err(refusal)));
+            effects.push(Effect::Answer(read.id, Err(refusal)));
         }
-        let Some((context, asked_at)) = self.follower_reads.asked else { return };
+        let Some((context, sent_at)) = self.follower_reads.in_flight else { return };
         if !self
             .follower_reads
             .waiting
             .iter()
-            .any(|question| question.needs == ReadConsistency::Asked)
+            .any(|read| read.consistency == ReadConsistency::Requested)
         {
-            self.follower_reads.asked = None;
-        } else if ticks - asked_at >= READ_AGAIN_TICKS {
-            self.follower_reads.asked = Some((context, ticks));
-            effects.extend(self.replica.ask_leader(context));
+            self.follower_reads.in_flight = None;
+        } else if ticks - sent_at >= READ_RETRY_TICKS {
+            self.follower_reads.in_flight = Some((context, ticks));
+            effects.extend(self.replica.request_read_index(context));
         }
     }
 }
 
-/// Whether it is only about what is replicated, and gives nobody a right.
-fn is_of_state(request: &Request) -> bool {
+/// Returns whether a request reads only replicated state and grants no access.
+fn is_follower_readable(request: &Request) -> bool {
     matches!(
         request,
         Request::GetSandbox(_)

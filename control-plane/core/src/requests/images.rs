@@ -1,7 +1,7 @@
-//! Image requests: whose name a caller changes, and which images a caller sees.
+//! Image requests: name ownership and visibility.
 //!
-//! Shared names are changed by the commands that every member knows. A project's names need newer ones, so
-//! until every member is upgraded operators' names are shared and users can change none.
+//! Shared names use commands that every member supports. Project names need newer commands, so
+//! until every member is upgraded, operators write shared names and users cannot write any.
 
 use std::collections::BTreeMap;
 
@@ -57,19 +57,20 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// The project whose name a request changes, or [`SHARED`]. `asked` is the one that it specifies.
+    /// Returns the project that owns the name a request changes, or [`SHARED`]. `requested` is the
+    /// project that the request specifies.
     fn owner_of(
         &self,
         caller: &Caller,
         name: &str,
-        asked: Option<&str>,
+        requested: Option<&str>,
     ) -> Result<String, Refusal> {
         let own = self.state.projects.of_user(&caller.name);
         let has = |project| self.state.images.get(project, name).is_some();
-        let is_mixed = self.floor() < Feature::ProjectImages.versions().command;
-        let owner = match (caller.role == Role::Operator, asked) {
-            (false, Some(asked)) if asked != own => return Err(operators_only()),
-            (true, Some(asked)) => asked,
+        let is_mixed = self.cluster_version() < Feature::ProjectImages.versions().command;
+        let owner = match (caller.role == Role::Operator, requested) {
+            (false, Some(requested)) if requested != own => return Err(operators_only()),
+            (true, Some(requested)) => requested,
             (true, None) if is_mixed || (has(SHARED) && !has(own)) => SHARED,
             (true, None) | (false, _) => own,
         };
@@ -97,13 +98,14 @@ impl ControlPlane {
         self.state.images.by_digest(project, &read.digest).map(|_| Answer::Done)
     }
 
-    /// The images that the caller's project can use, or all, with their sandbox counts and holders.
+    /// Lists the images that the caller's project can use, or all images, with their sandbox counts
+    /// and holders.
     pub(crate) fn list_images(&self, caller: &Caller, all_projects: bool) -> Answer {
         let state = &self.state;
         let own = state.projects.of_user(&caller.name);
         let images =
             if all_projects { state.images.iter().collect() } else { state.images.visible_to(own) };
-        // By digest and project; under `SHARED` is the total.
+        // Sandbox counts by digest and project. The entry for `SHARED` is the total.
         let mut counts: BTreeMap<(&str, &str), u32> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
             let project = record.sandbox.as_ref().map(|sandbox| sandbox.project.as_str());
@@ -126,7 +128,9 @@ impl ControlPlane {
 fn check_digest(digest: &str) -> Result<(), Refusal> {
     let hex = digest.strip_prefix("sha256:").unwrap_or("");
     if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return Err(Refusal::invalid("an image needs its manifest digest, `sha256:` and 64 hex"));
+        return Err(Refusal::invalid(
+            "invalid manifest digest: expected `sha256:` and 64 hex digits",
+        ));
     }
     Ok(())
 }

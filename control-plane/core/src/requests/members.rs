@@ -1,39 +1,39 @@
-//! The group of members: who asks to join or to change it, and the leader's steps towards it.
+//! Membership requests, and the leader's reconciliation of the Raft configuration.
 
 use towline_proto::v1::{self, MemberChange, MemberRecord, MemberRole, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::{Answer, Caller, Effect, RequestId};
 use crate::raft::command::VERSION;
-use crate::raft::membership::{Step, next_step, role_in};
+use crate::raft::membership::{Action, next_step, role_in};
 use crate::refusal::Refusal;
 
-/// Longest `host:port`.
+/// Maximum length of a `host:port`.
 const ADDRESS_MAX: usize = 300;
 
 impl ControlPlane {
-    /// Takes the next step towards the group that is wanted.
-    pub(crate) fn arrange_members(&mut self) {
+    /// Takes the next step towards the desired membership.
+    pub(crate) fn reconcile_members(&mut self) {
         if self.changing > self.applied {
             return;
         }
         let (members, group) = (&self.state.members, self.replica.group());
         match next_step(members, &group, &self.replica.progress(), self.config.member) {
-            // What raft does not take now is asked again at the next tick.
-            Some(Step::Change(change)) => {
+            // If Raft rejects the change, the next tick proposes it again.
+            Some(Action::Change(change)) => {
                 self.changing = self.replica.change_group(&change).unwrap_or(self.changing);
             }
-            Some(Step::HandOver(to)) => self.replica.hand_over(to),
+            Some(Action::TransferLeadership(to)) => self.replica.transfer_leadership(to),
             None => {}
         }
     }
 
-    /// Tells the driver where the members are, if that changed. It hears that first: whoever it answers or
-    /// sends messages to in the same step may be one of them.
+    /// Publishes changed member addresses to the driver. This effect goes first, because responses
+    /// and messages of the same step may refer to these members.
     ///
-    /// One that is to go belongs to them for as long as its vote counts: without it there may be no majority
-    /// that lets it go.
-    pub(crate) fn tell_members(&mut self, effects: &mut Vec<Effect>) {
+    /// A member that is being removed stays in the list while its vote counts: its removal may need
+    /// that vote for a majority.
+    pub(crate) fn publish_members(&mut self, effects: &mut Vec<Effect>) {
         let group = self.replica.group();
         let is_one = |member: &&MemberRecord| {
             member.wanted() != MemberRole::Removed
@@ -42,8 +42,8 @@ impl ControlPlane {
         };
         let members: Vec<MemberRecord> =
             self.state.members.iter().filter(is_one).cloned().collect();
-        if self.members_told != members {
-            self.members_told.clone_from(&members);
+        if self.published_members != members {
+            self.published_members.clone_from(&members);
             effects.insert(0, Effect::Members(members));
         }
     }
@@ -57,15 +57,15 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         check_address(&join.address)?;
         if join.member != 0 {
-            // One that was given another name since is still known by the one that it joined with.
+            // A renamed member is still recorded under the name that it joined with.
             let members = &self.state.members;
             let is_anothers =
                 members.present().any(|member| member.name == name && member.id != join.member);
             let known = members.present().find(|member| member.id == join.member && !is_anothers);
             let Some(known) = known else {
                 return Err(Refusal::precondition(format!(
-                    "member {} (`{name}`) does not belong to the cluster any more: to have it \
-                     again, empty its data_dir and let it join with a new token",
+                    "member {} (`{name}`) is no longer in the cluster: empty its data_dir and join \
+                     again with a new token",
                     join.member
                 )));
             };
@@ -104,12 +104,12 @@ impl ControlPlane {
             MemberChange::Promote => MemberRole::Voter,
             MemberChange::Remove => MemberRole::Removed,
             MemberChange::Lead => {
-                let record = self.hand_over(&request.name)?;
+                let record = self.transfer_leadership(&request.name)?;
                 effects.push(Effect::Answer(id, Ok(Answer::Member(record))));
                 return Ok(());
             }
             MemberChange::Unspecified => {
-                return Err(Refusal::invalid("say what to do with the member"));
+                return Err(Refusal::invalid("no member change specified"));
             }
         };
         let name = request.name.clone();
@@ -118,25 +118,26 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn hand_over(&mut self, name: &str) -> Result<MemberRecord, Refusal> {
+    fn transfer_leadership(&mut self, name: &str) -> Result<MemberRecord, Refusal> {
         let found = self.state.members.present().find(|member| member.name == name).cloned();
         let member = found.ok_or_else(|| Refusal::not_found(format!("no member `{name}`")))?;
         let progress = self.replica.progress().get(&member.id).copied().unwrap_or_default();
         if role_in(&self.replica.group(), member.id) != MemberRole::Voter {
             return Err(Refusal::precondition(format!(
-                "`{name}` has no vote yet, so it cannot lead"
+                "`{name}` cannot become leader: it is not a voter yet"
             )));
         }
         if !progress.answers {
             return Err(Refusal::precondition(format!(
-                "`{name}` does not answer, so it cannot lead"
+                "`{name}` cannot become leader: it is not responding"
             )));
         }
-        self.replica.hand_over(member.id);
+        self.replica.transfer_leadership(member.id);
         Ok(member)
     }
 
-    /// The members as the leader sees them. One that was always alone is not in the state.
+    /// Lists the members as this member sees them. The sole member of a cluster that never grew has
+    /// no record in the state, so one is synthesized.
     pub fn members(&self) -> Vec<v1::Member> {
         let (group, progress) = (self.replica.group(), self.replica.progress());
         let own = MemberRecord {
@@ -175,5 +176,5 @@ fn check_address(address: &str) -> Result<(), Refusal> {
     if good {
         return Ok(());
     }
-    Err(Refusal::invalid("a member needs the `host:port` where others reach it"))
+    Err(Refusal::invalid("invalid member address: expected `host:port`"))
 }

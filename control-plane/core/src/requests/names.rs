@@ -1,4 +1,4 @@
-//! Names of sandboxes: which are allowed, and one made from an id for who gave none.
+//! Sandbox names: validation, and generation from the sandbox id.
 
 use towline_proto::ids::SandboxId;
 
@@ -17,34 +17,34 @@ const NOUNS: [&str; 32] = [
     "otter", "pier", "pilot", "reef", "rudder", "sail", "shore", "skiff", "tide", "tug", "wharf",
 ];
 
-/// None that are taken for each other.
+/// An alphabet without easily confused letters.
 const LETTERS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
-const LETTERS_MORE: usize = 5;
+const SUFFIX_LEN: usize = 5;
 
-/// Longest name.
+/// Maximum length of a name.
 const NAME_MAX: usize = 63;
 
-/// Checks a wanted name.
+/// Validates a requested name.
 pub(crate) fn check(name: &str) -> Result<(), Refusal> {
     let starts_well = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
     let all_good = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
     if name.len() > NAME_MAX || !starts_well || !all_good {
         return Err(Refusal::invalid(format!(
-            "`{}` is not a name for a sandbox: 1 to {NAME_MAX} letters, digits, `-`, `_` or `.`, \
+            "invalid sandbox name `{}`: use 1 to {NAME_MAX} letters, digits, `-`, `_` or `.`, \
              starting with a letter or digit",
             name.chars().take(80).collect::<String>().escape_debug()
         )));
     }
     if name.starts_with(SandboxId::PREFIX) {
         return Err(Refusal::invalid(format!(
-            "`{name}` cannot be a name: what starts with `{}` is an id",
+            "invalid sandbox name `{name}`: the prefix `{}` is reserved for ids",
             SandboxId::PREFIX
         )));
     }
     Ok(())
 }
 
-/// The name that follows from an id: the `attempt`th, should earlier ones be taken.
+/// Generates a name from an id. A nonzero `attempt` adds a suffix, to resolve collisions.
 pub(crate) fn from_id(id: SandboxId, attempt: u32) -> String {
     let hash = fingerprint(id.as_bytes());
     let adjective = ADJECTIVES[(hash % 32) as usize];
@@ -55,11 +55,11 @@ pub(crate) fn from_id(id: SandboxId, attempt: u32) -> String {
     }
 }
 
-/// One that hardly anybody has: where many sandboxes are, most short names are taken.
+/// Generates a name that is unlikely to collide. In a large cluster most short names are taken.
 pub(crate) fn long_from_id(id: SandboxId) -> String {
     let mut rest = fingerprint(id.as_bytes()) >> 16;
     let mut name = from_id(id, 0) + "-";
-    for _ in 0..LETTERS_MORE {
+    for _ in 0..SUFFIX_LEN {
         name.push(char::from(LETTERS[(rest % 32) as usize]));
         rest /= 32;
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_up_names_are_allowed_names_and_follow_from_the_id() {
+    fn generated_names_are_valid_and_deterministic() {
         for n in 0..100 {
             let id = SandboxId::from_parts(n, [7; 10]);
             check(&from_id(id, 0)).unwrap();
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_names_are_refused_with_the_rule() {
+    fn invalid_names_are_refused() {
         for bad in ["", "-a", "a b", "a/b", "ü", &"x".repeat(64), "sbx_1", "a\u{1b}[0m"] {
             assert!(check(bad).is_err(), "{bad}");
         }

@@ -1,9 +1,11 @@
-//! Answers to questions, from the applied state. Whether it is new enough (`read_index`) is the
-//! caller's business. Users see what is theirs; what is not theirs does not exist.
+//! Read requests, served from the applied state. The caller ensures that the state is recent enough
+//! (`read_index`). Users see only their own sandboxes; others are reported as missing.
 
 use std::collections::BTreeSet;
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
 use super::admission::check_spec;
@@ -16,15 +18,15 @@ use crate::state::State;
 use crate::state::nodes::is_silent;
 use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
 
-/// Most images that a ticket to collect may keep: their list travels in one frame.
+/// Maximum number of images in a garbage-collection ticket. The list must fit in one frame.
 const KEEP_MAX: usize = 10_000;
-/// Most sandboxes on one page.
+/// Maximum number of sandboxes per page.
 const PAGE_MAX: usize = 1000;
 /// A page ends once its sandboxes have this size, so that large specs fit a gRPC message too.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
 impl ControlPlane {
-    /// Answers a read from the applied state.
+    /// Serves a read from the applied state.
     pub(crate) fn answer(&mut self, caller: &Caller, request: &Request) -> Result<Answer, Refusal> {
         match request {
             Request::GetSandbox(which) => {
@@ -83,7 +85,9 @@ impl ControlPlane {
             | Request::RemoveNode(_)
             | Request::DrainNodes(_)
             | Request::AddMember { .. }
-            | Request::ChangeMember(_) => Err(Refusal::invalid("a write was routed as a read")),
+            | Request::ChangeMember(_) => {
+                Err(Refusal::invalid("a write was routed as a read").with_reason(Reason::Internal))
+            }
         }
     }
 
@@ -101,7 +105,7 @@ impl ControlPlane {
     }
 }
 
-/// Finds the caller's sandbox.
+/// Finds a sandbox that is visible to the caller.
 pub(crate) fn find<'a>(
     state: &'a State,
     caller: &Caller,
@@ -110,22 +114,22 @@ pub(crate) fn find<'a>(
     match &which.which {
         Some(Which::Id(bytes)) => {
             let id = sandbox_id(bytes)?;
-            let record = state.sandboxes.get(id).filter(|record| sees(caller, record));
+            let record = state.sandboxes.get(id).filter(|record| can_see(caller, record));
             Ok((id, record.ok_or_else(|| no_sandbox(id))?))
         }
         Some(Which::Name(name)) => state
             .sandboxes
             .by_name(state.projects.of_user(&caller.name), name)
-            .filter(|(_, record)| sees(caller, record))
+            .filter(|(_, record)| can_see(caller, record))
             .ok_or_else(|| {
                 let name: String = name.chars().take(80).collect();
                 Refusal::not_found(format!("no sandbox named `{}`", name.escape_debug()))
             }),
-        None => Err(Refusal::invalid("say which sandbox: an id or a name")),
+        None => Err(Refusal::invalid("no sandbox specified: give an id or a name")),
     }
 }
 
-pub(crate) fn sees(caller: &Caller, record: &v1::SandboxRecord) -> bool {
+pub(crate) fn can_see(caller: &Caller, record: &v1::SandboxRecord) -> bool {
     let owner = record.sandbox.as_ref().map(|sandbox| sandbox.owner.as_str());
     caller.role == Role::Operator || owner == Some(caller.name.as_str())
 }
@@ -143,10 +147,9 @@ fn list(
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     };
-    let mut wanted = state
-        .sandboxes
-        .after(from)
-        .filter(|(_, record)| sees(caller, record) && in_folder(record, request.folder.as_ref()));
+    let mut wanted = state.sandboxes.after(from).filter(|(_, record)| {
+        can_see(caller, record) && in_folder(record, request.folder.as_ref())
+    });
     let (mut page, mut bytes) = (Vec::new(), 0);
     for (id, record) in wanted.by_ref().take(limit) {
         bytes += prost::Message::encoded_len(record);
@@ -174,7 +177,7 @@ fn in_folder(record: &v1::SandboxRecord, folder: Option<&v1::Folder>) -> bool {
     spec.and_then(|spec| spec.folder.as_ref()) == Some(folder)
 }
 
-/// What a ticket says: of a sandbox of the caller's, or of a node's image store.
+/// Returns the contents of a ticket for one of the caller's sandboxes or for a node's image store.
 fn ticket(
     state: &State,
     caller: &Caller,
@@ -199,50 +202,51 @@ fn ticket(
     Ok(Answer::Ticket { sandbox: Some(Box::new(sandbox)), node: Box::new(node), keep: None })
 }
 
-/// Another node than the one that asks, which has an image: one that has made a sandbox of it if there is
-/// one, else any that answers and did not say no yet.
+/// Chooses a node from which the calling node can fetch an image: preferably one with a sandbox of
+/// that image, else any ready node that the caller has not excluded.
 fn node_with_image(
     state: &State,
     caller: &Caller,
     request: &v1::IssueTicketRequest,
 ) -> Result<v1::Node, Refusal> {
     let may_have = |node: &&v1::Node| {
-        let said_no = request.not_nodes.contains(&node.id);
-        node.state() == v1::NodeState::Ready && node.name != caller.name && !said_no
+        let is_excluded = request.not_nodes.contains(&node.id);
+        node.state() == v1::NodeState::Ready && node.name != caller.name && !is_excluded
     };
     let ready = || state.nodes.iter().filter_map(|(_, it)| it.node.as_ref()).filter(may_have);
-    let made_of_it = state.sandboxes.after(None).filter(|(_, record)| {
+    let with_image = state.sandboxes.after(None).filter(|(_, record)| {
         let observed = record.sandbox.as_ref().and_then(|sandbox| sandbox.observed.as_ref());
         observed.is_some_and(|it| it.image_digest == request.image_digest)
     });
-    let there: BTreeSet<&[u8]> = made_of_it
+    let users: BTreeSet<&[u8]> = with_image
         .filter_map(|(_, record)| record.sandbox.as_ref())
         .map(|sandbox| sandbox.node_id.as_slice())
         .collect();
-    let node = ready().find(|node| there.contains(node.id.as_slice())).or_else(|| ready().next());
+    let node = ready().find(|node| users.contains(node.id.as_slice())).or_else(|| ready().next());
     node.cloned().ok_or_else(|| {
         Refusal::not_found(format!(
-            "no other node that answers has the image {}",
+            "no other ready node has the image {}",
             request.image_digest.chars().take(80).collect::<String>().escape_debug()
         ))
     })
 }
 
-/// Digests of the images that a name or anybody's sandbox uses.
+/// Returns the digests of all images that a name or a sandbox refers to.
 fn used_images(state: &State) -> Result<Vec<String>, Refusal> {
     let named = state.images.iter().map(|image| image.digest.clone());
     let used = state.sandboxes.after(None).map(|(_, record)| record.image_digest.clone());
     let keep: BTreeSet<String> = named.chain(used).filter(|digest| !digest.is_empty()).collect();
     if keep.len() > KEEP_MAX {
         return Err(Refusal::unavailable(format!(
-            "{} images are in use, more than {KEEP_MAX}: remove names first (`tow image rm`)",
+            "{} images are in use, more than {KEEP_MAX}: remove some image names first",
             keep.len()
-        )));
+        ))
+        .with_remedy(Remedy::RemoveImages));
     }
     Ok(keep.into_iter().collect())
 }
 
-/// The caller's project, or all for an operator.
+/// Returns the caller's project, or all projects for an operator.
 fn projects(state: &State, caller: &Caller) -> Vec<v1::Project> {
     let own = state.projects.of_user(&caller.name);
     let names = state.projects.by_name.keys().map(String::as_str);
@@ -255,9 +259,10 @@ fn node(state: &State, id: NodeId) -> Result<v1::Node, Refusal> {
     let node = record.node.clone().unwrap_or_default();
     if is_silent(record) {
         return Err(Refusal::unavailable(format!(
-            "node `{}` is silent: see whether its node agent runs (`tow status`)",
+            "node `{}` is not responding: check that its node agent is running",
             node.name
-        )));
+        ))
+        .with_remedy(Remedy::CheckStatus));
     }
     Ok(node)
 }

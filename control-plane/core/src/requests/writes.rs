@@ -12,13 +12,13 @@ use crate::random::fingerprint;
 use crate::refusal::Refusal;
 use crate::state::forks::FORK_MAX;
 
-/// Longest life of a join token.
+/// Maximum lifetime of a join token.
 const TOKEN_LIFE_MAX_S: u64 = 30 * 24 * 3600;
-/// Most uses of a join token.
+/// Maximum number of uses of a join token.
 const TOKEN_USES_MAX: u32 = 10_000;
-/// Longest name of a project, image, user or node.
+/// Maximum length of a project, image, user or node name.
 const NAME_MAX: usize = 512;
-/// Most nodes that one drain names, and most sandboxes that it moves at once.
+/// Maximum number of nodes in one drain, and of its concurrent moves.
 const NODES_MAX: usize = 1000;
 const AT_ONCE_MAX: u32 = 1000;
 
@@ -40,7 +40,7 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         if set.desired() == Desired::Unspecified {
             return Err(Refusal::invalid(
-                "say what is desired: running, paused, stopped or deleted",
+                "no desired state specified: use running, paused, stopped or deleted",
             ));
         }
         let key = idempotency_for(caller, &set.idempotency_key, set)?;
@@ -48,10 +48,10 @@ impl ControlPlane {
             id: set.id.clone(),
             desired: set.desired,
             expect_generation: set.expect_generation,
-            owner: owner_asked(caller),
+            owner: required_owner(caller),
         };
-        // A repeated request gets its first answer, also if a drain began since.
-        if self.state.dedup.earlier(&key).is_none() {
+        // A retried request gets its stored response, even if a drain has started since.
+        if self.state.dedup.stored_response(&key).is_none() {
             self.state.check_not_drained(&command)?;
         }
         self.queue_proposal(id, Some(key), What::SetDesired(command));
@@ -68,7 +68,7 @@ impl ControlPlane {
         let count = usize::try_from(fork.count).unwrap_or(usize::MAX);
         if !(1..=FORK_MAX).contains(&count) {
             return Err(Refusal::invalid(format!(
-                "a fork makes 1 to {FORK_MAX} copies, not {count}"
+                "a fork creates 1 to {FORK_MAX} copies, not {count}"
             )));
         }
         if !fork.name.is_empty() {
@@ -80,7 +80,7 @@ impl ControlPlane {
             fork_id: self.new_id().to_vec(),
             ids: (0..count).map(|_| self.new_id().to_vec()).collect(),
             name: fork.name,
-            owner: owner_asked(caller),
+            owner: required_owner(caller),
         };
         self.queue_proposal(id, Some(key), What::ForkSandbox(command));
         Ok(())
@@ -95,10 +95,10 @@ impl ControlPlane {
         let key = idempotency_for(caller, &resize.idempotency_key, resize)?;
         let (cpus, memory_mib) = (resize.cpus, resize.memory_mib);
         if cpus == 0 && memory_mib == 0 {
-            return Err(Refusal::invalid("say how many CPUs or how much memory it should have"));
+            return Err(Refusal::invalid("no size specified: set CPUs, memory or both"));
         }
         check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
-        let owner = owner_asked(caller);
+        let owner = required_owner(caller);
         let command = v1::ResizeSandboxCommand { id: resize.id.clone(), cpus, memory_mib, owner };
         self.queue_proposal(id, Some(key), What::ResizeSandbox(command));
         Ok(())
@@ -112,11 +112,11 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &drain.idempotency_key, &drain)?;
         if drain.names.is_empty() == drain.pool.is_empty() {
-            return Err(Refusal::invalid("say which nodes: by their names, or by their pool"));
+            return Err(Refusal::invalid("specify either node names or a pool"));
         }
         if drain.names.len() > NODES_MAX || drain.at_once > AT_ONCE_MAX {
             return Err(Refusal::invalid(format!(
-                "at most {NODES_MAX} nodes are named, and at most {AT_ONCE_MAX} sandboxes move at once"
+                "a drain names at most {NODES_MAX} nodes and moves at most {AT_ONCE_MAX} sandboxes at once"
             )));
         }
         check_timeout(drain.stop_after_s)?;
@@ -141,11 +141,13 @@ impl ControlPlane {
         let key = idempotency_for(caller, &request.idempotency_key, request)?;
         if request.role() == TokenRole::Unspecified {
             return Err(Refusal::invalid(
-                "say what the token is for: a user, a node, a member or an operator",
+                "no token role specified: use user, node, member or operator",
             ));
         }
         if request.ttl_s == 0 || request.ttl_s > TOKEN_LIFE_MAX_S {
-            return Err(Refusal::invalid(format!("a token lives 1 to {TOKEN_LIFE_MAX_S} seconds")));
+            return Err(Refusal::invalid(format!(
+                "token lifetime must be 1 to {TOKEN_LIFE_MAX_S} seconds"
+            )));
         }
         if request.uses_max == 0 || request.uses_max > TOKEN_USES_MAX {
             return Err(Refusal::invalid(format!("a token has 1 to {TOKEN_USES_MAX} uses")));
@@ -166,8 +168,9 @@ impl ControlPlane {
     }
 }
 
-/// Whose a sandbox must be that the caller changes; an operator's may be anybody's.
-pub(super) fn owner_asked(caller: &Caller) -> String {
+/// Returns the owner that a sandbox must have for the caller to modify it. Empty for an operator,
+/// who can modify any.
+pub(super) fn required_owner(caller: &Caller) -> String {
     match caller.role {
         Role::Operator => String::new(),
         _ => caller.name.clone(),

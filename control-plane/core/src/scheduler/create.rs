@@ -1,5 +1,5 @@
-//! New sandboxes: finds room for them and proposes them, and does so again when the room was taken
-//! meanwhile. A gang, several that were asked for together, is made whole or not at all.
+//! Sandbox creation: places new sandboxes and proposes them, retrying if a concurrent request took
+//! the capacity. A gang is created atomically.
 
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Command, command::What};
@@ -11,11 +11,11 @@ use crate::refusal::Refusal;
 use crate::requests::admission::check_spec;
 use crate::requests::names;
 use crate::requests::writes::idempotency_for;
-use crate::scheduler::placement::Want;
+use crate::scheduler::placement::Requirements;
 use crate::state::gangs::GANG_MAX;
 
-/// Times a creation is placed again when the room it was given is gone.
-const PLACE_AGAIN_MAX: u32 = 8;
+/// Maximum number of times that a creation is placed again after losing a race.
+const PLACEMENT_RETRIES_MAX: u32 = 8;
 
 impl ControlPlane {
     pub(crate) fn create_one(
@@ -29,13 +29,13 @@ impl ControlPlane {
         let specs = vec![request.spec.unwrap_or_default()];
         let creation =
             Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
-        if let Some(before) = self.waits_already(&creation) {
+        if let Some(before) = self.rejoin_preemption(&creation) {
             effects.push(Effect::Answer(before, Err(Refusal::unknown())));
             return Ok(());
         }
-        let spare = self.state.sandboxes.some_yield().then(|| creation.clone());
+        let spare = self.state.sandboxes.has_preemptible().then(|| creation.clone());
         match (self.create(creation), spare) {
-            (Err(refusal), Some(creation)) => self.make_room(creation, refusal),
+            (Err(refusal), Some(creation)) => self.preempt_for(creation, refusal),
             (done, _) => done,
         }
     }
@@ -49,14 +49,14 @@ impl ControlPlane {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
         let specs = request.specs;
         if specs.is_empty() || specs.len() > GANG_MAX {
-            return Err(Refusal::invalid(format!("1 to {GANG_MAX} sandboxes are made together")));
+            return Err(Refusal::invalid(format!("a gang has 1 to {GANG_MAX} sandboxes")));
         }
         self.create(Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] })
     }
 
-    /// Places sandboxes and pends their creation; called again when room was taken meanwhile.
+    /// Places the sandboxes and queues their creation. Called again after a lost race.
     pub(crate) fn create(&mut self, mut creation: Creation) -> Result<(), Refusal> {
-        let known = self.state.dedup.earlier(&creation.key).is_some();
+        let known = self.state.dedup.stored_response(&creation.key).is_some();
         let repeated = known || self.proposals.has_key(&creation.key);
         let mut sandboxes = Vec::new();
         for spec in creation.specs.clone() {
@@ -86,8 +86,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Finds room for one and reserves it. Of a repeated request the applier finds the first one's answer,
-    /// and nothing is reserved for this one.
+    /// Places one sandbox and reserves its resources. A retried request reserves nothing, because
+    /// applying it returns the stored response.
     fn place_new(
         &mut self,
         creation: &mut Creation,
@@ -99,12 +99,13 @@ impl ControlPlane {
         if !repeated {
             let project = self.state.projects.of_user(&creation.key.caller);
             want.near = self.near(&self.state.images.resolve(project, spec.image.as_ref())?);
-            // A system is lent only where no node has room that serves its own.
+            // Prefer a node on the client's own machine. Export the local system to a remote node
+            // only if none has capacity.
             let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
             let own = matches!(source, Some(v1::image_ref::Source::Local(_)))
-                .then(|| self.find_room(&Want { local_image: true, ..want.clone() }));
-            let placed = own.flatten().or_else(|| self.find_room(&want));
-            let placed = placed.ok_or_else(|| self.no_room(&want))?;
+                .then(|| self.find_placement(&Requirements { local_image: true, ..want.clone() }));
+            let placed = own.flatten().or_else(|| self.find_placement(&want));
+            let placed = placed.ok_or_else(|| self.unschedulable(&want))?;
             if let Some(gpus) = &want.gpus {
                 self.demand.note(&placed.shape, gpus);
             }
@@ -126,7 +127,7 @@ impl ControlPlane {
         Ok(v1::CreateSandboxCommand { id, project, owner, spec, node_id })
     }
 
-    /// Places again what lost a race, a bounded number of times.
+    /// Retries a creation that lost a race, a bounded number of times.
     pub(crate) fn create_again(
         &mut self,
         mut creation: Creation,
@@ -134,7 +135,7 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         creation.attempts += 1;
         creation.placed.clear();
-        if creation.attempts > PLACE_AGAIN_MAX {
+        if creation.attempts > PLACEMENT_RETRIES_MAX {
             return Err(Refusal::unavailable(why.message));
         }
         self.create(creation)

@@ -1,6 +1,8 @@
-//! Empties nodes that are drained: finds a place for one sandbox after the other, and stops what cannot
-//! move when its time is over. All of it can be begun again by another leader: what is on its way is in
-//! the state, which also bounds it.
+//! The leader's drain loop. It moves sandboxes off drained nodes, and stops those that cannot move
+//! once the deadline has passed.
+//!
+//! A new leader can resume at any point: moves in progress, and their limit, are in the replicated
+//! state.
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Desired, Drain, command::What};
@@ -9,40 +11,43 @@ use crate::control_plane::ControlPlane;
 use crate::planted::{Planted, is_planted};
 use crate::raft::command::{DRAINS, internal};
 use crate::raft::proposals::Waiter;
-use crate::scheduler::placement::Want;
+use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::Resources;
 use crate::state::draining::drain_of;
 use crate::state::nodes::is_ready;
 use crate::state::replacing::may_be_replaced;
 use crate::state::sandboxes::has_ended;
 
-/// Ticks between two looks.
-const LOOK_TICKS: u64 = 3;
-/// Sandboxes that one look has leave at most: others wait for the next.
+/// Ticks between scans.
+const SCAN_INTERVAL_TICKS: u64 = 3;
+/// Maximum number of evictions per node in one scan.
 const LEAVING_MAX: usize = 100;
 
 impl ControlPlane {
     pub(crate) fn drain(&mut self) {
-        if !self.may_drain || !self.ticks.is_multiple_of(LOOK_TICKS) || self.floor() < DRAINS {
+        if !self.may_drain
+            || !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS)
+            || self.cluster_version() < DRAINS
+        {
             return;
         }
         let drained = |(id, record)| Some((id, *drain_of(record).filter(|_| is_ready(record))?));
         let drained: Vec<(NodeId, Drain)> = self.state.nodes.iter().filter_map(drained).collect();
         self.may_drain = !drained.is_empty();
         for (node, drain) in drained {
-            let there: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
+            let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
             let mut left = LEAVING_MAX;
-            for sandbox in there {
+            for sandbox in on_node {
                 if left == 0 {
                     break;
                 }
-                left -= usize::from(self.have_leave(sandbox, &drain));
+                left -= usize::from(self.propose_eviction(sandbox, &drain));
             }
         }
     }
 
-    /// Proposes that a sandbox leaves its node, if it can now.
-    fn have_leave(&mut self, id: SandboxId, drain: &Drain) -> bool {
+    /// Proposes to move or stop a sandbox. Returns whether it did.
+    fn propose_eviction(&mut self, id: SandboxId, drain: &Drain) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
         if self.leaving.contains_key(&id) || record.r#move.is_some() {
@@ -57,8 +62,8 @@ impl ControlPlane {
                 return false;
             }
             let near = self.near(&record.image_digest);
-            let want = Want { near, ..Want::of_placed(sandbox.spec.as_ref()) };
-            let Some(placed) = self.find_room(&want) else {
+            let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
+            let Some(placed) = self.find_placement(&want) else {
                 return false;
             };
             let room = (placed.node, placed.takes);
@@ -80,7 +85,7 @@ impl ControlPlane {
         true
     }
 
-    /// It was decided, or was not.
+    /// Releases the soft state of an eviction whose proposal was applied or failed.
     pub(crate) fn left(&mut self, id: SandboxId, room: Option<(NodeId, Resources)>) {
         self.leaving.remove(&id);
         if let Some(room) = room {

@@ -1,9 +1,9 @@
-//! What a placement costs in GPUs that nobody will be able to use then, judged by what was asked for lately.
+//! The cost of a placement in stranded GPUs, estimated from recent requests.
 //!
-//! The first part is fragmentation gradient descent (Weng et al., "Beware of Fragmentation", USENIX ATC
-//! 2023): for each usual kind of request, what is free on a node and too little for it. The second looks
-//! further ahead: GPUs for which there will be no CPUs or memory left, if what comes takes as much with each
-//! as what came. It is the leader's soft state, forgotten with its lead.
+//! The first term is fragmentation gradient descent (Weng et al., "Beware of Fragmentation", USENIX
+//! ATC 2023): for each popular request class, the free GPU capacity on a node that the class cannot
+//! use. The second term counts GPUs that will lack CPUs or memory if future requests have the same
+//! ratios as past ones. The statistics are the leader's soft state and are not replicated.
 
 use std::collections::BTreeMap;
 
@@ -13,40 +13,41 @@ use crate::scheduler::gpus::{GPUS_MAX, WHOLE, is_wanted};
 use crate::scheduler::placement::{DEFAULT_CPUS, DEFAULT_MEMORY_MIB};
 use crate::scheduler::resources::Resources;
 
-/// Kinds of requests that count; there are few in practice, and each costs time with each decision.
+/// Number of request classes used for scoring. Few occur in practice, and each slows every
+/// decision.
 const KINDS_MAX: usize = 24;
-/// Kinds that are told apart. Beyond it, the rare ones are forgotten.
+/// Number of distinct classes tracked. Beyond it, rare ones are dropped.
 const SEEN_MAX: usize = 1024;
-/// Requests after which what is usual is worked out for the first time, and beyond which older ones count
-/// half.
-const FIRST: u64 = 32;
+/// Request counts at which the popular classes are first recomputed, and beyond which old counts
+/// are halved.
+const FIRST_RECOMPUTE: u64 = 32;
 const HALF_LIFE: u64 = 8192;
 
-/// CPUs, memory, whole GPUs, thousandths of one instead, and models: one kind of request.
+/// A request class: CPUs, memory, whole GPUs, thousandths of a shared GPU, and models.
 type Kind = (u64, u64, u32, u32, Vec<String>);
 
-/// A kind that is usual.
+/// A popular request class.
 #[derive(Debug)]
-struct Usual {
+struct RequestClass {
     cpus: u64,
     memory_mib: u64,
     gpus: GpuRequest,
-    /// Free thousandths that it needs of a GPU, and of how many.
+    /// Free thousandths needed on each GPU, and the number of such GPUs.
     least: u64,
     count: u64,
     times: u64,
 }
 
-/// What requests for GPUs are like.
+/// The distribution of recent GPU requests.
 #[derive(Debug)]
 pub struct Demand {
     seen: BTreeMap<Kind, u64>,
     total: u64,
-    /// What is usual is worked out anew at this total.
+    /// The `total` at which the popular classes are next recomputed.
     next: u64,
     version: u64,
-    usual: Vec<Usual>,
-    /// Of all that is usual: how often, and what it takes together.
+    popular: Vec<RequestClass>,
+    /// Sums over the popular classes: the request count and the requested resources.
     weight: u64,
     milli: u64,
     cpus: u64,
@@ -54,63 +55,64 @@ pub struct Demand {
 }
 
 impl Default for Demand {
-    /// Before anything was asked for, sandboxes of the default size with a GPU are expected.
+    /// Assumes, before any request, sandboxes of the default size with one GPU.
     fn default() -> Self {
         let expected = (DEFAULT_CPUS.into(), DEFAULT_MEMORY_MIB, 1, 0, Vec::new());
         let mut demand = Self {
             seen: BTreeMap::from([(expected, 1)]),
             total: 1,
-            next: FIRST,
+            next: FIRST_RECOMPUTE,
             version: 0,
-            usual: Vec::new(),
+            popular: Vec::new(),
             weight: 0,
             milli: 0,
             cpus: 0,
             memory_mib: 0,
         };
-        demand.work_out();
+        demand.recompute();
         demand
     }
 }
 
 impl Demand {
-    /// Changes when costs do.
+    /// Returns a counter that changes whenever the costs do.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// Somebody asks for GPUs.
+    /// Records a request for GPUs.
     pub fn note(&mut self, shape: &v1::Shape, gpus: &GpuRequest) {
         let (count, share_milli) = (gpus.count, gpus.share_milli);
         let kind = (shape.cpus.into(), shape.memory_mib, count, share_milli, gpus.models.clone());
         *self.seen.entry(kind).or_default() += 1;
         self.total += 1;
         if self.total >= self.next || self.seen.len() > SEEN_MAX {
-            self.work_out();
+            self.recompute();
         }
     }
 
-    fn work_out(&mut self) {
+    fn recompute(&mut self) {
         if self.total > HALF_LIFE || self.seen.len() > SEEN_MAX {
             self.seen.values_mut().for_each(|count| *count /= 2);
             self.seen.retain(|_, count| *count > 0);
             self.total = self.seen.values().sum();
         }
-        let mut usual: Vec<Usual> = self.seen.iter().map(Usual::new).collect();
-        usual.sort_by_key(|kind| std::cmp::Reverse(kind.times));
-        usual.truncate(KINDS_MAX);
-        let sum = |of: fn(&Usual) -> u64| usual.iter().map(|kind| of(kind) * kind.times).sum();
+        let mut popular: Vec<RequestClass> = self.seen.iter().map(RequestClass::new).collect();
+        popular.sort_by_key(|kind| std::cmp::Reverse(kind.times));
+        popular.truncate(KINDS_MAX);
+        let sum =
+            |of: fn(&RequestClass) -> u64| popular.iter().map(|kind| of(kind) * kind.times).sum();
         self.weight = sum(|_| 1);
         self.milli = sum(|kind| milli(&kind.gpus));
         self.cpus = sum(|kind| kind.cpus);
         self.memory_mib = sum(|kind| kind.memory_mib);
-        self.usual = usual;
-        self.next = self.total.max(FIRST / 2) * 2;
+        self.popular = popular;
+        self.next = self.total.max(FIRST_RECOMPUTE / 2) * 2;
         self.version += 1;
     }
 
-    /// By how much it grows what is lost on a node, in millionths of a GPU, when so much of what is free
-    /// there is taken. Less than nothing where it takes what nobody else could use.
+    /// Returns the growth in a node's stranded capacity, in millionths of a GPU, if `taken` is
+    /// allocated from `free`. It is negative if the allocation uses capacity that was stranded.
     pub(crate) fn cost(&self, gpus: &[v1::Gpu], free: Resources, taken: Resources) -> i64 {
         if gpus.is_empty() {
             return 0;
@@ -128,9 +130,10 @@ impl Demand {
             return 0;
         }
         let alike = gpus.iter().all(|gpu| gpu.shared);
-        let unusable = |kind: &Usual| kind.times * kind.unusable(gpus, alike, each, free, left);
-        let unusable: u64 = self.usual.iter().map(unusable).sum();
-        // As much as what is free of the rest will carry.
+        let unusable =
+            |kind: &RequestClass| kind.times * kind.unusable(gpus, alike, each, free, left);
+        let unusable: u64 = self.popular.iter().map(unusable).sum();
+        // The GPU capacity that the free CPUs and memory can support.
         let carried = |free: u64, each: u64| free * self.milli / each.max(1);
         let carried = carried(free.cpus, self.cpus).min(carried(free.memory_mib, self.memory_mib));
         let lost = unusable * 1000 / self.weight.max(1) + left.saturating_sub(carried) * 1000;
@@ -138,7 +141,7 @@ impl Demand {
     }
 }
 
-impl Usual {
+impl RequestClass {
     fn new(((cpus, memory_mib, count, share_milli, models), times): (&Kind, &u64)) -> Self {
         let (count, share_milli, models) = (*count, *share_milli, models.clone());
         let least = if share_milli == 0 { WHOLE.into() } else { share_milli.into() };
@@ -147,7 +150,8 @@ impl Usual {
         Self { cpus, memory_mib, gpus, least, count, times: *times }
     }
 
-    /// Thousandths of GPUs of which so much is free, `left` in all, and which are of no use to it.
+    /// Returns the free thousandths of GPUs that this class cannot use. `left` is the sum of
+    /// `free_of_each`.
     fn unusable(
         &self,
         gpus: &[v1::Gpu],
@@ -159,7 +163,7 @@ impl Usual {
         if free.cpus < self.cpus || free.memory_mib < self.memory_mib {
             return left;
         }
-        // Most nodes and most requests are so, and this is where the time goes.
+        // Fast path for the common case: this loop dominates scheduling time.
         let any_will_do = alike && self.gpus.models.is_empty();
         let (mut fit, mut used) = (0, 0);
         for (number, milli) in free_of_each.iter().enumerate() {
@@ -172,7 +176,7 @@ impl Usual {
     }
 }
 
-/// Thousandths of GPUs that are asked for.
+/// Returns the requested thousandths of GPUs.
 fn milli(gpus: &GpuRequest) -> u64 {
     match gpus.share_milli {
         0 => u64::from(gpus.count) * u64::from(WHOLE),
@@ -185,7 +189,7 @@ mod tests {
     use towline_proto::v1::{Capacity, Driver, Isolation, Node, NodeRecord, NodeState};
 
     use super::*;
-    use crate::scheduler::placement::{View, Want, place};
+    use crate::scheduler::placement::{Requirements, View, place};
     use crate::state::nodes::Nodes;
 
     fn node(number: u8, cpus: u32, gpus: u8, model: &str) -> NodeRecord {
@@ -215,7 +219,8 @@ mod tests {
     /// CPUs, whole GPUs or thousandths of one, and a model.
     type Task = (u32, u32, u32, &'static str);
 
-    /// Thousandths of GPUs that are given away until 1.3 times as many were asked for as there are.
+    /// Returns the thousandths of GPUs allocated once requests reach 1.3 times the cluster's
+    /// capacity.
     fn given(tasks: &[Task], learns: bool) -> u64 {
         let mut nodes = Nodes::default();
         for number in 0..40 {
@@ -235,11 +240,11 @@ mod tests {
             let models = if model.is_empty() { vec![] } else { vec![model.to_owned()] };
             let gpus = GpuRequest { count, share_milli, models };
             let shape = v1::Shape { cpus, memory_mib: 1024, disk_mib: 1, processes_max: 0 };
-            let want = Want {
+            let want = Requirements {
                 shape,
                 isolation: Isolation::Vm,
                 gpus: (milli(&gpus) > 0).then(|| gpus.clone()),
-                ..Want::default()
+                ..Requirements::default()
             };
             asked += milli(&gpus);
             let view = View { nodes: &nodes, in_flight: &BTreeMap::new(), demand: &demand };
@@ -256,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_learned_of_requests_gives_more_gpus_away_whatever_they_are_like() {
+    fn learning_demand_allocates_more_gpus_for_every_mix() {
         let mixes: [&[Task]; 4] = [
             &[(12, 1, 0, ""), (3, 0, 810, ""), (12, 0, 470, ""), (24, 0, 0, ""), (18, 1, 0, "")],
             &[(12, 1, 0, ""), (24, 2, 0, ""), (48, 4, 0, ""), (30, 0, 0, ""), (4, 8, 0, "")],

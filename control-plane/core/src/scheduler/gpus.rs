@@ -1,19 +1,19 @@
-//! GPUs of a node: what is taken of each, and which ones a sandbox gets. A part that an operator has cut off
-//! for good (MIG) is a GPU of its own here, with a model of its own.
+//! GPU accounting and assignment within one node. A static partition (MIG) counts as a GPU with its
+//! own model.
 //!
-//! Left out: on which node (`placement`, `fragmentation`). The invariant: a GPU keeps its number on its node
-//! for as long as anything is reserved of it.
+//! `placement` and `fragmentation` choose the node. Invariant: a GPU's index on its node does not
+//! change while any of it is reserved.
 
 use std::fmt;
 
 use towline_proto::v1::{Gpu, GpuPart, GpuRequest};
 
-/// Most GPUs and parts of GPUs of one node: eight cards of seven parts each are 56.
+/// Maximum number of GPUs and partitions per node. Eight cards with seven partitions each are 56.
 pub const GPUS_MAX: usize = 64;
 /// A whole GPU, in thousandths.
 pub const WHOLE: u16 = 1000;
 
-/// Thousandths of each GPU of a node, by its number there.
+/// Thousandths of each GPU of a node, by index.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Gpus([u16; GPUS_MAX]);
 
@@ -31,7 +31,7 @@ impl fmt::Debug for Gpus {
 }
 
 impl Gpus {
-    /// So much of each.
+    /// Creates amounts from thousandths in index order.
     pub(crate) fn of(each: impl IntoIterator<Item = u32>) -> Self {
         let mut gpus = Self::default();
         for (to, milli) in gpus.0.iter_mut().zip(each) {
@@ -40,7 +40,7 @@ impl Gpus {
         gpus
     }
 
-    /// What a sandbox or a reservation has.
+    /// Sums the GPU assignments of a sandbox or a reservation.
     pub(crate) fn of_parts(parts: &[GpuPart]) -> Self {
         let mut gpus = Self::default();
         for part in parts {
@@ -52,12 +52,12 @@ impl Gpus {
         gpus
     }
 
-    /// Of each, by number.
+    /// Iterates over the amounts in index order.
     pub(crate) fn each(&self) -> impl Iterator<Item = u16> + '_ {
         self.0.iter().copied()
     }
 
-    /// Thousandths of all together.
+    /// Returns the sum over all GPUs, in thousandths.
     pub fn total(&self) -> u64 {
         self.0.iter().map(|milli| u64::from(*milli)).sum()
     }
@@ -86,14 +86,14 @@ impl Gpus {
     }
 }
 
-/// Whether a GPU is one that was asked for.
+/// Returns whether a GPU is eligible for a request.
 pub(crate) fn is_wanted(gpu: &Gpu, request: &GpuRequest) -> bool {
     let model = request.models.is_empty() || request.models.contains(&gpu.model);
     model && !gpu.gone && (gpu.shared || request.share_milli == 0)
 }
 
-/// Which GPUs of a node a sandbox gets, when so much of each is free: whole ones by their number, a part of
-/// the one on which the least is left then. The applier and all who plan ask here.
+/// Assigns GPUs from `free`: whole GPUs in index order, or a share of the GPU that fits most
+/// tightly. The scheduler and the state machine both use this function.
 pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<Gpus> {
     let free = free.each().enumerate();
     let mut wanted =
@@ -113,7 +113,7 @@ pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<G
     Some(chosen)
 }
 
-/// The same, with the names that the node knows.
+/// Converts amounts to assignments that carry the node's GPU ids.
 pub(crate) fn parts(gpus: &[Gpu], taken: Gpus) -> Vec<GpuPart> {
     let taken = taken.each().zip(0..).filter(|(milli, _)| *milli != 0);
     let part = |(milli, number): (u16, u32)| {
@@ -124,7 +124,7 @@ pub(crate) fn parts(gpus: &[Gpu], taken: Gpus) -> Vec<GpuPart> {
     taken.map(part).collect()
 }
 
-/// How many such requests one after the other get GPUs of a node on which so much of each is free.
+/// Counts how many identical requests fit into `free`.
 pub(crate) fn times(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> u64 {
     let free = gpus.iter().zip(free.each()).filter(|(gpu, _)| is_wanted(gpu, request));
     let free = free.map(|(_, free)| u64::from(free));
@@ -137,18 +137,19 @@ pub(crate) fn times(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> u64 {
     }
 }
 
-/// The GPUs of a node that registers anew: each that it had keeps its number.
-pub(crate) fn renumber(known: &[Gpu], said: &[Gpu]) -> Vec<Gpu> {
+/// Merges the GPUs of a new registration into the known ones, preserving indexes.
+pub(crate) fn renumber(known: &[Gpu], reported: &[Gpu]) -> Vec<Gpu> {
     let mut gpus = known.to_vec();
     for gpu in &mut gpus {
         gpu.gone = true;
     }
-    for new in said {
+    for new in reported {
         let new = |reserved_milli| Gpu { reserved_milli, gone: false, ..new.clone() };
         let same = gpus.iter().position(|gpu| gpu.id == new(0).id);
         let free = || gpus.iter().position(|gpu| gpu.gone && gpu.reserved_milli == 0);
-        // One that comes back takes its own place, not that of another that is gone.
-        match same.or_else(|| free().filter(|at| !said.iter().any(|it| it.id == gpus[*at].id))) {
+        // Do not reuse the slot of a GPU that appears later in the registration.
+        match same.or_else(|| free().filter(|at| !reported.iter().any(|it| it.id == gpus[*at].id)))
+        {
             Some(at) => gpus[at] = new(gpus[at].reserved_milli),
             None if gpus.len() < GPUS_MAX => gpus.push(new(0)),
             None => {}
@@ -160,8 +161,8 @@ pub(crate) fn renumber(known: &[Gpu], said: &[Gpu]) -> Vec<Gpu> {
     gpus
 }
 
-/// `2 GPUs`, `a GPU (h100 or h200)`, `0.5 of a GPU`: what is asked for, for people.
-pub(crate) fn asked(request: &GpuRequest) -> String {
+/// Formats a request for display: `2 GPUs`, `a GPU (h100 or h200)`, `0.5 of a GPU`.
+pub(crate) fn describe(request: &GpuRequest) -> String {
     let what = match (request.share_milli, request.count) {
         (0, 0 | 1) => "a GPU".to_owned(),
         (0, count) => format!("{count} GPUs"),
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_ones_are_free_ones_and_parts_fill_what_is_begun() {
+    fn whole_gpus_are_unused_and_shares_use_best_fit() {
         let gpus = [gpu("a", "x"), gpu("b", "x"), gpu("c", "y"), gpu("d", "x")];
         let free = Gpus::of([1000, 300, 1000, 600]);
         assert_eq!(choose(&gpus, free, &whole(2)), Some(Gpus::of([1000, 0, 1000])));
@@ -210,10 +211,10 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_keeps_its_number_while_it_is_used() {
+    fn gpu_index_is_stable_while_reserved() {
         let mut known = renumber(&[], &[gpu("a", "x"), gpu("b", "x"), gpu("c", "x")]);
         known[1].reserved_milli = 500;
-        // `a` and `b` are gone: only one of them makes room for `d`.
+        // `a` and `b` are gone. Only the unreserved slot is reused for `d`.
         let later = renumber(&known, &[gpu("d", "x"), gpu("c", "x")]);
         let ids: Vec<&str> = later.iter().map(|gpu| gpu.id.as_str()).collect();
         assert_eq!(ids, ["d", "b", "c"]);
@@ -226,11 +227,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_reads_well() {
-        assert_eq!(asked(&whole(1)), "a GPU");
-        assert_eq!(asked(&whole(4)), "4 GPUs");
-        assert_eq!(asked(&share(50)), "0.05 of a GPU");
+    fn requests_are_formatted() {
+        assert_eq!(describe(&whole(1)), "a GPU");
+        assert_eq!(describe(&whole(4)), "4 GPUs");
+        assert_eq!(describe(&share(50)), "0.05 of a GPU");
         let models = vec!["h100".into(), "h200".into()];
-        assert_eq!(asked(&GpuRequest { models, ..share(500) }), "0.5 of a GPU (h100 or h200)");
+        assert_eq!(describe(&GpuRequest { models, ..share(500) }), "0.5 of a GPU (h100 or h200)");
     }
 }

@@ -1,7 +1,8 @@
-//! Which node keeps which image: each that has a name lies on two, so that none is lost with a node.
+//! Image replication: each named image is assigned to two nodes, so that it survives the loss of
+//! one.
 //!
-//! Consistent hashing (Karger et al., 1997): nodes and images are points on a circle, and an image
-//! belongs to the two nodes that follow it. When a node comes or goes, few images move.
+//! Consistent hashing (Karger et al., 1997) maps nodes and images to a ring, and an image belongs
+//! to the next two nodes. Few images move when a node joins or leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,32 +14,32 @@ use crate::state::State;
 use crate::state::draining::drain_of;
 use crate::state::nodes::is_silent;
 
-/// Nodes that keep an image.
+/// Replicas per image.
 const COPIES: usize = 2;
-/// Points of each node: more make their shares more equal.
+/// Ring positions per node. More positions balance the load better.
 const POINTS: u8 = 16;
-/// A node that was silent for no longer comes back with its images.
+/// Period for which an unresponsive node retains its assignments.
 const GRACE_MS: u64 = 10 * 60 * 1000;
 
-/// The manifest digests of the images that each node keeps.
+/// Returns the manifest digests assigned to each node.
 pub(crate) fn holders(state: &State) -> BTreeMap<NodeId, BTreeSet<String>> {
-    let keeps = |record: &NodeRecord| {
+    let is_eligible = |record: &NodeRecord| {
         let gone = is_silent(record) && state.now_ms > record.since_ms + GRACE_MS;
         record.node.as_ref().is_some_and(|node| !node.embedded && !node.declared_lost) && !gone
     };
-    let all: Vec<_> = state.nodes.iter().filter(|(_, record)| keeps(record)).collect();
-    // What is drained is about to go, if enough others stay.
+    let all: Vec<_> = state.nodes.iter().filter(|(_, record)| is_eligible(record)).collect();
+    // Exclude drained nodes if enough others remain.
     let stays = |record: &NodeRecord| drain_of(record).is_none();
     let enough = all.iter().filter(|(_, record)| stays(record)).count() >= COPIES;
     let nodes = all.into_iter().filter(|(_, record)| !enough || stays(record)).map(|(id, _)| id);
     let points = nodes.flat_map(|id| {
         (0..POINTS).map(move |point| (fingerprint(&[id.as_bytes(), &[point][..]].concat()), id))
     });
-    let circle: BTreeMap<u64, NodeId> = points.collect();
+    let ring: BTreeMap<u64, NodeId> = points.collect();
     let mut holders: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
     for image in state.images.iter() {
         let place = fingerprint(image.digest.as_bytes());
-        let following = circle.range(place..).chain(circle.range(..place)).map(|(_, id)| *id);
+        let following = ring.range(place..).chain(ring.range(..place)).map(|(_, id)| *id);
         let mut chosen = BTreeSet::new();
         for node in following {
             chosen.insert(node);
@@ -53,7 +54,7 @@ pub(crate) fn holders(state: &State) -> BTreeMap<NodeId, BTreeSet<String>> {
     holders
 }
 
-/// The nodes that keep each image, by its manifest digest.
+/// Inverts `holders`: returns the nodes assigned to each manifest digest.
 pub(crate) fn by_digest(
     holders: &BTreeMap<NodeId, BTreeSet<String>>,
 ) -> BTreeMap<String, Vec<NodeId>> {
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn each_image_lies_on_two_nodes_and_few_move() {
+    fn images_have_two_replicas_and_few_move_on_join() {
         let of = |nodes| {
             let mut placed: BTreeSet<(String, NodeId)> = BTreeSet::new();
             for (node, images) in holders(&state(nodes, 200)) {
@@ -95,7 +96,7 @@ mod tests {
             }
             placed
         };
-        assert_eq!(of(1).len(), 200, "one node keeps all");
+        assert_eq!(of(1).len(), 200, "one node holds all images");
         let nodes = by_digest(&holders(&state(10, 200)));
         assert!(nodes.len() == 200 && nodes.values().all(|nodes| nodes.len() == COPIES));
         let (ten, eleven) = (of(10), of(11));

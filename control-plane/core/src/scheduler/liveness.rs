@@ -1,8 +1,8 @@
-//! Which nodes are silent, and since when what they had may be placed anew.
+//! Node liveness: detects unresponsive nodes and decides when their sandboxes can be rescheduled.
 //!
-//! Heartbeats are the leader's soft state; only the transitions become commands. A new leader gives
-//! every node a full lease from its own start: its predecessor may have just granted one. Left out:
-//! what becomes of a lost node's sandboxes (`control_plane::replacing`).
+//! Heartbeats are the leader's soft state; only state transitions become commands. A new leader
+//! allows every node a full lease from its election, because its predecessor may have just granted
+//! one. `scheduler::reschedule` handles the sandboxes of lost nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,74 +14,77 @@ use crate::planted::{Planted, is_planted};
 use crate::state::State;
 use crate::state::nodes::{is_declared_lost, is_silent};
 
-/// What a node is promised with each heartbeat's answer.
+/// Duration of the lease that each heartbeat response grants.
 pub(crate) const LEASE_MS: u64 = NODE_LEASE.as_secs() * 1000;
-/// A node that was silent for longer holds no lease, though clocks differ by a thousandth.
+/// Time without heartbeats after which a node's lease has certainly expired, allowing 0.1% clock
+/// drift.
 const LOST_MS: u64 = LEASE_MS + LEASE_MS / 1000 + LEASE_MARGIN.as_secs() * 1000;
-/// When more than one of so many nodes is silent, it is the network.
-const MANY: usize = 3;
+/// If several nodes, and more than one in this many, are unresponsive, a network partition is
+/// assumed.
+const PARTITION_RATIO: usize = 3;
 
-fn patience(silence_ms: u64) -> u64 {
+fn effective_timeout(silence_ms: u64) -> u64 {
     if is_planted(Planted::LeaseIgnored) { 2000 } else { silence_ms }
 }
 
-/// What the leader heard, on its own monotonic clock.
+/// Heartbeat times, on the leader's monotonic clock.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Liveness {
     leader_since_ms: u64,
-    heard_ms: BTreeMap<NodeId, u64>,
+    last_heartbeat_ms: BTreeMap<NodeId, u64>,
     /// Transitions proposed and not yet applied.
     proposed: BTreeMap<NodeId, (u64, NodeState)>,
-    /// Those that were silent at the last look at all nodes.
+    /// Nodes that were unresponsive at the last scan.
     silent: BTreeSet<NodeId>,
-    /// No transition is due before: a look at 10,000 nodes holds up everything for milliseconds.
-    next_look_ms: u64,
+    /// Earliest time at which a transition can be due. Scanning 10,000 nodes blocks the core for
+    /// milliseconds.
+    next_scan_ms: u64,
 }
 
 impl Liveness {
-    /// Starts over: this member leads from now on.
+    /// Resets the state when this member becomes leader.
     pub(crate) fn lead(&mut self, mono_ms: u64) {
         *self = Self { leader_since_ms: mono_ms, ..Self::default() };
     }
 
-    pub(crate) fn heard(&mut self, node: NodeId, mono_ms: u64) {
-        self.heard_ms.insert(node, mono_ms);
+    pub(crate) fn record_heartbeat(&mut self, node: NodeId, mono_ms: u64) {
+        self.last_heartbeat_ms.insert(node, mono_ms);
         if self.silent.contains(&node) {
-            self.doubt();
+            self.invalidate();
         }
     }
 
-    /// Nodes may have changed: all are looked at the next time.
-    pub(crate) fn doubt(&mut self) {
-        self.next_look_ms = 0;
+    /// Forces a full scan on the next call, because nodes may have changed.
+    pub(crate) fn invalidate(&mut self) {
+        self.next_scan_ms = 0;
     }
 
-    /// Whether none was silent when transitions were last asked for.
-    pub(crate) fn hears_all(&self) -> bool {
+    /// Returns whether every node was responsive at the last scan.
+    pub(crate) fn all_responsive(&self) -> bool {
         self.silent.is_empty()
     }
 
-    /// What was heard of it so far does not count: it must register again.
+    /// Discards a node's heartbeats, so that it must register again.
     pub(crate) fn forget(&mut self, node: NodeId) {
-        self.heard_ms.remove(&node);
-        self.doubt();
+        self.last_heartbeat_ms.remove(&node);
+        self.invalidate();
     }
 
     fn silence_ms(&self, node: NodeId, mono_ms: u64) -> u64 {
-        let heard = self.heard_ms.get(&node).copied().unwrap_or(0);
-        mono_ms.saturating_sub(heard.max(self.leader_since_ms))
+        let last_ms = self.last_heartbeat_ms.get(&node).copied().unwrap_or(0);
+        mono_ms.saturating_sub(last_ms.max(self.leader_since_ms))
     }
 
-    /// Transitions to propose now, each once.
+    /// Returns the state transitions to propose now. Each is returned once.
     pub(crate) fn transitions(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
-        if mono_ms < self.next_look_ms {
-            debug_assert_eq!(self.clone().look(state, mono_ms), [], "a look was due");
+        if mono_ms < self.next_scan_ms {
+            debug_assert_eq!(self.clone().scan(state, mono_ms), [], "a scan was due");
             return Vec::new();
         }
-        self.look(state, mono_ms)
+        self.scan(state, mono_ms)
     }
 
-    fn look(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
+    fn scan(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
         let (mut transitions, mut longest_ms) = (Vec::new(), 0);
         self.silent.clear();
         self.proposed.retain(|id, _| state.nodes.get(*id).is_some());
@@ -93,9 +96,11 @@ impl Liveness {
             } else {
                 longest_ms = longest_ms.max(silence_ms);
             }
-            let to = match (node.state(), silence_ms > patience(LEASE_MS)) {
+            let to = match (node.state(), silence_ms > effective_timeout(LEASE_MS)) {
                 (NodeState::Ready, true) => NodeState::Suspect,
-                (NodeState::Suspect, false) if self.heard_ms.contains_key(&id) => NodeState::Ready,
+                (NodeState::Suspect, false) if self.last_heartbeat_ms.contains_key(&id) => {
+                    NodeState::Ready
+                }
                 _ => {
                     self.proposed.remove(&id);
                     continue;
@@ -111,20 +116,21 @@ impl Liveness {
             });
         }
         if self.proposed.is_empty() {
-            self.next_look_ms = mono_ms + patience(LEASE_MS).saturating_sub(longest_ms);
+            self.next_scan_ms = mono_ms + effective_timeout(LEASE_MS).saturating_sub(longest_ms);
         }
         transitions
     }
 
-    /// Nodes that have halted, or can do nothing any more with, what may be placed anew elsewhere.
-    /// While many are silent at once only those that an operator declared lost; of node agents that keep
-    /// no leases, and so may go on, always.
+    /// Returns the nodes whose leases have expired, so that their sandboxes can be rescheduled.
+    ///
+    /// A node must also have been declared lost by an operator if a network partition is suspected,
+    /// or if its node agent does not enforce leases.
     pub(crate) fn lost(&self, state: &State, mono_ms: u64) -> Vec<NodeId> {
         let is_fenced = |record: &NodeRecord| record.node.as_ref().is_some_and(|it| !it.embedded);
         let fenced = state.nodes.iter().filter(|(_, record)| is_fenced(record));
         let (mut count, mut missing, mut silent) = (0, 0, Vec::new());
         for (id, record) in fenced {
-            // One that was given up says nothing about the network.
+            // A node that was declared lost is no evidence of a partition.
             let counts = usize::from(!is_declared_lost(record));
             count += counts;
             if is_silent(record) {
@@ -132,13 +138,13 @@ impl Liveness {
                 silent.push((id, record));
             }
         }
-        let many = missing > 1 && missing * MANY > count;
+        let many = missing > 1 && missing * PARTITION_RATIO > count;
         let is_lost = |record: &NodeRecord| {
             let node = record.node.as_ref();
             node.is_some_and(|it| it.declared_lost || !many && it.keeps_leases)
         };
         let lost = silent.into_iter().filter(|(id, record)| {
-            self.silence_ms(*id, mono_ms) > patience(LOST_MS) && is_lost(record)
+            self.silence_ms(*id, mono_ms) > effective_timeout(LOST_MS) && is_lost(record)
         });
         lost.map(|(id, _)| id).collect()
     }
@@ -148,7 +154,8 @@ impl Liveness {
 mod tests {
     use super::*;
 
-    /// So many nodes, each of which is heard or not, and was given up or not.
+    /// Returns the indexes of the lost nodes, given each node's state and whether it was declared
+    /// lost.
     fn lost_of(nodes: &[(NodeState, bool)]) -> Vec<usize> {
         let mut state = State::default();
         let id = |number: usize| {
@@ -156,30 +163,33 @@ mod tests {
             random[9] = u8::try_from(number).unwrap_or(u8::MAX);
             NodeId::from_parts(1, random)
         };
-        for (number, (heard, declared_lost)) in nodes.iter().enumerate() {
+        for (number, (node_state, declared_lost)) in nodes.iter().enumerate() {
             let node = towline_proto::v1::Node {
                 id: id(number).to_vec(),
                 name: format!("n{number}"),
-                state: (*heard).into(),
+                state: (*node_state).into(),
                 declared_lost: *declared_lost,
                 keeps_leases: true,
                 ..Default::default()
             };
             let record = NodeRecord { node: Some(node), ..Default::default() };
-            state.nodes.insert(record).expect("a good record");
+            state.nodes.insert(record).expect("a valid record");
         }
         let lost = Liveness::default().lost(&state, LOST_MS + 1);
         (0..nodes.len()).filter(|number| lost.contains(&id(*number))).collect()
     }
 
     #[test]
-    fn nodes_that_were_given_up_do_not_keep_the_next_one_from_being_replaced() {
+    fn nodes_declared_lost_do_not_count_towards_a_partition() {
         const READY: (NodeState, bool) = (NodeState::Ready, false);
         const SILENT: (NodeState, bool) = (NodeState::Suspect, false);
-        const GIVEN_UP: (NodeState, bool) = (NodeState::Suspect, true);
+        const DECLARED_LOST: (NodeState, bool) = (NodeState::Suspect, true);
         assert_eq!(lost_of(&[READY, SILENT]), [1]);
-        assert_eq!(lost_of(&[READY, READY, READY, SILENT, SILENT]), [0; 0], "it is the network");
-        assert_eq!(lost_of(&[READY, GIVEN_UP, GIVEN_UP, GIVEN_UP, SILENT]), [1, 2, 3, 4]);
-        assert_eq!(lost_of(&[READY, GIVEN_UP, SILENT, SILENT]), [1], "it is the network");
+        assert_eq!(lost_of(&[READY, READY, READY, SILENT, SILENT]), [0; 0], "partition");
+        assert_eq!(
+            lost_of(&[READY, DECLARED_LOST, DECLARED_LOST, DECLARED_LOST, SILENT]),
+            [1, 2, 3, 4]
+        );
+        assert_eq!(lost_of(&[READY, DECLARED_LOST, SILENT, SILENT]), [1], "partition");
     }
 }

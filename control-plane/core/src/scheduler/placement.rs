@@ -1,70 +1,74 @@
-//! Chooses a node for a sandbox: a pure function of what it is given. Says why not, node by node,
-//! and what would change the answer. Left out: the reservation itself, which the applier re-checks
-//! with the same `fits()`.
+//! Node selection for a sandbox, as a pure function of its inputs. If no node fits, it explains why
+//! and suggests a remedy.
+//!
+//! The state machine makes the reservation, and checks it again with the same `fits()`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Isolation, NodeState};
 use towline_proto::{labels, limits};
 
+#[doc(hidden)]
+pub use crate::compat::Want;
 use crate::raft::command::is_replaced;
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::gpus::{self, WHOLE, is_wanted};
-use crate::scheduler::resources::{Resources, Short, amount};
+use crate::scheduler::resources::{Resources, Shortage, amount};
 use crate::state::nodes::{Nodes, limits_of, reserved_of, take};
 
-/// vCPUs of a sandbox that asked for none, on a node that has as many.
+/// Default number of vCPUs, capped by the node's CPU count.
 pub const DEFAULT_CPUS: u32 = limits::CPUS_DEFAULT;
-/// Memory of a sandbox that asked for none.
+/// Default memory size.
 pub const DEFAULT_MEMORY_MIB: u64 = limits::MEMORY_DEFAULT_MIB;
-/// Disk of a sandbox that asked for none.
+/// Default disk size.
 pub const DEFAULT_DISK_MIB: u64 = 20 * 1024;
-/// Processes of a sandbox that asked for none.
+/// Default process limit.
 pub const DEFAULT_PROCESSES: u32 = 4096;
 
-/// Nodes that a refusal names: more would not be read.
+/// Maximum number of nodes, pools or GPU models listed in a refusal.
 const NODES_NAMED: usize = 5;
-/// Labels that one names.
+/// Maximum number of labels listed in a refusal.
 const LABELS_NAMED: usize = 20;
-/// Nodes of which `explain` tells.
+/// Maximum number of nodes in the result of `explain`.
 const VERDICTS_MAX: usize = 100;
 
-/// What there is to choose from, as the leader sees it.
+/// The leader's view of the cluster, as input to placement.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     /// All nodes.
     pub nodes: &'a Nodes,
-    /// What is reserved there too, but not committed yet.
+    /// Reservations that are proposed but not yet applied.
     pub in_flight: &'a BTreeMap<NodeId, Resources>,
-    /// What others are likely to ask for.
+    /// The expected distribution of GPU requests.
     pub demand: &'a Demand,
 }
 
-/// What is asked for.
+/// The placement requirements of a sandbox.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Want {
-    /// Zeros mean the default.
+pub struct Requirements {
+    /// The requested shape. Zero fields take their defaults.
     pub shape: v1::Shape,
     /// VM or process.
     pub isolation: Isolation,
-    /// Needs a node on the laptop's own machine.
+    /// Whether the node must be on the client's own machine.
     pub local_image: bool,
-    /// GPUs, or a part of one.
+    /// Whole GPUs, or a share of one.
     pub gpus: Option<v1::GpuRequest>,
-    /// Of the nodes that may run it; empty: those in none.
+    /// The required node pool. Empty selects nodes outside all pools.
     pub pool: String,
-    /// It is started anew elsewhere when its node is lost, and so needs one that keeps leases.
+    /// Whether the sandbox is rescheduled on node loss, which requires a node that enforces leases.
     pub replaced: bool,
-    /// Labels that its node must have, all of them.
+    /// Labels that the node must all have.
     pub labels: Vec<String>,
-    /// Nodes that have the image: where there is room on one of them, nothing needs to be fetched.
+    /// Nodes that already have the image. They are preferred, to avoid a transfer.
     pub near: Vec<NodeId>,
 }
 
-impl Want {
-    /// What a new sandbox needs.
+impl Requirements {
+    /// Returns the requirements of a new sandbox.
     pub fn new(spec: &v1::SandboxSpec) -> Self {
         use v1::image_ref::Source;
         let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
@@ -83,31 +87,31 @@ impl Want {
         }
     }
 
-    /// What a sandbox needs that was placed before, to be started anew.
+    /// Returns the requirements for rescheduling an existing sandbox.
     pub fn of_placed(spec: Option<&v1::SandboxSpec>) -> Self {
         let spec = spec.cloned().unwrap_or_default();
         Self { isolation: spec.isolation(), local_image: false, replaced: true, ..Self::new(&spec) }
     }
 }
 
-/// A node and the complete shape there.
+/// A chosen node and the sandbox's allocation on it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Placement {
-    /// Where.
+    /// The node.
     pub node: NodeId,
-    /// With nothing left to default.
+    /// The shape, with defaults filled in.
     pub shape: v1::Shape,
-    /// What it takes there.
+    /// The resources to reserve.
     pub takes: Resources,
 }
 
-/// How good a node is for a request: what it costs others in GPUs, whether it lacks the image, then the
-/// memory that is left there. Less is better.
+/// A node's score for a request: the GPU fragmentation cost, whether it lacks the image, then the
+/// memory left. Lower is better.
 pub(crate) type Rank = (i64, bool, u64);
 
-/// Why one node was passed over.
+/// The reason why a node was filtered out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Passed {
+enum Rejection {
     OtherPool,
     OtherLabels,
     Silent,
@@ -117,19 +121,23 @@ enum Passed {
     NotLocal,
     NoLeases,
     Smaller(u32),
-    Short(Short),
+    Shortage(Shortage),
 }
 
-/// How good a node is, and what is placed there, if it will do.
-pub(crate) fn room_for(view: View<'_>, id: NodeId, want: &Want) -> Option<(Rank, Placement)> {
-    room_beside(view, id, want, Resources::default())
-}
-
-/// The same once so much more is free there.
-pub(crate) fn room_beside(
+/// Returns a node's score and placement, if the request fits on it.
+pub(crate) fn try_node(
     view: View<'_>,
     id: NodeId,
-    want: &Want,
+    want: &Requirements,
+) -> Option<(Rank, Placement)> {
+    try_node_after_freeing(view, id, want, Resources::default())
+}
+
+/// Like `try_node`, assuming that `freed` has been released on the node.
+pub(crate) fn try_node_after_freeing(
+    view: View<'_>,
+    id: NodeId,
+    want: &Requirements,
     freed: Resources,
 ) -> Option<(Rank, Placement)> {
     let node = view.nodes.get(id)?.node.as_ref()?;
@@ -138,8 +146,8 @@ pub(crate) fn room_beside(
     Some((rank, Placement { node: id, shape, takes }))
 }
 
-/// How many such sandboxes there is room for now, pool by pool, whatever pool they ask for.
-pub fn offers(view: View<'_>, want: &Want) -> Vec<v1::Offer> {
+/// Counts how many such sandboxes fit in each pool, ignoring the requested pool.
+pub fn offers(view: View<'_>, want: &Requirements) -> Vec<v1::Offer> {
     let mut pools: BTreeMap<&str, v1::Offer> = BTreeMap::new();
     let mut want = want.clone();
     for (id, record) in view.nodes.iter() {
@@ -167,12 +175,14 @@ pub fn offers(view: View<'_>, want: &Want) -> Vec<v1::Offer> {
     pools.into_iter().map(|(pool, it)| v1::Offer { pool: pool.to_owned(), ..it }).collect()
 }
 
-/// Chooses the node where it costs others least in GPUs, then one that has the image, then the one that is
-/// fullest after it (best fit); ties go to the lower id. Looks at all nodes: [`Ranking`](crate::scheduler::ranking::Ranking) finds the same sooner,
-/// and this says why there is none.
-pub fn place(view: View<'_>, want: &Want) -> Result<Placement, Refusal> {
+/// Chooses the node with the lowest GPU fragmentation cost, then one that has the image, then the
+/// best fit by memory. Ties go to the lower id.
+///
+/// This scans all nodes and explains a failure. [`Ranking`](super::ranking::Ranking) finds the same
+/// node faster.
+pub fn place(view: View<'_>, want: &Requirements) -> Result<Placement, Refusal> {
     let mut best: Option<(Rank, Placement)> = None;
-    let mut passed = Vec::new();
+    let mut rejected = Vec::new();
     for (id, record) in view.nodes.iter() {
         let Some(node) = &record.node else { continue };
         let reserved = reserved_of(node).plus(pending_on(view, id));
@@ -182,60 +192,60 @@ pub fn place(view: View<'_>, want: &Want) -> Result<Placement, Refusal> {
                     best = Some((rank, Placement { node: id, shape, takes }));
                 }
             }
-            Err(why) => passed.push((id, node, pending_on(view, id), why)),
+            Err(why) => rejected.push((id, node, pending_on(view, id), why)),
         }
     }
-    best.map(|(_, placement)| placement).ok_or_else(|| refusal(want, &passed))
+    best.map(|(_, placement)| placement).ok_or_else(|| refusal(want, &rejected))
 }
 
 fn pending_on(view: View<'_>, id: NodeId) -> Resources {
     view.in_flight.get(&id).copied().unwrap_or_default()
 }
 
-/// Whether a node will do on which so much is reserved, and how good it is.
+/// Filters and scores one node, given its total reservations.
 fn consider(
     view: View<'_>,
     node: &v1::Node,
     reserved: Resources,
-    want: &Want,
-) -> Result<(Rank, v1::Shape, Resources), Passed> {
+    want: &Requirements,
+) -> Result<(Rank, v1::Shape, Resources), Rejection> {
     if node.pool != want.pool {
-        return Err(Passed::OtherPool);
+        return Err(Rejection::OtherPool);
     }
     if !want.labels.iter().all(|label| has(node, label)) {
-        return Err(Passed::OtherLabels);
+        return Err(Rejection::OtherLabels);
     }
     match node.state() {
-        NodeState::Suspect => return Err(Passed::Silent),
+        NodeState::Suspect => return Err(Rejection::Silent),
         NodeState::Ready | NodeState::Unspecified => {}
     }
     if node.cordoned {
-        return Err(Passed::Cordoned);
+        return Err(Rejection::Cordoned);
     }
     if want.local_image && !node.embedded {
-        return Err(Passed::NotLocal);
+        return Err(Rejection::NotLocal);
     }
     let mut drivers = node.drivers.iter().filter(|it| it.isolation() == want.isolation).peekable();
     if drivers.peek().is_none() {
-        return Err(Passed::NoDriver);
+        return Err(Rejection::NoDriver);
     }
     if let Some(request) = &want.gpus {
-        let there = node.gpus.iter().filter(|gpu| is_wanted(gpu, request)).count();
-        let enough = there >= usize::try_from(request.count.max(1)).unwrap_or(usize::MAX);
+        let available = node.gpus.iter().filter(|gpu| is_wanted(gpu, request)).count();
+        let enough = available >= usize::try_from(request.count.max(1)).unwrap_or(usize::MAX);
         if !enough || !drivers.any(|driver| driver.gpu) {
-            return Err(Passed::NoGpus);
+            return Err(Rejection::NoGpus);
         }
     }
     if want.replaced && !node.keeps_leases {
-        return Err(Passed::NoLeases);
+        return Err(Rejection::NoLeases);
     }
     let cpus = cpus_of(node);
     let shape = complete(&want.shape, cpus);
     if shape.cpus > cpus {
-        return Err(Passed::Smaller(cpus));
+        return Err(Rejection::Smaller(cpus));
     }
     let takes = take(node, reserved, Resources::of_shape(&shape), want.gpus.as_ref());
-    let takes = takes.map_err(Passed::Short)?;
+    let takes = takes.map_err(Rejection::Shortage)?;
     let free = limits_of(node).minus(reserved);
     let cost = view.demand.cost(&node.gpus, free, takes);
     let is_far = !want.near.iter().any(|near| near.as_bytes()[..] == node.id[..]);
@@ -246,13 +256,14 @@ fn has(node: &v1::Node, label: &str) -> bool {
     labels::of(node).any(|it| it == label)
 }
 
-/// Most CPUs that one sandbox can have there: the machine's, however often they are promised.
+/// Returns the CPU limit for one sandbox on a node: the machine's CPU count, regardless of
+/// overcommit.
 fn cpus_of(node: &v1::Node) -> u32 {
     let offered = node.capacity.map_or(0, |capacity| capacity.cpus);
     if node.machine_cpus == 0 { offered } else { offered.min(node.machine_cpus) }
 }
 
-/// Fills in what the request left to default, for a node with so many CPUs.
+/// Fills in the defaults of a shape, for a node with `node_cpus` CPUs.
 pub fn complete(shape: &v1::Shape, node_cpus: u32) -> v1::Shape {
     fn or<T: PartialEq + Default>(value: T, default: T) -> T {
         if value == T::default() { default } else { value }
@@ -265,33 +276,29 @@ pub fn complete(shape: &v1::Shape, node_cpus: u32) -> v1::Shape {
     }
 }
 
-fn refusal(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> Refusal {
-    let kind = RefusalKind::Exhausted;
-    if passed.is_empty() {
-        return Refusal::new(
-            kind,
-            "the cluster has no node yet: start one with `tow up`, or add a node agent",
-        );
+fn refusal(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejection)]) -> Refusal {
+    if rejected.is_empty() {
+        return Refusal::no_capacity("the cluster has no node yet: start a node agent")
+            .with_remedy(Remedy::AddNode);
     }
-    let message = short_of_gpus(want, passed)
-        .or_else(|| short_of(want, passed, Short::Memory))
-        .or_else(|| short_of(want, passed, Short::Disk))
-        .or_else(|| short_of(want, passed, Short::Cpus))
-        .or_else(|| smaller(want, passed))
-        .unwrap_or_else(|| other(want, passed));
-    Refusal::new(kind, message)
+    describe_gpu_shortage(want, rejected)
+        .or_else(|| describe_shortage(want, rejected, Shortage::Memory))
+        .or_else(|| describe_shortage(want, rejected, Shortage::Disk))
+        .or_else(|| describe_shortage(want, rejected, Shortage::Cpus))
+        .or_else(|| smaller(want, rejected))
+        .map_or_else(|| other(want, rejected), Refusal::no_capacity)
 }
 
-/// "no node has 64 GiB of memory free; the largest has 18 GiB on node_…".
-fn short_of(
-    want: &Want,
-    passed: &[(NodeId, &v1::Node, Resources, Passed)],
-    short: Short,
+/// Describes a shortage: "no node has 64 GiB of memory free; the largest has 18 GiB on node_…".
+fn describe_shortage(
+    want: &Requirements,
+    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
+    short: Shortage,
 ) -> Option<String> {
     let pick = |amount: Resources| part(amount, short);
-    let (free, total, id, node) = passed
+    let (free, total, id, node) = rejected
         .iter()
-        .filter(|(.., why)| *why == Passed::Short(short))
+        .filter(|(.., why)| *why == Rejection::Shortage(short))
         .map(|(id, node, pending, _)| {
             let limits = limits_of(node);
             let free = limits.minus(reserved_of(node).plus(*pending));
@@ -299,33 +306,38 @@ fn short_of(
         })
         .max_by_key(|(free, ..)| *free)?;
     let wanted = pick(Resources::of_shape(&complete(&want.shape, cpus_of(node))));
-    let (say, what) = measure(short);
-    let hint = at_most(wanted, total, free, say);
+    let (display, what) = measure(short);
+    let hint = at_most(wanted, total, free, display);
     Some(format!(
-        "no node has {} of {what} free; the largest has {} on {id} (`{}`, {} in all): {hint}",
-        say(wanted),
-        say(free),
+        "no node has {} of {what} free; the largest has {} on {id} (`{}`, {} in total): {hint}",
+        display(wanted),
+        display(free),
         node.name,
-        say(total),
+        display(total),
     ))
 }
 
-/// "no node has 2 GPUs (h100) free; the largest has 1 on node_…". Only if nothing else was in the way.
-fn short_of_gpus(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> Option<String> {
+/// Describes a GPU shortage, if GPUs were the only obstacle on some node, or the absence of
+/// matching GPUs on all nodes.
+fn describe_gpu_shortage(
+    want: &Requirements,
+    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
+) -> Option<String> {
     let request = want.gpus.as_ref()?;
-    let asked = gpus::asked(request);
-    let short = passed.iter().filter(|(.., why)| *why == Passed::Short(Short::Gpus));
-    let free = |(id, node, pending, _): &(NodeId, &v1::Node, Resources, Passed)| {
+    let requested = gpus::describe(request);
+    let short = rejected.iter().filter(|(.., why)| *why == Rejection::Shortage(Shortage::Gpus));
+    let free = |(id, node, pending, _): &(NodeId, &v1::Node, Resources, Rejection)| {
         (whole_free(node, *pending, request), *id, node.name.clone())
     };
     if let Some((free, id, name)) = short.map(free).max_by_key(|(free, ..)| *free) {
         return Some(format!(
-            "no node has {asked} free; {id} (`{name}`) has {free} whole ones: stop or remove sandboxes \
-             there, or ask for less"
+            "no node has {requested} free; {id} (`{name}`) has {free} whole GPUs free: stop or remove \
+             sandboxes on it, or request fewer"
         ));
     }
-    let none = passed.iter().all(|(.., why)| matches!(why, Passed::NoGpus | Passed::OtherPool));
-    let models: BTreeSet<&str> = passed
+    let none =
+        rejected.iter().all(|(.., why)| matches!(why, Rejection::NoGpus | Rejection::OtherPool));
+    let models: BTreeSet<&str> = rejected
         .iter()
         .flat_map(|(_, node, ..)| &node.gpus)
         .filter(|gpu| !gpu.gone)
@@ -334,48 +346,51 @@ fn short_of_gpus(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)])
     let models = models.into_iter().take(NODES_NAMED).collect::<Vec<_>>().join(", ");
     match (none, models.as_str()) {
         (false, _) => None,
-        (true, "") => Some(format!("{asked} is asked for, and no node has any")),
-        (true, models) => Some(format!("no node has {asked}; there are: {models}")),
+        (true, "") => Some(format!("no node has GPUs; {requested} requested")),
+        (true, models) => Some(format!("no node has {requested}; available models: {models}")),
     }
 }
 
-/// How many GPUs that will do are wholly free there.
+/// Counts a node's eligible GPUs that are entirely free.
 fn whole_free(node: &v1::Node, pending: Resources, request: &v1::GpuRequest) -> usize {
     let free = limits_of(node).minus(reserved_of(node).plus(pending)).gpus;
     let gpus = node.gpus.iter().zip(free.each());
     gpus.filter(|(gpu, free)| *free == WHOLE && is_wanted(gpu, request)).count()
 }
 
-fn part(amount: Resources, short: Short) -> u64 {
+fn part(amount: Resources, short: Shortage) -> u64 {
     match short {
-        Short::Cpus => amount.cpus,
-        Short::Memory => amount.memory_mib,
-        Short::Disk => amount.disk_mib,
-        Short::Gpus => amount.gpus.total() / u64::from(WHOLE),
+        Shortage::Cpus => amount.cpus,
+        Shortage::Memory => amount.memory_mib,
+        Shortage::Disk => amount.disk_mib,
+        Shortage::Gpus => amount.gpus.total() / u64::from(WHOLE),
     }
 }
 
-/// How much of it is said, and its name.
-fn measure(short: Short) -> (fn(u64) -> String, &'static str) {
+/// Returns the formatter and the label of a resource.
+fn measure(short: Shortage) -> (fn(u64) -> String, &'static str) {
     match short {
-        Short::Cpus => (|n| n.to_string(), "CPUs"),
-        Short::Memory => (amount, "memory"),
-        Short::Disk => (amount, "disk"),
-        Short::Gpus => (|n| n.to_string(), "GPUs"),
+        Shortage::Cpus => (|n| n.to_string(), "CPUs"),
+        Shortage::Memory => (amount, "memory"),
+        Shortage::Disk => (amount, "disk"),
+        Shortage::Gpus => (|n| n.to_string(), "GPUs"),
     }
 }
 
-fn at_most(wanted: u64, total: u64, free: u64, say: fn(u64) -> String) -> String {
+fn at_most(wanted: u64, total: u64, free: u64, display: fn(u64) -> String) -> String {
     if total < wanted {
-        format!("ask for at most {}", say(total))
+        format!("request at most {}", display(total))
     } else {
-        format!("stop or remove sandboxes there, or ask for at most {}", say(free))
+        format!("stop or remove sandboxes on that node, or request at most {}", display(free))
     }
 }
 
-/// Says of each node whether it would do now, what is missing, and what would help. Those that would come
-/// first, then those that lack least.
-pub fn explain(view: View<'_>, want: &Want) -> v1::ExplainPlacementResponse {
+/// Reports for each node whether the request fits, the obstacle, and a hint. Fitting nodes come
+/// first, by score, then the nearest misses.
+///
+/// Unlike refusals, this response names `tow` commands and flags: released clients print its fields
+/// verbatim.
+pub fn explain(view: View<'_>, want: &Requirements) -> v1::ExplainPlacementResponse {
     let mut verdicts = Vec::new();
     for (id, record) in view.nodes.iter() {
         let Some(node) = &record.node else { continue };
@@ -393,184 +408,217 @@ pub fn explain(view: View<'_>, want: &Want) -> v1::ExplainPlacementResponse {
         verdicts.push((rank, v1::NodeVerdict { name: node.name.clone(), fits, reason, hint }));
     }
     verdicts.sort_by_key(|(rank, _)| *rank);
-    let refusal = place(view, want).err().map(|refusal| refusal.message);
+    let refusal = place(view, want).err().map(|refusal| match refusal.remedy.as_deref() {
+        // Without nodes there is no per-node hint to carry the advice.
+        Some(Remedy::AddNode) => format!("{refusal}, or run `tow up`"),
+        _ => refusal.message,
+    });
     let nodes = verdicts.into_iter().map(|(_, verdict)| verdict).take(VERDICTS_MAX).collect();
     v1::ExplainPlacementResponse { nodes, refusal: refusal.unwrap_or_default() }
 }
 
-/// How far a node is from being chosen, why, and what would help.
+/// Returns a rejected node's sort key, the reason and a hint.
 fn verdict(
     node: &v1::Node,
     pending: Resources,
-    want: &Want,
-    why: Passed,
+    want: &Requirements,
+    why: Rejection,
 ) -> ((u8, u64), String, String) {
     let name = &node.name;
     match why {
-        Passed::Short(Short::Gpus) => {
+        Rejection::Shortage(Shortage::Gpus) => {
             let request = want.gpus.clone().unwrap_or_default();
-            let (asked, free) = (gpus::asked(&request), whole_free(node, pending, &request));
-            let reason = format!("has {free} whole GPUs free that will do, and {asked} is asked for");
-            let hint = "stop or remove sandboxes there, or ask for less".to_owned();
+            let (requested, free) = (gpus::describe(&request), whole_free(node, pending, &request));
+            let reason = format!("has {free} matching whole GPUs free; {requested} requested");
+            let hint = "stop or remove sandboxes on that node, or request fewer GPUs".to_owned();
             ((1, 1000), reason, hint)
         }
-        Passed::NoGpus => {
-            let asked = want.gpus.as_ref().map(gpus::asked).unwrap_or_default();
+        Rejection::NoGpus => {
+            let requested = want.gpus.as_ref().map(gpus::describe).unwrap_or_default();
             let has: BTreeSet<&str> = node.gpus.iter().map(|gpu| gpu.model.as_str()).collect();
             let reason = match has.is_empty() {
                 true => "has no GPUs".to_owned(),
                 false => {
                     let has = has.into_iter().collect::<Vec<_>>().join(", ");
-                    format!("has too few GPUs that will do ({has}), and {asked} is asked for")
+                    format!("has too few matching GPUs ({has}); {requested} requested")
                 }
             };
-            ((6, 0), reason, "ask for others".to_owned())
+            ((6, 0), reason, "request other GPUs".to_owned())
         }
-        Passed::Short(short) => {
-            let (say, what) = measure(short);
+        Rejection::Shortage(short) => {
+            let (display, what) = measure(short);
             let limits = limits_of(node);
             let total = part(limits, short);
             let free = part(limits.minus(reserved_of(node).plus(pending)), short);
             let wanted = part(Resources::of_shape(&complete(&want.shape, cpus_of(node))), short);
             let reason = format!(
-                "has {} of {what} free of {}, and {} are asked for",
-                say(free),
-                say(total),
-                say(wanted)
+                "has {} of {what} free of {}; {} requested",
+                display(free),
+                display(total),
+                display(wanted)
             );
-            // In thousandths of what is asked for, so that all kinds compare.
+            // The shortfall is in thousandths of the request, so that different resources are
+            // comparable.
             let missing = wanted.saturating_sub(free).saturating_mul(1000) / wanted.max(1);
-            ((1, missing), reason, at_most(wanted, total, free, say))
+            ((1, missing), reason, at_most(wanted, total, free, display))
         }
-        Passed::Smaller(cpus) => {
-            let reason = format!("has {cpus} CPUs, and {} are asked for", want.shape.cpus);
-            ((2, u64::from(want.shape.cpus - cpus)), reason, format!("ask for at most {cpus}"))
+        Rejection::Smaller(cpus) => {
+            let reason = format!("has {cpus} CPUs; {} requested", want.shape.cpus);
+            ((2, u64::from(want.shape.cpus - cpus)), reason, format!("request at most {cpus}"))
         }
-        Passed::Cordoned => {
+        Rejection::Cordoned => {
             let is = if node.drain.is_some() { "is drained" } else { "is cordoned" };
             ((3, 0), is.to_owned(), format!("`tow node uncordon {name}`"))
         }
-        Passed::Silent => {
-            ((4, 0), "does not answer".to_owned(), "see whether its node agent runs".to_owned())
-        }
-        Passed::NoLeases => {
+        Rejection::Silent => (
+            (4, 0),
+            "is not responding".to_owned(),
+            "check that its node agent is running".to_owned(),
+        ),
+        Rejection::NoLeases => {
             let reason = "its node agent is too old for `--on-node-loss replace`".to_owned();
             ((5, 0), reason, "upgrade it".to_owned())
         }
-        Passed::NoDriver if want.isolation == Isolation::Process => (
+        Rejection::NoDriver if want.isolation == Isolation::Process => (
             (6, 0),
             "does not allow isolation `process`".to_owned(),
-            "leave --isolation away to get a VM, or set `isolation_process = true` in the node agent's \
+            "omit --isolation to get a VM, or set `isolation_process = true` in the node agent's \
              configuration"
                 .to_owned(),
         ),
-        Passed::NoDriver => {
-            let hint = "`towline-node-agent doctor` there says what is missing".to_owned();
+        Rejection::NoDriver => {
+            let hint = "`towline-node-agent doctor` on that node reports the cause".to_owned();
             ((6, 0), "cannot run VMs".to_owned(), hint)
         }
-        Passed::NotLocal => {
-            let hint = "name an image (`--image REF`), or lend it this system (`--image local`)";
-            let reason = "is another machine than the one whose system is the image";
+        Rejection::NotLocal => {
+            let hint =
+                "name an image (`--image REF`), or export this system to it (`--image local`)";
+            let reason = "is not the machine whose system is the image";
             ((7, 0), reason.to_owned(), hint.to_owned())
         }
-        Passed::OtherLabels => {
+        Rejection::OtherLabels => {
             let missing = want.labels.iter().find(|label| !has(node, label));
             let missing = missing.map_or("", String::as_str);
-            let hint = format!("leave --node-label away, or `tow node label {name} {missing}`");
+            let hint = format!("omit --node-label, or `tow node label {name} {missing}`");
             ((8, 0), format!("has no label `{missing}`"), hint)
         }
-        Passed::OtherPool if node.pool.is_empty() => {
-            ((9, 0), "is in no pool".to_owned(), "leave --pool away".to_owned())
+        Rejection::OtherPool if node.pool.is_empty() => {
+            ((9, 0), "is in no pool".to_owned(), "omit --pool".to_owned())
         }
-        Passed::OtherPool => {
+        Rejection::OtherPool => {
             let pool = &node.pool;
             ((9, 0), format!("is in pool `{pool}`"), format!("--pool {pool}"))
         }
     }
 }
 
-fn smaller(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> Option<String> {
-    let most = passed.iter().filter_map(|(.., why)| match why {
-        Passed::Smaller(cpus) => Some(*cpus),
+fn smaller(
+    want: &Requirements,
+    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
+) -> Option<String> {
+    let most = rejected.iter().filter_map(|(.., why)| match why {
+        Rejection::Smaller(cpus) => Some(*cpus),
         _ => None,
     });
     let most = most.max()?;
-    Some(format!("no node has {} CPUs; the largest has {most}: ask for fewer", want.shape.cpus))
+    Some(format!("no node has {} CPUs; the largest has {most}: request fewer", want.shape.cpus))
 }
 
-fn other(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> String {
-    if passed.iter().all(|(.., why)| *why == Passed::OtherPool) {
-        return no_pool(want, passed);
+fn other(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejection)]) -> Refusal {
+    if rejected.iter().all(|(.., why)| *why == Rejection::OtherPool) {
+        return no_pool(want, rejected);
     }
-    if passed.iter().all(|(.., why)| matches!(why, Passed::OtherPool | Passed::OtherLabels)) {
-        return no_labels(want, passed);
+    if rejected.iter().all(|(.., why)| matches!(why, Rejection::OtherPool | Rejection::OtherLabels))
+    {
+        return no_labels(want, rejected);
     }
-    let any = |why: Passed| passed.iter().find(|(.., other)| *other == why);
-    if let Some((id, node, ..)) = any(Passed::Silent) {
-        return format!(
-            "no node answers: {id} (`{}`) is silent; see whether its node agent runs (`tow status`)",
+    let any = |why: Rejection| rejected.iter().find(|(.., other)| *other == why);
+    if let Some((id, node, ..)) = any(Rejection::Silent) {
+        return Refusal::no_capacity(format!(
+            "no node is available: {id} (`{}`) is not responding; check its node agent",
             node.name
-        );
+        ))
+        .with_remedy(Remedy::CheckStatus);
     }
-    if any(Passed::NotLocal).is_some() {
-        let why = "this machine's own system as the image needs a node on this machine: name \
-                   another (`--image REF`), or lend this system to the cluster (`--image local`)";
-        return why.to_owned();
+    if any(Rejection::NotLocal).is_some() {
+        return Refusal::no_capacity(
+            "the local system image needs a node on this machine: use another image, or export \
+         the local system to the cluster",
+        )
+        .with_remedy(Remedy::ExportLocalImage);
     }
-    if any(Passed::NoDriver).is_some() {
-        return no_driver(want, passed);
+    if any(Rejection::NoDriver).is_some() {
+        return no_driver(want, rejected);
     }
-    if let Some((_, node, ..)) = any(Passed::NoLeases) {
-        return format!(
-            "node agents are too old to let a sandbox go on elsewhere: upgrade that of `{}`, or leave \
-             `--on-node-loss replace` away",
+    if let Some((_, node, ..)) = any(Rejection::NoLeases) {
+        return Refusal::no_capacity(format!(
+            "node agents are too old to reschedule a sandbox on node loss: upgrade the agent on \
+         `{}`, or disable rescheduling",
             node.name
-        );
+        ))
+        .with_remedy(Remedy::DisableRescheduling);
     }
-    if let (Some(_), Some(request)) = (any(Passed::NoGpus), &want.gpus) {
-        return format!("no node that would do otherwise has {}", gpus::asked(request));
+    if let (Some(_), Some(request)) = (any(Rejection::NoGpus), &want.gpus) {
+        return Refusal::no_capacity(format!(
+            "no otherwise eligible node has {}",
+            gpus::describe(request)
+        ));
     }
-    "every node is cordoned or drained: uncordon one with `tow node uncordon`".to_owned()
+    Refusal::no_capacity("every node is cordoned or drained: uncordon one")
+        .with_remedy(Remedy::UncordonAnyNode)
 }
 
-fn no_pool(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> String {
-    let pools: BTreeSet<&str> = passed.iter().map(|(_, node, ..)| node.pool.as_str()).collect();
+fn no_pool(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejection)]) -> Refusal {
+    let pools: BTreeSet<&str> = rejected.iter().map(|(_, node, ..)| node.pool.as_str()).collect();
     let named = pools.iter().filter(|pool| !pool.is_empty()).map(|pool| format!("`{pool}`"));
     let named = named.take(NODES_NAMED).collect::<Vec<_>>().join(", ");
     match want.pool.as_str() {
-        "" => format!("every node is in a pool: choose one of {named} with --pool"),
+        "" => Refusal::no_capacity(format!("every node is in a pool: choose one of {named}"))
+            .with_remedy(Remedy::ChoosePool),
         pool if named.is_empty() => {
-            format!("there is no pool `{pool}`, nor any other: leave --pool away")
+            Refusal::no_capacity(format!("no pool `{pool}`: the cluster has no pools"))
+                .with_remedy(Remedy::OmitPool)
         }
-        pool => format!("there is no pool `{pool}`; there are {named}"),
+        pool => Refusal::no_capacity(format!("no pool `{pool}`; available pools: {named}")),
     }
 }
 
-fn no_labels(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> String {
-    let others = passed.iter().filter(|(.., why)| *why == Passed::OtherLabels);
-    let there: BTreeSet<&str> = others.flat_map(|(_, node, ..)| labels::of(node)).collect();
+fn no_labels(
+    want: &Requirements,
+    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
+) -> Refusal {
+    let others = rejected.iter().filter(|(.., why)| *why == Rejection::OtherLabels);
+    let available: BTreeSet<&str> = others.flat_map(|(_, node, ..)| labels::of(node)).collect();
     let wanted = want.labels.join("`, `");
-    let there = there.into_iter().take(LABELS_NAMED).collect::<Vec<_>>().join("`, `");
-    match there.as_str() {
-        "" => format!("no node has the label `{wanted}`, nor any other: leave --node-label away"),
-        there => format!("no node has the label `{wanted}`; there are `{there}`"),
+    let available = available.into_iter().take(LABELS_NAMED).collect::<Vec<_>>().join("`, `");
+    match available.as_str() {
+        "" => Refusal::no_capacity(format!("no node has the label `{wanted}`, or any other"))
+            .with_remedy(Remedy::OmitNodeLabels),
+        available => Refusal::no_capacity(format!(
+            "no node has the label `{wanted}`; available labels: `{available}`"
+        )),
     }
 }
 
-fn no_driver(want: &Want, passed: &[(NodeId, &v1::Node, Resources, Passed)]) -> String {
+fn no_driver(
+    want: &Requirements,
+    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
+) -> Refusal {
     match want.isolation {
         Isolation::Process => {
-            let others = passed.iter().filter(|(.., why)| *why == Passed::NoDriver);
+            let others = rejected.iter().filter(|(.., why)| *why == Rejection::NoDriver);
             let names = others.map(|(_, node, ..)| format!("`{}`", node.name)).take(NODES_NAMED);
             let names: Vec<String> = names.collect();
-            format!(
-                "isolation `process` shares the node's kernel, and no node allows it: leave \
-                 --isolation out to get a VM, or have it allowed in the node agent's configuration \
-                 (`isolation_process = true`) of {}",
+            Refusal::no_capacity(format!(
+                "isolation `process` shares the node's kernel, and no node allows it: use VM \
+             isolation, or set `isolation_process = true` in the node agent configuration of {}",
                 names.join(", ")
-            )
+            ))
+            .with_remedy(Remedy::UseVmIsolation)
         }
-        Isolation::Unspecified | Isolation::Vm => "no node has a driver for VMs".to_owned(),
+        Isolation::Unspecified | Isolation::Vm => {
+            Refusal::no_capacity("no node has a driver for VMs")
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! What placement chooses, and what its refusals say.
+//! Tests of node selection and of its refusals.
 
 use towline_proto::v1::{Capacity, Driver, Node, NodeRecord};
 
@@ -33,28 +33,32 @@ fn nodes(records: Vec<NodeRecord>) -> Nodes {
     nodes
 }
 
-fn want(memory_gib: u64) -> Want {
+fn want(memory_gib: u64) -> Requirements {
     let shape = v1::Shape { memory_mib: memory_gib << 10, ..Default::default() };
-    Want { shape, isolation: Isolation::Vm, ..Want::default() }
+    Requirements { shape, isolation: Isolation::Vm, ..Requirements::default() }
 }
 
-fn choose(nodes: &Nodes, want: &Want) -> Result<Placement, Refusal> {
-    beside(nodes, &BTreeMap::new(), want)
+fn choose(nodes: &Nodes, want: &Requirements) -> Result<Placement, Refusal> {
+    choose_with(nodes, &BTreeMap::new(), want)
 }
 
-fn beside(
+fn choose_with(
     nodes: &Nodes,
     in_flight: &BTreeMap<NodeId, Resources>,
-    want: &Want,
+    want: &Requirements,
 ) -> Result<Placement, Refusal> {
     place(View { nodes, in_flight, demand: &Demand::default() }, want)
 }
 
-fn explained(nodes: &Nodes, want: &Want) -> v1::ExplainPlacementResponse {
+fn explained(nodes: &Nodes, want: &Requirements) -> v1::ExplainPlacementResponse {
     explain(View { nodes, in_flight: &BTreeMap::new(), demand: &Demand::default() }, want)
 }
 
-fn why(nodes: &Nodes, want: &Want) -> String {
+fn remedy(nodes: &Nodes, want: &Requirements) -> Option<Remedy> {
+    choose(nodes, want).unwrap_err().remedy.map(|remedy| *remedy)
+}
+
+fn why(nodes: &Nodes, want: &Requirements) -> String {
     choose(nodes, want).unwrap_err().message
 }
 
@@ -72,19 +76,19 @@ fn nothing_is_placed_on_a_cordoned_node() {
     let mut cordoned = node(1, 8, 64, false);
     cordoned.node.as_mut().unwrap().cordoned = true;
     let only = nodes(vec![cordoned.clone()]);
-    assert!(why(&only, &want(1)).contains("tow node uncordon"));
+    assert_eq!(remedy(&only, &want(1)), Some(Remedy::UncordonAnyNode));
     let both = nodes(vec![cordoned, node(2, 8, 64, false)]);
     let placed = choose(&both, &want(1)).unwrap();
     assert_eq!(placed.node, NodeId::from_bytes([2; 16]));
 }
 
 #[test]
-fn what_is_in_flight_counts() {
+fn in_flight_reservations_count() {
     let nodes = nodes(vec![node(1, 8, 16, false)]);
     let flying = Resources { memory_mib: 10 << 10, ..Default::default() };
     let in_flight = BTreeMap::from([(NodeId::from_bytes([1; 16]), flying)]);
-    assert!(beside(&nodes, &in_flight, &want(8)).is_err());
-    assert!(beside(&nodes, &in_flight, &want(6)).is_ok());
+    assert!(choose_with(&nodes, &in_flight, &want(8)).is_err());
+    assert!(choose_with(&nodes, &in_flight, &want(6)).is_ok());
 }
 
 #[test]
@@ -94,49 +98,50 @@ fn a_refusal_names_the_largest() {
     assert!(
         message.starts_with("no node has 64 GiB of memory free; the largest has 18 GiB on node_")
     );
-    assert!(message.ends_with("ask for at most 18 GiB"), "{message}");
+    assert!(message.ends_with("request at most 18 GiB"), "{message}");
 }
 
 #[test]
 fn other_refusals_have_their_reasons() {
     let mut one = node(1, 2, 16, false);
     assert!(why(&nodes(vec![]), &want(1)).contains("no node yet"));
-    let local = Want { local_image: true, ..want(1) };
+    let local = Requirements { local_image: true, ..want(1) };
     assert!(why(&nodes(vec![one.clone()]), &local).contains("needs a node on this machine"));
     let wide = v1::Shape { cpus: 9, ..Default::default() };
-    let wide = Want { shape: wide, ..want(1) };
+    let wide = Requirements { shape: wide, ..want(1) };
     assert!(why(&nodes(vec![one.clone()]), &wide).contains("the largest has 2"));
     one.node.as_mut().unwrap().set_state(NodeState::Suspect);
-    assert!(why(&nodes(vec![one.clone()]), &want(1)).contains("is silent"));
+    assert!(why(&nodes(vec![one.clone()]), &want(1)).contains("is not responding"));
     one.node.as_mut().unwrap().set_state(NodeState::Ready);
     one.node.as_mut().unwrap().drivers.clear();
     assert!(why(&nodes(vec![one]), &want(1)).contains("no node has a driver"));
 }
 
 #[test]
-fn a_pool_takes_those_that_ask_for_it_and_no_others() {
+fn pool_accepts_only_sandboxes_that_request_it() {
     let mut gpu = node(1, 8, 8, false);
     gpu.node.as_mut().unwrap().pool = "gpu".into();
-    let wanted = |pool: &str| Want { pool: pool.into(), ..want(1) };
+    let wanted = |pool: &str| Requirements { pool: pool.into(), ..want(1) };
     let only = nodes(vec![gpu.clone()]);
-    assert!(why(&only, &want(1)).contains("choose one of `gpu` with --pool"));
-    assert_eq!(why(&only, &wanted("gpus")), "there is no pool `gpus`; there are `gpu`");
+    assert!(why(&only, &want(1)).contains("choose one of `gpu`"));
+    assert_eq!(remedy(&only, &want(1)), Some(Remedy::ChoosePool));
+    assert_eq!(why(&only, &wanted("gpus")), "no pool `gpus`; available pools: `gpu`");
     let both = nodes(vec![gpu, node(2, 8, 64, false)]);
     let chosen = |want| choose(&both, &want).unwrap().node;
     assert_eq!(chosen(wanted("gpu")), NodeId::from_bytes([1; 16]));
     assert_eq!(chosen(want(1)), NodeId::from_bytes([2; 16]), "the other one is fuller");
-    assert!(why(&nodes(vec![node(2, 8, 64, false)]), &wanted("x")).contains("leave --pool away"));
-    // What is short is said of the pool alone.
-    let large = Want { pool: "gpu".into(), ..want(32) };
+    assert_eq!(remedy(&nodes(vec![node(2, 8, 64, false)]), &wanted("x")), Some(Remedy::OmitPool));
+    // The shortage refers only to the requested pool.
+    let large = Requirements { pool: "gpu".into(), ..want(32) };
     assert!(why(&both, &large).contains("the largest has 8 GiB"), "{}", why(&both, &large));
 }
 
 #[test]
-fn labels_that_are_asked_for_are_there() {
+fn requested_labels_filter_nodes() {
     let (mut near, mut far) = (node(1, 8, 64, false), node(2, 8, 8, false));
     near.node.as_mut().unwrap().labels = vec!["disk=nvme".into(), "zone=a".into()];
     far.node.as_mut().unwrap().labels = vec!["zone=b".into()];
-    let labelled = |labels: &[&str]| Want {
+    let labelled = |labels: &[&str]| Requirements {
         labels: labels.iter().map(|label| (*label).to_owned()).collect(),
         ..want(1)
     };
@@ -146,48 +151,54 @@ fn labels_that_are_asked_for_are_there() {
     assert_eq!(chosen(&["zone=a"]), NodeId::from_bytes([1; 16]));
     assert_eq!(
         why(&both, &labelled(&["disk=nvme", "zone=b"])),
-        "no node has the label `disk=nvme`, `zone=b`; there are `disk=nvme`, `zone=a`, `zone=b`"
+        "no node has the label `disk=nvme`, `zone=b`; available labels: `disk=nvme`, `zone=a`, `zone=b`"
     );
-    let told = explained(&both, &labelled(&["zone=c"]));
-    assert_eq!(told.nodes[0].reason, "has no label `zone=c`");
-    assert!(told.nodes[0].hint.ends_with("or `tow node label n1 zone=c`"), "{told:?}");
+    let explanation = explained(&both, &labelled(&["zone=c"]));
+    assert_eq!(explanation.nodes[0].reason, "has no label `zone=c`");
+    assert!(
+        explanation.nodes[0].hint.ends_with("or `tow node label n1 zone=c`"),
+        "{explanation:?}"
+    );
     let plain = nodes(vec![node(1, 8, 8, false)]);
-    assert!(why(&plain, &labelled(&["a=b"])).contains("leave --node-label away"));
-    // Neither will do, for different reasons.
+    assert_eq!(remedy(&plain, &labelled(&["a=b"])), Some(Remedy::OmitNodeLabels));
+    // Both nodes are rejected, for different reasons.
     let mut bare = node(1, 8, 8, false);
     bare.node.as_mut().unwrap().labels = vec!["zone=a".into()];
     let labels = vec!["zone=a".into()];
     let both = nodes(vec![bare, with_gpus(2, &["h100"])]);
-    let why = why(&both, &Want { labels, ..gpus(1, 0, &[]) });
-    assert!(why.contains("no node that would do otherwise has"), "{why}");
+    let why = why(&both, &Requirements { labels, ..gpus(1, 0, &[]) });
+    assert!(why.contains("no otherwise eligible node has"), "{why}");
 }
 
 #[test]
-fn what_an_operator_says_of_a_node_counts_instead_of_its_own() {
+fn operator_labels_override_configured_labels() {
     let mut only = node(1, 8, 64, false);
-    let said = only.node.as_mut().unwrap();
-    said.labels = vec!["disk=hdd".into(), "zone=a".into()];
-    said.operator_labels = vec!["disk=nvme".into()];
+    let labelled_node = only.node.as_mut().unwrap();
+    labelled_node.labels = vec!["disk=hdd".into(), "zone=a".into()];
+    labelled_node.operator_labels = vec!["disk=nvme".into()];
     let only = nodes(vec![only]);
-    let labelled = |label: &str| Want { labels: vec![label.to_owned()], ..want(1) };
+    let labelled = |label: &str| Requirements { labels: vec![label.to_owned()], ..want(1) };
     assert!(choose(&only, &labelled("disk=nvme")).is_ok());
     assert!(choose(&only, &labelled("zone=a")).is_ok());
     let refused = why(&only, &labelled("disk=hdd"));
-    assert_eq!(refused, "no node has the label `disk=hdd`; there are `disk=nvme`, `zone=a`");
+    assert_eq!(
+        refused,
+        "no node has the label `disk=hdd`; available labels: `disk=nvme`, `zone=a`"
+    );
 }
 
 #[test]
-fn a_node_that_has_the_image_goes_before_a_fuller_one() {
+fn image_locality_outranks_best_fit() {
     let both = nodes(vec![node(1, 8, 64, false), node(2, 8, 8, false)]);
-    let near = |gib| Want { near: vec![NodeId::from_bytes([1; 16])], ..want(gib) };
+    let near = |gib| Requirements { near: vec![NodeId::from_bytes([1; 16])], ..want(gib) };
     assert_eq!(choose(&both, &near(1)).unwrap().node, NodeId::from_bytes([1; 16]));
-    let near = Want { near: vec![NodeId::from_bytes([2; 16])], ..want(16) };
-    assert_eq!(choose(&both, &near).unwrap().node, NodeId::from_bytes([1; 16]), "it has no room");
+    let near = Requirements { near: vec![NodeId::from_bytes([2; 16])], ..want(16) };
+    assert_eq!(choose(&both, &near).unwrap().node, NodeId::from_bytes([1; 16]), "it is full");
 }
 
 #[test]
 fn process_sandboxes_go_only_where_they_are_allowed() {
-    let process = Want { isolation: Isolation::Process, ..want(1) };
+    let process = Requirements { isolation: Isolation::Process, ..want(1) };
     let mut allows = node(2, 2, 64, false);
     let driver = Driver {
         name: "process".into(),
@@ -207,28 +218,28 @@ fn process_sandboxes_go_only_where_they_are_allowed() {
 }
 
 #[test]
-fn each_node_says_what_it_lacks_and_the_nearest_miss_comes_first() {
+fn explanation_lists_nearest_miss_first() {
     let mut cordoned = node(1, 8, 64, false);
     cordoned.node.as_mut().unwrap().cordoned = true;
     let mut pooled = node(2, 8, 64, false);
     pooled.node.as_mut().unwrap().pool = "gpu".into();
     let all = vec![cordoned, pooled, node(3, 8, 8, false), node(4, 8, 16, false)];
-    let told = explained(&nodes(all), &want(24));
-    let names: Vec<&str> = told.nodes.iter().map(|node| node.name.as_str()).collect();
+    let explanation = explained(&nodes(all), &want(24));
+    let names: Vec<&str> = explanation.nodes.iter().map(|node| node.name.as_str()).collect();
     assert_eq!(names, ["n4", "n3", "n1", "n2"]);
     assert_eq!(
-        told.nodes[0].reason,
-        "has 16 GiB of memory free of 16 GiB, and 24 GiB are asked for"
+        explanation.nodes[0].reason,
+        "has 16 GiB of memory free of 16 GiB; 24 GiB requested"
     );
-    assert_eq!(told.nodes[0].hint, "ask for at most 16 GiB");
-    assert!(told.refusal.contains("no node has 24 GiB"), "{}", told.refusal);
+    assert_eq!(explanation.nodes[0].hint, "request at most 16 GiB");
+    assert!(explanation.refusal.contains("no node has 24 GiB"), "{}", explanation.refusal);
     let one = explained(&nodes(vec![node(1, 8, 16, false)]), &want(8));
     assert!(one.nodes[0].fits && one.refusal.is_empty(), "{one:?}");
 }
 
 #[test]
-fn what_may_go_on_elsewhere_needs_a_node_that_keeps_leases() {
-    let replaced = Want { replaced: true, ..want(1) };
+fn rescheduling_requires_lease_support() {
+    let replaced = Requirements { replaced: true, ..want(1) };
     let old = node(1, 8, 16, false);
     assert!(why(&nodes(vec![old.clone()]), &replaced).contains("too old"));
     let mut new = old;
@@ -250,36 +261,39 @@ fn with_gpus(n: u8, models: &[&str]) -> NodeRecord {
     record
 }
 
-fn gpus(count: u32, share_milli: u32, models: &[&str]) -> Want {
+fn gpus(count: u32, share_milli: u32, models: &[&str]) -> Requirements {
     let models = models.iter().map(|model| (*model).to_owned()).collect();
-    Want { gpus: Some(v1::GpuRequest { count, share_milli, models }), ..want(8) }
+    Requirements { gpus: Some(v1::GpuRequest { count, share_milli, models }), ..want(8) }
 }
 
 #[test]
-fn gpus_are_left_where_others_can_use_them() {
+fn placement_minimizes_gpu_fragmentation() {
     let mut begun = with_gpus(1, &["h100", "h100"]);
     begun.node.as_mut().unwrap().gpus[0].reserved_milli = 500;
     let all = nodes(vec![with_gpus(2, &["h100", "h100"]), begun, node(3, 64, 256, false)]);
     let chosen = |want| choose(&all, &want).unwrap().node;
-    assert_eq!(chosen(gpus(1, 0, &[])), NodeId::from_bytes([1; 16]), "whole ones stay together");
-    assert_eq!(chosen(gpus(0, 500, &[])), NodeId::from_bytes([1; 16]), "what is begun is filled");
+    assert_eq!(chosen(gpus(1, 0, &[])), NodeId::from_bytes([1; 16]), "whole GPUs stay together");
+    assert_eq!(chosen(gpus(0, 500, &[])), NodeId::from_bytes([1; 16]), "shares are packed");
     assert_eq!(chosen(gpus(2, 0, &["h100"])), NodeId::from_bytes([2; 16]));
-    let hungry = Want { gpus: None, ..want(255) };
+    let hungry = Requirements { gpus: None, ..want(255) };
     assert_eq!(chosen(hungry), NodeId::from_bytes([3; 16]), "it would leave GPUs without memory");
 }
 
 #[test]
-fn what_lacks_of_gpus_is_said() {
+fn gpu_shortages_are_explained() {
     let mut used = with_gpus(1, &["h100", "h100"]);
     used.node.as_mut().unwrap().gpus[0].reserved_milli = 1000;
     let some = nodes(vec![used, node(2, 8, 64, false)]);
     let full = why(&some, &gpus(2, 0, &[]));
     assert!(full.starts_with("no node has 2 GPUs free; node_"), "{full}");
-    assert!(full.contains("(`n1`) has 1 whole ones"), "{full}");
-    assert_eq!(why(&some, &gpus(1, 0, &["a10"])), "no node has a GPU (a10); there are: h100");
+    assert!(full.contains("(`n1`) has 1 whole GPUs"), "{full}");
+    assert_eq!(
+        why(&some, &gpus(1, 0, &["a10"])),
+        "no node has a GPU (a10); available models: h100"
+    );
     let none = nodes(vec![node(2, 8, 64, false)]);
-    assert_eq!(why(&none, &gpus(1, 0, &[])), "a GPU is asked for, and no node has any");
+    assert_eq!(why(&none, &gpus(1, 0, &[])), "no node has GPUs; a GPU requested");
     let each = explained(&some, &gpus(1, 0, &["a10"])).nodes;
     assert_eq!(each[1].reason, "has no GPUs");
-    assert!(each[0].reason.contains("(h100), and a GPU (a10) is asked for"), "{each:?}");
+    assert!(each[0].reason.contains("(h100); a GPU (a10) requested"), "{each:?}");
 }

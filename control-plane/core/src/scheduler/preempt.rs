@@ -1,9 +1,10 @@
-//! Room for a new sandbox where there is none: others of low priority are stopped for it, and its creation
-//! waits until their node has done so.
+//! Preemption: when a new sandbox does not fit, low-priority sandboxes are stopped, and the
+//! creation waits until their node has stopped them.
 //!
-//! Those give way first whose project has most of the cluster, as dominant resource fairness counts it
-//! (Ghodsi et al., NSDI 2011), and of them the youngest. One of low priority displaces another only if its
-//! project has less than the other's even then. Who waits is the leader's soft state: its caller asks again.
+//! Victims come first from the project with the largest dominant share (Ghodsi et al., NSDI 2011),
+//! youngest first. A low-priority sandbox preempts another only if its project still has the
+//! smaller share afterwards. Waiting creations are the leader's soft state: callers retry after a
+//! leader change.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,77 +14,79 @@ use towline_proto::v1::{self, Priority, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::{Effect, RequestId};
-use crate::raft::command::{SHARES, internal};
+use crate::raft::command::{SCHEDULING, internal};
 use crate::raft::proposals::{Creation, Waiter};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::scheduler::placement::{Rank, Want, room_beside, room_for};
+use crate::scheduler::placement::{Rank, Requirements, try_node, try_node_after_freeing};
 use crate::scheduler::resources::Resources;
 use crate::state::nodes::limits_of;
-use crate::state::quotas::Used;
+use crate::state::quotas::Usage;
 use crate::state::sandboxes::shape_of;
 
-/// Most sandboxes that are stopped for one, and creations that wait.
-const STOPPED_MAX: usize = 16;
+/// Maximum number of victims per creation, and of waiting creations.
+const VICTIMS_MAX: usize = 16;
 const WAITING_MAX: usize = 100;
-/// Most sandboxes that are looked at for one, so that a full cluster refuses quickly.
-const YIELDING_MAX: usize = 10_000;
-/// Ticks that one waits: a guest gets its time to stop, too.
-const WAIT_TICKS: u64 = 600;
-/// Ticks that its room is kept when it has gone: it may have lost its connection only, and asks again.
-const RETURN_TICKS: u64 = 50;
+/// Maximum number of candidates examined per creation, so that a full cluster refuses quickly.
+const CANDIDATES_MAX: usize = 10_000;
+/// Ticks that a creation waits, which includes a guest's shutdown grace period.
+const WAIT_TIMEOUT_TICKS: u64 = 600;
+/// Ticks for which a reservation is held after the caller disconnects, in case it retries.
+const RECONNECT_GRACE_TICKS: u64 = 50;
 
-/// A creation for which room is being made.
+/// A creation that waits for its victims to stop.
 #[derive(Debug)]
-pub(crate) struct Expectant {
+pub(crate) struct PendingPreemption {
     creation: Creation,
-    /// Kept free for it from others.
+    /// The reservation that protects the freed resources from other requests.
     room: (NodeId, Resources),
     until: u64,
-    /// Nobody waits for the answer: nothing is made that nobody knows of. Its room is kept until then.
-    gone: Option<u64>,
+    /// If the caller has disconnected, the tick until which the reservation is held. No sandbox is
+    /// created without a caller.
+    abandoned_until: Option<u64>,
 }
 
-/// What is stopped on a node: the fewer, the better, and then the better the node.
+/// A node's preemption cost: the number of victims, then the node's score. Lower is better.
 type Choice = (usize, Rank);
 
 impl ControlPlane {
-    /// Has others make room for a creation that found none; gives the refusal back if nobody can.
-    pub(crate) fn make_room(&mut self, creation: Creation, why: Refusal) -> Result<(), Refusal> {
+    /// Starts preemption for a creation that did not fit. Returns the original refusal if
+    /// preemption cannot help.
+    pub(crate) fn preempt_for(&mut self, creation: Creation, why: Refusal) -> Result<(), Refusal> {
         let spec = match creation.specs.as_slice() {
             [spec] if why.kind == RefusalKind::Exhausted && !creation.is_gang => spec,
             _ => return Err(why),
         };
-        let full = self.waiting.len() >= WAITING_MAX || self.floor() < SHARES;
-        let want = Want::new(spec);
+        let full = self.waiting.len() >= WAITING_MAX || self.cluster_version() < SCHEDULING;
+        let want = Requirements::new(spec);
         let Some((room, stopped)) = (!full)
-            .then(|| self.who_yields(&want, &creation.key.caller, spec.priority()))
+            .then(|| self.select_victims(&want, &creation.key.caller, spec.priority()))
             .flatten()
         else {
             return Err(why);
         };
-        // Nobody is stopped for what its project may not have.
+        // Do not preempt for a sandbox that would exceed its project's quota.
         let project = self.state.projects.of_user(&creation.key.caller);
-        self.state.within_quota(project, Used::new(1, room.1))?;
+        self.state.within_quota(project, Usage::new(1, room.1))?;
         for sandbox in stopped {
             let (id, expect_epoch) = (sandbox.id, sandbox.epoch);
             let preempt = v1::PreemptSandboxCommand { id, expect_epoch };
-            self.pending.push((Waiter::Nobody, internal(What::PreemptSandbox(preempt))));
+            self.pending.push((Waiter::Internal, internal(What::PreemptSandbox(preempt))));
         }
         self.proposals.reserve(room);
-        let until = self.ticks + WAIT_TICKS;
-        self.waiting.push(Expectant { creation, room, until, gone: None });
+        let until = self.ticks + WAIT_TIMEOUT_TICKS;
+        self.waiting.push(PendingPreemption { creation, room, until, abandoned_until: None });
         Ok(())
     }
 
-    /// The node where fewest must be stopped, and who that is.
-    fn who_yields(
+    /// Returns the reservation on the node that needs the fewest victims, and those victims.
+    fn select_victims(
         &self,
-        want: &Want,
+        want: &Requirements,
         caller: &str,
         priority: Priority,
     ) -> Option<((NodeId, Resources), Vec<v1::Sandbox>)> {
         let mut by_node: BTreeMap<NodeId, Vec<&v1::Sandbox>> = BTreeMap::new();
-        for (node, record) in self.state.sandboxes.yielding().take(YIELDING_MAX) {
+        for (node, record) in self.state.sandboxes.preemptible().take(CANDIDATES_MAX) {
             by_node.entry(node).or_default().extend(&record.sandbox);
         }
         if by_node.is_empty() {
@@ -95,8 +98,8 @@ impl ControlPlane {
         let project = self.state.projects.of_user(caller);
         let own = share(add(self.state.sandboxes.used_by(project).computing(), own), all);
         let mut best: Option<(Choice, (NodeId, Resources), Vec<&v1::Sandbox>)> = None;
-        for (node, there) in by_node {
-            let others = there.into_iter().filter_map(|sandbox| {
+        for (node, candidates) in by_node {
+            let others = candidates.into_iter().filter_map(|sandbox| {
                 let has = self.state.sandboxes.used_by(&sandbox.project).computing();
                 let left = share(less(has, amounts(shape_of(sandbox))), all);
                 (priority != Priority::Low || left > own).then_some((left, sandbox))
@@ -104,10 +107,11 @@ impl ControlPlane {
             let mut others: Vec<_> = others.collect();
             others.sort_by_key(|(left, it)| Reverse((*left, it.created_ms)));
             let (mut freed, mut stopped) = (Resources::default(), Vec::new());
-            for (_, sandbox) in others.into_iter().take(STOPPED_MAX) {
+            for (_, sandbox) in others.into_iter().take(VICTIMS_MAX) {
                 freed = freed.plus(shape_of(sandbox).compute());
                 stopped.push(sandbox);
-                let Some((rank, placed)) = room_beside(self.view(), node, want, freed) else {
+                let Some((rank, placed)) = try_node_after_freeing(self.view(), node, want, freed)
+                else {
                     continue;
                 };
                 let choice = (stopped.len(), rank);
@@ -120,53 +124,54 @@ impl ControlPlane {
         best.map(|(_, room, stopped)| (room, stopped.into_iter().cloned().collect()))
     }
 
-    /// Tries again for those for whom room is being made.
-    pub(crate) fn serve_waiting(&mut self, effects: &mut Vec<Effect>) {
-        for expectant in std::mem::take(&mut self.waiting) {
-            self.proposals.release(expectant.room);
-            let want = expectant.creation.specs.first().map(Want::new);
+    /// Retries the waiting creations.
+    pub(crate) fn retry_preemptions(&mut self, effects: &mut Vec<Effect>) {
+        for preemption in std::mem::take(&mut self.waiting) {
+            self.proposals.release(preemption.room);
+            let want = preemption.creation.specs.first().map(Requirements::new);
             let fits =
-                want.is_some_and(|want| room_for(self.view(), expectant.room.0, &want).is_some());
-            let until = expectant.gone.unwrap_or(expectant.until);
-            if (!fits || expectant.gone.is_some()) && self.ticks < until {
-                self.proposals.reserve(expectant.room);
-                self.waiting.push(expectant);
+                want.is_some_and(|want| try_node(self.view(), preemption.room.0, &want).is_some());
+            let until = preemption.abandoned_until.unwrap_or(preemption.until);
+            if (!fits || preemption.abandoned_until.is_some()) && self.ticks < until {
+                self.proposals.reserve(preemption.room);
+                self.waiting.push(preemption);
                 continue;
             }
-            if expectant.gone.is_some() {
+            if preemption.abandoned_until.is_some() {
                 continue;
             }
-            let id = expectant.creation.request_id;
-            if let Err(refusal) = self.create(expectant.creation) {
+            let id = preemption.creation.request_id;
+            if let Err(refusal) = self.create(preemption.creation) {
                 effects.push(Effect::Answer(id, Err(refusal)));
             }
         }
     }
 
-    /// Whoever asks again takes the place of who asked before, and waits for no longer.
-    pub(crate) fn waits_already(&mut self, creation: &Creation) -> Option<RequestId> {
-        let same = |waiting: &&mut Expectant| waiting.creation.key == creation.key;
+    /// Attaches a retried request to its waiting creation, without extending the deadline. Returns
+    /// the superseded request.
+    pub(crate) fn rejoin_preemption(&mut self, creation: &Creation) -> Option<RequestId> {
+        let same = |waiting: &&mut PendingPreemption| waiting.creation.key == creation.key;
         let waiting = self.waiting.iter_mut().find(same)?;
-        waiting.gone = None;
+        waiting.abandoned_until = None;
         Some(std::mem::replace(&mut waiting.creation.request_id, creation.request_id))
     }
 
-    /// Nobody waits for the answer to a request any more.
+    /// Handles the disconnection of a request's caller.
     pub(crate) fn abandon(&mut self, id: RequestId) {
-        let same = |waiting: &&mut Expectant| waiting.creation.request_id == id;
+        let same = |waiting: &&mut PendingPreemption| waiting.creation.request_id == id;
         if let Some(waiting) = self.waiting.iter_mut().find(same) {
-            waiting.gone = Some(waiting.until.min(self.ticks + RETURN_TICKS));
+            waiting.abandoned_until = Some(waiting.until.min(self.ticks + RECONNECT_GRACE_TICKS));
         }
     }
 
-    /// Nobody waits at a member that does not lead.
-    pub(crate) fn end_waiting(&mut self, why: &Refusal) -> Vec<Effect> {
+    /// Fails all waiting creations when this member loses leadership.
+    pub(crate) fn fail_preemptions(&mut self, why: &Refusal) -> Vec<Effect> {
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         waiting.map(|it| Effect::Answer(it.creation.request_id, Err(why.clone()))).collect()
     }
 }
 
-/// CPUs, memory and GPUs: what projects compete for.
+/// Returns the resources that projects compete for: CPUs, memory and GPUs.
 fn amounts(of: Resources) -> [u64; 3] {
     [of.cpus, of.memory_mib, of.gpus.total()]
 }
@@ -179,7 +184,7 @@ fn less(a: [u64; 3], b: [u64; 3]) -> [u64; 3] {
     std::array::from_fn(|at| a[at].saturating_sub(b[at]))
 }
 
-/// The largest part that somebody has of anything, in millionths.
+/// Returns the dominant share of `of` in `all`, in millionths.
 fn share(of: [u64; 3], all: [u64; 3]) -> u64 {
     let parts = of.into_iter().zip(all).filter(|(_, all)| *all > 0);
     parts.map(|(of, all)| of.saturating_mul(1_000_000) / all).max().unwrap_or(0)

@@ -1,4 +1,4 @@
-//! The ranking finds what a look at all nodes finds, whatever happened since.
+//! Tests that the ranking cache agrees with a full scan after any sequence of changes.
 
 use proptest::prelude::*;
 use towline_proto::v1::{self, Capacity, Driver, Isolation, Node, NodeRecord, NodeState};
@@ -9,7 +9,7 @@ use crate::scheduler::placement::place;
 use crate::scheduler::resources::Resources;
 use crate::state::nodes::Nodes;
 
-/// Something that happens to one of the nodes.
+/// A node change or a query.
 #[derive(Debug, Clone)]
 enum Event {
     Reserve(u8, u8),
@@ -18,8 +18,8 @@ enum Event {
     Cordon(u8, bool),
     Silent(u8, bool),
     Join(u8, u8),
-    Ask(u8, u8, bool),
-    AskGpus(u8, u32, u32),
+    Query(u8, u8, bool),
+    QueryGpus(u8, u32, u32),
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -31,9 +31,9 @@ fn event() -> impl Strategy<Value = Event> {
         (node.clone(), any::<bool>()).prop_map(|(node, on)| Event::Cordon(node, on)),
         (node.clone(), any::<bool>()).prop_map(|(node, on)| Event::Silent(node, on)),
         (node, 1..33u8).prop_map(|(node, size)| Event::Join(node, size)),
-        (0..6u8, 0..5u8, any::<bool>()).prop_map(|(gib, cpus, pool)| Event::Ask(gib, cpus, pool)),
+        (0..6u8, 0..5u8, any::<bool>()).prop_map(|(gib, cpus, pool)| Event::Query(gib, cpus, pool)),
         (0..3u8, 0..3u32, 1..9u32)
-            .prop_map(|(gib, count, tenths)| Event::AskGpus(gib, count, tenths)),
+            .prop_map(|(gib, count, tenths)| Event::QueryGpus(gib, count, tenths)),
     ]
 }
 
@@ -62,20 +62,20 @@ fn node(number: u8, size: u8) -> NodeRecord {
     NodeRecord { node: Some(node), ..Default::default() }
 }
 
-fn want(gib: u8, cpus: u8, pool: bool) -> Want {
+fn want(gib: u8, cpus: u8, pool: bool) -> Requirements {
     let (memory_mib, cpus) = (u64::from(gib) << 10, u32::from(cpus));
-    Want {
+    Requirements {
         shape: v1::Shape { cpus, memory_mib, ..Default::default() },
         isolation: Isolation::Vm,
         pool: if pool { "gpu".into() } else { String::new() },
-        ..Want::default()
+        ..Requirements::default()
     }
 }
 
 proptest! {
     #[test]
-    fn it_finds_what_a_look_at_all_nodes_finds(events in prop::collection::vec(event(), 1..300)) {
-        let (mut nodes, mut flying, mut ranking) =
+    fn ranking_matches_a_full_scan(events in prop::collection::vec(event(), 1..300)) {
+        let (mut nodes, mut in_flight, mut ranking) =
             (Nodes::default(), BTreeMap::new(), Ranking::default());
         let mut demand = Demand::default();
         for event in events {
@@ -83,7 +83,7 @@ proptest! {
                 Event::Reserve(at, size) => drop(nodes.reserve(id(at), gib(size), None)),
                 Event::Release(at, size) => nodes.release(id(at), gib(size)),
                 Event::Propose(at, size) => {
-                    flying.insert(id(at), gib(size));
+                    in_flight.insert(id(at), gib(size));
                     ranking.note(id(at));
                 }
                 Event::Cordon(at, cordoned) => {
@@ -94,18 +94,18 @@ proptest! {
                     nodes.get_mut(id(at)).into_iter().for_each(|node| node.set_state(state));
                 }
                 Event::Join(at, size) => drop(nodes.insert(node(at, size))),
-                Event::Ask(gib, cpus, pool) => {
+                Event::Query(gib, cpus, pool) => {
                     nodes.take_changed().into_iter().for_each(|id| ranking.note(id));
                     let want = want(gib, cpus, pool);
-                    let view = View { nodes: &nodes, in_flight: &flying, demand: &demand };
+                    let view = View { nodes: &nodes, in_flight: &in_flight, demand: &demand };
                     prop_assert_eq!(ranking.find(view, &want), place(view, &want).ok());
                 }
-                Event::AskGpus(gib, count, tenths) => {
+                Event::QueryGpus(gib, count, tenths) => {
                     nodes.take_changed().into_iter().for_each(|id| ranking.note(id));
                     let share_milli = if count == 0 { tenths * 100 } else { 0 };
                     let gpus = v1::GpuRequest { count, share_milli, ..Default::default() };
-                    let want = Want { gpus: Some(gpus.clone()), ..want(gib, 1, false) };
-                    let view = View { nodes: &nodes, in_flight: &flying, demand: &demand };
+                    let want = Requirements { gpus: Some(gpus.clone()), ..want(gib, 1, false) };
+                    let view = View { nodes: &nodes, in_flight: &in_flight, demand: &demand };
                     let found = ranking.find(view, &want);
                     prop_assert_eq!(found, place(view, &want).ok());
                     if let Some(found) = found {
@@ -120,22 +120,22 @@ proptest! {
 }
 
 #[test]
-fn kinds_and_changes_that_are_forgotten_are_looked_at_anew() {
+fn evicted_classes_and_changes_cause_a_rescan() {
     let mut nodes = Nodes::default();
     for number in 1..5 {
         nodes.insert(node(number, 32)).unwrap();
     }
     let (in_flight, demand) = (BTreeMap::new(), Demand::default());
     let mut ranking = Ranking::default();
-    let mut ask = |nodes: &mut Nodes, mib: u64| {
+    let mut query = |nodes: &mut Nodes, mib: u64| {
         nodes.take_changed().into_iter().for_each(|id| ranking.note(id));
         let shape = v1::Shape { memory_mib: mib, cpus: 1, ..Default::default() };
-        let want = Want { shape, ..want(0, 0, false) };
+        let want = Requirements { shape, ..want(0, 0, false) };
         let view = View { nodes, in_flight: &in_flight, demand: &demand };
         assert_eq!(ranking.find(view, &want), place(view, &want).ok());
     };
     for mib in 1..3 * KINDS_MAX as u64 {
-        ask(&mut nodes, mib);
+        query(&mut nodes, mib);
         nodes
             .reserve(id(1 + (mib % 4) as u8), Resources { memory_mib: 7, ..gib(0) }, None)
             .unwrap();
@@ -143,5 +143,5 @@ fn kinds_and_changes_that_are_forgotten_are_looked_at_anew() {
     for change in 0..2 * CHANGES_MAX as u64 {
         nodes.release(id(1 + (change % 4) as u8), Resources { memory_mib: 1, ..gib(0) });
     }
-    (1..KINDS_MAX as u64).for_each(|mib| ask(&mut nodes, mib));
+    (1..KINDS_MAX as u64).for_each(|mib| query(&mut nodes, mib));
 }

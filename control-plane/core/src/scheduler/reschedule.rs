@@ -1,8 +1,8 @@
-//! Places the sandboxes of lost nodes anew, where their spec says so.
+//! Rescheduling of sandboxes from lost nodes, where their spec requests it.
 //!
-//! A node that a sandbox is about to leave gets no lease until that is settled: what it has is either
-//! moved, and then it registers anew and is told so first, or it has stayed. Left out: which nodes
-//! are lost (`liveness`).
+//! A node gets no lease while a proposal to move one of its sandboxes is pending. If the proposal
+//! is applied, the node must register again and learns of the move first. `liveness` decides which
+//! nodes are lost.
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, command::What};
@@ -10,35 +10,36 @@ use towline_proto::v1::{self, command::What};
 use crate::control_plane::ControlPlane;
 use crate::raft::command::internal;
 use crate::raft::proposals::{Replacement, Waiter};
-use crate::scheduler::placement::Want;
+use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::Resources;
-use crate::state::draining::leaves_for;
+use crate::state::draining::move_target;
 use crate::state::nodes::is_ready;
 use crate::state::replacing::may_be_replaced;
 
-/// Ticks between two looks.
-const LOOK_TICKS: u64 = 5;
-/// Sandboxes for which no room is found, before a look is given up: the others wait for room, too.
-const NO_ROOM_MAX: usize = 16;
+/// Ticks between scans.
+const SCAN_INTERVAL_TICKS: u64 = 5;
+/// Number of failed placements after which a scan ends, because the remaining ones would probably
+/// fail too.
+const FAILED_PLACEMENTS_MAX: usize = 16;
 
 impl ControlPlane {
     pub(crate) fn replace_lost(&mut self) {
-        if !self.ticks.is_multiple_of(LOOK_TICKS) || self.liveness.hears_all() {
+        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.liveness.all_responsive() {
             return;
         }
-        let mut without_room = 0;
+        let mut failed = 0;
         for node in self.liveness.lost(&self.state, self.now.mono_ms) {
-            let there: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
-            for sandbox in there {
-                without_room += usize::from(!self.replace(sandbox, node));
-                if without_room > NO_ROOM_MAX {
+            let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
+            for sandbox in on_node {
+                failed += usize::from(!self.replace(sandbox, node));
+                if failed > FAILED_PLACEMENTS_MAX {
                     return;
                 }
             }
         }
     }
 
-    /// Proposes another place for a sandbox that needs one; false if there is none now.
+    /// Proposes a new node for a sandbox that needs one. Returns `false` if none fits now.
     fn replace(&mut self, id: SandboxId, from: NodeId) -> bool {
         let record = self.state.sandboxes.get(id).filter(|record| may_be_replaced(record));
         let Some(record) = record else { return true };
@@ -47,14 +48,14 @@ impl ControlPlane {
             return true;
         }
         let near = self.near(&record.image_digest);
-        let want = Want { near, ..Want::of_placed(sandbox.spec.as_ref()) };
+        let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
         let expect_epoch = sandbox.epoch;
-        // One that was leaving the node has room elsewhere already.
+        // A sandbox that was already moving has a reservation on its target.
         let is_ready = |to: &NodeId| self.state.nodes.get(*to).is_some_and(is_ready);
-        let (to, room) = match leaves_for(record).filter(is_ready) {
+        let (to, room) = match move_target(record).filter(is_ready) {
             Some(to) => (to, (to, Resources::default())),
             None => {
-                let Some(placed) = self.find_room(&want) else {
+                let Some(placed) = self.find_placement(&want) else {
                     return false;
                 };
                 (placed.node, (placed.node, placed.takes))
@@ -69,7 +70,7 @@ impl ControlPlane {
         true
     }
 
-    /// It has moved, or it has not.
+    /// Releases the soft state of a replacement whose proposal was applied or failed.
     pub(crate) fn replaced(&mut self, replacement: &Replacement) {
         self.proposals.release(replacement.room);
         if let Some(moving) = self.replacing.get_mut(&replacement.from) {

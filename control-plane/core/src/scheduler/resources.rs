@@ -1,8 +1,10 @@
-//! Amounts of CPU, memory, disk and GPUs, and the one question asked of them: does it fit? The scheduler
-//! and the applier ask it here and nowhere else, so they can never disagree.
+//! Amounts of CPU, memory, disk and GPUs, and the capacity check. The scheduler and the state
+//! machine share this check, so they cannot disagree.
 
 use towline_proto::v1;
 
+#[doc(hidden)]
+pub use crate::compat::Short;
 use crate::planted::{Planted, is_planted};
 use crate::scheduler::gpus::Gpus;
 
@@ -15,28 +17,28 @@ pub struct Resources {
     pub memory_mib: u64,
     /// Disk.
     pub disk_mib: u64,
-    /// Of each GPU of a node.
+    /// Thousandths of each GPU of a node.
     pub gpus: Gpus,
 }
 
 impl Resources {
-    /// What a sandbox of this shape takes while it may run, but for GPUs.
+    /// Returns the resources of a running sandbox of this shape, excluding GPUs.
     pub fn of_shape(shape: &v1::Shape) -> Self {
         let (cpus, memory_mib, disk_mib) = (shape.cpus.into(), shape.memory_mib, shape.disk_mib);
         Self { cpus, memory_mib, disk_mib, gpus: Gpus::default() }
     }
 
-    /// What of it is taken only while the sandbox may run.
+    /// Returns the part that is reserved only while the sandbox runs.
     pub fn compute(self) -> Self {
         Self { disk_mib: 0, ..self }
     }
 
-    /// What of it is kept until the sandbox is destroyed.
+    /// Returns the part that is reserved until the sandbox is destroyed.
     pub fn storage(self) -> Self {
         Self { disk_mib: self.disk_mib, ..Self::default() }
     }
 
-    /// Adds, without overflow.
+    /// Adds each resource, saturating.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -47,7 +49,7 @@ impl Resources {
         }
     }
 
-    /// Subtracts, stopping at nothing.
+    /// Subtracts each resource, saturating at zero.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         Self {
@@ -58,7 +60,7 @@ impl Resources {
         }
     }
 
-    /// The larger of each.
+    /// Returns the maximum of each resource.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self {
@@ -69,7 +71,7 @@ impl Resources {
         }
     }
 
-    /// Whether each is at most the other's.
+    /// Returns whether no resource exceeds that of `other`.
     pub fn within(self, other: Self) -> bool {
         self.cpus <= other.cpus
             && self.memory_mib <= other.memory_mib
@@ -99,9 +101,9 @@ impl From<Resources> for v1::Capacity {
     }
 }
 
-/// What there is too little of.
+/// The resource that is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Short {
+pub enum Shortage {
     /// CPUs.
     Cpus,
     /// Memory.
@@ -112,26 +114,27 @@ pub enum Short {
     Gpus,
 }
 
-/// Says whether `want` fits beside `reserved` below `limits`, and if not, what is short.
-pub fn fits(limits: Resources, reserved: Resources, want: Resources) -> Result<(), Short> {
+/// Checks that `reserved` plus `want` stays within `limits`. The error names the exhausted
+/// resource.
+pub fn fits(limits: Resources, reserved: Resources, want: Resources) -> Result<(), Shortage> {
     if is_planted(Planted::FitsSkipped) {
         return Ok(());
     }
     let after = reserved.plus(want);
     if want.memory_mib > 0 && after.memory_mib > limits.memory_mib {
-        Err(Short::Memory)
+        Err(Shortage::Memory)
     } else if want.cpus > 0 && after.cpus > limits.cpus {
-        Err(Short::Cpus)
+        Err(Shortage::Cpus)
     } else if want.disk_mib > 0 && after.disk_mib > limits.disk_mib {
-        Err(Short::Disk)
+        Err(Shortage::Disk)
     } else if want.gpus != Gpus::default() && !after.gpus.within(limits.gpus) {
-        Err(Short::Gpus)
+        Err(Shortage::Gpus)
     } else {
         Ok(())
     }
 }
 
-/// `64 GiB`, `512 MiB`: an amount for people.
+/// Formats a size for display: `64 GiB`, `512 MiB`.
 pub fn amount(mib: u64) -> String {
     match mib {
         0..1024 => format!("{mib} MiB"),
@@ -149,22 +152,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_short_is_named() {
+    fn exhausted_resource_is_named() {
         let limits = r(4, 1000, 1000);
         assert_eq!(fits(limits, r(2, 500, 500), r(2, 500, 500)), Ok(()));
-        assert_eq!(fits(limits, r(2, 500, 500), r(2, 501, 500)), Err(Short::Memory));
-        assert_eq!(fits(limits, r(3, 0, 0), r(2, 0, 0)), Err(Short::Cpus));
-        assert_eq!(fits(limits, r(0, 0, 999), r(0, 0, 2)), Err(Short::Disk));
-        assert_eq!(fits(limits, r(0, u64::MAX, 0), r(0, u64::MAX, 0)), Err(Short::Memory));
+        assert_eq!(fits(limits, r(2, 500, 500), r(2, 501, 500)), Err(Shortage::Memory));
+        assert_eq!(fits(limits, r(3, 0, 0), r(2, 0, 0)), Err(Shortage::Cpus));
+        assert_eq!(fits(limits, r(0, 0, 999), r(0, 0, 2)), Err(Shortage::Disk));
+        assert_eq!(fits(limits, r(0, u64::MAX, 0), r(0, u64::MAX, 0)), Err(Shortage::Memory));
     }
 
     #[test]
-    fn an_overfull_resource_refuses_only_those_who_want_it() {
+    fn overcommitted_resource_blocks_only_requests_for_it() {
         assert_eq!(fits(r(4, 10, 10), r(9, 0, 0), r(0, 5, 5)), Ok(()));
     }
 
     #[test]
-    fn amounts_read_well() {
+    fn sizes_are_formatted() {
         assert_eq!(amount(512), "512 MiB");
         assert_eq!(amount(65536), "64 GiB");
         assert_eq!(amount(18 * 1024 + 512), "18.5 GiB");

@@ -1,5 +1,6 @@
-//! What was answered to a request with an idempotency key, so that repeating it does nothing more.
-//! Only what was done is kept: a refusal changed nothing and is decided anew. Entries expire by
+//! Stored responses to requests with an idempotency key, so that a retry has no further effect.
+//!
+//! Only successes are stored: a refusal changed nothing and is evaluated again. Entries expire by
 //! replicated time.
 
 use std::collections::BTreeSet;
@@ -13,15 +14,15 @@ use super::table::Table;
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
 
-/// How long an answer is kept. Clients give up on a request long before.
+/// Lifetime of a stored response. Clients stop retrying much earlier.
 pub const DEDUP_LIFE_MS: u64 = 3600 * 1000;
-/// Most answers kept; beyond it those that would expire first go early.
+/// Maximum number of stored responses. Beyond it, those closest to expiry are evicted.
 pub const DEDUP_MAX: usize = 200_000;
 
-/// The caller, and the key that he chose.
+/// A caller's name and idempotency key.
 pub(crate) type Key = Arc<(String, Vec<u8>)>;
 
-/// Answers by (caller, key).
+/// Stored responses, indexed by caller and key.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Dedup {
     pub(crate) by_key: Table<Key, DedupRecord>,
@@ -29,8 +30,9 @@ pub struct Dedup {
 }
 
 impl Dedup {
-    /// The answer that the key's first request got; an error if this is another request.
-    pub fn earlier(&self, key: &Idempotency) -> Option<Result<ApplyResult, Refusal>> {
+    /// Returns the stored response for `key`, or a refusal if the key belongs to a different
+    /// request.
+    pub fn stored_response(&self, key: &Idempotency) -> Option<Result<ApplyResult, Refusal>> {
         if is_planted(Planted::DedupSkipped) {
             return None;
         }
@@ -44,12 +46,12 @@ impl Dedup {
         Some(Ok(from_outcome(record.outcome.as_ref())))
     }
 
-    /// All, in order of caller and key.
+    /// Iterates over the records in order of caller and key.
     pub fn iter(&self) -> impl Iterator<Item = &DedupRecord> {
         self.by_key.values()
     }
 
-    /// When the first entry expires.
+    /// Returns the earliest expiry time.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.by_expiry.first().map(|(at, _)| *at)
     }

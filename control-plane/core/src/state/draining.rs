@@ -1,18 +1,19 @@
-//! Nodes that are emptied: what may be started anew elsewhere leaves, a few at a time; all else ends by
-//! itself, or is stopped when its time is over.
+//! Node drains. Sandboxes that can be rescheduled move away a few at a time. The others run until
+//! they exit or the drain's deadline stops them.
 //!
-//! A sandbox leaves in two steps, so that it never runs twice: room is reserved where it goes and its node
-//! is told to stop it; the report that says so puts it there, at a higher epoch. Left out: which one goes
-//! next, and where to (`control_plane::draining`). The invariant: of one drain never more are on their way
-//! than it allows, whoever leads.
+//! A move has two steps, so that a sandbox never runs twice. First, resources are reserved on the
+//! target and the source node is directed to stop the sandbox. Then the report of that stop assigns
+//! the sandbox to the target, at a higher epoch. `scheduler::drain` chooses sandboxes and targets.
+//! Invariant: a drain never has more moves in progress than it allows, across leader changes too.
 
 use std::collections::BTreeSet;
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Drain, Move, Phase, SandboxRecord};
 
 use super::expiry::expiry;
-use super::nodes::is_ready;
+use super::nodes::{is_ready, no_node};
 use super::replacing::may_be_replaced;
 use super::sandboxes::{
     Sandboxes, has_ended, held_by, no_sandbox, node_id, sandbox_id, shape_with,
@@ -22,36 +23,36 @@ use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::scheduler::resources::Resources;
 
-/// Where it goes, while it is still on the node that it leaves.
-pub(crate) fn leaves_for(record: &SandboxRecord) -> Option<NodeId> {
+/// Returns the target node of a move, while the sandbox is still on the source node.
+pub(crate) fn move_target(record: &SandboxRecord) -> Option<NodeId> {
     let to = &record.r#move.as_ref()?.to;
     node_id(to).ok()
 }
 
-/// Where room is reserved for it meanwhile, and what.
-pub(crate) fn held_there(record: &SandboxRecord) -> Option<(NodeId, Resources)> {
+/// Returns the target node of a move and the resources reserved on it.
+pub(crate) fn move_reservation(record: &SandboxRecord) -> Option<(NodeId, Resources)> {
     let gpus = &record.r#move.as_ref()?.gpus;
-    Some((leaves_for(record)?, shape_with(record.sandbox.as_ref()?, gpus)))
+    Some((move_target(record)?, shape_with(record.sandbox.as_ref()?, gpus)))
 }
 
-/// What a node is emptied by.
+/// Returns the drain that applies to a node.
 pub(crate) fn drain_of(record: &v1::NodeRecord) -> Option<&Drain> {
     record.node.as_ref()?.drain.as_ref()
 }
 
 impl Sandboxes {
-    /// Those on their way to another node, or there and not up yet.
+    /// Iterates over sandboxes that are moving, or have moved and are not running yet.
     pub fn moving(&self) -> impl Iterator<Item = (SandboxId, &Move)> {
         self.moving.iter().filter_map(|id| Some((*id, self.get(*id)?.r#move.as_ref()?)))
     }
 
-    /// The GPUs that one gets where it goes.
-    pub(super) fn gpus_there(&self, id: SandboxId) -> Vec<v1::GpuPart> {
+    /// Returns the GPUs reserved for a sandbox on its target node.
+    pub(super) fn move_gpus(&self, id: SandboxId) -> Vec<v1::GpuPart> {
         let moves = self.get(id).and_then(|record| record.r#move.as_ref());
         moves.map(|moves| moves.gpus.clone()).unwrap_or_default()
     }
 
-    /// How many are because of one drain.
+    /// Counts the moves in progress for one drain.
     pub fn moving_by(&self, drain: u64) -> usize {
         self.moving().filter(|(_, it)| it.drain == drain).count()
     }
@@ -65,8 +66,7 @@ impl State {
         let mut chosen = BTreeSet::new();
         for name in &drain.names {
             let id = self.nodes.id_of(name);
-            let unknown = || Refusal::not_found(format!("no node `{name}`: see `tow node ls`"));
-            chosen.insert(id.ok_or_else(unknown)?);
+            chosen.insert(id.ok_or_else(|| no_node(name))?);
         }
         if !drain.pool.is_empty() {
             let pool = |record: &v1::NodeRecord| {
@@ -76,9 +76,8 @@ impl State {
         }
         if chosen.is_empty() {
             let pool = &drain.pool;
-            return Err(Refusal::not_found(format!(
-                "no node is in pool `{pool}`: see `tow node ls`"
-            )));
+            let refusal = Refusal::not_found(format!("no node is in pool `{pool}`"));
+            return Err(refusal.with_remedy(Remedy::ListNodes));
         }
         self.revision += 1;
         let stop_at_ms = match drain.stop_after_s {
@@ -94,9 +93,11 @@ impl State {
         Ok(ApplyResult::Nothing)
     }
 
-    /// Refuses to start a stopped sandbox on a drained node. Its disk is there, so it cannot start elsewhere.
+    /// Refuses to start a stopped sandbox on a drained node. That node holds its disk, so it cannot
+    /// start elsewhere.
     ///
-    /// The leader checks this before it proposes the command: applying it must stay as in older logs.
+    /// The leader checks this before proposing, because the command must apply as it does in older
+    /// logs.
     pub(crate) fn check_not_drained(&self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
         let record = self.sandboxes.owned(&set.id, &set.owner).ok();
         let Some(sandbox) = record.and_then(|(_, record)| record.sandbox.as_ref()) else {
@@ -118,9 +119,10 @@ impl State {
         let (name, node) =
             (sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str()), &node.name);
         Err(Refusal::precondition(format!(
-            "cannot start `{name}`: node `{node}`, which has its disk, is drained. Wait until an \
-             operator runs `tow node uncordon {node}`, or create a new sandbox"
-        )))
+            "cannot start `{name}`: its disk is on node `{node}`, which is drained. Wait until an \
+             operator uncordons the node, or create a new sandbox"
+        ))
+        .with_remedy(Remedy::UncordonNode { node: node.clone() }))
     }
 
     pub(super) fn leave_node(
@@ -133,18 +135,18 @@ impl State {
         let sandbox = record.sandbox.clone().unwrap_or_default();
         let node = self.nodes.get(node_id(&sandbox.node_id)?).filter(|node| is_ready(node));
         let drain = node.and_then(drain_of).copied();
-        let stays = sandbox.epoch != leave.expect_epoch || leaves_for(record).is_some();
+        let stays = sandbox.epoch != leave.expect_epoch || move_target(record).is_some();
         let Some(drain) = drain.filter(|_| !stays) else {
-            return Err(Refusal::precondition(format!("{id} does not leave its node now")));
+            return Err(Refusal::precondition(format!("{id} is not due for eviction")));
         };
         let name = node.and_then(|it| it.node.as_ref()).map_or("", |node| node.name.as_str());
         if leave.node_id.is_empty() {
             let over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.now_ms;
             if !over || !sandbox.desired().is_up() || has_ended(&sandbox) {
-                return Err(Refusal::precondition(format!("{id} is not to be stopped now")));
+                return Err(Refusal::precondition(format!("{id} is not due to be stopped")));
             }
             let reason = format!("node `{name}` was drained");
-            self.steer(id, Desired::Stopped, &reason, changes);
+            self.update_desired(id, Desired::Stopped, &reason, changes);
             return Ok(ApplyResult::Nothing);
         }
         let to = node_id(&leave.node_id)?;
@@ -167,12 +169,12 @@ impl State {
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         if is_planted(Planted::MovedEarly) {
-            self.arrive(id, changes);
+            self.complete_move(id, changes);
         }
         Ok(ApplyResult::Nothing)
     }
 
-    /// Reserves on another node what a sandbox needs, and gives the GPUs that it gets there.
+    /// Reserves a sandbox's resources on another node and returns the GPUs assigned there.
     pub(super) fn reserve_elsewhere(
         &mut self,
         to: NodeId,
@@ -180,24 +182,24 @@ impl State {
     ) -> Result<Vec<v1::GpuPart>, Refusal> {
         let gpus = sandbox.spec.as_ref().and_then(|spec| spec.gpus.as_ref());
         self.nodes.reserve_on_ready(to, shape_with(sandbox, &[]), gpus).map_err(|_| {
-            Refusal::new(RefusalKind::Raced, format!("{to} has no room any more; try again"))
+            Refusal::new(RefusalKind::Raced, format!("{to} is out of capacity: try again"))
         })
     }
 
-    /// Puts a sandbox where it was on its way to, if it was: its node says that it has ended there.
-    pub(super) fn arrive(&mut self, id: SandboxId, changes: &mut Changes) {
-        let Some(to) = self.sandboxes.get(id).and_then(leaves_for) else { return };
+    /// Completes a pending move, once the source node has reported that the sandbox stopped.
+    pub(super) fn complete_move(&mut self, id: SandboxId, changes: &mut Changes) {
+        let Some(to) = self.sandboxes.get(id).and_then(move_target) else { return };
         let Some(sandbox) = self.sandboxes.get(id).and_then(|it| it.sandbox.clone()) else {
             return;
         };
         let from = node_id(&sandbox.node_id).ok();
         let name = from.map(|from| self.nodes.free_and_name(from).1).unwrap_or_default();
-        let gpus = self.sandboxes.gpus_there(id);
+        let gpus = self.sandboxes.move_gpus(id);
         let why = format!("node `{name}` was drained: started anew from its image");
-        self.place_anew(id, to, gpus, why);
+        self.reassign(id, to, gpus, why);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
-        // What is left of it there is not wanted any more.
+        // Delete the remains on the source node.
         changes.left.push(v1::Sandbox {
             generation: sandbox.generation + 1,
             desired: Desired::Deleted.into(),
@@ -205,8 +207,8 @@ impl State {
         });
     }
 
-    /// Puts a sandbox on a node where its room is reserved, to begin anew from its image.
-    pub(super) fn place_anew(
+    /// Assigns a sandbox to a node on which its resources are reserved, to restart from its image.
+    pub(super) fn reassign(
         &mut self,
         id: SandboxId,
         to: NodeId,
@@ -243,14 +245,14 @@ impl State {
         if let Some(moves) = &mut record.r#move {
             (moves.to, moves.gpus) = Default::default();
         }
-        // It was there a moment ago, under the same id.
+        // Cannot fail: the same id was removed above.
         let _ = self.sandboxes.insert(record);
     }
 
-    /// It is not on its way any more: it has come up, has ended, or something else is wanted of it.
+    /// Clears a move because the sandbox is running, has exited or has a new desired state.
     pub(super) fn end_move(&mut self, id: SandboxId) {
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else { return };
-        let there = held_there(record);
+        let there = move_reservation(record);
         if record.r#move.take().is_some() {
             self.sandboxes.moving.remove(&id);
         }

@@ -1,4 +1,4 @@
-//! How sandboxes leave drained nodes.
+//! Tests of moving sandboxes off drained nodes.
 
 use towline_proto::v1::{
     Capacity, Command, CommandBatch, CordonNodeCommand, CreateSandboxCommand, DrainNodesCommand,
@@ -12,7 +12,7 @@ use crate::invariants;
 const OLD: [u8; 16] = [1; 16];
 const NEW: [u8; 16] = [2; 16];
 
-/// Two nodes, and sandboxes on the first.
+/// Two nodes, with all sandboxes on the first.
 struct Cluster(State);
 
 impl Cluster {
@@ -87,34 +87,34 @@ impl Cluster {
 }
 
 #[test]
-fn it_begins_elsewhere_once_its_node_has_stopped_it() {
+fn sandbox_moves_only_after_its_node_stopped_it() {
     let mut cluster = Cluster::new(1);
     cluster.drain(1, 0);
     cluster.leave(0, &NEW).unwrap();
-    assert_eq!(cluster.sandbox(0).node_id, OLD, "it may still run there");
-    assert!(cluster.leave(0, &NEW).is_err(), "once is enough");
+    assert_eq!(cluster.sandbox(0).node_id, OLD, "it may still run on the old node");
+    assert!(cluster.leave(0, &NEW).is_err(), "it is already moving");
     let changes = cluster.report(0, OLD, 1, 2, Phase::Stopped);
     let moved = cluster.sandbox(0);
     assert_eq!((&moved.node_id[..], moved.epoch), (&NEW[..], 2));
     assert_eq!(moved.desired(), Desired::Running);
-    let [left] = &changes.left[..] else { panic!("its node is told to remove it: {changes:?}") };
+    let [left] = &changes.left[..] else { panic!("expected a deletion: {changes:?}") };
     assert_eq!((&left.node_id[..], left.epoch, left.desired()), (&OLD[..], 1, Desired::Deleted));
 }
 
 #[test]
-fn no_more_leave_at_once_than_may() {
+fn concurrent_moves_are_limited() {
     let mut cluster = Cluster::new(3);
     cluster.drain(1, 0);
     cluster.leave(0, &NEW).unwrap();
     assert!(cluster.leave(1, &NEW).is_err());
     cluster.report(0, OLD, 1, 2, Phase::Stopped);
-    assert!(cluster.leave(1, &NEW).is_err(), "the first has not come up yet");
+    assert!(cluster.leave(1, &NEW).is_err(), "the first is not running yet");
     cluster.report(0, NEW, 2, 3, Phase::Running);
     cluster.leave(1, &NEW).unwrap();
 }
 
 #[test]
-fn whoever_stops_it_on_its_way_is_heard_and_its_room_is_free_again() {
+fn stop_cancels_a_move_and_releases_its_reservation() {
     let mut cluster = Cluster::new(1);
     cluster.drain(1, 0);
     cluster.leave(0, &NEW).unwrap();
@@ -128,19 +128,19 @@ fn whoever_stops_it_on_its_way_is_heard_and_its_room_is_free_again() {
 }
 
 #[test]
-fn what_cannot_move_is_stopped_when_its_time_is_over() {
+fn sandbox_is_stopped_at_the_drain_deadline() {
     let mut cluster = Cluster::new(2);
     cluster.drain(1, 60);
     cluster.leave(0, &[]).unwrap();
     cluster.drain(1, 0);
-    assert!(cluster.leave(1, &[]).is_err(), "it has all the time there is");
+    assert!(cluster.leave(1, &[]).is_err(), "the drain has no deadline");
     let stopped = cluster.sandbox(0);
     assert_eq!(stopped.desired(), Desired::Stopped);
     assert_eq!(stopped.desired_reason, "node `old` was drained");
 }
 
 #[test]
-fn a_node_that_is_uncordoned_keeps_what_it_has() {
+fn uncordon_ends_the_drain() {
     let mut cluster = Cluster::new(1);
     cluster.drain(1, 0);
     let cordon = CordonNodeCommand { name: "old".into(), cordoned: false };

@@ -1,28 +1,28 @@
-//! When sandboxes are stopped by themselves: `SandboxSpec.timeout_s` after each start.
+//! Sandbox timeouts: a sandbox is stopped `SandboxSpec.timeout_s` after each start.
 //!
-//! Only replicated time counts, so all members stop the same ones at the same entry; a leader
-//! proposes an entry when the next time has come (`control_plane`). Nothing is ever deleted. A pause
-//! does not stop the clock. The invariant: a sandbox has an `expires_ms` only while it is wanted
-//! running or paused and has not ended.
+//! Timeouts use replicated time, so all members stop the same sandboxes at the same log entry. The
+//! leader proposes an entry when the next timeout is due. A timeout never deletes a sandbox, and a
+//! pause does not suspend it. Invariant: `expires_ms` is set only while the desired state is
+//! running or paused and the sandbox has not exited.
 
 use std::time::Duration;
 
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired};
 
-use super::sandboxes::{Sandboxes, has_ended, no_sandbox, stays};
+use super::sandboxes::{Sandboxes, check_not_deleted, has_ended, no_sandbox};
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 
 impl Sandboxes {
-    /// When the next one is to be stopped, in replicated Unix milliseconds.
+    /// Returns the next expiry, in replicated Unix milliseconds.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.by_expiry.first().map(|(at, _)| *at)
     }
 
-    /// Counts the timeout of a sandbox that starts now, or counts none any more.
-    pub(super) fn count_anew(&mut self, id: SandboxId, now_ms: u64) {
+    /// Restarts a sandbox's timeout at `now_ms`, or clears it if none applies.
+    pub(super) fn reset_expiry(&mut self, id: SandboxId, now_ms: u64) {
         let Some(sandbox) = self.by_id.get_mut(&id).and_then(|record| record.sandbox.as_mut())
         else {
             return;
@@ -38,7 +38,7 @@ impl Sandboxes {
     }
 }
 
-/// When a sandbox whose timeout counts from now is stopped; 0 for never.
+/// Returns the expiry of a sandbox whose timeout starts at `now_ms`, or 0 for none.
 pub(super) fn expiry(sandbox: &v1::Sandbox, now_ms: u64) -> u64 {
     let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
     if timeout_s == 0 || !sandbox.desired().is_up() || has_ended(sandbox) {
@@ -48,7 +48,7 @@ pub(super) fn expiry(sandbox: &v1::Sandbox, now_ms: u64) -> u64 {
 }
 
 impl State {
-    /// Stops what is to be stopped by now.
+    /// Stops every sandbox whose timeout has passed.
     pub(super) fn stop_expired(&mut self, changes: &mut Changes) {
         if is_planted(Planted::ExpirySkipped) {
             return;
@@ -60,8 +60,9 @@ impl State {
             let record = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref());
             let timeout_s = record.and_then(|s| s.spec.as_ref()).map_or(0, |spec| spec.timeout_s);
             let timeout = humantime::format_duration(Duration::from_secs(timeout_s));
-            self.steer(id, Desired::Stopped, &format!("timeout {timeout}"), changes);
-            // Stopping takes it out already; nothing may make this loop endless.
+            self.update_desired(id, Desired::Stopped, &format!("timeout {timeout}"), changes);
+            // Stopping has removed the entry already. Removing it again guarantees that the loop
+            // ends.
             self.sandboxes.by_expiry.remove(&(at, id));
         }
     }
@@ -74,11 +75,11 @@ impl State {
         let (id, _) = self.sandboxes.owned(&set.id, &set.owner)?;
         let record = self.sandboxes.by_id.get_mut(&id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.get_or_insert_default();
-        stays(id, sandbox)?;
+        check_not_deleted(id, sandbox)?;
         self.revision += 1;
         sandbox.revision = self.revision;
         sandbox.spec.get_or_insert_default().timeout_s = set.ttl_s;
-        self.sandboxes.count_anew(id, self.now_ms);
+        self.sandboxes.reset_expiry(id, self.now_ms);
         changes.sandboxes.insert(id);
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         Ok(ApplyResult::Sandbox(Box::new(self.view(record))))

@@ -1,25 +1,26 @@
-//! Copies of running sandboxes: created all at once or not at all, on the node of the one that they
-//! are copies of, with its image, shape and owner. How a node makes them is its own affair.
+//! Forks: clones of a running sandbox, created atomically on the source's node with its image,
+//! shape and owner. The node agent does the copying.
 //!
-//! Each copy reserves all that its origin does: what they share of memory at first, they may not
-//! share later, and nothing here is sold twice.
+//! Each clone reserves as much as its source. Memory that is shared at first may diverge later, and
+//! the control plane never overcommits.
 
 use std::collections::BTreeSet;
 
 use towline_proto::ids::SandboxId;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 
-use super::draining::leaves_for;
-use super::quotas::Used;
-use super::sandboxes::{New, node_id, phase_name, sandbox_id, shape_of};
+use super::draining::move_target;
+use super::quotas::Usage;
+use super::sandboxes::{NewSandbox, no_free_name, node_id, phase_name, sandbox_id, shape_of};
 use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::names;
-use crate::scheduler::resources::{Resources, Short, amount};
+use crate::scheduler::resources::{Resources, Shortage, amount};
 
-/// Most copies that are made at once.
+/// Maximum number of clones in one fork.
 pub const FORK_MAX: usize = 64;
-/// Most names that are tried for a copy without one.
+/// Maximum number of generated names to try for an unnamed clone.
 const NAME_ATTEMPTS_MAX: u32 = 10_000;
 
 impl State {
@@ -33,26 +34,26 @@ impl State {
         let origin = record.sandbox.clone().unwrap_or_default();
         let ids = fork.ids.iter().map(|id| sandbox_id(id)).collect::<Result<Vec<_>, _>>()?;
         if ids.is_empty() || ids.len() > FORK_MAX {
-            return Err(Refusal::invalid(format!("a fork makes 1 to {FORK_MAX} copies")));
+            return Err(Refusal::invalid(format!("a fork creates 1 to {FORK_MAX} copies")));
         }
-        if leaves_for(&record).is_some() {
+        if move_target(&record).is_some() {
             let name = origin.spec.as_ref().map_or("", |spec| spec.name.as_str());
             return Err(Refusal::precondition(format!(
-                "`{name}` is on its way to another node: try again when it runs there"
+                "`{name}` is moving to another node: try again once it is running"
             )));
         }
         self.can_be_forked(&origin)?;
         let names = self.names_of_copies(&origin.project, &fork.name, &ids)?;
         self.reserve_copies(&origin, ids.len())?;
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         for (id, name) in ids.into_iter().zip(names) {
             let spec = v1::SandboxSpec {
                 name,
-                // Nobody's command waits for it.
+                // No client command is attached to a clone.
                 remove_on_exit: false,
                 ..origin.spec.clone().unwrap_or_default()
             };
-            let new = New {
+            let new = NewSandbox {
                 id,
                 project: origin.project.clone(),
                 owner: origin.owner.clone(),
@@ -75,9 +76,9 @@ impl State {
             self.sandboxes.insert(record)?;
             changes.sandboxes.insert(id);
             changes.desired.insert(id);
-            made.push(sandbox);
+            created.push(sandbox);
         }
-        Ok(ApplyResult::Several(made))
+        Ok(ApplyResult::Several(created))
     }
 
     fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
@@ -85,18 +86,24 @@ impl State {
         let phase = self.view_phase(origin);
         if origin.desired() != Desired::Running || phase != Phase::Running {
             let name = origin.spec.as_ref().map_or("", |spec| spec.name.as_str());
-            let (is, hint) = match origin.desired() {
-                Desired::Paused => ("paused".to_owned(), format!("`tow resume {name}` first")),
-                Desired::Deleted => ("being deleted".to_owned(), "choose another".to_owned()),
-                _ => (phase_name(phase), format!("`tow start {name}` first")),
+            let sandbox = name.to_owned();
+            let (state, next_step, remedy) = match origin.desired() {
+                Desired::Paused => (
+                    "paused".to_owned(),
+                    "resume it first",
+                    Some(Remedy::ResumeSandbox { sandbox }),
+                ),
+                Desired::Deleted => ("being deleted".to_owned(), "choose another", None),
+                _ => (phase_name(phase), "start it first", Some(Remedy::StartSandbox { sandbox })),
             };
             return Err(Refusal::precondition(format!(
-                "only a running sandbox can be forked, and `{name}` is {is}: {hint}"
-            )));
+                "only a running sandbox can be forked, and `{name}` is {state}: {next_step}"
+            ))
+            .with_remedy(remedy));
         }
         if !origin.gpus.is_empty() {
             return Err(Refusal::precondition(
-                "a sandbox with GPUs cannot be forked: what their memory holds cannot be copied",
+                "a sandbox with GPUs cannot be forked: GPU memory cannot be copied",
             ));
         }
         let node = self.nodes.get(node_id(&origin.node_id)?).and_then(|it| it.node.as_ref());
@@ -105,10 +112,11 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "its node runs it by the driver `{}`, which cannot copy memory: only VMs can be forked \
-             (a sandbox made without `--isolation process`)",
+            "the sandbox uses the driver `{}`, which cannot copy memory: only sandboxes with VM \
+             isolation can be forked",
             observed.driver
-        )))
+        ))
+        .with_remedy(Remedy::UseVmIsolation))
     }
 
     fn view_phase(&self, sandbox: &v1::Sandbox) -> Phase {
@@ -120,30 +128,32 @@ impl State {
         let node = node_id(&origin.node_id)?;
         let each = shape_of(origin);
         let all = (0..count).fold(Resources::default(), |sum, _| sum.plus(each));
-        self.within_quota(&origin.project, Used::new(count as u64, all))?;
+        self.within_quota(&origin.project, Usage::new(count as u64, all))?;
         self.nodes.reserve_on_ready(node, all, None).map(drop).map_err(|short| {
             let (free, name) = self.nodes.free_and_name(node);
             let (what, wanted, left) = match short {
-                Some(Short::Memory) => ("memory", amount(all.memory_mib), amount(free.memory_mib)),
-                Some(Short::Disk) => ("disk", amount(all.disk_mib), amount(free.disk_mib)),
-                Some(Short::Cpus) => ("CPUs", all.cpus.to_string(), free.cpus.to_string()),
-                Some(Short::Gpus) | None => {
+                Some(Shortage::Memory) => {
+                    ("memory", amount(all.memory_mib), amount(free.memory_mib))
+                }
+                Some(Shortage::Disk) => ("disk", amount(all.disk_mib), amount(free.disk_mib)),
+                Some(Shortage::Cpus) => ("CPUs", all.cpus.to_string(), free.cpus.to_string()),
+                Some(Shortage::Gpus) | None => {
                     return Refusal::precondition(format!(
-                        "node `{name}` takes no sandboxes now, and copies can be made only there"
+                        "node `{name}` accepts no sandboxes now, and a fork cannot use another node"
                     ));
                 }
             };
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
-                    "{count} copies need {wanted} of {what}, and node `{name}`, where copies are \
-                     made, has {left} free: make fewer, or stop another sandbox there"
+                    "{count} copies need {wanted} of {what}, and the source's node `{name}` has \
+                     {left} free: request fewer, or stop another sandbox on that node"
                 ),
             )
         })
     }
 
-    /// The names of all copies; none of them is taken, or all of it is refused.
+    /// Chooses the names of all clones. Refuses the whole fork if one is taken.
     fn names_of_copies(
         &self,
         project: &str,
@@ -157,12 +167,10 @@ impl State {
         let name = |(number, id): (usize, &SandboxId)| {
             let wanted = match (wanted, ids.len()) {
                 ("", _) => {
-                    let made_up =
+                    let generated =
                         (0..NAME_ATTEMPTS_MAX).map(|attempt| names::from_id(*id, attempt));
-                    let mut made_up = made_up.filter(&mut is_free);
-                    return made_up.next().ok_or_else(|| {
-                        Refusal::invalid("no made-up name is free; give one with --name")
-                    });
+                    let mut generated = generated.filter(&mut is_free);
+                    return generated.next().ok_or_else(no_free_name);
                 }
                 (wanted, 1) => wanted.to_owned(),
                 (wanted, _) => format!("{wanted}-{}", number + 1),

@@ -1,4 +1,4 @@
-//! Sandboxes that are made together or not at all, each on a node of its own choosing.
+//! Gangs: sandboxes that are created atomically and placed independently.
 
 use towline_proto::v1;
 
@@ -7,7 +7,7 @@ use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 
-/// Most sandboxes that are made together.
+/// Maximum number of sandboxes in a gang.
 pub const GANG_MAX: usize = 256;
 
 impl State {
@@ -17,14 +17,14 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let revision = self.revision;
-        let (mut made, mut told) = (Vec::new(), Changes::default());
+        let (mut created, mut told) = (Vec::new(), Changes::default());
         for create in &gang.sandboxes {
             match self.create_sandbox(create, &mut told) {
-                Ok(ApplyResult::Sandbox(sandbox)) => made.push(*sandbox),
+                Ok(ApplyResult::Sandbox(sandbox)) => created.push(*sandbox),
                 Ok(_) => {}
                 Err(_) if is_planted(Planted::GangPartial) => {}
                 Err(refusal) => {
-                    made.iter().for_each(|sandbox| self.unmake(sandbox));
+                    created.iter().for_each(|sandbox| self.roll_back(sandbox));
                     self.revision = revision;
                     return Err(refusal);
                 }
@@ -32,13 +32,13 @@ impl State {
         }
         changes.sandboxes.extend(told.sandboxes);
         changes.desired.extend(told.desired);
-        Ok(ApplyResult::Several(made))
+        Ok(ApplyResult::Several(created))
     }
 
-    /// Takes back what was made a moment ago, and what nobody was told of.
-    fn unmake(&mut self, sandbox: &v1::Sandbox) {
-        let made = sandbox_id(&sandbox.id).ok().and_then(|id| self.sandboxes.remove(id));
-        if let (Some(record), Ok(node)) = (made, node_id(&sandbox.node_id)) {
+    /// Rolls back a sandbox that this command created. No node or watcher has seen it.
+    fn roll_back(&mut self, sandbox: &v1::Sandbox) {
+        let created = sandbox_id(&sandbox.id).ok().and_then(|id| self.sandboxes.remove(id));
+        if let (Some(record), Ok(node)) = (created, node_id(&sandbox.node_id)) {
             self.nodes.release(node, held_by(&record));
         }
     }

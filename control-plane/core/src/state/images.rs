@@ -1,30 +1,32 @@
-//! Image names and their owners. The content is on the nodes.
+//! Image names and their owners. Nodes store the content.
 //!
-//! A name belongs to a project or is shared. A project can use its own names, the shared ones, and the digests
-//! that these point to. To name any other digest it must upload the content first, which a node reports.
-//! Names from before projects owned any have no project, so they are the shared ones.
+//! A name belongs to a project or is shared. A project can use its own names, the shared ones, and
+//! the digests that these point to. To name any other digest it must upload the content first,
+//! which a node reports. Names written by releases without image ownership have no project, so they
+//! are shared.
 
 use std::collections::BTreeMap;
 
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Image, ImageUpload, image_ref::Source};
 
-use super::quotas::Used;
+use super::quotas::Usage;
 use super::{ApplyResult, State};
 use crate::refusal::Refusal;
 
 /// The project of shared names. No real project has an empty name.
 pub(crate) const SHARED: &str = "";
-/// How long an upload can be named. Nodes keep an unnamed image for at least as long.
+/// Period in which an upload can be named. Nodes retain an unnamed image for at least as long.
 const UPLOAD_LIFETIME_MS: u64 = 3600 * 1000;
-/// Most unnamed uploads of one project; beyond it the oldest is forgotten.
+/// Maximum number of unnamed uploads per project. Beyond it, the oldest is dropped.
 const UPLOADS_MAX: usize = 256;
 
-/// Image names, and uploads that have none yet.
+/// Image names and unnamed uploads.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Images {
-    /// By project and name.
+    /// Named images, indexed by project and name.
     names: BTreeMap<(String, String), Image>,
-    /// By project and digest.
+    /// Unnamed uploads, indexed by project and digest.
     uploads: BTreeMap<(String, String), ImageUpload>,
 }
 
@@ -33,7 +35,7 @@ fn key(project: &str, name: &str) -> (String, String) {
 }
 
 impl Images {
-    /// All, in order of project and name; the shared ones come first.
+    /// Iterates over the images in order of project and name. Shared images come first.
     pub fn iter(&self) -> impl Iterator<Item = &Image> {
         self.names.values()
     }
@@ -50,7 +52,7 @@ impl Images {
         self.uploads.insert(key(&upload.project, &upload.digest), upload);
     }
 
-    /// Exactly this project's name.
+    /// Looks up a name in one project, without falling back to shared names.
     pub(crate) fn get(&self, project: &str, name: &str) -> Option<&Image> {
         self.names.get(&key(project, name))
     }
@@ -60,14 +62,14 @@ impl Images {
         from_first.take_while(move |image| image.project == project)
     }
 
-    /// A project's names and the shared ones that these do not shadow, in order of name.
+    /// Returns a project's images and the shared ones that they do not shadow, in order of name.
     pub(crate) fn visible_to<'a>(&'a self, project: &'a str) -> Vec<&'a Image> {
         let all = self.owned_by(SHARED).chain(self.owned_by(project));
         let by_name: BTreeMap<_, _> = all.map(|image| (&image.name, image)).collect();
         by_name.into_values().collect()
     }
 
-    /// An image of this digest that the project may use. Any other is reported as missing.
+    /// Finds an image with this digest that the project can use. Any other is reported as missing.
     pub(crate) fn by_digest<'a>(
         &'a self,
         project: &'a str,
@@ -77,16 +79,16 @@ impl Images {
         usable.find(|image| image.digest == digest).ok_or_else(|| no_image(digest))
     }
 
-    /// The manifest digest that a reference means for a project without names of its own.
+    /// Resolves a reference to a manifest digest, using shared names only.
     pub fn digest_of(&self, image: Option<&v1::ImageRef>) -> Result<String, Refusal> {
         self.resolve(SHARED, image)
     }
 
-    /// The manifest digest that a reference means for a project: by digest, by name, by name with `:latest`.
-    /// A local image has none.
+    /// Resolves a reference to a manifest digest for a project: by digest, by name, then by name
+    /// with `:latest`. A local image has an empty digest.
     pub fn resolve(&self, project: &str, image: Option<&v1::ImageRef>) -> Result<String, Refusal> {
         match image.and_then(|image| image.source.as_ref()) {
-            None => Err(Refusal::invalid("no image: name one with --image, or use --image local")),
+            None => Err(image_required()),
             Some(Source::Local(_)) => Ok(String::new()),
             Some(Source::Oci(name)) if name.starts_with("sha256:") => {
                 self.by_digest(project, name).map(|image| image.digest.clone())
@@ -99,7 +101,7 @@ impl Images {
         }
     }
 
-    /// MiB that a project's images count against its disk quota.
+    /// Returns the MiB that a project's images count against its disk quota.
     pub(super) fn disk_mib(&self, project: &str) -> u64 {
         disk_mib(self.owned_by(project))
     }
@@ -109,7 +111,7 @@ impl Images {
     }
 }
 
-/// Each digest counts once, however many names it has.
+/// Sums image sizes in MiB, counting each digest once.
 fn disk_mib<'a>(images: impl Iterator<Item = &'a Image>) -> u64 {
     let sizes: BTreeMap<_, _> = images.map(|image| (&image.digest, image.bytes)).collect();
     sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(bytes.div_ceil(1 << 20)))
@@ -130,7 +132,7 @@ impl State {
             return Err(Refusal::invalid("the image has no project"));
         }
         let upload = key(&project, &image.digest);
-        // The size counts against the quota, so a user's word for it is not taken.
+        // The size counts against the quota, so the size that a user claims is not trusted.
         image.bytes = match self.images.uploads.get(&upload) {
             Some(upload) => upload.bytes,
             None if put.by_operator => image.bytes,
@@ -141,7 +143,7 @@ impl State {
         };
         let kept = self.images.owned_by(&project).filter(|other| other.name != image.name);
         let more = disk_mib(kept.chain([&image])).saturating_sub(self.images.disk_mib(&project));
-        self.within_quota(&project, Used::disk(more))?;
+        self.within_quota(&project, Usage::disk(more))?;
         self.images.uploads.remove(&upload);
         Ok(self.put_image(image))
     }
@@ -185,21 +187,24 @@ impl State {
 }
 
 pub(crate) fn operators_only() -> Refusal {
-    Refusal::denied("only an operator may change a shared image name or another project's")
+    Refusal::forbidden("only an operator may change a shared image name or another project's")
 }
 
 fn not_uploaded(digest: &str) -> Refusal {
     Refusal::not_found(format!(
-        "no image `{digest}` in your project: bring it in with `tow image pull` or `tow image \
-         import`; if you just did, the node agent is older than the control plane and must be \
-         upgraded"
+        "no image `{digest}` in your project: pull or import it; if you just did, the node agent \
+         is older than the control plane and must be upgraded"
     ))
+    .with_remedy(Remedy::AddImage)
+}
+
+pub(crate) fn image_required() -> Refusal {
+    Refusal::invalid("no image specified: name an image, or use the client's local system")
+        .with_remedy(Remedy::ChooseImage)
 }
 
 fn no_image(name: &str) -> Refusal {
     let name: String = name.chars().take(200).collect();
-    Refusal::not_found(format!(
-        "no image `{}`: bring it in with `tow image pull` or `tow image import`, list with `tow image ls`",
-        name.escape_debug()
-    ))
+    Refusal::not_found(format!("no image `{}`: pull or import it first", name.escape_debug()))
+        .with_remedy(Remedy::AddImage)
 }

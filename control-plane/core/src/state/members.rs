@@ -1,37 +1,38 @@
-//! The control plane's own members: where each is reached and what it shall be. Who is what in
-//! raft's group follows from it, step by step (`membership`).
+//! The members of the control plane, with their addresses and desired roles. `raft::membership`
+//! moves the Raft configuration towards this table.
 //!
-//! Empty while there has only ever been one member. The invariant: an id is never used again, so a
-//! removed member stays here.
+//! The table is empty until a second member joins. Invariant: an id is never reused, so removed
+//! members stay in the table.
 
 use std::collections::BTreeMap;
 
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, MemberRecord, MemberRole};
 
 use super::{ApplyResult, State};
 use crate::refusal::{Refusal, RefusalKind};
 
-/// Most members that belong to the group at once: a larger one is slower and no safer.
+/// Maximum group size. A larger group is slower and no safer.
 pub(crate) const MEMBERS_MAX: usize = 9;
 
-/// Members by raft id.
+/// Members, indexed by Raft id.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Members {
     pub(crate) by_id: BTreeMap<u64, MemberRecord>,
 }
 
 impl Members {
-    /// All that there ever were, in order of id.
+    /// Iterates over all members in order of id, including removed ones.
     pub fn iter(&self) -> impl Iterator<Item = &MemberRecord> {
         self.by_id.values()
     }
 
-    /// One by raft id.
+    /// Looks up a member by Raft id.
     pub fn get(&self, id: u64) -> Option<&MemberRecord> {
         self.by_id.get(&id)
     }
 
-    /// Those that belong to the group, or shall.
+    /// Iterates over the members whose desired role is not `Removed`.
     pub fn present(&self) -> impl Iterator<Item = &MemberRecord> {
         self.iter().filter(|member| member.wanted() != MemberRole::Removed)
     }
@@ -39,7 +40,9 @@ impl Members {
     fn named(&mut self, name: &str) -> Result<&mut MemberRecord, Refusal> {
         let present = |member: &&mut MemberRecord| member.wanted() != MemberRole::Removed;
         let found = self.by_id.values_mut().filter(present).find(|member| member.name == name);
-        found.ok_or_else(|| Refusal::not_found(format!("no member `{name}`: see `tow member ls`")))
+        found.ok_or_else(|| {
+            Refusal::not_found(format!("no member `{name}`")).with_remedy(Remedy::ListMembers)
+        })
     }
 
     fn voters(&self) -> usize {
@@ -60,15 +63,15 @@ impl State {
             return Err(Refusal::new(
                 RefusalKind::AlreadyExists,
                 format!(
-                    "there is a member `{0}`: remove it first (`tow member remove {0}`), or give \
-                     this one another member_name",
+                    "member `{}` already exists: remove it first, or choose another member_name",
                     add.name
                 ),
-            ));
+            )
+            .with_remedy(Remedy::RemoveMember { member: add.name.clone() }));
         }
         if members.present().count() >= MEMBERS_MAX {
             return Err(Refusal::precondition(format!(
-                "there are {MEMBERS_MAX} members already: remove one first"
+                "the cluster already has {MEMBERS_MAX} members: remove one first"
             )));
         }
         let id = members.by_id.last_key_value().map_or(1, |(last, _)| last + 1);
@@ -94,7 +97,7 @@ impl State {
         if set.wanted() == MemberRole::Removed && member.wanted() == MemberRole::Voter && voters < 2
         {
             return Err(Refusal::precondition(format!(
-                "`{}` is the last member with a vote: add another one first",
+                "`{}` is the last voter: add another one first",
                 set.name
             )));
         }

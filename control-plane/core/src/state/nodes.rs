@@ -1,11 +1,12 @@
-//! The table of nodes: what each offers, what is reserved on it, and whether it is heard of.
+//! The node table: each node's capacity, reservations and liveness state.
 //!
-//! Left out: when a node counts as silent (`liveness`). The invariants: `reserved` changes only
-//! through `reserve` and `release` here, and whatever changes is noted as changed.
+//! `scheduler::liveness` decides when a node is unresponsive. Invariants: `reserved` changes only
+//! through this module, and every modified node is added to the changed list.
 
 use std::collections::BTreeMap;
 
 use towline_proto::ids::NodeId;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, NodeRecord, NodeState};
 
 use super::sandboxes::node_id;
@@ -14,14 +15,14 @@ use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::scheduler::gpus::{self, Gpus, WHOLE};
-use crate::scheduler::resources::{Resources, Short, fits};
+use crate::scheduler::resources::{Resources, Shortage, fits};
 
-/// Nodes, by id and by name.
+/// Nodes, indexed by id and by name.
 #[derive(Debug, Clone, Default)]
 pub struct Nodes {
     pub(crate) by_id: Table<NodeId, NodeRecord>,
     by_name: BTreeMap<String, NodeId>,
-    /// Since somebody took them: no part of what is replicated.
+    /// Nodes modified since the last `take_changed`. Not replicated.
     changed: Vec<NodeId>,
 }
 
@@ -32,23 +33,23 @@ impl PartialEq for Nodes {
 }
 
 impl Nodes {
-    /// One by id.
+    /// Looks up a node by id.
     pub fn get(&self, id: NodeId) -> Option<&NodeRecord> {
         self.by_id.get(&id)
     }
 
-    /// One by the name in its certificate.
+    /// Looks up a node's id by the name in its certificate.
     pub fn id_of(&self, name: &str) -> Option<NodeId> {
         self.by_name.get(name).copied()
     }
 
-    /// All, in order of id.
+    /// Iterates over the nodes in order of id.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &NodeRecord)> {
         self.by_id.iter().map(|(id, record)| (*id, record))
     }
 
     pub(crate) fn insert(&mut self, record: NodeRecord) -> Result<NodeId, Refusal> {
-        let node = record.node.as_ref().ok_or_else(|| Refusal::invalid("no node"))?;
+        let node = record.node.as_ref().ok_or_else(|| Refusal::invalid("missing node"))?;
         let id = node_id(&node.id)?;
         self.by_name.insert(node.name.clone(), id);
         self.by_id.insert(id, record);
@@ -62,45 +63,46 @@ impl Nodes {
         self.changed.push(id);
     }
 
-    /// Nodes that may have changed since the last call.
+    /// Returns the nodes that may have changed since the last call.
     pub(crate) fn take_changed(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Refuses what an older session of a node still says.
+    /// Refuses a report from an outdated session of a node.
     pub(super) fn check_epoch(&self, id: NodeId, epoch: u64) -> Result<(), Refusal> {
         let known = self.get(id).and_then(|record| record.node.as_ref());
         if known.is_some_and(|node| node.epoch == epoch) {
             return Ok(());
         }
-        Err(Refusal::precondition(format!("{id} registered again since: this session is over")))
+        Err(Refusal::precondition(format!("{id} has registered again: this session is stale")))
     }
 
-    /// The one way to change a record in its place.
+    /// Borrows a record and marks it as changed. All in-place updates go through this method.
     fn record_mut(&mut self, id: NodeId) -> Option<&mut NodeRecord> {
         let record = self.by_id.get_mut(&id)?;
         self.changed.push(id);
         Some(record)
     }
 
-    /// Reserves on a node that answers; the error names what is short, if that is the reason.
+    /// Reserves resources on a ready node. The error names the exhausted resource, if that is the
+    /// cause.
     pub(super) fn reserve_on_ready(
         &mut self,
         id: NodeId,
         want: Resources,
         gpus: Option<&v1::GpuRequest>,
-    ) -> Result<Vec<v1::GpuPart>, Option<Short>> {
+    ) -> Result<Vec<v1::GpuPart>, Option<Shortage>> {
         let ready = self.by_id.get(&id).is_some_and(is_ready);
         if ready { self.reserve(id, want, gpus) } else { Err(None) }
     }
 
-    /// Reserves so much, and GPUs, which it chooses.
+    /// Reserves resources and returns the GPUs that it assigned.
     pub(crate) fn reserve(
         &mut self,
         id: NodeId,
         want: Resources,
         gpus: Option<&v1::GpuRequest>,
-    ) -> Result<Vec<v1::GpuPart>, Option<Short>> {
+    ) -> Result<Vec<v1::GpuPart>, Option<Shortage>> {
         let node = self.record_mut(id).and_then(|record| record.node.as_mut()).ok_or(None)?;
         let reserved = reserved_of(node);
         let taken = take(node, reserved, want, gpus).map_err(Some)?;
@@ -108,8 +110,8 @@ impl Nodes {
         Ok(gpus::parts(&node.gpus, taken.gpus))
     }
 
-    /// Takes in what holds room there already, also where it is more than the node offers. Nothing else
-    /// is placed there until it fits.
+    /// Accounts for resources that are already in use, even beyond the node's capacity. Nothing
+    /// else is placed on the node until it fits.
     pub(super) fn hold(&mut self, id: NodeId, held: Resources) {
         let Some(record) = self.record_mut(id) else { return };
         let Some(node) = record.node.as_mut() else { return };
@@ -125,7 +127,7 @@ impl Nodes {
         }
     }
 
-    /// Whoever speaks for the node is not heard until it registers again. Gives its name.
+    /// Invalidates the node's session until it registers again. Returns the node's name.
     pub(super) fn fence(&mut self, id: NodeId) -> String {
         let node = self.record_mut(id).and_then(|record| record.node.as_mut());
         node.map_or_else(String::new, |node| {
@@ -134,15 +136,15 @@ impl Nodes {
         })
     }
 
-    /// Of the GPUs that a node names, those that are known to be there.
-    pub(super) fn known_gpus(&self, id: NodeId, said: &[v1::GpuPart]) -> Vec<v1::GpuPart> {
+    /// Filters the GPU assignments that a node reported down to its registered GPUs.
+    pub(super) fn known_gpus(&self, id: NodeId, reported: &[v1::GpuPart]) -> Vec<v1::GpuPart> {
         let node = self.get(id).and_then(|record| record.node.as_ref());
         let gpus = node.map(|node| node.gpus.as_slice()).unwrap_or_default();
         let known = |part: &&v1::GpuPart| {
             let gpu = usize::try_from(part.number).ok().and_then(|number| gpus.get(number));
             gpu.is_some_and(|gpu| gpu.id == part.id) && (1..=WHOLE.into()).contains(&part.milli)
         };
-        said.iter().filter(known).take(gpus.len()).cloned().collect()
+        reported.iter().filter(known).take(gpus.len()).cloned().collect()
     }
 
     pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut v1::Node> {
@@ -163,38 +165,38 @@ impl State {
         command: &v1::RegisterNodeCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let said = command.node.as_ref().ok_or_else(|| Refusal::invalid("no node"))?;
-        let id = match self.nodes.id_of(&said.name) {
+        let reported = command.node.as_ref().ok_or_else(|| Refusal::invalid("missing node"))?;
+        let id = match self.nodes.id_of(&reported.name) {
             Some(id) => id,
             None => node_id(&command.id)?,
         };
         let known = self.nodes.get(id).and_then(|record| record.node.clone()).unwrap_or_default();
-        let capacity = said.capacity.unwrap_or_default();
+        let capacity = reported.capacity.unwrap_or_default();
         let epoch = known.epoch + 1;
         let reserved = reserved_of(&known);
         let ceiling = Resources::from(&capacity).max(reserved);
         let node = v1::Node {
             id: id.to_vec(),
-            name: said.name.clone(),
+            name: reported.name.clone(),
             epoch,
             state: NodeState::Ready.into(),
             capacity: Some(capacity),
             reserved: Some(reserved.into()),
-            link_endpoint: said.link_endpoint.clone(),
-            drivers: said.drivers.clone(),
-            embedded: said.embedded,
-            version: said.version.clone(),
-            machine_cpus: said.machine_cpus,
+            link_endpoint: reported.link_endpoint.clone(),
+            drivers: reported.drivers.clone(),
+            embedded: reported.embedded,
+            version: reported.version.clone(),
+            machine_cpus: reported.machine_cpus,
             cordoned: known.cordoned,
             declared_lost: false,
-            pool: said.pool.clone(),
+            pool: reported.pool.clone(),
             drain: known.drain,
-            keeps_leases: said.keeps_leases,
-            gpus: gpus::renumber(&known.gpus, &said.gpus),
-            labels: said.labels.clone(),
+            keeps_leases: reported.keeps_leases,
+            gpus: gpus::renumber(&known.gpus, &reported.gpus),
+            labels: reported.labels.clone(),
             operator_labels: known.operator_labels,
         };
-        let (boot_id, since_ms) = (said.boot_id.clone(), self.now_ms);
+        let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
         let mut record =
             NodeRecord { node: Some(node), boot_id, since_ms, ..NodeRecord::default() };
         set_ceiling(&mut record, ceiling);
@@ -210,9 +212,7 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let id = self.nodes.id_of(&cordon.name);
         let node = id.and_then(|id| self.nodes.get_mut(id));
-        let node = node.ok_or_else(|| {
-            Refusal::not_found(format!("no node `{}`: see `tow node ls`", cordon.name))
-        })?;
+        let node = node.ok_or_else(|| no_node(&cordon.name))?;
         node.cordoned = cordon.cordoned;
         if !node.cordoned {
             node.drain = None;
@@ -222,27 +222,25 @@ impl State {
         Ok(ApplyResult::Judged(Box::new(node)))
     }
 
-    /// Forgets a node that is gone for good and has nothing any more.
+    /// Removes an unresponsive node that has no sandboxes.
     pub(super) fn remove_node(
         &mut self,
         name: &str,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let found = self.nodes.id_of(name).and_then(|id| Some((id, self.nodes.get(id)?)));
-        let (id, record) = found
-            .ok_or_else(|| Refusal::not_found(format!("no node `{name}`: see `tow node ls`")))?;
+        let (id, record) = found.ok_or_else(|| no_node(name))?;
         if !is_silent(record) {
             return Err(Refusal::precondition(format!(
-                "node `{name}` answers: stop its node agent first"
+                "node `{name}` is still responding: stop its node agent first"
             )));
         }
-        let there = self.sandboxes.on_node(id).count();
+        let remaining = self.sandboxes.on_node(id).count();
         let held = record.node.as_ref().map(reserved_of).unwrap_or_default();
-        if there > 0 || held != Resources::default() {
+        if remaining > 0 || held != Resources::default() {
             return Err(Refusal::precondition(format!(
-                "node `{name}` still has {there} sandboxes: `tow node lost {name}` gives them up, and \
-                 `tow rm` removes what is left of them"
-            )));
+                "node `{name}` still has {remaining} sandboxes: declare the node lost, then remove them"
+                )).with_remedy(Remedy::ClearNode { node: name.to_owned() }));
         }
         self.nodes.remove(id, name);
         self.revision += 1;
@@ -262,7 +260,7 @@ impl State {
             self.nodes.record_mut(id).ok_or_else(|| Refusal::not_found(format!("no node {id}")))?;
         let node = record.node.get_or_insert_default();
         if node.epoch != set.expect_epoch {
-            return Err(Refusal::precondition(format!("{id} registered again since")));
+            return Err(Refusal::precondition(format!("{id} has registered again")));
         }
         if wanted == NodeState::Unspecified || node.state() == wanted {
             return Ok(ApplyResult::Nothing);
@@ -275,29 +273,33 @@ impl State {
     }
 }
 
-/// Whether new sandboxes may be placed on it.
+pub(super) fn no_node(name: &str) -> Refusal {
+    Refusal::not_found(format!("no node `{name}`")).with_remedy(Remedy::ListNodes)
+}
+
+/// Returns whether the node is responsive.
 pub(crate) fn is_ready(record: &NodeRecord) -> bool {
     record.node.as_ref().is_some_and(|node| node.state() == NodeState::Ready)
 }
 
-/// Whether it was silent for longer than its lease.
+/// Returns whether the node has missed heartbeats for longer than its lease.
 pub(crate) fn is_silent(record: &NodeRecord) -> bool {
     record.node.as_ref().is_some_and(|node| node.state() == NodeState::Suspect)
 }
 
-/// Whether an operator said that it does not come back.
+/// Returns whether an operator has declared the node lost.
 pub(crate) fn is_declared_lost(record: &NodeRecord) -> bool {
     record.node.as_ref().is_some_and(|node| node.declared_lost)
 }
 
-/// Most that may be reserved on it: what it offers (the node agent knows what it lends twice).
+/// Returns the node's allocatable resources. The node agent has already applied any overcommit.
 pub(crate) fn limits_of(node: &v1::Node) -> Resources {
     let offered = node.capacity.as_ref().map(Resources::from).unwrap_or_default();
     let whole = |gpu: &v1::Gpu| if gpu.gone { 0 } else { WHOLE.into() };
     Resources { gpus: Gpus::of(node.gpus.iter().map(whole)), ..offered }
 }
 
-/// What is reserved on it.
+/// Returns the resources reserved on the node.
 pub(crate) fn reserved_of(node: &v1::Node) -> Resources {
     let reserved = node.reserved.as_ref().map(Resources::from).unwrap_or_default();
     Resources { gpus: Gpus::of(node.gpus.iter().map(|gpu| gpu.reserved_milli)), ..reserved }
@@ -310,7 +312,8 @@ fn set_reserved(node: &mut v1::Node, reserved: Resources) {
     }
 }
 
-/// What was reserved already when it offered less than that, or what it offers.
+/// Returns the bound on the node's reservations: its capacity, or more if the capacity shrank below
+/// existing reservations.
 pub(crate) fn ceiling_of(record: &NodeRecord) -> Resources {
     let ceiling = record.ceiling.as_ref().map(Resources::from).unwrap_or_default();
     Resources { gpus: Gpus::of(record.gpu_ceilings.iter().copied()), ..ceiling }
@@ -325,17 +328,18 @@ fn set_ceiling(record: &mut NodeRecord, ceiling: Resources) {
     };
 }
 
-/// What a sandbox takes there, with its GPUs, when so much is reserved; else what is short.
+/// Returns the resources and GPUs that a sandbox would take in addition to `reserved`, or the
+/// resource that is exhausted.
 pub(crate) fn take(
     node: &v1::Node,
     reserved: Resources,
     want: Resources,
     gpus: Option<&v1::GpuRequest>,
-) -> Result<Resources, Short> {
+) -> Result<Resources, Shortage> {
     let limits = limits_of(node);
     fits(limits, reserved, want)?;
     let Some(request) = gpus else { return Ok(want) };
     let free = limits.gpus.minus(reserved.gpus);
-    let gpus = gpus::choose(&node.gpus, free, request).ok_or(Short::Gpus)?;
+    let gpus = gpus::choose(&node.gpus, free, request).ok_or(Shortage::Gpus)?;
     Ok(Resources { gpus, ..want })
 }

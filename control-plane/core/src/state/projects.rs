@@ -1,13 +1,13 @@
-//! Projects, and which user belongs to which. A project owns names, quotas and, later, secrets.
+//! Projects and their users. A project owns names and quotas.
 
 use std::collections::BTreeMap;
 
 use towline_proto::v1::ProjectRecord;
 
-/// The project of whoever was not put into another.
+/// The project of users who were not assigned to another.
 pub const DEFAULT_PROJECT: &str = "default";
 
-/// Projects by name, and the project of each user who came with a token.
+/// Projects by name, and the project of each enrolled user.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Projects {
     pub(crate) by_name: BTreeMap<String, ProjectRecord>,
@@ -15,12 +15,12 @@ pub struct Projects {
 }
 
 impl Projects {
-    /// The project of a user.
+    /// Returns a user's project.
     pub fn of_user(&self, user: &str) -> &str {
         self.users.get(user).map_or(DEFAULT_PROJECT, String::as_str)
     }
 
-    /// Whether somebody of that name came with a token.
+    /// Returns whether a user of this name has enrolled.
     pub(super) fn knows(&self, user: &str) -> bool {
         self.users.contains_key(user)
     }

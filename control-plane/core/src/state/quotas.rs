@@ -1,39 +1,44 @@
 //! Each project's resource usage, by sandboxes and images, and its quota.
 //!
-//! It is counted with each change of the state, and checked by the applier, so that no two requests use the
-//! same rest. What a project has already it keeps, also when its quota shrinks.
+//! Usage is updated with each state change and checked when a command is applied, so concurrent
+//! requests cannot exceed the quota together. Lowering a quota does not affect existing resources.
 
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Amounts, SandboxRecord};
 
 use super::sandboxes::held_by;
 use super::{ApplyResult, State};
+#[doc(hidden)]
+pub use crate::compat::Used;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::scheduler::resources::{Resources, amount};
 
-/// Stands for no bound where one may be taken away.
+/// The value in a quota request that removes a limit.
 pub const UNBOUNDED: u64 = u64::MAX;
 
-/// Sandboxes; CPUs, MiB of memory, MiB of disk and thousandths of GPUs that are reserved for them.
+/// Resource usage: the number of sandboxes and their reserved CPUs, MiB of memory, MiB of disk and
+/// thousandths of GPUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Used([u64; 5]);
+pub struct Usage([u64; 5]);
 
-impl Used {
-    /// What one sandbox counts for.
+impl Usage {
+    /// Returns the usage of one sandbox.
     pub(crate) fn of(record: &SandboxRecord) -> Self {
         Self::new(1, held_by(record))
     }
 
-    /// So many, with so much.
+    /// Creates a usage from a sandbox count and their total resources.
     pub(crate) fn new(sandboxes: u64, held: Resources) -> Self {
         Self([sandboxes, held.cpus, held.memory_mib, held.disk_mib, held.gpus.total()])
     }
 
-    /// Only disk.
+    /// Creates a usage of disk only.
     pub(super) fn disk(mib: u64) -> Self {
         Self([0, 0, 0, mib, 0])
     }
 
-    /// CPUs, MiB of memory and thousandths of GPUs.
+    /// Returns CPUs, MiB of memory and thousandths of GPUs.
     pub(crate) fn computing(self) -> [u64; 3] {
         let Self([_, cpus, memory_mib, _, gpus_milli]) = self;
         [cpus, memory_mib, gpus_milli]
@@ -52,8 +57,8 @@ impl Used {
     }
 }
 
-impl From<Used> for Amounts {
-    fn from(Used([sandboxes, cpus, memory_mib, disk_mib, gpus_milli]): Used) -> Self {
+impl From<Usage> for Amounts {
+    fn from(Usage([sandboxes, cpus, memory_mib, disk_mib, gpus_milli]): Usage) -> Self {
         Self {
             sandboxes: Some(sandboxes),
             cpus: Some(cpus),
@@ -68,7 +73,7 @@ fn each(of: &Amounts) -> [Option<u64>; 5] {
     [of.sandboxes, of.cpus, of.memory_mib, of.disk_mib, of.gpus_milli]
 }
 
-/// How much of it is said, and its name.
+/// The formatter and the label of one resource.
 type Kind = (fn(u64) -> String, &'static str);
 
 const DISK: &str = "of disk";
@@ -83,18 +88,18 @@ const KINDS: [Kind; 5] = [
 
 impl State {
     /// The resource usage of a project's sandboxes and images.
-    fn used_by(&self, project: &str) -> Used {
-        self.sandboxes.used_by(project).plus(Used::disk(self.images.disk_mib(project)))
+    fn used_by(&self, project: &str) -> Usage {
+        self.sandboxes.used_by(project).plus(Usage::disk(self.images.disk_mib(project)))
     }
 
-    /// Refuses what a project may not have beside what it has.
-    pub(crate) fn within_quota(&self, project: &str, more: Used) -> Result<(), Refusal> {
+    /// Refuses `more` if it would take the project over its quota.
+    pub(crate) fn within_quota(&self, project: &str, more: Usage) -> Result<(), Refusal> {
         let record = self.projects.by_name.get(project);
         let Some(quota) = record.and_then(|record| record.quota.as_ref()) else { return Ok(()) };
         let used = self.used_by(project);
         let over = each(quota).into_iter().zip(used.0).zip(more.0).zip(KINDS);
-        for (((most, used), more), (say, what)) in over {
-            let Some(most) = most.filter(|most| more > 0 && used.saturating_add(more) > *most)
+        for (((limit, used), more), (display, what)) in over {
+            let Some(limit) = limit.filter(|limit| more > 0 && used.saturating_add(more) > *limit)
             else {
                 continue;
             };
@@ -102,13 +107,15 @@ impl State {
             return Err(Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
-                    "project `{project}` may have {} {what}, has {}, and {} more would be needed: stop or \
-                     remove some of its sandboxes{images}, or have an operator raise it (`tow quota set {project}`)",
-                    say(most),
-                    say(used),
-                    say(more)
+                    "project `{project}` has a quota of {} {what}; {} in use, {} more requested: \
+                     stop or remove sandboxes{images}, or ask an operator to raise the quota",
+                    display(limit),
+                    display(used),
+                    display(more)
                 ),
-            ));
+            )
+            .with_reason(Reason::OverQuota)
+            .with_remedy(Remedy::RaiseQuota { project: project.to_owned() }));
         }
         Ok(())
     }
@@ -116,26 +123,26 @@ impl State {
     pub(super) fn set_quota(&mut self, set: &v1::SetQuotaCommand) -> Result<ApplyResult, Refusal> {
         let name = &set.project;
         let record = self.projects.by_name.get_mut(name).ok_or_else(|| {
-            Refusal::not_found(format!("no project `{name}`: `tow quota ls` lists them"))
+            Refusal::not_found(format!("no project `{name}`")).with_remedy(Remedy::ListProjects)
         })?;
-        let (asked, before) = (set.quota.unwrap_or_default(), record.quota.unwrap_or_default());
-        let bound = |asked: Option<u64>, before: Option<u64>| match asked {
+        let (requested, before) = (set.quota.unwrap_or_default(), record.quota.unwrap_or_default());
+        let bound = |requested: Option<u64>, before: Option<u64>| match requested {
             None => before,
-            Some(most) => Some(most).filter(|most| *most != UNBOUNDED),
+            Some(limit) => Some(limit).filter(|limit| *limit != UNBOUNDED),
         };
         let quota = Amounts {
-            sandboxes: bound(asked.sandboxes, before.sandboxes),
-            cpus: bound(asked.cpus, before.cpus),
-            memory_mib: bound(asked.memory_mib, before.memory_mib),
-            disk_mib: bound(asked.disk_mib, before.disk_mib),
-            gpus_milli: bound(asked.gpus_milli, before.gpus_milli),
+            sandboxes: bound(requested.sandboxes, before.sandboxes),
+            cpus: bound(requested.cpus, before.cpus),
+            memory_mib: bound(requested.memory_mib, before.memory_mib),
+            disk_mib: bound(requested.disk_mib, before.disk_mib),
+            gpus_milli: bound(requested.gpus_milli, before.gpus_milli),
         };
         record.quota = Some(quota).filter(|quota| *quota != Amounts::default());
         self.revision += 1;
         Ok(ApplyResult::Project(self.project(name)))
     }
 
-    /// A project as people see it.
+    /// Returns a project as the API shows it.
     pub(crate) fn project(&self, name: &str) -> v1::Project {
         let quota = self.projects.by_name.get(name).and_then(|record| record.quota);
         let used = Some(self.used_by(name).into());

@@ -1,34 +1,37 @@
-//! What happens when members are lost for good: one that is left, or a backup, goes on alone with what it
-//! knows. What it does not know is lost, but for sandboxes: their nodes have them and tell of them.
+//! Disaster recovery: a surviving member or a backup continues as a single-member group. Later
+//! changes are lost, except for sandboxes, which are adopted from their nodes.
 //!
-//! A node destroys what nobody names, so it must be told of which times something may be forgotten. An id
-//! holds when it was made, and replicated time never goes back: so what was created after the last entry
-//! that is known has an id of a later time than that.
+//! A node destroys sandboxes that the control plane does not list, so it must know the data-loss
+//! windows. An id contains its creation time and replicated time never decreases, so a sandbox
+//! created after the last surviving entry has an id later than that entry.
 
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, Desired, Forgotten, MemberRecord, MemberRole, Phase, SandboxRecord};
+use towline_proto::v1::{
+    self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, Phase, SandboxRecord,
+};
 
 use super::expiry::expiry;
 use super::projects::DEFAULT_PROJECT;
-use super::sandboxes::{New, has_ended, held_by, is_end, node_id, sandbox_id, shorten};
+use super::sandboxes::{NewSandbox, has_ended, held_by, is_end, node_id, sandbox_id, shorten};
 use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 
-/// By how much the clocks of lost members may have been ahead.
-const CLOCKS_APART_MS: u64 = 10 * 60 * 1000;
-/// More changes than can have been lost: whoever saw them takes what comes now for news.
+/// Allowance for the clocks of lost members having run ahead.
+const CLOCK_SKEW_MS: u64 = 10 * 60 * 1000;
+/// Counter increments larger than any that can have been lost, so that clients and nodes treat
+/// recovered records as newer.
 const REVISIONS_LOST: u64 = 1 << 32;
 const GENERATIONS_LOST: u64 = 1 << 20;
-/// What started its VM is not known.
+/// Driver name of an adopted sandbox that has run but reports no driver.
 const UNKNOWN_DRIVER: &str = "unknown";
 
 impl State {
-    /// The state with which a new group of one member begins, which has the id that is given back. `own` is
-    /// who it was until now.
+    /// Returns the initial state of a new single-member group, and that member's new id. `own` is
+    /// the member's previous record.
     #[must_use]
     pub fn recovered(mut self, now_ms: u64, own: MemberRecord) -> (Self, u64) {
-        let until_ms = now_ms.max(self.now_ms).saturating_add(CLOCKS_APART_MS);
-        self.forgotten.push(Forgotten { from_ms: self.now_ms, until_ms });
+        let until_ms = now_ms.max(self.now_ms).saturating_add(CLOCK_SKEW_MS);
+        self.forgotten.push(DataLossWindow { from_ms: self.now_ms, until_ms });
         self.revision += REVISIONS_LOST;
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
         for id in ids {
@@ -44,13 +47,14 @@ impl State {
         (self, id)
     }
 
-    /// Whether the sandbox was created in a period whose log entries may be lost.
+    /// Returns whether the sandbox was created in a data-loss window.
     pub(crate) fn may_have_forgotten(&self, id: SandboxId) -> bool {
-        let made = id.unix_ms();
-        self.forgotten.iter().any(|time| (time.from_ms..=time.until_ms).contains(&made))
+        let created = id.unix_ms();
+        self.forgotten.iter().any(|time| (time.from_ms..=time.until_ms).contains(&created))
     }
 
-    /// Takes in what a node has, with all that it has, whether there is room for it or not: it is there.
+    /// Adopts a sandbox that a node reports, even beyond the node's capacity: its resources are
+    /// already in use.
     pub(super) fn adopt_sandbox(
         &mut self,
         adopt: &v1::AdoptSandboxCommand,
@@ -65,11 +69,11 @@ impl State {
         let goes = desired.desired() == Desired::Deleted
             || matches!(observed.phase(), Phase::Deleting | Phase::Gone);
         if goes || !self.may_have_forgotten(id) {
-            return Err(Refusal::precondition(format!("{id} is not wanted any more")));
+            return Err(Refusal::precondition(format!("{id} cannot be adopted")));
         }
         if let Some(known) = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref()) {
             if known.node_id != adopt.node_id {
-                // It was started anew elsewhere, and that counts.
+                // The sandbox was rescheduled to another node, and that placement wins.
                 changes.left.push(v1::Sandbox {
                     id: desired.sandbox_id,
                     node_id: adopt.node_id.clone(),
@@ -89,10 +93,10 @@ impl State {
         self.projects.ensure(&project, self.now_ms);
         let ended = is_end(observed.phase());
         let mut spec = desired.spec.clone().unwrap_or_default();
-        // Somebody may have taken its name meanwhile.
+        // The name may have been reused since the recovery.
         let name = self.take_name(&project, &spec.name, id);
         spec.name = name.or_else(|_| self.take_name(&project, "", id))?;
-        // Those that the node really has. What had ended gave them back.
+        // Accept only GPUs that the node has. An exited sandbox has released its GPUs.
         let gpus = match ended || spec.gpus.is_none() {
             true => Vec::new(),
             false => self.nodes.known_gpus(node, &desired.gpus),
@@ -100,7 +104,7 @@ impl State {
         if gpus.is_empty() && !ended {
             spec.gpus = None;
         }
-        let new = New {
+        let new = NewSandbox {
             id,
             project,
             owner: desired.owner.clone(),
@@ -111,7 +115,7 @@ impl State {
         };
         let generation = desired.generation + 1;
         observed.epoch = desired.epoch;
-        // What had ended has: nobody asks to start it again.
+        // An exited sandbox stays stopped: the new generation is not a start request.
         observed.generation = if ended { generation } else { desired.generation };
         shorten(&mut observed.reason);
         if observed.driver.is_empty() && desired.ran {
@@ -139,7 +143,7 @@ impl State {
     }
 }
 
-/// Makes a record newer than any that its node may have.
+/// Advances a record's generation beyond any that its node may have seen.
 fn renew(record: &mut SandboxRecord) {
     let Some(sandbox) = record.sandbox.as_mut() else { return };
     let ended = has_ended(sandbox);
@@ -147,7 +151,7 @@ fn renew(record: &mut SandboxRecord) {
     if !ended {
         return;
     }
-    // To its node a newer record that wants it running is a start.
+    // The node would treat a newer generation with desired state `Running` as a start request.
     if sandbox.desired() != Desired::Deleted {
         sandbox.set_desired(Desired::Stopped);
     }

@@ -1,21 +1,23 @@
-//! Sandboxes of lost nodes: started anew elsewhere where their spec says so, lost with the node once an
-//! operator has said that it does not come back.
+//! Sandboxes on lost nodes. They are rescheduled if their spec requests it, and otherwise marked
+//! lost once an operator declares the node lost.
 //!
-//! Left out: when a node counts as lost (`liveness`), and where to (`placement`). The invariant: with
-//! each placement the sandbox's epoch grows, and nothing is heard of the node that it left until that
-//! has registered again and was told what is still wanted there.
+//! `scheduler::liveness` detects lost nodes and `scheduler::placement` chooses targets. Invariant:
+//! each placement increments the sandbox's epoch, and the previous node is fenced until it has
+//! registered again and received its desired state.
 
 use towline_proto::ids::SandboxId;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 
-use super::draining::leaves_for;
-use super::nodes::{is_declared_lost, is_silent};
+use super::draining::move_target;
+use super::nodes::{is_declared_lost, is_silent, no_node};
 use super::sandboxes::{has_ended, held_by, no_sandbox, node_id, sandbox_id};
 use super::{ApplyResult, Changes, State};
 use crate::raft::command::is_replaced;
 use crate::refusal::Refusal;
 
-/// Whether it is started anew elsewhere when its node is lost: it runs, or should.
+/// Returns whether the sandbox is rescheduled when its node is lost: its spec requests that, and it
+/// should be running.
 pub(crate) fn may_be_replaced(record: &SandboxRecord) -> bool {
     record.sandbox.as_ref().is_some_and(|sandbox| {
         sandbox.spec.as_ref().is_some_and(is_replaced)
@@ -38,11 +40,11 @@ impl State {
             || !may_be_replaced(record)
             || !self.nodes.get(from).is_some_and(is_silent)
         {
-            return Err(Refusal::precondition(format!("{id} or its node is another by now")));
+            return Err(Refusal::precondition(format!("{id} or its node has changed")));
         }
-        // What was on its way has room there already.
-        let gpus = if leaves_for(record) == Some(to) {
-            self.sandboxes.gpus_there(id)
+        // A sandbox that was already moving to this node has a reservation on it.
+        let gpus = if move_target(record) == Some(to) {
+            self.sandboxes.move_gpus(id)
         } else {
             let gpus = self.reserve_elsewhere(to, &sandbox)?;
             self.end_move(id);
@@ -51,13 +53,13 @@ impl State {
         let lost = self.nodes.fence(from);
         changes.fenced.insert(from);
         let why = format!("node `{lost}` was lost: started anew from its image");
-        self.place_anew(id, to, gpus, why);
+        self.reassign(id, to, gpus, why);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         Ok(ApplyResult::Nothing)
     }
 
-    /// Takes an operator's word that a node does not come back, nor what is on its disks.
+    /// Declares a node and its disks permanently lost, on an operator's request.
     pub(super) fn declare_node_lost(
         &mut self,
         name: &str,
@@ -65,12 +67,12 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let id = self.nodes.id_of(name);
         let node = id.and_then(|id| Some((id, self.nodes.get(id)?)));
-        let (id, record) =
-            node.ok_or_else(|| Refusal::not_found(format!("no node `{name}`: see `tow node ls`")))?;
+        let (id, record) = node.ok_or_else(|| no_node(name))?;
         if !is_silent(record) {
             return Err(Refusal::precondition(format!(
-                "node `{name}` answers: `tow node cordon {name}` keeps new sandboxes away from it"
-            )));
+                "node `{name}` is still responding: cordon it to stop new placements"
+            ))
+            .with_remedy(Remedy::CordonNode { node: name.to_owned() }));
         }
         self.revision += 1;
         self.nodes.fence(id);
@@ -78,16 +80,16 @@ impl State {
         if let Some(node) = self.nodes.get_mut(id) {
             node.declared_lost = true;
         }
-        let there: Vec<SandboxId> = self.sandboxes.on_node(id).collect();
-        for sandbox in there {
+        let on_node: Vec<SandboxId> = self.sandboxes.on_node(id).collect();
+        for sandbox in on_node {
             self.lose_if_declared(sandbox, changes);
         }
         let node = self.nodes.get(id).and_then(|record| record.node.clone()).unwrap_or_default();
         Ok(ApplyResult::Judged(Box::new(node)))
     }
 
-    /// Gives a sandbox up whose node was declared lost, unless the leader places it anew. Gives it as it
-    /// is then, if it was.
+    /// Marks a sandbox lost if its node was declared lost, unless the leader will reschedule it.
+    /// Returns the updated sandbox in that case.
     pub(super) fn lose_if_declared(
         &mut self,
         id: SandboxId,
@@ -98,7 +100,7 @@ impl State {
         let node = self.node_of(&sandbox).filter(|record| is_declared_lost(record))?;
         let name = node.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
         if sandbox.desired() == Desired::Deleted {
-            // Nobody comes back to say that it is gone.
+            // The node will never confirm the deletion.
             let gone = v1::Observed {
                 sandbox_id: sandbox.id.clone(),
                 epoch: sandbox.epoch,
@@ -109,9 +111,9 @@ impl State {
             self.forget(id, &gone, changes);
             return Some(v1::Sandbox { observed: Some(gone), ..sandbox });
         }
-        // If the node comes back after all, it finds its VM unwanted and its disk wanted.
+        // If the node does return, it stops the VM and retains the disk.
         let reason = format!("node `{name}` was declared lost");
-        let generation = self.steer(id, Desired::Stopped, &reason, changes).generation;
+        let generation = self.update_desired(id, Desired::Stopped, &reason, changes).generation;
         let now_ms = self.now_ms;
         let held = held_by(self.sandboxes.get(id)?);
         self.sandboxes.set_computing(id, false, Vec::new());
@@ -130,8 +132,8 @@ impl State {
         Some(lost)
     }
 
-    /// Refuses to start what was lost with its node.
-    pub(super) fn has_its_node(
+    /// Refuses to start a sandbox whose node was declared lost.
+    pub(super) fn check_node_not_lost(
         &self,
         sandbox: &v1::Sandbox,
         desired: Desired,
@@ -143,10 +145,10 @@ impl State {
         }
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
         Err(Refusal::precondition(format!(
-            "`{name}` was lost with node `{}`, which had its disk: `tow rm {name}`, then create it \
-             anew",
+            "`{name}` was lost with node `{}`, which held its disk: remove it and create it again",
             node.name
-        )))
+        ))
+        .with_remedy(Remedy::RemoveSandbox { sandbox: name.to_owned() }))
     }
 
     fn node_of(&self, sandbox: &v1::Sandbox) -> Option<&v1::NodeRecord> {

@@ -1,16 +1,17 @@
-//! Other CPUs and another memory for a sandbox that does not run, from its next start on.
+//! Resizing: new CPU and memory amounts for a stopped sandbox, effective from its next start.
 //!
-//! Nothing is reserved or released: what does not run holds its disk only, and the next start
-//! reserves what the shape says by then. One that runs is refused: its VM is as large as it was
-//! booted, and what is reserved must never be less than what a node uses.
+//! Nothing is reserved or released. A stopped sandbox holds only its disk, and the next start
+//! reserves the shape it has then. A running sandbox is refused: its VM has a fixed size, and
+//! reservations must never be below a node's actual usage.
 
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired};
 
-use super::sandboxes::{node_id, stays};
+use super::sandboxes::{check_not_deleted, node_id};
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::scheduler::resources::{Resources, Short, amount, fits};
+use crate::scheduler::resources::{Resources, Shortage, amount, fits};
 use crate::state::nodes::limits_of;
 
 impl State {
@@ -21,8 +22,8 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&resize.id, &resize.owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
-        stays(id, &sandbox)?;
-        self.has_its_node(&sandbox, Desired::Running)?;
+        check_not_deleted(id, &sandbox)?;
+        self.check_node_not_lost(&sandbox, Desired::Running)?;
         let spec = sandbox.spec.clone().unwrap_or_default();
         let before = spec.shape.unwrap_or_default();
         let or = |new: u64, old: u64| if new == 0 { old } else { new };
@@ -37,36 +38,42 @@ impl State {
         if record.computing && !is_planted(Planted::ResizeUnguarded) {
             let name = &spec.name;
             return Err(Refusal::precondition(format!(
-                "`{name}` is not stopped, and CPUs and memory change between two starts: `tow stop \
-                 {name}`, then resize it, then `tow start {name}`"
-            )));
+                "`{name}` is not stopped: stop it, resize it, then start it again"
+            ))
+            .with_remedy(Remedy::StopAndResize { sandbox: name.clone() }));
         }
-        self.could_ever_start(&sandbox, &shape)?;
+        self.check_fits_node(&sandbox, &shape)?;
         let spec = v1::SandboxSpec { shape: Some(shape), ..spec };
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             record.sandbox.get_or_insert_default().spec = Some(spec);
         }
-        // A newer generation that wants one running would start it, and nothing is reserved.
+        // A newer generation with desired state `Running` would start the sandbox without a
+        // reservation.
         let reason = sandbox.desired_reason.clone();
-        Ok(ApplyResult::Sandbox(Box::new(self.steer(id, Desired::Stopped, &reason, changes))))
+        Ok(ApplyResult::Sandbox(Box::new(self.update_desired(
+            id,
+            Desired::Stopped,
+            &reason,
+            changes,
+        ))))
     }
 
-    /// Whether its node, which has its disk, is large enough when nothing else runs there.
-    fn could_ever_start(&self, sandbox: &v1::Sandbox, shape: &v1::Shape) -> Result<(), Refusal> {
+    /// Refuses a shape that exceeds the total capacity of the node that holds the sandbox's disk.
+    fn check_fits_node(&self, sandbox: &v1::Sandbox, shape: &v1::Shape) -> Result<(), Refusal> {
         let node = self.nodes.get(node_id(&sandbox.node_id)?).and_then(|it| it.node.as_ref());
         let Some(node) = node else { return Ok(()) };
         let (limits, want) = (limits_of(node), Resources::of_shape(shape).compute());
         fits(limits, Resources::default(), want).map_err(|short| {
             let text = |of: Resources| match short {
-                Short::Cpus => format!("{} CPUs", of.cpus),
+                Shortage::Cpus => format!("{} CPUs", of.cpus),
                 _ => format!("{} of memory", amount(of.memory_mib)),
             };
             let (has, wanted) = (text(limits), text(want));
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
-                    "node `{}`, which has its disk, offers {has} in all, and {wanted} are asked \
-                     for: ask for less",
+                    "node `{}`, which holds the sandbox's disk, has {has} in total; {wanted} \
+                     requested: request less",
                     node.name
                 ),
             )

@@ -1,61 +1,63 @@
-//! The table of sandboxes, and the commands that create, steer and observe them.
+//! The sandbox table, and the commands that create sandboxes and update their desired and observed
+//! state.
 //!
-//! A sandbox reserves its disk from creation until its record goes, and its CPU and memory
-//! (`computing`) from creation or a start until its node says that it does not run. Left out:
-//! which node (`placement`). The invariant: `Node.reserved` is the sum over its sandboxes.
+//! A sandbox reserves disk from its creation until its record is removed. It reserves CPU and
+//! memory (`computing`) from its creation or start until its node reports that it has exited.
+//! Invariant: `Node.reserved` is the sum over the node's sandboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 
-use super::draining::leaves_for;
+use super::draining::move_target;
 use super::expiry::expiry;
 use super::preemption::is_low;
-use super::quotas::Used;
+use super::quotas::Usage;
 use super::table::Table;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::names;
 use crate::scheduler::gpus::{self, Gpus};
-use crate::scheduler::resources::{Resources, Short, amount};
+use crate::scheduler::resources::{Resources, Shortage, amount};
 
-/// Longest text that a node may say about a sandbox.
+/// Maximum length of the reason in a node's report.
 const REASON_MAX: usize = 1024;
-/// Most names that are tried for a sandbox without one.
+/// Maximum number of generated names to try for an unnamed sandbox.
 const NAME_ATTEMPTS_MAX: u32 = 10_000;
 
-/// Sandboxes with their indexes.
+/// Sandbox records and their indexes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Sandboxes {
     pub(crate) by_id: Table<SandboxId, SandboxRecord>,
-    /// (project, name) of those that are not being deleted.
+    /// Index by (project, name), without sandboxes that are being deleted.
     by_name: BTreeMap<(String, String), SandboxId>,
     by_node: BTreeMap<NodeId, BTreeSet<SandboxId>>,
-    /// (`expires_ms`, id) of those that have one.
+    /// (`expires_ms`, id) of sandboxes with an active timeout.
     pub(super) by_expiry: BTreeSet<(u64, SandboxId)>,
-    /// Those that leave a drained node, until they are up elsewhere.
+    /// Sandboxes that are moving off a drained node, until they run on the target.
     pub(super) moving: BTreeSet<SandboxId>,
-    /// What those of each project have together.
-    used: BTreeMap<String, Used>,
-    /// Those of low priority, by the node that they are on.
+    /// Total usage per project.
+    used: BTreeMap<String, Usage>,
+    /// Low-priority sandboxes, ordered by node.
     pub(super) low: BTreeSet<(NodeId, SandboxId)>,
 }
 
 impl Sandboxes {
-    /// One by id.
+    /// Looks up a sandbox by id.
     pub fn get(&self, id: SandboxId) -> Option<&SandboxRecord> {
         self.by_id.get(&id)
     }
 
-    /// A live one by name.
+    /// Looks up a sandbox by name, unless it is being deleted.
     pub fn by_name(&self, project: &str, name: &str) -> Option<(SandboxId, &SandboxRecord)> {
         let id = *self.by_name.get(&(project.to_owned(), name.to_owned()))?;
         Some((id, self.by_id.get(&id)?))
     }
 
-    /// All, in order of id, from after `from`.
+    /// Iterates over the sandboxes in order of id, starting after `from`.
     pub fn after(
         &self,
         from: Option<SandboxId>,
@@ -64,53 +66,54 @@ impl Sandboxes {
         self.by_id.range((start, std::ops::Bound::Unbounded)).map(|(id, record)| (*id, record))
     }
 
-    /// Those placed on a node.
+    /// Iterates over the sandboxes placed on a node.
     pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = SandboxId> + '_ {
         self.by_node.get(&node).into_iter().flatten().copied()
     }
 
-    /// What those of a project have together.
-    pub fn used_by(&self, project: &str) -> Used {
+    /// Returns the total usage of a project's sandboxes.
+    pub fn used_by(&self, project: &str) -> Usage {
         self.used.get(project).copied().unwrap_or_default()
     }
 
-    fn count(&mut self, project: &str, less: Used, more: Used) {
+    fn count(&mut self, project: &str, less: Usage, more: Usage) {
         let used = self.used_by(project).plus(more).minus(less);
-        match used == Used::default() {
+        match used == Usage::default() {
             true => drop(self.used.remove(project)),
             false => drop(self.used.insert(project.to_owned(), used)),
         }
     }
 
-    /// The one way to change whether a sandbox has CPU and memory reserved, and which GPUs.
+    /// Sets whether a sandbox has CPU and memory reserved, and its GPUs. All such changes go
+    /// through this method, which updates the project's usage.
     pub(super) fn set_computing(&mut self, id: SandboxId, computing: bool, gpus: Vec<v1::GpuPart>) {
         let Some(record) = self.by_id.get_mut(&id) else { return };
-        let less = Used::of(record);
+        let less = Usage::of(record);
         record.computing = computing;
         let sandbox = record.sandbox.get_or_insert_default();
         sandbox.gpus = gpus;
         let project = sandbox.project.clone();
-        let more = Used::of(record);
+        let more = Usage::of(record);
         self.count(&project, less, more);
     }
 
-    /// How many.
+    /// Returns the number of sandboxes.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Takes a record in, with its indexes. Used by creation and by reading a snapshot.
+    /// Inserts a record and indexes it, on creation or when a snapshot is loaded.
     pub(crate) fn insert(&mut self, record: SandboxRecord) -> Result<SandboxId, Refusal> {
-        let sandbox = record.sandbox.as_ref().ok_or_else(|| Refusal::invalid("no sandbox"))?;
+        let sandbox = record.sandbox.as_ref().ok_or_else(|| Refusal::invalid("missing sandbox"))?;
         let id = sandbox_id(&sandbox.id)?;
         let node = node_id(&sandbox.node_id)?;
         if self.by_id.contains_key(&id) {
-            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} exists already")));
+            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
         if sandbox.desired() != Desired::Deleted {
             self.by_name.insert(name_key(sandbox), id);
@@ -126,7 +129,7 @@ impl Sandboxes {
             self.low.insert((node, id));
         }
         let project = sandbox.project.clone();
-        self.count(&project, Used::default(), Used::of(&record));
+        self.count(&project, Usage::default(), Usage::of(&record));
         self.by_id.insert(id, record);
         Ok(id)
     }
@@ -135,14 +138,14 @@ impl Sandboxes {
         let record = self.by_id.remove(&id)?;
         self.moving.remove(&id);
         if let Some(sandbox) = &record.sandbox {
-            self.count(&sandbox.project, Used::of(&record), Used::default());
+            self.count(&sandbox.project, Usage::of(&record), Usage::default());
             self.free_name(id, sandbox);
             self.by_expiry.remove(&(sandbox.expires_ms, id));
             let Ok(node) = node_id(&sandbox.node_id) else { return Some(record) };
             self.low.remove(&(node, id));
-            if let Some(there) = self.by_node.get_mut(&node) {
-                there.remove(&id);
-                if there.is_empty() {
+            if let Some(on_node) = self.by_node.get_mut(&node) {
+                on_node.remove(&id);
+                if on_node.is_empty() {
                     self.by_node.remove(&node);
                 }
             }
@@ -150,8 +153,8 @@ impl Sandboxes {
         Some(record)
     }
 
-    /// The sandbox that is meant, if it is this owner's; to another it is as if it were not there. An
-    /// empty owner may mean any.
+    /// Looks up a sandbox of `owner`. Another owner's sandbox is reported as missing. An empty
+    /// `owner` matches any.
     pub(super) fn owned(
         &self,
         id: &[u8],
@@ -180,9 +183,9 @@ impl Sandboxes {
     }
 }
 
-/// What a new sandbox is made of.
+/// The parameters of a new sandbox.
 #[derive(Debug)]
-pub(super) struct New {
+pub(super) struct NewSandbox {
     pub(super) id: SandboxId,
     pub(super) project: String,
     pub(super) owner: String,
@@ -200,26 +203,29 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let id = sandbox_id(&create.id)?;
         if create.node_id.is_empty() {
-            return Err(Refusal::new(RefusalKind::Raced, "the request that this repeats failed"));
+            return Err(Refusal::new(
+                RefusalKind::Raced,
+                "the first attempt of this request failed",
+            ));
         }
         let node = node_id(&create.node_id)?;
-        let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("no spec"))?;
-        let shape = spec.shape.ok_or_else(|| Refusal::invalid("no shape"))?;
+        let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
+        let shape = spec.shape.ok_or_else(|| Refusal::invalid("missing shape"))?;
         let image_digest = self.images.resolve(&create.project, spec.image.as_ref())?;
         if self.sandboxes.by_id.contains_key(&id) {
-            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} exists already")));
+            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
         spec.name = self.take_name(&create.project, &spec.name, id)?;
         let want = Resources::of_shape(&shape);
         let gpus = self.nodes.reserve_on_ready(node, want, spec.gpus.as_ref()).map_err(|_| {
-            Refusal::new(RefusalKind::Raced, format!("{node} has no room any more; try again"))
+            Refusal::new(RefusalKind::Raced, format!("{node} is out of capacity: try again"))
         })?;
         let takes = Resources { gpus: Gpus::of_parts(&gpus), ..want };
-        if let Err(refusal) = self.within_quota(&create.project, Used::new(1, takes)) {
+        if let Err(refusal) = self.within_quota(&create.project, Usage::new(1, takes)) {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
-        let sandbox = self.new_sandbox(New {
+        let sandbox = self.new_sandbox(NewSandbox {
             id,
             project: create.project.clone(),
             owner: create.owner.clone(),
@@ -240,8 +246,8 @@ impl State {
         Ok(ApplyResult::Sandbox(Box::new(sandbox)))
     }
 
-    /// A sandbox that was just placed; the caller has reserved what it needs.
-    pub(super) fn new_sandbox(&mut self, new: New) -> v1::Sandbox {
+    /// Builds a newly placed sandbox. The caller has reserved its resources.
+    pub(super) fn new_sandbox(&mut self, new: NewSandbox) -> v1::Sandbox {
         self.revision += 1;
         let observed = v1::Observed {
             sandbox_id: new.id.to_vec(),
@@ -279,10 +285,7 @@ impl State {
         id: SandboxId,
     ) -> Result<String, Refusal> {
         if wanted.is_empty() {
-            return self
-                .sandboxes
-                .free_name_from_id(project, id)
-                .ok_or_else(|| Refusal::invalid("no made-up name is free; give one with --name"));
+            return self.sandboxes.free_name_from_id(project, id).ok_or_else(no_free_name);
         }
         match self.sandboxes.by_name(project, wanted) {
             None => Ok(wanted.to_owned()),
@@ -302,13 +305,13 @@ impl State {
         let sandbox = record.sandbox.clone().unwrap_or_default();
         if set.expect_generation != 0 && set.expect_generation != sandbox.generation {
             return Err(Refusal::precondition(format!(
-                "{id} is at generation {}, not {}: look at it again",
+                "{id} is at generation {}, not {}: read it again and retry",
                 sandbox.generation, set.expect_generation
             )));
         }
         let desired = set.desired();
         if desired != Desired::Deleted {
-            stays(id, &sandbox)?;
+            check_not_deleted(id, &sandbox)?;
         }
         let again = desired == Desired::Running && has_ended(&sandbox);
         if sandbox.desired() == desired && !again {
@@ -319,22 +322,23 @@ impl State {
         {
             let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
             return Err(Refusal::precondition(format!(
-                "`{name}` does not run, so it cannot be paused: `tow start {name}` first"
-            )));
+                "cannot pause `{name}`: it is not running; start it first"
+            ))
+            .with_remedy(Remedy::StartSandbox { sandbox: name.to_owned() }));
         }
-        if desired == Desired::Paused && leaves_for(record).is_some() {
+        if desired == Desired::Paused && move_target(record).is_some() {
             return Err(Refusal::precondition(format!(
-                "{id} is on its way to another node: try again when it runs there"
+                "{id} is moving to another node: try again once it is running"
             )));
         }
-        self.has_its_node(&sandbox, desired)?;
+        self.check_node_not_lost(&sandbox, desired)?;
         self.reserve_again(id, record.computing, &sandbox, desired)?;
-        let steered = self.steer(id, desired, "", changes);
+        let steered = self.update_desired(id, desired, "", changes);
         let lost = self.lose_if_declared(id, changes);
         Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
     }
 
-    /// Reserves CPU, memory and GPUs anew for a sandbox that is started after it gave them back.
+    /// Reserves CPU, memory and GPUs for a sandbox that starts after having released them.
     fn reserve_again(
         &mut self,
         id: SandboxId,
@@ -351,30 +355,32 @@ impl State {
         let given = self.nodes.reserve(node, want, gpus).map_err(|short| {
             let (free, name) = self.nodes.free_and_name(node);
             let (what, wanted, left) = match short {
-                Some(Short::Memory) => ("memory", amount(want.memory_mib), amount(free.memory_mib)),
-                Some(Short::Cpus) => ("CPUs", want.cpus.to_string(), free.cpus.to_string()),
-                Some(Short::Gpus) => {
-                    let asked = gpus.map(gpus::asked).unwrap_or_default();
+                Some(Shortage::Memory) => {
+                    ("memory", amount(want.memory_mib), amount(free.memory_mib))
+                }
+                Some(Shortage::Cpus) => ("CPUs", want.cpus.to_string(), free.cpus.to_string()),
+                Some(Shortage::Gpus) => {
+                    let asked = gpus.map(gpus::describe).unwrap_or_default();
                     return Refusal::new(
                         RefusalKind::Exhausted,
                         format!(
-                            "cannot start: it needs {asked}, and node `{name}`, which has its disk, has \
-                             too few free: stop another sandbox there first"
+                            "cannot start: it needs {asked}, and node `{name}`, which holds its \
+                             disk, has too few free: stop another sandbox on that node"
                         ),
                     );
                 }
-                _ => ("room", "some".into(), "none".into()),
+                _ => ("capacity", "some".into(), "none".into()),
             };
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
-                    "cannot start: it needs {wanted} of {what} and node `{name}`, which has its \
-                     disk, has {left} free: stop another sandbox there first"
+                    "cannot start: it needs {wanted} of {what} and node `{name}`, which holds its \
+                     disk, has {left} free: stop another sandbox on that node"
                 ),
             )
         })?;
         let takes = Resources { gpus: Gpus::of_parts(&given), ..want };
-        if let Err(refusal) = self.within_quota(&sandbox.project, Used::new(0, takes)) {
+        if let Err(refusal) = self.within_quota(&sandbox.project, Usage::new(0, takes)) {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
@@ -382,8 +388,8 @@ impl State {
         Ok(())
     }
 
-    /// Wants something else of a sandbox; `reason` says why if nobody asked.
-    pub(super) fn steer(
+    /// Sets a sandbox's desired state. `reason` explains a change that no client requested.
+    pub(super) fn update_desired(
         &mut self,
         id: SandboxId,
         desired: Desired,
@@ -397,7 +403,7 @@ impl State {
             return v1::Sandbox::default();
         };
         let sandbox = record.sandbox.get_or_insert_default();
-        // Paused or resumed: it stays what it is, and its timeout goes on.
+        // Pausing and resuming continue the same run, so the timeout is not reset.
         let stays_up = sandbox.desired().is_up() && desired.is_up() && !has_ended(sandbox);
         sandbox.set_desired(desired);
         reason.clone_into(&mut sandbox.desired_reason);
@@ -413,7 +419,7 @@ impl State {
             sandbox.since_ms = now_ms;
         }
         if !stays_up {
-            self.sandboxes.count_anew(id, now_ms);
+            self.sandboxes.reset_expiry(id, now_ms);
         }
         let sandbox = self.sandboxes.get(id).and_then(|record| record.sandbox.clone());
         let sandbox = sandbox.unwrap_or_default();
@@ -438,7 +444,8 @@ impl State {
         Ok(ApplyResult::Nothing)
     }
 
-    /// Takes in what a node says of one sandbox; what is stale or not its business is ignored.
+    /// Applies a node's report on one sandbox. Ignores stale reports and reports on other nodes'
+    /// sandboxes.
     fn observe(&mut self, node: NodeId, observed: &v1::Observed, changes: &mut Changes) {
         let Ok(id) = sandbox_id(&observed.sandbox_id) else { return };
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else { return };
@@ -464,7 +471,7 @@ impl State {
             "the node destroyed it without being asked to".clone_into(&mut observed.reason);
         }
         shorten(&mut observed.reason);
-        // A node agent that was restarted does not know what an earlier one started it with.
+        // A restarted node agent does not know which driver its predecessor used.
         if let Some(before) = sandbox.observed.as_ref().filter(|_| observed.driver.is_empty()) {
             observed.driver.clone_from(&before.driver);
             observed.isolation.clone_from(&before.isolation);
@@ -480,7 +487,7 @@ impl State {
         let current = observed.generation == sandbox.generation;
         let ended = current && is_end(observed.phase());
         let is_up = current && observed.phase() == Phase::Running;
-        let leaves = leaves_for(record).is_some();
+        let leaves = move_target(record).is_some();
         let sandbox = record.sandbox.get_or_insert_default();
         sandbox.observed = Some(observed);
         let freed = shape_of(sandbox).compute();
@@ -489,17 +496,17 @@ impl State {
             self.nodes.release(node, freed);
         }
         if ended {
-            self.sandboxes.count_anew(id, self.now_ms);
+            self.sandboxes.reset_expiry(id, self.now_ms);
         }
         if ended && leaves {
-            self.arrive(id, changes);
+            self.complete_move(id, changes);
         } else if ended || is_up {
             self.end_move(id);
         }
         changes.sandboxes.insert(id);
     }
 
-    /// Drops the record of a sandbox that its node has destroyed.
+    /// Removes the record of a sandbox that its node has destroyed.
     pub(super) fn forget(&mut self, id: SandboxId, observed: &v1::Observed, changes: &mut Changes) {
         let Some(record) = self.sandboxes.remove(id) else { return };
         self.revision += 1;
@@ -518,19 +525,20 @@ impl State {
     }
 }
 
-/// What a record holds of its node.
+/// Returns the resources that a sandbox has reserved on its node.
 pub(crate) fn held_by(record: &SandboxRecord) -> Resources {
     let shape = record.sandbox.as_ref().map(shape_of).unwrap_or_default();
     if record.computing { shape } else { shape.storage() }
 }
 
-/// Whether the node's silence makes the phase unknown: it runs, or should soon.
+/// Returns whether the sandbox is running or about to, so that an unresponsive node makes its phase
+/// unknown.
 pub(super) fn is_active(sandbox: &v1::Sandbox) -> bool {
     let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
     phase.is_none_or(|phase| !is_end(phase))
 }
 
-/// `running`, `stopped`: a phase for people.
+/// Returns the display name of a phase, such as `running`.
 pub fn phase_name(phase: Phase) -> String {
     phase.as_str_name().trim_start_matches("PHASE_").to_lowercase()
 }
@@ -547,7 +555,8 @@ pub(super) fn is_end(phase: Phase) -> bool {
         || (phase == Phase::Paused && is_planted(Planted::PauseFreesRoom))
 }
 
-/// Whether the phase takes CPU and memory. Once given back, only a start takes them again.
+/// Returns whether a phase uses CPU and memory. Once they are released, only a start reserves them
+/// again.
 pub(crate) fn runs(phase: Phase) -> bool {
     matches!(
         phase,
@@ -559,12 +568,12 @@ fn may_report(phase: Phase) -> bool {
     !matches!(phase, Phase::Unspecified | Phase::Placed)
 }
 
-/// What it takes while it may run, with the GPUs that it has.
+/// Returns the resources of a running sandbox, including its assigned GPUs.
 pub(crate) fn shape_of(sandbox: &v1::Sandbox) -> Resources {
     shape_with(sandbox, &sandbox.gpus)
 }
 
-/// The same with other GPUs.
+/// Like `shape_of`, with the given GPUs.
 pub(crate) fn shape_with(sandbox: &v1::Sandbox, gpus: &[v1::GpuPart]) -> Resources {
     let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape.as_ref());
     Resources { gpus: Gpus::of_parts(gpus), ..shape.map(Resources::of_shape).unwrap_or_default() }
@@ -582,12 +591,16 @@ pub(super) fn shorten(reason: &mut String) {
     }
 }
 
-/// Refuses what is meant for a sandbox that stays.
-pub(super) fn stays(id: SandboxId, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
+/// Refuses a sandbox that is being deleted.
+pub(super) fn check_not_deleted(id: SandboxId, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
     match sandbox.desired() == Desired::Deleted {
         true => Err(Refusal::precondition(format!("{id} is being deleted"))),
         false => Ok(()),
     }
+}
+
+pub(super) fn no_free_name() -> Refusal {
+    Refusal::invalid("no generated name is free: specify a name").with_remedy(Remedy::ChooseName)
 }
 
 pub(crate) fn no_sandbox(id: SandboxId) -> Refusal {

@@ -1,12 +1,12 @@
-//! A table whose copies cost nothing: both share what neither changes (a persistent B-tree). So the state of
-//! one moment, however large, can be kept while the state goes on, and be written down elsewhere.
+//! An ordered table with constant-time clones (a persistent B-tree). A point-in-time copy of a
+//! large state can be encoded on another thread while the original changes.
 
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
-/// Records by key, in the order of their keys.
+/// Records, ordered by key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Table<K: Ord, V>(OrdMap<K, Arc<V>>);
 
@@ -17,52 +17,52 @@ impl<K: Ord + Clone, V: Clone> Default for Table<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> Table<K, V> {
-    /// One by its key.
+    /// Looks up a record.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.0.get(key).map(Arc::as_ref)
     }
 
-    /// One to change. Copies that were made before keep it as it was.
+    /// Borrows a record for modification. Earlier clones of the table are unaffected.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.0.get_mut(key).map(Arc::make_mut)
     }
 
-    /// Whether there is one.
+    /// Returns whether the key is present.
     pub fn contains_key(&self, key: &K) -> bool {
         self.0.contains_key(key)
     }
 
-    /// Puts one in, in place of what was there.
+    /// Inserts or replaces a record.
     pub fn insert(&mut self, key: K, value: V) {
         self.0.insert(key, Arc::new(value));
     }
 
-    /// Takes one out.
+    /// Removes a record and returns it.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         self.0.remove(key).map(Arc::unwrap_or_clone)
     }
 
-    /// All, in order.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.0.iter().map(|(key, value)| (key, value.as_ref()))
     }
 
-    /// Those with keys in a range, in order.
+    /// Iterates over the entries in a key range.
     pub fn range(&self, keys: impl RangeBounds<K>) -> impl Iterator<Item = (&K, &V)> {
         self.0.range(keys).map(|(key, value)| (key, value.as_ref()))
     }
 
-    /// All without their keys, in order.
+    /// Iterates over the records in key order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// How many.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

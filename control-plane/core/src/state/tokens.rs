@@ -1,18 +1,20 @@
-//! Join tokens: digests of secrets, with an expiry in replicated time and a number of uses.
+//! Join tokens. Each has the digest of a secret, an expiry in replicated time and a use count.
 
 use std::collections::BTreeMap;
 
 use towline_proto::ids::TokenId;
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{TokenRecord, TokenRole, UseTokenCommand};
 
 use super::State;
 use super::nodes::is_declared_lost;
 use crate::refusal::{Refusal, RefusalKind};
 
-/// Most tokens at once.
+/// Maximum number of outstanding tokens.
 const TOKENS_MAX: usize = 10_000;
 
-/// Tokens by id.
+/// Join tokens, indexed by id.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tokens {
     pub(crate) by_id: BTreeMap<TokenId, TokenRecord>,
@@ -24,11 +26,12 @@ impl Tokens {
         if self.by_id.len() >= TOKENS_MAX {
             return Err(Refusal::new(
                 RefusalKind::Exhausted,
-                format!("there are {TOKENS_MAX} join tokens already: revoke some"),
-            ));
+                format!("the limit of {TOKENS_MAX} join tokens is reached: revoke some"),
+            )
+            .with_reason(Reason::FailedPrecondition));
         }
         if self.by_id.contains_key(&id) {
-            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} exists already")));
+            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
         self.by_id.insert(id, token.clone());
         Ok(id)
@@ -42,7 +45,7 @@ impl Tokens {
         }
     }
 
-    /// The token that `used` would consume, if it is valid for that name.
+    /// Returns the token that `used` would consume, if it is valid for that name.
     pub(crate) fn valid_for(&self, used: &UseTokenCommand, now_ms: u64) -> Option<&TokenRecord> {
         self.by_id.get(&token_id(&used.id).ok()?).filter(|token| {
             token.secret_sha256 == used.secret_sha256
@@ -51,7 +54,8 @@ impl Tokens {
         })
     }
 
-    /// Takes one use, if the secret is right. One message for all that is wrong with it.
+    /// Consumes one use of a token. An unknown id, a wrong secret and expiry all produce the same
+    /// message.
     pub(super) fn use_once(
         &mut self,
         used: &UseTokenCommand,
@@ -63,13 +67,12 @@ impl Tokens {
             .get_mut(&id)
             .filter(|token| token.secret_sha256 == used.secret_sha256 && token.expires_ms > now_ms);
         let Some(token) = token else {
-            return Err(Refusal::denied(
-                "the join token is wrong, revoked, used up or expired: ask an operator for \
-                 another (`tow token create`)",
-            ));
+            return Err(Refusal::unauthenticated(
+            "the join token is invalid, revoked, used up or expired: ask an operator for another",
+            ).with_remedy(Remedy::CreateToken));
         };
         if !token.name.is_empty() && token.name != used.name {
-            return Err(Refusal::denied(format!(
+            return Err(Refusal::unauthenticated(format!(
                 "this join token is for `{}` only, not `{}`",
                 token.name, used.name
             )));
@@ -88,41 +91,55 @@ impl Tokens {
 }
 
 impl State {
-    /// What the token is for, if it is right and names nobody.
-    pub(crate) fn role_for_anybody(&self, used: &UseTokenCommand) -> Option<TokenRole> {
+    /// Returns the role of a token that is not bound to a name, if the secret matches.
+    pub(crate) fn role_of_unnamed_token(&self, used: &UseTokenCommand) -> Option<TokenRole> {
         let token = self.tokens.by_id.get(&token_id(&used.id).ok()?)?;
         let is_right = token.name.is_empty() && token.secret_sha256 == used.secret_sha256;
         is_right.then(|| token.role())
     }
 
-    /// A token that names nobody lets in who is new or has shown to be back, and nobody as somebody else who
-    /// is known already, or who was shut out. Asked before it is used: of two that come at the same moment
-    /// neither was known.
-    pub(crate) fn check_newcomer(
+    /// Refuses to enroll an existing or revoked identity with an unnamed token, unless the caller
+    /// has proved that it is that existing identity.
+    ///
+    /// This is checked before the token is used, so two simultaneous enrollments of a new name both
+    /// pass.
+    pub(crate) fn check_name_available(
         &self,
         role: TokenRole,
         name: &str,
         is_back: bool,
     ) -> Result<(), Refusal> {
         if self.revoked.has(role, name) {
-            let kind = if role == TokenRole::Node { "--role node " } else { "" };
-            return Err(Refusal::denied(format!(
-                "`{name}` was shut out, and comes back only by a token of its own \
-                 (`tow token create {kind}--name {name}`)"
-            )));
+            let remedy = match role {
+                TokenRole::Node => Remedy::CreateNodeToken { node: name.to_owned() },
+                _ => Remedy::CreateUserToken { user: name.to_owned() },
+            };
+            return Err(Refusal::unauthenticated(format!(
+                "`{name}` was revoked: enrolling again needs a join token issued for that name"
+            ))
+            .with_remedy(remedy));
         }
+        let taken = |message: String, remedy: Remedy| {
+            Err(Refusal::unauthenticated(message)
+                .with_reason(Reason::AlreadyExists)
+                .with_remedy(remedy))
+        };
         match role {
-            TokenRole::User if !is_back && self.projects.knows(name) => {
-                Err(Refusal::denied(format!(
-                    "there is a `{name}` already: choose another name, or, if that is you, ask an \
-                     operator for a token of your own (`tow token create --name {name}`)"
-                )))
-            }
-            TokenRole::Node if !is_back && self.has_node(name) => Err(Refusal::denied(format!(
-                "there is a node `{name}` already: if this machine is that one or takes its place, \
-                 give it a token of its own (`tow token create --role node --name {name}`). Only \
-                 for one that is gone for good: `tow node lost {name}` gives up its sandboxes"
-            ))),
+            TokenRole::User if !is_back && self.projects.knows(name) => taken(
+                format!(
+                    "user `{name}` already exists: choose another name or, if it is yours, ask an \
+                     operator for a join token issued for it"
+                ),
+                Remedy::CreateUserToken { user: name.to_owned() },
+            ),
+            TokenRole::Node if !is_back && self.has_node(name) => taken(
+                format!(
+                    "node `{name}` already exists: if this machine is that node or replaces it, \
+                     use a join token issued for that name. Declare the node lost only if it is \
+                     permanently gone, because that abandons its sandboxes"
+                ),
+                Remedy::ReplaceNode { node: name.to_owned() },
+            ),
             TokenRole::User
             | TokenRole::Operator
             | TokenRole::Node

@@ -7,7 +7,7 @@ use super::{
     of_member, of_observed, of_spec, of_token,
 };
 
-/// The newest feature that a member must support to apply `command`.
+/// Returns the newest feature that a member must support to apply `command`.
 pub(crate) fn of_command(command: &v1::Command) -> Feature {
     let v1::Command {
         idempotency: None | Some(v1::Idempotency { caller: _, key: _, fingerprint: _ }),

@@ -1,5 +1,5 @@
-//! Members of different builds side by side: what one of them does not know is asked of none, so that they
-//! are upgraded one after the other, and back, while nothing that is new was used.
+//! Version negotiation for rolling upgrades. The leader proposes only commands that every member
+//! supports, so members can be upgraded one at a time, and downgraded until a new feature is used.
 
 use towline_proto::v1::{self, command::What};
 
@@ -9,30 +9,30 @@ use crate::raft::command::{DEFAULT_PEER_VERSION, LABELS, VERSION, internal};
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
 
-/// Ticks between two looks at what members say.
-const LOOK_TICKS: u64 = 10;
+/// Ticks between checks of the versions that members advertise.
+const SCAN_INTERVAL_TICKS: u64 = 10;
 
 impl ControlPlane {
-    /// The newest version of commands that every member applies.
-    pub(crate) fn floor(&self) -> u32 {
+    /// Returns the newest command version that every member supports.
+    pub(crate) fn cluster_version(&self) -> u32 {
         let all =
             self.state.members.present().map(|member| member.understands.max(DEFAULT_PEER_VERSION));
         all.min().unwrap_or(VERSION).min(VERSION)
     }
 
-    /// Why a command cannot be asked of the members yet.
-    pub(crate) fn too_new(&self) -> Refusal {
+    /// Returns the refusal for a command that some member does not support.
+    pub(crate) fn version_skew(&self) -> Refusal {
         let oldest = self.state.members.present().min_by_key(|member| member.understands);
         let name = oldest.map_or("", |member| member.name.as_str());
         Refusal::precondition(format!(
-            "member `{name}` of the control plane is of an older version, which does not know this: \
-             upgrade it first"
+            "member `{name}` of the control plane is of an older version that does not support this \
+             request: upgrade it first"
         ))
     }
 
-    /// Registers a node as one without labels while some member does not know them.
+    /// Strips the labels from a registration while some member does not support labels.
     pub(crate) fn without_labels(&mut self, node: v1::RegisterNode) -> v1::RegisterNode {
-        if node.labels.is_empty() || self.floor() >= LABELS {
+        if node.labels.is_empty() || self.cluster_version() >= LABELS {
             self.unlabelled.remove(&node.name);
             return node;
         }
@@ -40,33 +40,39 @@ impl ControlPlane {
         v1::RegisterNode { labels: Vec::new(), ..node }
     }
 
-    /// Has those nodes register again once all members know labels.
-    pub(crate) fn label_again(&mut self, effects: &mut Vec<Effect>) {
-        if self.unlabelled.is_empty() || self.floor() < LABELS {
+    /// Forces nodes whose labels were stripped to register again, once all members support labels.
+    pub(crate) fn reregister_unlabelled(&mut self, effects: &mut Vec<Effect>) {
+        if self.unlabelled.is_empty() || self.cluster_version() < LABELS {
             return;
         }
-        // Each stays noted until it registers with its labels: a registration without may be on its way.
+        // A node stays in the set until it registers with its labels, because a stripped
+        // registration may still be in flight.
         for name in &self.unlabelled {
             if let Some(node) = self.state.nodes.id_of(name) {
-                effects.extend(self.sessions.end_of(node, "the control plane knows labels now"));
+                effects.extend(self.sessions.end_of(node, "the control plane now supports labels"));
             }
         }
     }
 
-    /// Writes down what members say that they apply: their leader may change, and they may be away.
-    pub(crate) fn note_versions(&mut self) {
-        if !self.ticks.is_multiple_of(LOOK_TICKS) {
+    /// Replicates the versions that members advertise, so that they are known after a leader change
+    /// or while a member is down.
+    pub(crate) fn record_peer_versions(&mut self) {
+        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) {
             return;
         }
         let own = self.config.member;
         for member in self.state.members.present() {
-            let said =
+            let max_version =
                 if member.id == own { Some(VERSION) } else { self.replica.version_of(member.id) };
-            let Some(said) = said.map(|said| said.max(DEFAULT_PEER_VERSION)) else { continue };
-            if said != member.understands.max(DEFAULT_PEER_VERSION) {
-                let (name, understands) = (member.name.clone(), said);
+            let Some(max_version) =
+                max_version.map(|max_version| max_version.max(DEFAULT_PEER_VERSION))
+            else {
+                continue;
+            };
+            if max_version != member.understands.max(DEFAULT_PEER_VERSION) {
+                let (name, understands) = (member.name.clone(), max_version);
                 let set = v1::SetMemberCommand { name, understands, ..Default::default() };
-                self.pending.push((Waiter::Nobody, internal(What::SetMember(set))));
+                self.pending.push((Waiter::Internal, internal(What::SetMember(set))));
             }
         }
     }

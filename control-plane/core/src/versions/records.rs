@@ -7,7 +7,7 @@ use super::{
     of_member, of_observed, of_spec, of_token,
 };
 
-/// The newest feature that a member must support to read `snapshot`.
+/// Returns the newest feature that a member must support to read `snapshot`.
 pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
     let v1::StateSnapshot {
         version: _,
@@ -41,7 +41,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
     ])
 }
 
-/// The newest feature in a row of the sandbox table.
+/// Returns the newest feature in a row of the sandbox table.
 pub(crate) fn of_sandbox_record(record: &v1::SandboxRecord) -> Feature {
     let v1::SandboxRecord { sandbox, image_digest: _, computing: _, r#move } = record;
     let of_move = |v1::Move { to: _, drain: _, gpus }: &v1::Move| {
@@ -50,13 +50,13 @@ pub(crate) fn of_sandbox_record(record: &v1::SandboxRecord) -> Feature {
     newest(sandbox.iter().map(of_sandbox).chain(r#move.iter().map(of_move)))
 }
 
-/// The newest feature in a row of the node table.
+/// Returns the newest feature in a row of the node table.
 pub(crate) fn of_node_record(record: &v1::NodeRecord) -> Feature {
     let v1::NodeRecord { node, boot_id: _, ceiling: _, since_ms: _, gpu_ceilings: _ } = record;
     newest(node.iter().map(of_node))
 }
 
-/// The newest feature in a stored answer.
+/// Returns the newest feature in a stored response.
 pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
     let v1::DedupRecord { caller: _, key: _, fingerprint: _, expires_ms: _, outcome } = record;
     let Some(v1::Outcome { what: Some(what) }) = outcome else { return Feature::Base };

@@ -1,5 +1,5 @@
-//! What each node is told: first all that is wanted of it and a bookmark, then each change, always
-//! as full records. A node has one session; a newer one ends the older.
+//! Node sessions. A session starts with the node's full desired state and a bookmark, then streams
+//! each change as a complete record. A node has one session at a time; a new one ends the previous.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +9,11 @@ use towline_proto::v1::{self, Desired, node_directive::Directive};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::state::draining::leaves_for;
+use crate::state::draining::move_target;
 use crate::state::{Changes, State};
 
-/// Why a sandbox is stopped that goes on elsewhere.
-const LEAVES: &str = "its node is drained";
+/// The stop reason of a sandbox that moves to another node.
+const MOVE_REASON: &str = "its node is drained";
 
 /// A registered session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(crate) struct Session {
 pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Session>,
     by_node: BTreeMap<NodeId, SessionId>,
-    /// Images that each was told to keep.
+    /// The image assignments last sent to each session.
     held: BTreeMap<SessionId, BTreeSet<String>>,
 }
 
@@ -35,7 +35,8 @@ impl Sessions {
         self.by_id.get(&id).copied()
     }
 
-    /// A registration was applied: tells the node its epoch and all that is wanted there.
+    /// Opens a session after its registration was applied, and sends the node its epoch and desired
+    /// state.
     pub(crate) fn open(&mut self, id: SessionId, session: Session, state: &State) -> Vec<Effect> {
         let mut effects = Vec::new();
         if let Some(older) = self.by_node.insert(session.node, id)
@@ -77,15 +78,15 @@ impl Sessions {
         }
     }
 
-    /// Tells nodes which images they keep for the cluster, where that changed.
+    /// Sends changed image assignments to nodes.
     pub(crate) fn hold(&mut self, holders: &BTreeMap<NodeId, BTreeSet<String>>) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.held.retain(|session, _| self.by_id.contains_key(session));
         for (node, session) in &self.by_node {
             let wanted = holders.get(node).cloned().unwrap_or_default();
-            let told = self.held.entry(*session).or_default();
-            if *told != wanted {
-                told.clone_from(&wanted);
+            let sent = self.held.entry(*session).or_default();
+            if *sent != wanted {
+                sent.clone_from(&wanted);
                 let images = v1::HeldImages { digests: wanted.into_iter().collect() };
                 effects.push(Effect::Directives(
                     *session,
@@ -96,17 +97,17 @@ impl Sessions {
         effects
     }
 
-    /// Tells all nodes whose links must end.
-    pub(crate) fn tell_revoked(&self) -> Vec<Effect> {
+    /// Sends the revocation list to all nodes.
+    pub(crate) fn publish_revocations(&self) -> Vec<Effect> {
         let sessions = self.by_id.keys();
         sessions.map(|session| Effect::Directives(*session, vec![revoked()])).collect()
     }
 
-    /// Tells nodes what changed for them.
-    pub(crate) fn tell(&self, state: &State, changes: &Changes) -> Vec<Effect> {
+    /// Sends changed desired state to the affected nodes.
+    pub(crate) fn notify(&self, state: &State, changes: &Changes) -> Vec<Effect> {
         let mut by_session: BTreeMap<SessionId, Vec<v1::NodeDirective>> = BTreeMap::new();
-        let told = changes.desired.iter().filter(|_| !is_planted(Planted::ChangeUntold));
-        for id in told {
+        let sent = changes.desired.iter().filter(|_| !is_planted(Planted::ChangeUntold));
+        for id in sent {
             let Some(session) = self.session_of(state, *id) else { continue };
             by_session.entry(session).or_default().extend(desired(state, *id));
         }
@@ -130,21 +131,21 @@ impl Sessions {
         self.by_node.get(&node).copied()
     }
 
-    /// Ends the session of a node that must register again: it hears all that is wanted in the next one.
+    /// Ends a node's session, so that it registers again and receives its full desired state.
     pub(crate) fn end_of(&mut self, node: NodeId, why: &str) -> Vec<Effect> {
         let Some(id) = self.by_node.remove(&node) else { return Vec::new() };
         self.by_id.remove(&id);
         vec![must_reset(id, why), Effect::EndSession(id, Refusal::precondition(why))]
     }
 
-    /// Ends all: this member does not lead any more.
+    /// Ends all sessions when this member loses leadership.
     pub(crate) fn end_all(&mut self, why: &Refusal) -> Vec<Effect> {
         let all = std::mem::take(self);
         all.by_id.into_keys().map(|id| Effect::EndSession(id, why.clone())).collect()
     }
 }
 
-/// The session is of an older epoch.
+/// Directs a node to reset a session of an outdated epoch.
 pub(crate) fn must_reset(session: SessionId, reason: &str) -> Effect {
     let reset = v1::MustReset { reason: reason.to_owned() };
     Effect::Directives(session, vec![directive(Directive::MustReset(reset))])
@@ -154,8 +155,8 @@ pub(crate) fn directive(directive: Directive) -> v1::NodeDirective {
     v1::NodeDirective { directive: Some(directive), ..Default::default() }
 }
 
-/// Who was shut out. The driver was told, and fills it in for each node when that is ready to take it: a copy
-/// for all of them at once could be gigabytes.
+/// Returns a placeholder for the revocation list. The driver fills it in as each node reads it,
+/// because one copy per node could take gigabytes.
 fn revoked() -> v1::NodeDirective {
     directive(Directive::Revoked(v1::Revoked::default()))
 }
@@ -164,7 +165,7 @@ fn bookmark(state: &State) -> v1::NodeDirective {
     directive(Directive::Bookmark(v1::Bookmark { revision: state.revision }))
 }
 
-/// A sandbox has left the node for another one.
+/// Returns the directive that deletes a sandbox from the node it has moved away from.
 fn removal(sandbox: &v1::Sandbox) -> v1::NodeDirective {
     directive(Directive::Desired(v1::DesiredSandbox {
         sandbox_id: sandbox.id.clone(),
@@ -181,7 +182,7 @@ fn removal(sandbox: &v1::Sandbox) -> v1::NodeDirective {
 fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
     let record = state.sandboxes.get(id)?;
     let sandbox = record.sandbox.as_ref()?;
-    let leaves = leaves_for(record).is_some();
+    let leaves = move_target(record).is_some();
     Some(directive(Directive::Desired(v1::DesiredSandbox {
         sandbox_id: sandbox.id.clone(),
         epoch: sandbox.epoch,
@@ -190,10 +191,11 @@ fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
         spec: sandbox.spec.clone(),
         image_digest: record.image_digest.clone(),
         revision: sandbox.revision,
-        reason: if leaves { LEAVES.to_owned() } else { sandbox.desired_reason.clone() },
-        // A node names the driver once it has started a VM; that is kept over later starts.
+        reason: if leaves { MOVE_REASON.to_owned() } else { sandbox.desired_reason.clone() },
+        // A node reports the driver once it has started a VM, and the record retains it across
+        // starts.
         ran: sandbox.observed.as_ref().is_some_and(|observed| !observed.driver.is_empty()),
-        // What it was a copy of was on its first node.
+        // The fork source exists only on the sandbox's first node.
         forked_from: sandbox.forked_from.clone().filter(|_| sandbox.epoch == 1),
         project: sandbox.project.clone(),
         owner: sandbox.owner.clone(),

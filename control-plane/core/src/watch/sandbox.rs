@@ -1,5 +1,5 @@
-//! Who wants to see each change of which sandbox. A watcher gets the newest view after each change,
-//! never a difference, so a driver may skip views for a slow one.
+//! Watches on single sandboxes. Each update is a complete view, never a delta, so the driver can
+//! skip updates for a slow watcher.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,8 @@ impl Watches {
         }
     }
 
-    /// Tells those who watch what changed.
-    pub(crate) fn tell(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
+    /// Notifies the watchers of changed sandboxes.
+    pub(crate) fn notify(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
         let mut effects = Vec::new();
         for id in &changes.sandboxes {
             let Some(watches) = self.by_sandbox.get(id) else { continue };
@@ -59,7 +59,7 @@ impl Watches {
         effects
     }
 
-    /// Ends all: this member does not lead any more.
+    /// Ends all watches when this member loses leadership.
     pub(crate) fn end_all(&mut self, why: &Refusal) -> Vec<Effect> {
         let all = std::mem::take(self);
         all.of.into_keys().map(|watch| Effect::WatchEnd(watch, Some(why.clone()))).collect()

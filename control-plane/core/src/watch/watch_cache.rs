@@ -1,8 +1,8 @@
-//! Who wants to see all that changes, and what changed lately.
+//! Watches on all sandboxes, and the cache of recent changes that lets them resume.
 //!
-//! Changes are remembered by revision, and all members remember the same: a watcher that was cut off, or
-//! whose member died, goes on from its last bookmark. What is older is not known any more, and it gets
-//! everything anew. Events are whole records, so that one that comes twice does no harm.
+//! Changes are cached by revision, identically on all members, so a watcher can resume from its
+//! last bookmark on any member. If that revision is no longer cached, it receives a full list.
+//! Events are complete records, so duplicates are harmless.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,22 +12,22 @@ use towline_proto::v1::{self, watch_event::Event};
 use crate::input::{Caller, Effect, Role, WatchId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::requests::reads::sees;
+use crate::requests::reads::can_see;
 use crate::state::{Changes, State};
 
-/// Sandboxes that are remembered as changed, over all batches: some MiB.
-const KEPT_MAX: usize = 100_000;
+/// Maximum number of cached sandbox changes over all batches, which take a few MiB.
+const CACHED_CHANGES_MAX: usize = 100_000;
 
-/// What one batch changed.
+/// The changes of one applied batch.
 #[derive(Debug)]
-struct Step {
+struct CachedBatch {
     revision: u64,
     changed: BTreeSet<SandboxId>,
-    /// With whose they were.
+    /// Removed sandboxes and their owners.
     removed: Vec<(SandboxId, String)>,
 }
 
-impl Step {
+impl CachedBatch {
     fn size(&self) -> usize {
         self.changed.len() + self.removed.len()
     }
@@ -36,22 +36,22 @@ impl Step {
 #[derive(Debug, Default)]
 pub(crate) struct WatchCache {
     watchers: BTreeMap<WatchId, Caller>,
-    /// The newest last.
-    kept: VecDeque<Step>,
-    kept_size: usize,
-    /// What changed up to this revision is not known.
-    floor: u64,
+    /// Cached batches, newest last.
+    batches: VecDeque<CachedBatch>,
+    size: usize,
+    /// Changes up to this revision are not cached.
+    compacted_revision: u64,
 }
 
 impl WatchCache {
-    /// Begins with a state of which nobody knows what led to it.
+    /// Empties the cache for a state that was loaded from a snapshot.
     pub(crate) fn restart(&mut self, revision: u64) {
-        self.kept.clear();
-        self.kept_size = 0;
-        self.floor = revision;
+        self.batches.clear();
+        self.size = 0;
+        self.compacted_revision = revision;
     }
 
-    /// Gives what happened since `after`, or all there is.
+    /// Adds a watcher. Returns the changes since `after`, or a full list if they are not cached.
     pub(crate) fn add(
         &mut self,
         id: WatchId,
@@ -60,12 +60,12 @@ impl WatchCache {
         state: &State,
     ) -> Vec<v1::WatchEvent> {
         let mut events = Vec::new();
-        if after != 0 && (self.floor..=state.revision).contains(&after) {
+        if after != 0 && (self.compacted_revision..=state.revision).contains(&after) {
             let after = after + u64::from(is_planted(Planted::WatchGap));
-            let since = || self.kept.iter().rev().take_while(|step| step.revision > after);
+            let since = || self.batches.iter().rev().take_while(|batch| batch.revision > after);
             let changed: BTreeSet<SandboxId> =
-                since().flat_map(|step| step.changed.iter().copied()).collect();
-            let removed = since().flat_map(|step| &step.removed);
+                since().flat_map(|batch| batch.changed.iter().copied()).collect();
+            let removed = since().flat_map(|batch| &batch.removed);
             events.extend(removed.filter_map(|gone| removal(gone, &caller)));
             events.extend(changed.into_iter().filter_map(|id| change(state, id, &caller)));
         } else {
@@ -82,10 +82,10 @@ impl WatchCache {
         self.watchers.remove(&id);
     }
 
-    /// Remembers what a batch changed, and tells who watches.
-    pub(crate) fn tell(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
-        let told = changes.removed.iter().filter(|_| !is_planted(Planted::RemovalUntold));
-        let gone = told.filter_map(|sandbox| {
+    /// Caches a batch's changes and notifies the watchers.
+    pub(crate) fn notify(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
+        let reported = changes.removed.iter().filter(|_| !is_planted(Planted::RemovalUntold));
+        let gone = reported.filter_map(|sandbox| {
             Some((SandboxId::try_from(&sandbox.id[..]).ok()?, sandbox.owner.clone()))
         });
         let removed: Vec<_> = gone.collect();
@@ -104,19 +104,19 @@ impl WatchCache {
         });
         let effects = effects.collect();
         let changed = changes.sandboxes.clone();
-        let step = Step { revision: state.revision, changed, removed };
-        self.kept_size += step.size();
-        self.kept.push_back(step);
-        while self.kept_size > KEPT_MAX
-            && let Some(step) = self.kept.pop_front()
+        let batch = CachedBatch { revision: state.revision, changed, removed };
+        self.size += batch.size();
+        self.batches.push_back(batch);
+        while self.size > CACHED_CHANGES_MAX
+            && let Some(batch) = self.batches.pop_front()
         {
-            self.kept_size -= step.size();
-            self.floor = step.revision;
+            self.size -= batch.size();
+            self.compacted_revision = batch.revision;
         }
         effects
     }
 
-    /// Ends all: this member does not lead any more.
+    /// Ends all watches when this member loses leadership.
     pub(crate) fn end_all(&mut self, why: &Refusal) -> Vec<Effect> {
         let all = std::mem::take(&mut self.watchers);
         all.into_keys().map(|watch| Effect::WatchEnd(watch, Some(why.clone()))).collect()
@@ -127,15 +127,16 @@ fn event(event: Event) -> v1::WatchEvent {
     v1::WatchEvent { event: Some(event) }
 }
 
-/// Nothing if it is gone, which is told by itself, or is not for the caller.
+/// Returns a change event, unless the sandbox was removed (a separate event) or is not visible to
+/// the caller.
 fn change(state: &State, id: SandboxId, caller: &Caller) -> Option<v1::WatchEvent> {
-    let record = state.sandboxes.get(id).filter(|record| sees(caller, record))?;
+    let record = state.sandboxes.get(id).filter(|record| can_see(caller, record))?;
     Some(event(Event::Changed(state.view(record))))
 }
 
 fn removal((id, owner): &(SandboxId, String), caller: &Caller) -> Option<v1::WatchEvent> {
-    let sees = caller.role == Role::Operator || *owner == caller.name;
-    sees.then(|| event(Event::Removed(id.to_vec())))
+    let can_see = caller.role == Role::Operator || *owner == caller.name;
+    can_see.then(|| event(Event::Removed(id.to_vec())))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What watchers are told, and what those are told that come back.
+//! Tests of watch events and of resuming from a bookmark.
 
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{Sandbox, SandboxRecord, SandboxSpec};
@@ -13,7 +13,7 @@ fn caller(name: &str) -> Caller {
     Caller { role: Role::User, name: name.to_owned() }
 }
 
-/// A state with these sandboxes, each of which changed in a step of its own.
+/// A state and its cache. Each sandbox change is one batch.
 struct World {
     state: State,
     watch_cache: WatchCache,
@@ -24,7 +24,7 @@ impl World {
         Self { state: State::default(), watch_cache: WatchCache::default() }
     }
 
-    fn make(&mut self, n: u8, owner: &str) -> Vec<Effect> {
+    fn create(&mut self, n: u8, owner: &str) -> Vec<Effect> {
         let sandbox = Sandbox {
             id: id(n).to_vec(),
             owner: owner.to_owned(),
@@ -40,7 +40,7 @@ impl World {
     fn changed(&mut self, n: u8) -> Vec<Effect> {
         self.state.revision += 1;
         let changes = Changes { sandboxes: BTreeSet::from([id(n)]), ..Default::default() };
-        self.watch_cache.tell(&self.state, &changes)
+        self.watch_cache.notify(&self.state, &changes)
     }
 
     fn watch(&mut self, name: &str, after: u64) -> String {
@@ -60,39 +60,42 @@ fn text(events: &[v1::WatchEvent]) -> String {
 }
 
 #[test]
-fn who_comes_back_hears_what_changed_since_and_only_what_is_his() {
+fn resumed_watch_gets_only_its_own_missed_changes() {
     let mut world = World::new();
-    world.make(1, "ada");
-    world.make(2, "bob");
+    world.create(1, "ada");
+    world.create(2, "bob");
     assert_eq!(world.watch("ada", 0), "everything s1 @2");
-    let told = world.make(3, "ada");
+    let effects = world.create(3, "ada");
     assert!(
-        matches!(&told[..], [Effect::WatchEvents(WatchId(1), events)] if text(events) == "s3 @3")
+        matches!(&effects[..], [Effect::WatchEvents(WatchId(1), events)] if text(events) == "s3 @3")
     );
-    assert!(world.make(4, "bob").is_empty(), "what is another's is no news");
+    assert!(world.create(4, "bob").is_empty(), "other users' changes are hidden");
     world.changed(3);
-    assert_eq!(world.watch("ada", 2), "s3 @5", "once, as it is now");
+    assert_eq!(world.watch("ada", 2), "s3 @5", "one event with the latest state");
     assert_eq!(world.watch("ada", 5), "@5");
-    assert_eq!(world.watch("ada", 9), "everything s1 s3 @5", "a revision that never was");
+    assert_eq!(world.watch("ada", 9), "everything s1 s3 @5", "a future revision");
 }
 
 #[test]
-fn what_is_gone_is_told_and_what_is_forgotten_is_told_anew() {
+fn removals_are_replayed_and_compaction_forces_a_full_list() {
     let mut world = World::new();
-    world.make(1, "ada");
-    world.make(2, "ada");
+    world.create(1, "ada");
+    world.create(2, "ada");
     let gone = world.state.sandboxes.get(id(1)).unwrap().sandbox.clone().unwrap();
     world.state = State { revision: 2, ..State::default() };
     world.state.revision += 1;
     let changes = Changes { removed: vec![gone], ..Default::default() };
-    world.watch_cache.tell(&world.state, &changes);
+    world.watch_cache.notify(&world.state, &changes);
     assert_eq!(world.watch("ada", 2), "-s1 @3");
     assert_eq!(world.watch("bob", 2), "@3");
-    for _ in 0..KEPT_MAX {
+    for _ in 0..CACHED_CHANGES_MAX {
         world.changed(9);
     }
-    assert_eq!((world.watch_cache.kept.len(), world.watch_cache.kept_size), (KEPT_MAX, KEPT_MAX));
+    assert_eq!(
+        (world.watch_cache.batches.len(), world.watch_cache.size),
+        (CACHED_CHANGES_MAX, CACHED_CHANGES_MAX)
+    );
     assert!(world.watch("ada", 2).starts_with("everything"));
     world.watch_cache.restart(world.state.revision);
-    assert!(world.watch("ada", 5000).starts_with("everything"), "nothing is known of before");
+    assert!(world.watch("ada", 5000).starts_with("everything"), "the cache is empty");
 }

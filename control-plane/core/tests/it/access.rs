@@ -1,9 +1,11 @@
-//! Who is shut out, who is told of it, and how they come in again.
+//! Revoking identities, publishing revocations, and enrolling again.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
-use crate::common::World;
+use crate::common::{World, assert_remedy};
 use prost::Message as _;
-use towline_control_core::{Answer, Effect, Refusal, RefusalKind, Request, snapshot};
+use towline_control_core::raft::snapshot;
+use towline_control_core::{Answer, Effect, Refusal, RefusalKind, Request};
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole, node_directive::Directive};
 
 impl World {
@@ -13,15 +15,15 @@ impl World {
         self.ask("root", Request::RevokeAccess(request)).map(drop)
     }
 
-    /// Who there is, and whether they are shut out.
+    /// Returns each identity and whether it is revoked.
     fn access(&mut self) -> Vec<(String, bool)> {
         let Answer::Access(all) = self.ask("root", Request::ListAccess).unwrap() else {
-            panic!("not a list of who has access")
+            panic!("not an access list")
         };
         all.into_iter().map(|access| (access.name, access.revoked_ms != 0)).collect()
     }
 
-    /// The layout that the state is written in.
+    /// Returns the snapshot format version of the state.
     fn layout(&self) -> u32 {
         let bytes = snapshot::encode(self.core.state());
         v1::StateSnapshot::decode(bytes.as_slice()).unwrap().version
@@ -29,7 +31,7 @@ impl World {
 }
 
 #[test]
-fn somebody_is_shut_out_until_a_new_token_lets_them_in() {
+fn identity_is_revoked_until_it_enrolls_again() {
     let mut world = World::new();
     let token = world.token(TokenRole::Operator, "ada");
     world.enroll(token, "ada").unwrap();
@@ -42,12 +44,12 @@ fn somebody_is_shut_out_until_a_new_token_lets_them_in() {
     world.revoke(TokenRole::User, "ada", false).unwrap();
     assert_eq!(world.access(), list(true));
     let is_ada = |revocations: &[v1::Revocation]| revocations.iter().any(|it| it.name == "ada");
-    let told = |effect: &Effect| matches!(effect, Effect::Revoked(all) if is_ada(all));
-    assert!(world.seen.iter().any(told), "the driver refuses her certificates");
-    let told = |directive: &Directive| matches!(directive, Directive::Revoked(_));
-    assert!(world.directives().iter().any(told), "nodes end her links");
+    let sent = |effect: &Effect| matches!(effect, Effect::Revoked(all) if is_ada(all));
+    assert!(world.seen.iter().any(sent), "the driver gets the revocation");
+    let sent = |directive: &Directive| matches!(directive, Directive::Revoked(_));
+    assert!(world.directives().iter().any(sent), "nodes get the revocation");
     let refused = world.enroll(token, "ada").unwrap_err();
-    assert!(refused.message.contains("revoked"), "what is left of her token is void: {refused}");
+    assert!(refused.message.contains("revoked"), "the earlier token is revoked: {refused}");
 
     let token = world.token(TokenRole::User, "ada");
     world.enroll(token, "ada").unwrap();
@@ -55,7 +57,7 @@ fn somebody_is_shut_out_until_a_new_token_lets_them_in() {
 }
 
 #[test]
-fn a_token_for_anybody_lets_nobody_in_who_was_shut_out() {
+fn unnamed_token_refuses_a_revoked_identity() {
     let mut world = World::new();
     let fleet = world.token(TokenRole::Node, "");
     world.revoke(TokenRole::Node, "n", false).unwrap();
@@ -63,7 +65,7 @@ fn a_token_for_anybody_lets_nobody_in_who_was_shut_out() {
     let request = v1::DeclareNodeLostRequest { idempotency_key: world.key(), name: "n".into() };
     world.ask("root", Request::DeclareNodeLost(request)).unwrap();
     let refused = world.enroll(fleet, "n").unwrap_err();
-    assert!(refused.message.contains("tow token create --role node --name n"), "{refused}");
+    assert_remedy(&refused, &Remedy::CreateNodeToken { node: "n".into() });
     let own = world.token(TokenRole::Node, "n");
     world.enroll(own, "n").unwrap();
 }
@@ -75,20 +77,20 @@ fn each_revocation_is_later_than_the_one_before() {
     for _ in 0..3 {
         world.revoke(TokenRole::Node, "n", false).unwrap();
         let revoked_ms = world.core.state().revoked.iter().next().unwrap().revoked_ms;
-        assert!(revoked_ms >= last + 1000, "no time passed, but whoever was let in since is meant");
+        assert!(revoked_ms >= last + 1000, "it covers certificates issued since");
         last = revoked_ms;
     }
 }
 
 #[test]
-fn what_may_be_a_mistake_is_refused() {
+fn likely_mistakes_are_refused() {
     let mut world = World::new();
     let kind = |result: Result<(), Refusal>| result.unwrap_err().kind;
     assert_eq!(kind(world.revoke(TokenRole::User, "adda", false)), RefusalKind::NotFound);
     assert_eq!(kind(world.revoke(TokenRole::User, "n", false)), RefusalKind::NotFound);
     assert_eq!(kind(world.revoke(TokenRole::Member, "m1", true)), RefusalKind::Invalid);
     let oneself = world.revoke(TokenRole::User, "root", false).unwrap_err();
-    assert!(oneself.message.contains("--admin-socket"), "{oneself}");
+    assert_remedy(&oneself, &Remedy::ForceSelfRevocation);
     world.revoke(TokenRole::User, "root", true).unwrap();
     let request = v1::RevokeAccessRequest { idempotency_key: world.key(), ..Default::default() };
     let denied = world.ask("ada", Request::RevokeAccess(request)).unwrap_err();
@@ -96,9 +98,9 @@ fn what_may_be_a_mistake_is_refused() {
 }
 
 #[test]
-fn who_was_shut_out_survives_a_snapshot_that_older_builds_refuse() {
+fn revocations_survive_a_snapshot_in_a_newer_format() {
     let mut world = World::new();
-    assert!(world.layout() < 10, "it holds nothing that is new");
+    assert!(world.layout() < 10, "no newer feature is in use");
     world.revoke(TokenRole::Node, "n", false).unwrap();
     assert_eq!(world.layout(), 10);
     let bytes = snapshot::encode(world.core.state());

@@ -2,9 +2,10 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use towline_control_core::{RefusalKind, Request};
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase};
 
-use crate::common::World;
+use crate::common::{World, assert_remedy};
 
 fn drain(world: &mut World) {
     let (idempotency_key, names) = (world.key(), vec!["n".to_owned()]);
@@ -39,7 +40,7 @@ fn a_drained_node_starts_no_sandbox_until_it_is_uncordoned() {
 
     for sandbox in [&stopped, &failed] {
         let refused = world.set(&sandbox.id, Desired::Running).unwrap_err();
-        assert!(refused.message.contains("tow node uncordon n"), "{refused}");
+        assert_remedy(&refused, &Remedy::UncordonNode { node: "n".into() });
     }
     let request = start(&mut world, &stopped);
     assert_eq!(world.ask("eve", request).unwrap_err().kind, RefusalKind::NotFound);

@@ -1,14 +1,16 @@
 //! A user's project across further join tokens and a recovery.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
+use towline_control_core::raft::snapshot;
 use towline_control_core::{
-    Answer, Config, ControlPlane, Input, Recovered, RefusalKind, Request, State, snapshot,
+    Answer, Config, ControlPlane, Input, Recovered, RefusalKind, Request, State,
 };
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Phase, TokenRole, node_directive::Directive};
 
-use crate::common::{SESSION, World, config};
+use crate::common::{SESSION, World, assert_remedy, config};
 
-/// The project that `tow access ls` shows for a user.
+/// Returns a user's project from the access list.
 fn project_of(world: &mut World, user: &str) -> Option<String> {
     let Answer::Access(all) = world.ask("root", Request::ListAccess).unwrap() else {
         panic!("not an access list")
@@ -36,7 +38,7 @@ fn recover(world: &mut World, backup: State) {
     world.register(8192);
 }
 
-/// Project `web` with a quota of one sandbox.
+/// Creates project `web` with a quota of one sandbox.
 fn world_with_quota() -> World {
     let mut world = World::new();
     world.token_in("web", TokenRole::User, "");
@@ -91,7 +93,7 @@ fn a_user_lost_in_a_recovery_is_refused_until_enrolled_again() {
     recover(&mut world, backup);
 
     let refused = world.create("one", 500).unwrap_err();
-    assert!(refused.message.contains("tow token create --name ada --project"), "{refused}");
+    assert_remedy(&refused, &Remedy::EnrollAgain { user: "ada".into() });
     enroll_in(&mut world, "web", TokenRole::User, "ada");
     assert_eq!(world.create("one", 500).unwrap().project, "web");
     assert_eq!(project_of(&mut world, "root").unwrap(), "default", "an operator is recorded");

@@ -1,5 +1,5 @@
-//! States as members have them on their disks, by layout (`golden/N.bin`). A file is never written again: a
-//! build that cannot read one, or drops something of it, could not take over a cluster.
+//! Golden snapshots, one per format version (`golden/N.bin`). The files never change: a build that
+//! cannot read one, or drops part of it, could not upgrade a cluster.
 
 use prost::Message as _;
 use towline_control_core::raft::snapshot;
@@ -15,7 +15,7 @@ const GOLDEN: [(u32, &[u8]); 6] = [
 ];
 
 #[test]
-fn what_was_written_once_is_read_and_written_alike() {
+fn golden_snapshots_round_trip() {
     for (layout, bytes) in GOLDEN {
         assert_eq!(StateSnapshot::decode(bytes).unwrap().version, layout);
         assert_eq!(snapshot::encode(&snapshot::decode(1, bytes).unwrap()), bytes, "{layout}");
@@ -23,7 +23,7 @@ fn what_was_written_once_is_read_and_written_alike() {
 }
 
 #[test]
-fn the_newest_layout_is_among_them() {
+fn newest_format_has_a_golden_file() {
     let is_there = GOLDEN.iter().any(|(layout, _)| *layout == snapshot::VERSION);
-    assert!(is_there, "add what `snapshot::encode` makes of a state that needs it");
+    assert!(is_there, "add a golden file for the newest format");
 }

@@ -1,4 +1,4 @@
-//! Three members in memory, whose clocks may be wrong, whose disks may stand still, and who may be cut off.
+//! Three in-memory members with skewed clocks, stalled disks and partitions.
 
 use std::collections::VecDeque;
 
@@ -13,12 +13,12 @@ const HOUR_MS: i64 = 3600 * 1000;
 
 struct Member {
     core: ControlPlane,
-    /// What its clock shows too much.
+    /// The offset of the member's clock.
     ahead_ms: i64,
-    /// Its disk writes nothing.
-    stands: bool,
-    /// It hears nobody, nor does anybody hear it.
-    cut: bool,
+    /// Whether the member's disk is stalled.
+    stalled: bool,
+    /// Whether the member is partitioned from the others.
+    partitioned: bool,
 }
 
 struct Group {
@@ -29,7 +29,7 @@ struct Group {
 }
 
 impl Group {
-    /// Three members, one of which leads.
+    /// Creates three members and elects a leader.
     fn new() -> Self {
         let member = |id: u64| {
             let config = Config {
@@ -42,7 +42,7 @@ impl Group {
                 snapshot_entries: 1000,
             };
             let core = ControlPlane::new(config, Recovered::default()).expect("an empty disk");
-            Member { core, ahead_ms: 0, stands: false, cut: false }
+            Member { core, ahead_ms: 0, stalled: false, partitioned: false }
         };
         let members = (1..=3).map(member).collect();
         let mut group = Self { members, now: 0, asked: 0, answer: None };
@@ -50,21 +50,21 @@ impl Group {
         group
     }
 
-    /// Steps, and has the others hear what they are sent at once.
+    /// Steps one member and delivers the resulting messages immediately.
     fn input(&mut self, to: usize, input: Input) {
         let mut todo = VecDeque::from([(to, input)]);
         while let Some((to, input)) = todo.pop_front() {
             let member = &mut self.members[to];
-            if member.cut && matches!(input, Input::Received(_)) {
+            if member.partitioned && matches!(input, Input::Received(_)) {
                 continue;
             }
             let unix_ms = (TRUE_MS + self.now).saturating_add_signed(member.ahead_ms);
             for effect in member.core.step(Now { mono_ms: self.now, unix_ms }, input) {
                 match effect {
-                    Effect::Persist { number, .. } if !member.stands => {
+                    Effect::Persist { number, .. } if !member.stalled => {
                         todo.push_back((to, Input::Persisted(number)));
                     }
-                    Effect::Send(_) if member.cut => {}
+                    Effect::Send(_) if member.partitioned => {}
                     Effect::Send(messages) => todo.extend(messages.into_iter().map(|message| {
                         let to = usize::try_from(message.to).expect("one of three") - 1;
                         (to, Input::Received(message))
@@ -87,10 +87,10 @@ impl Group {
 
     fn leader(&self) -> usize {
         let leads = |member: &usize| self.members[*member].core.leads();
-        (0..self.members.len()).find(leads).expect("one leads")
+        (0..self.members.len()).find(leads).expect("a leader")
     }
 
-    /// Has a member write something down; nothing if it does not answer at once.
+    /// Sends a write to a member. Returns `None` if it does not respond immediately.
     fn write(&mut self, member: usize) -> Option<Result<Answer, Refusal>> {
         let (name, digest) = (format!("image-{}", self.asked), format!("sha256:{:064}", 1));
         let request = Request::PutImage(v1::PutImageRequest {
@@ -101,7 +101,7 @@ impl Group {
         self.ask(member, request)
     }
 
-    /// Asks a member; nothing if it does not answer at once.
+    /// Sends a request to a member. Returns `None` if it does not respond immediately.
     fn ask(&mut self, member: usize, request: Request) -> Option<Result<Answer, Refusal>> {
         self.asked += 1;
         self.answer = None;
@@ -112,12 +112,12 @@ impl Group {
 }
 
 #[test]
-fn a_leader_whose_disk_stands_still_lets_another_lead() {
+fn leader_with_a_stalled_disk_transfers_leadership() {
     let mut group = Group::new();
     let slow = group.leader();
     group.pass(5000);
-    assert_eq!(group.leader(), slow, "nobody gives the lead away for nothing");
-    group.members[slow].stands = true;
+    assert_eq!(group.leader(), slow, "a healthy leader stays");
+    group.members[slow].stalled = true;
     assert_eq!(group.write(slow), None);
     group.pass(5000);
     let next = group.leader();
@@ -126,19 +126,19 @@ fn a_leader_whose_disk_stands_still_lets_another_lead() {
 }
 
 #[test]
-fn where_a_majority_waits_for_its_disk_the_leader_stays() {
+fn leader_stays_if_a_majority_of_disks_stall() {
     let mut group = Group::new();
     let leader = group.leader();
     let term = group.members[leader].core.term();
-    group.members[leader].stands = true;
-    group.members[(leader + 1) % 3].stands = true;
+    group.members[leader].stalled = true;
+    group.members[(leader + 1) % 3].stalled = true;
     assert_eq!(group.write(leader), None);
     group.pass(10_000);
     assert_eq!((group.leader(), group.members[leader].core.term()), (leader, term));
 }
 
 #[test]
-fn the_leaders_clock_does_not_decide_what_time_it_is() {
+fn leader_clock_skew_does_not_affect_cluster_time() {
     for ahead_ms in [HOUR_MS, -HOUR_MS] {
         let mut group = Group::new();
         let leader = group.leader();
@@ -149,7 +149,7 @@ fn the_leaders_clock_does_not_decide_what_time_it_is() {
     }
 }
 
-/// How many images an answer has.
+/// Returns the number of images in a response.
 fn images(answer: Option<Result<Answer, Refusal>>) -> usize {
     match answer {
         Some(Ok(Answer::Images(images))) => images.len(),
@@ -158,34 +158,34 @@ fn images(answer: Option<Result<Answer, Refusal>>) -> usize {
 }
 
 #[test]
-fn a_member_that_follows_answers_nothing_old() {
+fn follower_reads_are_not_stale() {
     let mut group = Group::new();
     let leader = group.leader();
     let follower = (leader + 1) % 3;
-    group.members[follower].cut = true;
+    group.members[follower].partitioned = true;
     assert!(matches!(group.write(leader), Some(Ok(_))));
-    assert_eq!(group.ask(follower, Request::ListImages), None, "it cannot know");
-    group.members[follower].cut = false;
+    assert_eq!(group.ask(follower, Request::ListImages), None, "the follower is partitioned");
+    group.members[follower].partitioned = false;
     group.pass(900);
-    assert_eq!(images(group.answer.take()), 1, "what was lost was asked again");
+    assert_eq!(images(group.answer.take()), 1, "the read index was requested again");
     assert!(matches!(group.write(leader), Some(Ok(_))));
     assert_eq!(images(group.ask(follower, Request::ListImages)), 2);
 }
 
 #[test]
-fn who_waits_at_a_member_that_is_cut_off_is_sent_on() {
+fn read_on_a_partitioned_follower_is_redirected() {
     let mut group = Group::new();
     let follower = (group.leader() + 1) % 3;
-    group.members[follower].cut = true;
+    group.members[follower].partitioned = true;
     assert_eq!(group.ask(follower, Request::ListImages), None);
     group.pass(1000);
     assert_eq!(group.answer, None);
     group.pass(1500);
-    let refusal = group.answer.take().expect("the wait has a bound").expect_err("it cannot know");
+    let refusal = group.answer.take().expect("the read times out").expect_err("it is refused");
     assert!(matches!(refusal.kind, RefusalKind::NotLeader { .. }), "{refusal:?}");
 }
 
-/// The revision that an answer is of.
+/// Returns the revision of a response.
 fn revision(answer: Option<Result<Answer, Refusal>>) -> u64 {
     match answer {
         Some(Ok(Answer::Sandboxes(page))) => page.revision,
@@ -194,7 +194,7 @@ fn revision(answer: Option<Result<Answer, Refusal>>) -> u64 {
 }
 
 #[test]
-fn who_is_content_with_less_is_answered_at_once_and_from_no_less() {
+fn minimum_revision_read_is_served_locally() {
     let list = |minimum: u64| {
         let minimum_revision = Some(minimum);
         Request::ListSandboxes(v1::ListSandboxesRequest { minimum_revision, ..Default::default() })
@@ -202,18 +202,18 @@ fn who_is_content_with_less_is_answered_at_once_and_from_no_less() {
     let mut group = Group::new();
     let leader = group.leader();
     let follower = (leader + 1) % 3;
-    group.members[follower].cut = true;
+    group.members[follower].partitioned = true;
     assert!(matches!(group.write(leader), Some(Ok(_))));
     let old = revision(group.ask(follower, list(0)));
     let new = revision(group.ask(leader, list(0)));
     assert!(old < new);
     assert_eq!(group.ask(follower, list(new)), None);
-    group.members[follower].cut = false;
+    group.members[follower].partitioned = false;
     group.pass(900);
     assert!(revision(group.answer.take()) >= new);
 
     assert_eq!(group.ask(leader, list(u64::MAX)), None);
     group.pass(2500);
-    let refusal = group.answer.take().expect("the wait has a bound").expect_err("it never was");
+    let refusal = group.answer.take().expect("the read times out").expect_err("it is refused");
     assert_eq!(refusal.kind, RefusalKind::Unavailable);
 }

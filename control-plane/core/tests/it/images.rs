@@ -1,8 +1,10 @@
-//! Ownership of images: `ada` is in project `red`, `bob` in `blue`, and the operator `root` in `default`.
+//! Ownership of images: `ada` is in project `red`, `bob` in `blue`, and the operator `root` in
+//! `default`.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use prost::Message as _;
-use towline_control_core::{Answer, Refusal, RefusalKind, Request, Role, snapshot};
+use towline_control_core::raft::snapshot;
+use towline_control_core::{Answer, Refusal, RefusalKind, Request, Role};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, TokenRole};
 
@@ -61,7 +63,7 @@ impl Tenants {
         images
     }
 
-    /// `project/name` of each image that the user sees.
+    /// Returns `project/name` of each image that the user sees.
     fn names(&mut self, user: &str) -> Vec<String> {
         let images = self.images(user, Request::ListImages);
         images.iter().map(|image| format!("{}/{}", image.project, image.name)).collect()
@@ -76,8 +78,8 @@ impl Tenants {
             ..Default::default()
         });
         let create = v1::CreateSandboxRequest { idempotency_key: self.0.key(), spec };
-        let made = sandbox(self.0.ask(user, Request::CreateSandbox(create))?);
-        let id = SandboxId::try_from(made.id.as_slice()).unwrap();
+        let created = sandbox(self.0.ask(user, Request::CreateSandbox(create))?);
+        let id = SandboxId::try_from(created.id.as_slice()).unwrap();
         Ok(self.0.core.state().sandboxes.get(id).unwrap().image_digest.clone())
     }
 
@@ -86,7 +88,7 @@ impl Tenants {
         self.0.ask_as(Role::Node, "n", Request::AuthorizeImageRead(read)).is_ok()
     }
 
-    /// The newest command version in the log, and the snapshot's version.
+    /// Returns the newest command version in the log, and the snapshot's version.
     fn versions(&self) -> (u32, u32) {
         let batches =
             self.0.log.iter().filter_map(|it| v1::CommandBatch::decode(&it.data[..]).ok());
@@ -194,7 +196,7 @@ fn beside_an_older_member_operators_write_shared_names_and_users_none() {
     let mut it = Tenants::new();
     let (address, idempotency_key) = ("127.0.0.1:2".into(), it.0.key());
     let request = v1::JoinRequest { address, idempotency_key, ..Default::default() };
-    // It never says which versions it knows.
+    // This member never advertises a version.
     it.0.ask_as(Role::Member, "m2", Request::AddMember { name: "m2".into(), request }).unwrap();
     it.put("root", "base:1", 1, false).unwrap();
     assert_eq!(it.create("ada", "base:1"), Ok(digest(1)));

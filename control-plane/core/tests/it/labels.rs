@@ -1,17 +1,17 @@
-//! Labels that operators give to nodes: which count, what they outlive, and who may give them.
+//! Operator labels on nodes: precedence, persistence and authorization.
 
 use crate::common::{SESSION, World, sandbox};
 use prost::Message as _;
-use towline_control_core::{
-    Answer, Caller, Input, Refusal, RefusalKind, Request, RequestId, Role, snapshot,
-};
+use towline_control_core::raft::snapshot;
+use towline_control_core::{Answer, Caller, Input, Refusal, RefusalKind, Request, RequestId, Role};
 use towline_proto::{labels, v1};
 
 impl World {
-    /// Has an operator say `key=value` or `key-` of the node; gives the labels that it has then.
-    fn label(&mut self, said: &[&str]) -> Result<Vec<String>, Refusal> {
+    /// Applies `key=value` and `key-` changes as an operator, and returns the node's effective
+    /// labels.
+    fn label(&mut self, changes: &[&str]) -> Result<Vec<String>, Refusal> {
         let (gone, given): (Vec<&str>, Vec<&str>) =
-            said.iter().copied().partition(|it| it.ends_with('-'));
+            changes.iter().copied().partition(|it| it.ends_with('-'));
         let request = v1::LabelNodeRequest {
             idempotency_key: self.key(),
             name: "n".into(),
@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    /// The node agent starts, with these labels in its configuration.
+    /// Registers the node again with these configured labels.
     fn restart(&mut self, own: &[&str]) {
         let driver = v1::Driver { isolation: v1::Isolation::Vm.into(), ..Default::default() };
         let node = v1::RegisterNode {
@@ -39,7 +39,7 @@ impl World {
         self.input(Input::OpenSession(SESSION, node));
     }
 
-    /// Creates a sandbox that asks for a label.
+    /// Creates a sandbox that requires a label.
     fn create_on(&mut self, label: &str) -> Result<v1::Sandbox, Refusal> {
         let source = Some(v1::image_ref::Source::Local(v1::LocalImage::default()));
         let spec = v1::SandboxSpec {
@@ -54,7 +54,7 @@ impl World {
 }
 
 #[test]
-fn an_operators_label_counts_until_it_is_taken_away() {
+fn operator_label_applies_until_removed() {
     let mut world = World::new();
     world.restart(&["disk=hdd", "zone=a"]);
     world.create_on("disk=hdd").unwrap();
@@ -66,13 +66,13 @@ fn an_operators_label_counts_until_it_is_taken_away() {
 
     world.restart(&["disk=hdd", "zone=b"]);
     assert_eq!(world.label(&["rack-"]).unwrap(), ["disk=nvme", "zone=b"], "it outlives a restart");
-    assert_eq!(world.label(&["disk-"]).unwrap(), ["disk=hdd", "zone=b"], "its own counts again");
+    assert_eq!(world.label(&["disk-"]).unwrap(), ["disk=hdd", "zone=b"], "the override is gone");
     world.create_on("disk=hdd").unwrap();
     assert_eq!(world.label(&["disk=ssd", "rack-"]).unwrap(), ["disk=ssd", "zone=b"]);
 }
 
 #[test]
-fn what_cannot_be_said_of_a_node_is_refused() {
+fn invalid_label_changes_are_refused() {
     let mut world = World::new();
     world.restart(&["zone=a"]);
     let many: Vec<String> = (0..labels::LABELS_MAX).map(|n| format!("k{n}=v")).collect();
@@ -81,14 +81,14 @@ fn what_cannot_be_said_of_a_node_is_refused() {
     let cases: [(&[&str], &str); 6] = [
         (&["zone"], "`zone` is no label"),
         (&["a b-"], "`a b` is no key"),
-        (&[], "say which labels"),
-        (&["k1=b", "k1-"], "`k1` is named twice"),
+        (&[], "no labels specified"),
+        (&["k1=b", "k1-"], "`k1` is specified more than once"),
         (&["zone-"], "`zone=a` is in the node's own configuration"),
-        (&["one=more"], "would have 33 labels of operators"),
+        (&["one=more"], "would have 33 operator labels"),
     ];
-    for (said, why) in cases {
-        let refused = world.label(said).unwrap_err();
-        assert!(refused.message.contains(why), "{said:?}: {refused}");
+    for (changes, why) in cases {
+        let refused = world.label(changes).unwrap_err();
+        assert!(refused.message.contains(why), "{changes:?}: {refused}");
     }
     world.label(&["k1-", "one=more"]).unwrap();
 
@@ -98,19 +98,19 @@ fn what_cannot_be_said_of_a_node_is_refused() {
         let request = v1::LabelNodeRequest { idempotency_key, name, labels, ..Default::default() };
         world.ask(who, Request::LabelNode(request)).unwrap_err().kind
     };
-    assert_eq!(ask("ada", "n"), RefusalKind::Denied, "she is no operator");
+    assert_eq!(ask("ada", "n"), RefusalKind::Denied, "not an operator");
     assert_eq!(ask("root", "m"), RefusalKind::NotFound);
 }
 
 #[test]
-fn they_are_in_snapshots_and_wait_until_every_member_knows_them() {
+fn operator_labels_need_a_newer_format() {
     let mut world = World::new();
     let layout = |world: &World| {
         let bytes = snapshot::encode(world.core.state());
         assert_eq!(&snapshot::decode(1, &bytes).unwrap(), world.core.state());
         v1::StateSnapshot::decode(bytes.as_slice()).unwrap().version
     };
-    assert!(layout(&world) < 11, "it holds nothing that is new");
+    assert!(layout(&world) < 11, "no newer feature is in use");
     world.label(&["zone=a"]).unwrap();
     assert_eq!(layout(&world), 11);
 

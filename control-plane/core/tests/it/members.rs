@@ -1,11 +1,11 @@
-//! Members that say where they are reached now.
+//! Address updates from members.
 
 use crate::common::World;
 use towline_control_core::{Answer, Caller, Effect, Input, Refusal, Request, RequestId, Role};
 use towline_proto::v1;
 
 impl World {
-    /// A member of this name and id (0: a new one) says where it is.
+    /// Sends a join request with this name, Raft id (0 for a new member) and address.
     fn join(&mut self, name: &str, member: u64, address: &str) -> Result<Answer, Refusal> {
         let request = v1::JoinRequest {
             address: address.into(),
@@ -25,7 +25,7 @@ impl World {
 }
 
 #[test]
-fn a_member_that_was_given_another_name_is_still_known() {
+fn renamed_member_can_update_its_address() {
     let mut world = World::new();
     world.join("m2", 0, "127.0.0.1:2").unwrap();
     world.join("m3", 0, "127.0.0.1:3").unwrap();
@@ -33,6 +33,6 @@ fn a_member_that_was_given_another_name_is_still_known() {
         panic!("not a member")
     };
     assert_eq!((moved.name.as_str(), moved.address.as_str()), ("m2", "127.0.0.1:22"));
-    world.join("m3", 2, "127.0.0.1:3").expect_err("that is another one");
-    world.join("m4", 4, "127.0.0.1:4").expect_err("there is none");
+    world.join("m3", 2, "127.0.0.1:3").expect_err("the id of another member");
+    world.join("m4", 4, "127.0.0.1:4").expect_err("an unknown id");
 }

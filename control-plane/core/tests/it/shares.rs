@@ -1,12 +1,14 @@
-//! What is shared out as a whole: GPUs, gangs, and what projects may have.
+//! Scheduling of shared resources: GPUs, gangs, quotas and preemption.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
-use crate::common::{SESSION, World, sandbox};
+use crate::common::{SESSION, World, assert_remedy, sandbox};
+use towline_control_core::raft::snapshot;
 use towline_control_core::{
     Answer, Caller, Effect, Input, Refusal, RefusalKind, Request, RequestId, Role, SessionId,
-    snapshot,
 };
 use towline_proto::ids::TokenId;
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Amounts, Desired, Phase};
 
 fn spec(memory_mib: u64, gpus: Option<v1::GpuRequest>) -> v1::SandboxSpec {
@@ -29,7 +31,7 @@ fn half() -> Option<v1::GpuRequest> {
 }
 
 impl World {
-    fn ask_for(&mut self, spec: v1::SandboxSpec) -> Result<v1::Sandbox, Refusal> {
+    fn create_spec(&mut self, spec: v1::SandboxSpec) -> Result<v1::Sandbox, Refusal> {
         let request = v1::CreateSandboxRequest { idempotency_key: self.key(), spec: Some(spec) };
         self.ask("ada", Request::CreateSandbox(request)).map(sandbox)
     }
@@ -37,7 +39,7 @@ impl World {
     fn gang(&mut self, specs: Vec<v1::SandboxSpec>) -> Result<Vec<v1::Sandbox>, Refusal> {
         let request = v1::CreateGangRequest { idempotency_key: self.key(), specs };
         self.ask("ada", Request::CreateGang(request)).map(|answer| match answer {
-            Answer::Several(made) => made,
+            Answer::Several(created) => created,
             other => panic!("no gang: {other:?}"),
         })
     }
@@ -51,7 +53,7 @@ impl World {
         })
     }
 
-    /// The node registers with these GPUs.
+    /// Registers the node with these GPUs.
     fn with_gpus(&mut self, ids: &[&str]) {
         let isolation = v1::Isolation::Vm.into();
         let driver = v1::Driver { isolation, gpu: true, fork: true, ..Default::default() };
@@ -85,26 +87,28 @@ fn ids(sandbox: &v1::Sandbox) -> Vec<&str> {
 }
 
 #[test]
-fn a_gpu_belongs_to_one_sandbox_while_that_may_run() {
+fn gpu_is_exclusive_while_its_sandbox_runs() {
     let mut world = World::new();
-    let none = world.ask_for(spec(500, whole(1))).unwrap_err();
-    assert_eq!(none.message, "a GPU is asked for, and no node has any");
+    let none = world.create_spec(spec(500, whole(1))).unwrap_err();
+    assert_eq!(none.message, "no node has GPUs; a GPU requested");
     world.with_gpus(&["a", "b"]);
-    let one = world.ask_for(spec(500, whole(1))).unwrap();
+    let one = world.create_spec(spec(500, whole(1))).unwrap();
     assert_eq!(ids(&one), ["a"]);
-    let (first, second) =
-        (world.ask_for(spec(500, half())).unwrap(), world.ask_for(spec(500, half())).unwrap());
+    let (first, second) = (
+        world.create_spec(spec(500, half())).unwrap(),
+        world.create_spec(spec(500, half())).unwrap(),
+    );
     assert_eq!((ids(&first), ids(&second)), (vec!["b"], vec!["b"]));
     assert_eq!(world.milli(), [1000, 1000]);
-    let full = world.ask_for(spec(500, half())).unwrap_err();
+    let full = world.create_spec(spec(500, half())).unwrap_err();
     assert!(full.message.starts_with("no node has 0.5 of a GPU free"), "{full}");
-    // What is stopped gives it back, and gets another when it starts again.
+    // A stopped sandbox releases its GPU and is assigned one again when it starts.
     world.report(&one, Phase::Running);
     let stopped = world.set(&one.id, Desired::Stopped).unwrap();
     assert_eq!(world.milli(), [1000, 1000], "it still runs");
     world.report(&stopped, Phase::Stopped);
     assert_eq!(world.milli(), [0, 1000]);
-    let other = world.ask_for(spec(500, whole(1))).unwrap();
+    let other = world.create_spec(spec(500, whole(1))).unwrap();
     assert_eq!(ids(&other), ["a"]);
     let refused = world.set(&one.id, Desired::Running).unwrap_err();
     assert!(refused.message.contains("it needs a GPU, and node `n`"), "{refused}");
@@ -114,32 +118,32 @@ fn a_gpu_belongs_to_one_sandbox_while_that_may_run() {
 }
 
 #[test]
-fn gpus_that_a_node_has_no_more_are_given_to_nobody() {
+fn removed_gpus_are_not_assigned() {
     let mut world = World::new();
     world.with_gpus(&["a", "b"]);
-    let one = world.ask_for(spec(500, whole(1))).unwrap();
+    let one = world.create_spec(spec(500, whole(1))).unwrap();
     world.with_gpus(&["b", "c"]);
     assert_eq!(world.milli(), [1000, 0, 0]);
-    let two = world.ask_for(spec(500, whole(2))).unwrap();
+    let two = world.create_spec(spec(500, whole(2))).unwrap();
     assert_eq!(ids(&two), ["b", "c"]);
-    world.ask_for(spec(500, half())).unwrap_err();
+    world.create_spec(spec(500, half())).unwrap_err();
     let restored = snapshot::decode(1, &snapshot::encode(world.core.state())).unwrap();
     assert_eq!(&restored, world.core.state());
     let gone = world.set(&one.id, Desired::Deleted).unwrap();
     world.report(&gone, Phase::Gone);
-    world.ask_for(spec(500, half())).unwrap_err();
+    world.create_spec(spec(500, half())).unwrap_err();
 }
 
 #[test]
-fn a_gang_is_made_whole_or_not_at_all() {
+fn gang_creation_is_atomic() {
     let mut world = World::new();
-    let made = world.gang(vec![spec(1900, None); 4]).unwrap();
-    assert_eq!((made.len(), world.reserved().memory_mib), (4, 7600));
+    let created = world.gang(vec![spec(1900, None); 4]).unwrap();
+    assert_eq!((created.len(), world.reserved().memory_mib), (4, 7600));
     let (revision, before) = (world.core.state().revision, world.core.state().clone());
     let refused = world.gang(vec![spec(350, None); 2]).unwrap_err();
     assert!(refused.message.starts_with("only 1 of 2 fit together: no node has"), "{refused}");
     assert_eq!(world.core.state().revision, revision);
-    // The applier refuses all of it, too: the second name is taken.
+    // A name conflict at apply time also refuses the whole gang.
     let named = |name: &str| v1::SandboxSpec { name: name.into(), ..spec(128, None) };
     let twice = world.gang(vec![named("a"), named("a")]).unwrap_err();
     assert_eq!(twice.kind, RefusalKind::AlreadyExists);
@@ -155,28 +159,25 @@ fn a_project_has_no_more_than_its_quota() {
     let quota = Amounts { sandboxes: Some(3), memory_mib: Some(3000), ..Default::default() };
     let project = world.quota(quota).unwrap();
     assert_eq!(project.quota, Some(quota));
-    let one = world.ask_for(spec(2000, None)).unwrap();
-    let refused = world.ask_for(spec(2000, None)).unwrap_err();
+    let one = world.create_spec(spec(2000, None)).unwrap();
+    let refused = world.create_spec(spec(2000, None)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::Exhausted);
-    assert!(
-        refused.message.starts_with(
-            "project `default` may have 2.9 GiB of memory, has 1.9 GiB, and 1.9 GiB more"
-        ),
-        "{refused}"
-    );
-    world.ask_for(spec(1000, None)).unwrap();
+    assert_eq!(refused.reason, Reason::OverQuota);
+    let amounts = "quota of 2.9 GiB of memory; 1.9 GiB in use, 1.9 GiB more requested";
+    assert!(refused.message.contains(amounts), "{refused}");
+    world.create_spec(spec(1000, None)).unwrap();
     world.gang(vec![spec(128, None); 2]).unwrap_err();
-    // What does not run counts with its disk alone, and is refused its next start.
+    // A stopped sandbox counts only with its disk, and its next start is checked again.
     world.report(&one, Phase::Stopped);
-    world.ask_for(spec(2000, None)).unwrap();
+    world.create_spec(spec(2000, None)).unwrap();
     let used = world.quota(Amounts::default()).unwrap().used.unwrap();
     assert_eq!((used.sandboxes, used.memory_mib, used.disk_mib), (Some(3), Some(3000), Some(3000)));
     let refused = world.set(&one.id, Desired::Running).unwrap_err();
-    assert!(refused.message.contains("tow quota set default"), "{refused}");
+    assert_remedy(&refused, &Remedy::RaiseQuota { project: "default".into() });
     assert_eq!(world.reserved().memory_mib, 3000);
-    let many = world.ask_for(spec(128, None)).unwrap_err();
-    assert!(many.message.contains("may have 3 sandboxes, has 3, and 1 more"), "{many}");
-    // The bound goes, and what was not named stays.
+    let many = world.create_spec(spec(128, None)).unwrap_err();
+    assert!(many.message.contains("quota of 3 sandboxes; 3 in use, 1 more"), "{many}");
+    // Removing one limit leaves the others unchanged.
     let quota = Amounts { memory_mib: Some(u64::MAX), ..Default::default() };
     let quota = world.quota(quota).unwrap().quota.unwrap();
     assert_eq!((quota.sandboxes, quota.memory_mib), (Some(3), None));
@@ -194,7 +195,7 @@ fn low(memory_mib: u64) -> v1::SandboxSpec {
 }
 
 impl World {
-    /// Asks without an answer at once.
+    /// Sends a creation without waiting for its response.
     fn begin(&mut self, name: &str, spec: v1::SandboxSpec) -> RequestId {
         let request = v1::CreateSandboxRequest { idempotency_key: self.key(), spec: Some(spec) };
         self.key += 1;
@@ -211,7 +212,7 @@ impl World {
         })
     }
 
-    /// A user of another project.
+    /// Enrolls a user in another project.
     fn admit(&mut self, name: &str, project: &str) {
         let id = TokenId::from_bytes([7; 16]);
         let request = v1::CreateTokenRequest {
@@ -223,8 +224,8 @@ impl World {
             name: String::new(),
         };
         let secret_sha256 = vec![1; 32];
-        let made = Request::CreateToken { request, id, secret_sha256: secret_sha256.clone() };
-        self.ask("root", made).unwrap();
+        let created = Request::CreateToken { request, id, secret_sha256: secret_sha256.clone() };
+        self.ask("root", created).unwrap();
         let (id, name) = (id.to_vec(), name.to_owned());
         let used = v1::UseTokenCommand { id, secret_sha256, name };
         let key_sha256 = self.key();
@@ -233,11 +234,11 @@ impl World {
 }
 
 #[test]
-fn what_has_a_low_priority_makes_room_for_others() {
+fn low_priority_sandboxes_are_preempted() {
     let mut world = World::new();
-    let old = world.ask_for(low(3000)).unwrap();
+    let old = world.create_spec(low(3000)).unwrap();
     world.now += 1000;
-    let young = world.ask_for(low(3000)).unwrap();
+    let young = world.create_spec(low(3000)).unwrap();
     world.report(&old, Phase::Running);
     world.report(&young, Phase::Running);
     let asked = world.begin("ada", spec(4000, None));
@@ -246,12 +247,13 @@ fn what_has_a_low_priority_makes_room_for_others() {
     assert_eq!(stopped.desired(), Desired::Stopped);
     assert_eq!(stopped.desired_reason, "made room for a sandbox of a higher priority");
     assert_eq!(world.get(&old.id).unwrap().desired(), Desired::Running, "one is enough");
-    // What becomes free meanwhile is kept for who waits.
+    // The freed resources are reserved for the waiting creation.
     world.report(&stopped, Phase::Stopped);
-    world.ask_for(low(2000)).unwrap_err();
+    world.create_spec(low(2000)).unwrap_err();
     world.pass(100);
     assert!(matches!(world.answer(asked), Some(Ok(Answer::Sandbox(_)))));
-    // Those of the same priority do not displace each other, and larger ones are not worth it.
+    // Equal priorities do not preempt each other, and nothing is preempted for a sandbox that can
+    // never fit.
     for refused in [low(4000), spec(9000, None)] {
         let asked = world.begin("ada", refused);
         assert!(world.answer(asked).unwrap().is_err());
@@ -260,10 +262,10 @@ fn what_has_a_low_priority_makes_room_for_others() {
 }
 
 #[test]
-fn who_has_less_displaces_who_has_most() {
+fn smaller_share_preempts_the_largest() {
     let mut world = World::new();
     world.admit("eve", "other");
-    let many = [0; 4].map(|_| world.ask_for(low(2000)).unwrap());
+    let many = [0; 4].map(|_| world.create_spec(low(2000)).unwrap());
     let first = world.begin("eve", low(2000));
     assert_eq!(world.answer(first), None, "it waits");
     let gives = |world: &mut World| {
@@ -277,26 +279,26 @@ fn who_has_less_displaces_who_has_most() {
     world.report(&now, Phase::Stopped);
     world.pass(100);
     assert!(world.answer(first).unwrap().is_ok());
-    // Both would have as much as the other then: that is fair enough.
+    // Another preemption would only equalize the shares, so it is refused.
     let second = world.begin("eve", low(2000));
     assert!(world.answer(second).unwrap().is_err());
     assert_eq!(gives(&mut world).len(), 1);
 }
 
 #[test]
-fn nobody_is_stopped_for_what_a_quota_forbids() {
+fn request_over_quota_preempts_nothing() {
     let mut world = World::new();
-    let low = world.ask_for(low(6000)).unwrap();
+    let low = world.create_spec(low(6000)).unwrap();
     world.quota(Amounts { sandboxes: Some(1), ..Default::default() }).unwrap();
-    let refused = world.ask_for(spec(4000, None)).unwrap_err();
-    assert!(refused.message.contains("may have 1 sandboxes"), "{refused}");
+    let refused = world.create_spec(spec(4000, None)).unwrap_err();
+    assert_eq!(refused.reason, Reason::OverQuota);
     assert_eq!(world.get(&low.id).unwrap().desired(), Desired::Running);
 }
 
 #[test]
-fn who_asks_again_waits_in_the_place_of_who_asked_before() {
+fn retry_takes_over_a_waiting_creation() {
     let mut world = World::new();
-    let low = world.ask_for(low(6000)).unwrap();
+    let low = world.create_spec(low(6000)).unwrap();
     world.report(&low, Phase::Running);
     let (key, caller) = (world.key(), Caller { role: Role::User, name: "ada".into() });
     let ask = |world: &mut World, id: RequestId| {
@@ -316,7 +318,7 @@ fn who_asks_again_waits_in_the_place_of_who_asked_before() {
 }
 
 #[test]
-fn nothing_is_made_for_who_has_gone() {
+fn abandoned_creation_is_dropped() {
     let mut world = World::new();
     let caller = Caller { role: Role::User, name: "ada".into() };
     let ask = |world: &mut World, key: &[u8], id: u64| {
@@ -326,7 +328,7 @@ fn nothing_is_made_for_who_has_gone() {
         world.input(Input::Request(RequestId(id), caller.clone(), request));
     };
     let leave = |world: &mut World, id: u64, ms: u64| {
-        let before = world.ask_for(low(6000)).unwrap();
+        let before = world.create_spec(low(6000)).unwrap();
         world.report(&before, Phase::Running);
         let key = world.key();
         ask(world, &key, id);
@@ -338,9 +340,9 @@ fn nothing_is_made_for_who_has_gone() {
     };
     leave(&mut world, 1001, 6000);
     assert_eq!(world.core.state().sandboxes.len(), 1);
-    // Its room is kept for a while: it may have lost its connection only.
+    // The reservation is held briefly, in case the caller only lost its connection.
     let key = leave(&mut world, 1002, 2000);
-    world.ask_for(spec(6000, None)).unwrap_err();
+    world.create_spec(spec(6000, None)).unwrap_err();
     ask(&mut world, &key, 1003);
     world.pass(100);
     assert!(world.answer(RequestId(1003)).unwrap().is_ok());
@@ -348,9 +350,9 @@ fn nothing_is_made_for_who_has_gone() {
 }
 
 #[test]
-fn nobody_waits_for_ever_for_room() {
+fn waiting_for_preemption_times_out() {
     let mut world = World::new();
-    let low = world.ask_for(low(6000)).unwrap();
+    let low = world.create_spec(low(6000)).unwrap();
     world.report(&low, Phase::Running);
     let (key, caller) = (world.key(), Caller { role: Role::User, name: "ada".into() });
     let ask = |world: &mut World, id: u64| {
@@ -362,7 +364,7 @@ fn nobody_waits_for_ever_for_room() {
     ask(&mut world, 1001);
     world.pass(59_000);
     assert_eq!(world.answer(RequestId(1001)), None);
-    // Not by asking again either.
+    // A retry does not extend the deadline.
     ask(&mut world, 1002);
     world.pass(2000);
     let refused = world.answer(RequestId(1002)).unwrap().unwrap_err();
@@ -371,10 +373,10 @@ fn nobody_waits_for_ever_for_room() {
 }
 
 #[test]
-fn offers_say_how_many_fit() {
+fn offers_count_sandboxes_that_fit() {
     let mut world = World::new();
     world.with_gpus(&["a", "b"]);
-    world.ask_for(spec(1000, half())).unwrap();
+    world.create_spec(spec(1000, half())).unwrap();
     let mut fit = |spec| {
         let request = v1::ListOffersRequest { spec: Some(spec) };
         match world.ask("ada", Request::ListOffers(request)).unwrap() {
@@ -412,9 +414,9 @@ fn labels_wait_until_every_member_knows_them() {
         let record = state.nodes.get(state.nodes.id_of("rack").unwrap()).unwrap();
         record.node.as_ref().unwrap().labels.len()
     };
-    assert_eq!(register(&mut world, 7), 0, "it has not said yet what it knows");
+    assert_eq!(register(&mut world, 7), 0, "the new member has advertised no version");
     let heard = v1::RaftMessage {
-        kind: 9, // an answer to a heartbeat
+        kind: 9, // MsgHeartbeatResponse
         to: 1,
         from: member.id,
         term: world.core.term(),

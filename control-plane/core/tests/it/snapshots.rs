@@ -1,5 +1,5 @@
-//! A leader and a learner in memory, and a snapshot that is on its way for minutes: meanwhile what
-//! follows it stays in the log, and no second one is made.
+//! A leader, a learner and a snapshot transfer that takes minutes. The entries after the snapshot
+//! stay in the log, and no second snapshot is sent.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::collections::VecDeque;
@@ -10,13 +10,13 @@ use towline_control_core::{
 };
 use towline_proto::v1;
 
-/// A member whose disk is done at once.
+/// A member whose writes complete immediately.
 struct Member {
     core: ControlPlane,
     now: u64,
-    /// Index up to which its log was compacted.
+    /// The index up to which the log was compacted.
     compacted: u64,
-    said: Vec<v1::RaftMessage>,
+    outbox: Vec<v1::RaftMessage>,
 }
 
 impl Member {
@@ -31,7 +31,7 @@ impl Member {
             snapshot_entries: 20,
         };
         let core = ControlPlane::new(config, Recovered::default()).unwrap();
-        Self { core, now: 0, compacted: 0, said: Vec::new() }
+        Self { core, now: 0, compacted: 0, outbox: Vec::new() }
     }
 
     fn input(&mut self, input: Input) {
@@ -50,7 +50,7 @@ impl Member {
                         todo.push_back(Input::SnapshotEncoded(snapshot.encode()));
                     }
                     Effect::Compact(through) => self.compacted = through,
-                    Effect::Send(messages) => self.said.extend(messages),
+                    Effect::Send(messages) => self.outbox.extend(messages),
                     _ => {}
                 }
             }
@@ -62,25 +62,25 @@ impl Member {
         self.input(Input::Tick);
     }
 
-    /// One more entry in its log.
+    /// Appends one entry to the log.
     fn write(&mut self) {
         let node = v1::RegisterNode { name: "n".into(), ..Default::default() };
         self.input(Input::OpenSession(SessionId(1), node));
     }
 }
 
-/// 100 ms go by, and each hears all that the other says, but for snapshots: those are given back.
+/// Advances 100 ms and delivers all messages except snapshots, which are returned.
 fn pass(leader: &mut Member, learner: &mut Member) -> Vec<v1::RaftMessage> {
     leader.tick();
     learner.tick();
     let mut snapshots = Vec::new();
     loop {
-        let mut said = std::mem::take(&mut leader.said);
-        said.append(&mut learner.said);
-        if said.is_empty() {
+        let mut outbox = std::mem::take(&mut leader.outbox);
+        outbox.append(&mut learner.outbox);
+        if outbox.is_empty() {
             return snapshots;
         }
-        for message in said {
+        for message in outbox {
             if message.snapshot.is_some() {
                 snapshots.push(message);
             } else if message.to == 1 {
@@ -93,11 +93,11 @@ fn pass(leader: &mut Member, learner: &mut Member) -> Vec<v1::RaftMessage> {
 }
 
 #[test]
-fn what_follows_a_snapshot_is_kept_for_as_long_as_it_is_on_its_way() {
+fn log_is_retained_during_a_snapshot_transfer() {
     let (mut leader, mut learner) = (Member::new(1), Member::new(2));
     leader.tick();
     (0..50).for_each(|_| leader.write());
-    assert!(leader.compacted > 0, "the log does not begin at its beginning any more");
+    assert!(leader.compacted > 0, "the log has been compacted");
     let request = v1::JoinRequest {
         address: "127.0.0.1:2".into(),
         stays_learner: true,
@@ -108,20 +108,20 @@ fn what_follows_a_snapshot_is_kept_for_as_long_as_it_is_on_its_way() {
     let add = Request::AddMember { name: "m2".into(), request };
     leader.input(Input::Request(RequestId(1), caller, add));
     let sent = (0..100).find_map(|_| pass(&mut leader, &mut learner).pop());
-    let sent = sent.expect("who lacks what is compacted is sent the state");
+    let sent = sent.expect("the learner is sent a snapshot");
     let index = sent.snapshot.as_ref().unwrap().index;
 
     for _ in 0..1000 {
         leader.write();
         let more = pass(&mut leader, &mut learner);
-        assert!(more.is_empty(), "a second one is sent while the first is on its way");
+        assert!(more.is_empty(), "a second snapshot was sent during the first");
     }
-    assert_eq!(leader.compacted, index, "what the learner needs next is there");
+    assert_eq!(leader.compacted, index, "the entries after the snapshot are retained");
 
     learner.input(Input::Received(sent));
     leader.input(Input::SnapshotSent { to: 2, arrived: true });
     for _ in 0..10 {
-        assert!(pass(&mut leader, &mut learner).is_empty(), "it needs no other one");
+        assert!(pass(&mut leader, &mut learner).is_empty(), "no further snapshot is needed");
     }
     assert_eq!(learner.core.applied_index(), leader.core.applied_index());
 }

@@ -1,5 +1,5 @@
-//! The real binary in a temporary directory, clients over its admin socket, and a node that does at
-//! once whatever it is told.
+//! Test fixtures: the real binary in a temporary directory, clients on its admin socket, and a fake
+//! node that obeys every directive immediately.
 #![allow(dead_code, reason = "each test binary uses a part")]
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
@@ -17,9 +17,9 @@ use tonic::transport::Channel;
 use towline_link::rpc::{self, ControlPlaneClient};
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
 
-/// Bound of every wait; only a hang takes so long.
+/// Deadline for every wait. Only a hang reaches it.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at something that is awaited.
+/// Interval between checks of an awaited condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Server {
@@ -35,7 +35,7 @@ impl Server {
         server
     }
 
-    /// Without a configuration yet.
+    /// Creates a server that has no configuration yet.
     pub(crate) fn named(name: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("towcp").tempdir().unwrap();
         Self { name: name.to_owned(), dir, child: None }
@@ -60,11 +60,11 @@ impl Server {
     }
 
     pub(crate) fn spawn(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
+        assert!(self.child.is_none(), "the server is already running");
         self.child = Some(self.command().stdout(Stdio::null()).spawn().unwrap());
     }
 
-    /// Spawns it and waits until it answers.
+    /// Spawns a server and waits until it accepts connections.
     pub(crate) async fn start() -> Self {
         let mut server = Self::prepare();
         server.spawn();
@@ -114,7 +114,7 @@ impl Drop for Server {
     }
 }
 
-/// Connects as soon as somebody answers.
+/// Connects as soon as the socket accepts connections.
 pub(crate) async fn client(socket: PathBuf) -> ControlPlaneClient<Channel> {
     let connect = async {
         loop {
@@ -127,7 +127,7 @@ pub(crate) async fn client(socket: PathBuf) -> ControlPlaneClient<Channel> {
     tokio::time::timeout(TEST_TIMEOUT, connect).await.expect("the control plane answers")
 }
 
-/// 16 bytes that nobody else uses.
+/// Returns a unique idempotency key.
 pub(crate) fn key() -> Vec<u8> {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let mut key = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes().to_vec();
@@ -174,13 +174,13 @@ pub(crate) async fn list(client: &mut ControlPlaneClient<Channel>) -> Vec<v1::Sa
     }
 }
 
-/// Waits until a sandbox looks as wanted.
+/// Waits until a sandbox satisfies a predicate.
 pub(crate) async fn until(
     client: &mut ControlPlaneClient<Channel>,
     id: &[u8],
     wanted: impl Fn(&v1::Sandbox) -> bool,
 ) -> v1::Sandbox {
-    let look = async {
+    let wait = async {
         let mut views = client.watch_sandbox(by_id(id)).await.unwrap().into_inner();
         while let Some(view) = views.next().await {
             let view = view.unwrap();
@@ -188,12 +188,12 @@ pub(crate) async fn until(
                 return view;
             }
         }
-        panic!("the sandbox went without looking as wanted");
+        panic!("the sandbox was removed before the condition held");
     };
-    tokio::time::timeout(TEST_TIMEOUT, look).await.expect("the sandbox comes to look as wanted")
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the condition holds in time")
 }
 
-/// A node with room for everything, which keeps what it has over sessions.
+/// A node with ample capacity, which retains its sandboxes across sessions.
 pub(crate) struct FakeNode {
     task: tokio::task::JoinHandle<()>,
     pub(crate) has: Arc<std::sync::Mutex<BTreeMap<Vec<u8>, v1::DesiredSandbox>>>,
@@ -210,7 +210,7 @@ impl FakeNode {
         Self::of_group(vec![socket], memory_mib)
     }
 
-    /// One that finds the leader among these members.
+    /// Starts a node that finds the leader among these members.
     pub(crate) fn of_group(sockets: Vec<PathBuf>, memory_mib: u64) -> Self {
         let has = Arc::default();
         let task = tokio::spawn(live(sockets, memory_mib, Arc::clone(&has)));

@@ -1,18 +1,19 @@
-//! When a run has come to rest, and whether all that was acknowledged is there then.
+//! The end of a run: detects that the cluster has settled, and checks the acknowledged state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_control_core::scheduler::fragmentation::Demand;
-use towline_control_core::scheduler::placement::{View, Want, place};
+use towline_control_core::scheduler::placement::{Requirements, View, place};
 use towline_control_core::{ControlPlane, State};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase};
 
 use super::World;
-use crate::client::{mark_of, was_timed_out};
+use crate::client::{mark_of, was_stopped_by_control_plane};
 use crate::node::Node;
 
-/// A sandbox that is still on a drained node, though it may move and another one has room.
+/// Returns a sandbox that is still on a drained node, although it can move and another node has
+/// capacity.
 fn could_leave(state: &State) -> Option<SandboxId> {
     let drained = state
         .nodes
@@ -27,7 +28,7 @@ fn could_leave(state: &State) -> Option<SandboxId> {
         let runs = sandbox.observed.as_ref().is_some_and(|it| it.phase() == Phase::Running);
         let spec = sandbox.spec.as_ref();
         let moves = spec.is_some_and(|spec| spec.on_node_loss() == v1::OnNodeLoss::Replace);
-        let want = Want::of_placed(spec);
+        let want = Requirements::of_placed(spec);
         runs && moves && sandbox.desired() == Desired::Running && place(view, &want).is_ok()
     })
 }
@@ -39,8 +40,8 @@ impl World {
         leaders.max_by_key(|core| core.term())
     }
 
-    /// Whether all is answered and every node has what is wanted; then what was acknowledged must
-    /// be there.
+    /// Returns whether the cluster has settled. If it has, checks that the state matches all
+    /// acknowledged changes.
     pub(super) fn settled(&self) -> Result<bool, String> {
         if !self.unsettled().is_empty() {
             return Ok(false);
@@ -50,7 +51,7 @@ impl World {
         for (_, record) in state.sandboxes.after(None) {
             let Some(sandbox) = &record.sandbox else { continue };
             if found.insert(mark_of(sandbox), sandbox).is_some() {
-                return Err(format!("{} was made twice", mark_of(sandbox)));
+                return Err(format!("{} was created twice", mark_of(sandbox)));
             }
         }
         for client in &self.clients {
@@ -61,13 +62,14 @@ impl World {
                     (None, Desired::Deleted) => true,
                     (Some(sandbox), desired) => {
                         sandbox.id == known.id
-                            && (sandbox.desired() == desired || was_timed_out(sandbox, desired))
+                            && (sandbox.desired() == desired
+                                || was_stopped_by_control_plane(sandbox, desired))
                     }
                     (None, _) => false,
                 };
                 if !right {
                     return Err(format!(
-                        "{mark}: {known:?} was acknowledged, and there is {there:?}"
+                        "{mark}: {known:?} was acknowledged, but the state has {there:?}"
                     ));
                 }
             }
@@ -76,12 +78,12 @@ impl World {
             }
         }
         match found.keys().next() {
-            Some(mark) => Err(format!("{mark} is there and nobody was told")),
+            Some(mark) => Err(format!("{mark} exists but was never acknowledged")),
             None => Ok(true),
         }
     }
 
-    /// What is not as it should be yet.
+    /// Describes why the cluster has not settled. Empty if it has.
     pub(super) fn unsettled(&self) -> String {
         if let Some(client) = self.clients.iter().find(|client| !client.is_done()) {
             return format!("{} waits for an answer", client.name);
@@ -89,19 +91,19 @@ impl World {
         if !self.operator.is_done() {
             return "the operator waits for an answer".to_owned();
         }
-        let Some(leader) = self.leader() else { return "nobody leads".to_owned() };
-        if let Some(missed) = self.onlooker.misses(leader.state()) {
+        let Some(leader) = self.leader() else { return "there is no leader".to_owned() };
+        if let Some(missed) = self.watcher.misses(leader.state()) {
             return missed;
         }
         for member in leader.members() {
             let record = member.record.clone().unwrap_or_default();
             if member.role() != record.wanted() {
-                return format!("the group is not as it is wanted: {member:?}");
+                return format!("membership has not converged: {member:?}");
             }
         }
         let state = leader.state();
         if let Some((id, _)) = state.sandboxes.moving().next() {
-            return format!("{id} is on its way to another node");
+            return format!("{id} is moving to another node");
         }
         if let Some(id) = could_leave(state) {
             return format!("{id} is on a node that is drained, and could leave it");
@@ -111,7 +113,7 @@ impl World {
             let view = state.view(record);
             let observed = view.observed.clone().unwrap_or_default();
             let fits = match view.desired() {
-                // It may have ended by itself, or with its host while it came up.
+                // The sandbox may have exited, or its host may have crashed while it started.
                 Desired::Running => {
                     matches!(observed.phase(), Phase::Running | Phase::Stopped | Phase::Failed)
                 }
@@ -122,13 +124,13 @@ impl World {
                 Desired::Deleted | Desired::Unspecified => false,
             };
             if !fits || observed.generation != view.generation {
-                return format!("{id} is wanted {:?} and is {observed:?}", view.desired());
+                return format!("{id} should be {:?} but is {observed:?}", view.desired());
             }
             wanted.insert(id);
         }
         let has: BTreeSet<SandboxId> = self.nodes.iter().flat_map(Node::has).collect();
         if has != wanted {
-            return format!("nodes have {has:?}, and wanted is {wanted:?}");
+            return format!("nodes have {has:?}, but should have {wanted:?}");
         }
         String::new()
     }

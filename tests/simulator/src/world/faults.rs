@@ -1,4 +1,4 @@
-//! What goes wrong, and when: members and nodes that die, stand still, or do not hear each other.
+//! Fault injection: crashes, pauses and partitions of members and nodes.
 
 use super::{Event, Session, World};
 use crate::rng::Rng;
@@ -8,7 +8,8 @@ impl World {
         if self.now >= self.setup.faults_end() {
             return;
         }
-        // Where machines go wrong, too, the rest comes seldom enough for the others to go on.
+        // With machine faults enabled, inject these less often, so that the cluster still makes
+        // progress.
         let most = if self.setup.ailing { 20_000 } else { 2500 };
         let next = self.now + self.rng.range(100, most);
         self.queue.at(next, Event::Nemesis);
@@ -52,14 +53,14 @@ impl World {
         self.queue.at(back, Event::StartMember(member));
     }
 
-    /// A node is not reached, or its agent stands still, mostly for longer than a lease.
+    /// Partitions a node or freezes its agent, usually for longer than a lease.
     fn lose_node(&mut self) {
         let node = self.rng.index(self.nodes.len());
         let until = self.now + self.rng.range(2000, 30_000);
         let node = &mut self.nodes[node];
         match self.rng.percent(50) {
             true => node.cut_until = node.cut_until.max(until),
-            false => node.stands_until = node.stands_until.max(until),
+            false => node.stalled_until = node.stalled_until.max(until),
         }
     }
 

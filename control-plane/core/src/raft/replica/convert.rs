@@ -1,12 +1,13 @@
-//! Our records and raft-rs's types, field by field. Its old protobuf code never sees a byte that
-//! came from disk or network. What is out of range is an error, never a panic.
+//! Field-by-field conversion between Towline's records and raft-rs's types, so that its outdated
+//! protobuf library never parses bytes from disk or network. An out-of-range value is an error,
+//! never a panic.
 
 use raft::eraftpb;
 use towline_proto::v1;
 
 use crate::raft::command::VERSION;
 
-/// Why a record cannot be raft's.
+/// An enum value that raft-rs does not define.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a raft message or record has an unknown kind {0}")]
 pub(crate) struct UnknownKind(u32);
@@ -162,13 +163,13 @@ pub(crate) fn message_from_raft(raft: &eraftpb::Message) -> v1::RaftMessage {
         context: raft.context.to_vec(),
         priority: raft.priority,
         understands: VERSION,
-        // Said when it is sent, which may be much later.
+        // Stamped at send time, which may be much later.
         unix_ms: 0,
     }
 }
 
-/// The kinds that travel. The others are raft's talk to itself, or a forwarded proposal, which we
-/// do not do: a follower answers with the leader's name instead.
+/// The message types sent between members. The others are local to raft-rs, or forward a proposal,
+/// which is not used: a follower redirects the client instead.
 const KINDS: [(u32, eraftpb::MessageType); 12] = {
     use eraftpb::MessageType as T;
     [

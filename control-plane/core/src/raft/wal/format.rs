@@ -1,5 +1,5 @@
-//! Bytes of segments, records and snapshot files. Integers are little-endian; records start at
-//! multiples of 8 so that a search after damage has few places to look.
+//! The on-disk format of segments, records and snapshot files. Integers are little-endian. Records
+//! are 8-byte aligned, which shortens the search for records after corruption.
 
 use prost::Message;
 use towline_proto::v1::SnapshotRecord;
@@ -8,15 +8,15 @@ pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"towwal01";
 pub(super) const SNAPSHOT_MAGIC: [u8; 8] = *b"towsnp01";
 const RECORD_MAGIC: u32 = 0x7472_3031;
 
-/// Bytes of a segment's header.
+/// Size of a segment header.
 pub(super) const HEADER_BYTES: u64 = 40;
-/// Bytes of a record before its payload: magic, length, CRC of the record before, segment and
-/// offset known to be on disk, own CRC.
+/// Size of a record header: magic, length, previous record's CRC, durable segment and offset, and
+/// the record's own CRC.
 pub(super) const RECORD_BYTES: usize = 40;
-/// Longest payload that is believed.
+/// Maximum payload length that the decoder accepts.
 const PAYLOAD_MAX: usize = 256 << 20;
 
-/// A place in the log.
+/// A position in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Position {
     pub(super) segment: u64,
@@ -40,7 +40,7 @@ pub(super) fn number_of(name: &str, prefix: &str) -> Option<u64> {
 pub(super) struct SegmentHeader {
     pub(super) member: u64,
     pub(super) number: u64,
-    /// CRC of the last record of the segment before.
+    /// The CRC of the previous segment's last record.
     pub(super) chain: u32,
 }
 
@@ -66,10 +66,10 @@ impl SegmentHeader {
     }
 }
 
-/// A record that is whole.
+/// A record with a valid checksum.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
-    /// CRC of the one before.
+    /// The CRC of the previous record.
     pub(super) previous: u32,
     pub(super) synced: Position,
     pub(super) crc: u32,
@@ -80,7 +80,7 @@ pub(super) fn record_size(payload: usize) -> u64 {
     ((RECORD_BYTES + payload).next_multiple_of(8)) as u64
 }
 
-/// Encodes a record; the CRC comes back for the next one's chain.
+/// Encodes a record. Also returns its CRC, which the next record chains to.
 pub(super) fn encode_record(previous: u32, synced: Position, payload: &[u8]) -> (Vec<u8>, u32) {
     let size = usize::try_from(record_size(payload.len())).unwrap_or(usize::MAX);
     let mut bytes = Vec::with_capacity(size);
@@ -98,7 +98,7 @@ pub(super) fn encode_record(previous: u32, synced: Position, payload: &[u8]) -> 
     (bytes, crc)
 }
 
-/// The record that starts here, if a whole one does.
+/// Decodes the record at the start of `bytes`, if it is intact.
 pub(super) fn decode_record(bytes: &[u8]) -> Option<Record<'_>> {
     let head = bytes.get(..RECORD_BYTES)?;
     if u32_at(head, 0) != RECORD_MAGIC {
@@ -121,8 +121,8 @@ pub(super) fn encode_snapshot(snapshot: &SnapshotRecord) -> Vec<u8> {
     bytes.extend(SNAPSHOT_MAGIC);
     bytes.extend((length as u64).to_le_bytes());
     bytes.extend([0; 4]);
-    // In its place: it may have hundreds of megabytes.
-    snapshot.encode(&mut bytes).expect("a vector has room");
+    // Encode in place: a snapshot can be hundreds of megabytes.
+    snapshot.encode(&mut bytes).expect("a vector grows as needed");
     let crc = crc32c::crc32c(&bytes[20..]);
     bytes[16..20].copy_from_slice(&crc.to_le_bytes());
     bytes

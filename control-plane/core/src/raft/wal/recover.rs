@@ -1,5 +1,5 @@
-//! Opens the log after whatever happened: reads the newest snapshot and every record after it,
-//! drops a torn tail, and refuses damage below what was acknowledged.
+//! Log recovery: reads the newest snapshot and all later records, drops a torn tail, and refuses
+//! corruption of acknowledged data.
 
 use prost::Message;
 use towline_proto::v1::{HardState, LogEntry, SnapshotRecord, WalRecord};
@@ -42,7 +42,7 @@ pub(super) fn open<D: Disk>(
     }
     if numbers.is_empty() {
         if snapshot.is_some() {
-            return Err(damaged(1, 0, "there is a snapshot but no log"));
+            return Err(damaged(1, 0, "a snapshot exists without a log"));
         }
         wal.start_segment(1, 0)?;
     }
@@ -79,7 +79,7 @@ fn read_segment<D: Disk>(
     let bytes = wal.disk.read(&segment_name(number))?;
     let Some(header) = SegmentHeader::decode(&bytes).filter(|header| header.number == number)
     else {
-        return Err(damaged(number, 0, "its header is wrong"));
+        return Err(damaged(number, 0, "its header is invalid"));
     };
     if header.member != wal.member {
         return Err(WalError::Foreign { found: header.member, expected: wal.member });
@@ -92,17 +92,21 @@ fn read_segment<D: Disk>(
     let end = read_records(wal, number, &bytes, replay)?;
     let rest = &bytes[end..];
     if rest.iter().any(|byte| *byte != 0) {
-        let here = Position { segment: number, offset: end as u64 };
-        if !is_last || acknowledged_after(rest, here) {
-            return Err(damaged(number, end as u64, "a record is wrong and later ones are whole"));
+        let position = Position { segment: number, offset: end as u64 };
+        if !is_last || acknowledged_after(rest, position) {
+            return Err(damaged(
+                number,
+                end as u64,
+                "a record is corrupt and later ones are intact",
+            ));
         }
-        // What was torn was never acknowledged. Zeros take its place so that nothing of it is ever
-        // mistaken for a record.
+        // A torn tail was never acknowledged. Zero it, so that no part of it is later mistaken for
+        // a record.
         wal.disk.write_at(&segment_name(number), end as u64, &vec![0; rest.len()])?;
     }
     if is_last {
-        // A process that was killed leaves what it never synced for the next one to read. That one tells
-        // others that it has it.
+        // A killed process can leave unsynced records in the page cache. Sync them, because this
+        // process will acknowledge them to other members.
         wal.disk.sync(&segment_name(number))?;
     }
     wal.end = end as u64;
@@ -110,7 +114,7 @@ fn read_segment<D: Disk>(
     Ok(())
 }
 
-/// Reads whole, chained records; gives where they end.
+/// Reads intact, correctly chained records and returns the offset at which they end.
 fn read_records<D: Disk>(
     wal: &mut Wal<D>,
     number: u64,
@@ -128,26 +132,27 @@ fn read_records<D: Disk>(
             let last = decoded.entries.last().map_or(0, |entry| entry.index);
             segment.last_index = segment.last_index.max(last);
         }
-        replay.take(decoded).map_err(|what| damaged(number, at as u64, &what))?;
+        replay.take(decoded).map_err(|gap| damaged(number, at as u64, &gap.to_string()))?;
         wal.chain = record.crc;
         at += usize::try_from(record_size(record.payload.len())).unwrap_or(usize::MAX);
     }
     Ok(at.min(bytes.len()))
 }
 
-/// Whether a whole record further on proves that what is damaged at `here` had been synced.
-fn acknowledged_after(rest: &[u8], here: Position) -> bool {
+/// Returns whether a later intact record proves that the corrupt data at `position` had been
+/// synced.
+fn acknowledged_after(rest: &[u8], position: Position) -> bool {
     (0..rest.len())
         .step_by(8)
         .filter_map(|at| decode_record(&rest[at..]))
-        .any(|record| record.synced > here)
+        .any(|record| record.synced > position)
 }
 
 fn damaged(number: u64, offset: u64, what: &str) -> WalError {
     WalError::Damaged { file: segment_name(number), offset, what: what.to_owned() }
 }
 
-/// Records played in order.
+/// The state built by replaying records in order.
 #[derive(Debug, Default)]
 struct Replay {
     base: u64,
@@ -155,8 +160,16 @@ struct Replay {
     entries: Vec<LogEntry>,
 }
 
+/// A log entry whose index does not follow its predecessor's.
+#[derive(Debug, thiserror::Error)]
+#[error("entry {index} follows {previous}")]
+struct IndexGap {
+    index: u64,
+    previous: u64,
+}
+
 impl Replay {
-    fn take(&mut self, record: WalRecord) -> Result<(), String> {
+    fn take(&mut self, record: WalRecord) -> Result<(), IndexGap> {
         if let Some(hard) = record.hard_state {
             self.hard_state = hard;
         }
@@ -170,7 +183,7 @@ impl Replay {
             if let Some(last) = self.entries.last()
                 && last.index + 1 != entry.index
             {
-                return Err(format!("entry {} follows {}", entry.index, last.index));
+                return Err(IndexGap { index: entry.index, previous: last.index });
             }
             self.entries.push(entry);
         }

@@ -1,16 +1,16 @@
-//! Torture of the log: cut, torn, changed and reordered at every byte.
+//! Tests of log recovery after truncation, torn writes, corruption and reordering at every byte.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::raft::wal::DiskError;
 
-/// Files in memory; every write counts as durable, and tests damage the bytes themselves.
+/// In-memory files. Every write is durable, and the tests corrupt the bytes directly.
 #[derive(Debug, Clone, Default)]
 struct Memory {
     files: BTreeMap<String, Vec<u8>>,
     fail_sync: bool,
-    /// Something was written since the last sync.
+    /// Whether there was a write since the last sync.
     unsynced: bool,
 }
 
@@ -65,7 +65,7 @@ fn record(index: u64) -> WalRecord {
     WalRecord { entries: vec![entry], hard_state, restored: 0 }
 }
 
-/// A log with entries 1 to `n`, each synced.
+/// Returns a log with entries 1 to `n`, each synced.
 fn log_of(n: u64) -> Memory {
     let (mut wal, _) = open(&Memory::default()).unwrap();
     for index in 1..=n {
@@ -80,7 +80,7 @@ fn last_of(recovered: &Recovered) -> u64 {
 }
 
 #[test]
-fn what_was_written_is_read_again_over_many_segments() {
+fn records_round_trip_across_segments() {
     let disk = log_of(100);
     assert!(disk.files.len() > 3);
     let (mut wal, recovered) = open(&disk).unwrap();
@@ -93,7 +93,7 @@ fn what_was_written_is_read_again_over_many_segments() {
 }
 
 #[test]
-fn a_tail_cut_at_any_byte_loses_only_what_was_cut() {
+fn truncation_at_any_byte_loses_only_the_tail() {
     for keep in [1, 10] {
         let before = log_of(keep);
         let after = log_of(keep + 1);
@@ -109,7 +109,7 @@ fn a_tail_cut_at_any_byte_loses_only_what_was_cut() {
                 file[cut..].fill(0);
                 file[cut..filled].fill(garbage);
                 let (mut wal, recovered) = open(&disk).unwrap();
-                // A record is whole once its last byte that is not padding is there.
+                // A record is intact once its last byte before the padding is present.
                 let whole = cut >= end;
                 assert_eq!(last_of(&recovered), keep + u64::from(whole), "cut at {cut}");
                 let next = last_of(&recovered) + 1;
@@ -127,7 +127,8 @@ fn a_changed_byte_below_an_acknowledged_record_is_refused() {
     let disk = log_of(20);
     let name = segment_name(1);
     let (_, whole) = open(&disk).unwrap();
-    // Nothing follows the newest record to prove that it was acknowledged: a torn tail, if damaged.
+    // No later record proves that the newest was acknowledged, so corruption in it counts as a torn
+    // tail.
     let (before, after) = (&log_of(19).files[&name], &disk.files[&name]);
     let newest = (0..after.len()).find(|at| before[*at] != after[*at]).unwrap();
     for at in 0..newest {
@@ -136,7 +137,7 @@ fn a_changed_byte_below_an_acknowledged_record_is_refused() {
         match open(&disk) {
             Err(WalError::Damaged { .. }) => {}
             Err(other) => panic!("byte {at}: {other}"),
-            // Padding between records means nothing, and is not covered by a checksum.
+            // The checksum does not cover padding between records.
             Ok((_, recovered)) => assert_eq!(recovered, whole, "byte {at}"),
         }
     }
@@ -148,7 +149,7 @@ fn a_changed_byte_below_an_acknowledged_record_is_refused() {
 
 #[test]
 fn a_write_torn_in_its_middle_is_a_torn_tail() {
-    // Three records written and not yet synced: the disk kept the last and lost the first.
+    // Of three unsynced records, the disk persisted the last and lost the first.
     let (mut wal, _) = open(&log_of(5)).unwrap();
     let before = wal.disk_mut().clone();
     for index in 6..=8 {
@@ -181,7 +182,7 @@ fn a_missing_segment_and_a_damaged_snapshot_are_refused() {
 }
 
 #[test]
-fn snapshots_let_segments_go() {
+fn compaction_deletes_covered_segments() {
     let (mut wal, _) = open(&log_of(100)).unwrap();
     for index in [50, 90] {
         wal.save_snapshot(&SnapshotRecord { index, term: 1, ..Default::default() }).unwrap();
@@ -197,7 +198,7 @@ fn snapshots_let_segments_go() {
 }
 
 #[test]
-fn a_received_snapshot_takes_the_place_of_the_log() {
+fn installed_snapshot_replaces_the_log() {
     let (mut wal, _) = open(&log_of(10)).unwrap();
     let snapshot = SnapshotRecord { index: 7, term: 3, ..Default::default() };
     let hard_state = Some(HardState { term: 3, vote: 0, commit: 7 });
@@ -231,7 +232,7 @@ fn a_failed_sync_is_final() {
 }
 
 #[test]
-fn what_a_killed_process_had_not_synced_is_durable_before_anybody_relies_on_it() {
+fn open_syncs_records_of_a_killed_process() {
     let (mut killed, _) = open(&log_of(3)).unwrap();
     killed.append(&record(4)).unwrap();
     assert!(killed.disk_mut().unsynced);

@@ -1,4 +1,4 @@
-//! One member in memory, with one node.
+//! Test fixture: one in-memory member with one node.
 #![allow(dead_code, reason = "each test uses a part of it")]
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
@@ -7,6 +7,7 @@ use towline_control_core::{
     RequestId, Role, SessionId, invariants,
 };
 use towline_proto::ids::TokenId;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, TokenRole, node_directive::Directive};
 
 pub(crate) const SESSION: SessionId = SessionId(1);
@@ -45,7 +46,7 @@ impl World {
         world
     }
 
-    /// Steps, and is a disk that is done at once.
+    /// Steps the core, completing its writes immediately.
     pub(crate) fn input(&mut self, input: Input) {
         let mut todo = vec![input];
         while let Some(input) = todo.pop() {
@@ -108,7 +109,7 @@ impl World {
         [b"a key---".to_vec(), self.key.to_be_bytes().to_vec()].concat()
     }
 
-    /// A join token with ten uses and no project.
+    /// Creates a join token with ten uses and no project.
     pub(crate) fn token(&mut self, role: TokenRole, name: &str) -> TokenId {
         self.token_in("", role, name)
     }
@@ -174,7 +175,7 @@ impl World {
         self.ask("ada", Request::SetExpiry(request)).map(sandbox)
     }
 
-    /// Lets time pass as the driver does: by ticks.
+    /// Advances time in ticks, as the driver does.
     pub(crate) fn pass(&mut self, ms: u64) {
         for _ in 0..ms / 100 {
             self.now += 100;
@@ -233,6 +234,11 @@ impl World {
         });
         sent.flatten().filter_map(|directive| directive.directive).collect()
     }
+}
+
+#[track_caller]
+pub(crate) fn assert_remedy(refusal: &Refusal, remedy: &Remedy) {
+    assert_eq!(refusal.remedy.as_deref(), Some(remedy), "{refusal}");
 }
 
 pub(crate) fn sandbox(answer: Answer) -> v1::Sandbox {

@@ -1,5 +1,5 @@
-//! Somebody who watches all sandboxes, is cut off all the time, and goes on from the last bookmark, mostly
-//! at another member. In the end he must have seen all there is.
+//! A simulated watcher of all sandboxes. It reconnects often and resumes from its last bookmark,
+//! usually on another member. At the end of a run its view must match the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,17 +7,17 @@ use towline_control_core::State;
 use towline_proto::v1::{self, watch_event::Event};
 
 #[derive(Debug, Default)]
-pub(crate) struct Onlooker {
-    /// Number of the newest watch; what others say is not heard any more.
+pub(crate) struct Watcher {
+    /// The id of the current watch. Events of earlier watches are ignored.
     pub(crate) watch: u64,
     pub(crate) revision: u64,
-    /// Streams keep order: nothing arrives before this time.
+    /// The delivery time of the latest batch. The stream preserves order.
     pub(crate) seen_at: u64,
     all: BTreeMap<Vec<u8>, v1::Sandbox>,
     unnamed: BTreeSet<Vec<u8>>,
 }
 
-impl Onlooker {
+impl Watcher {
     pub(crate) fn see(&mut self, events: Vec<v1::WatchEvent>) {
         for event in events {
             match event.event {
@@ -37,7 +37,7 @@ impl Onlooker {
         }
     }
 
-    /// What he has not seen, or sees though it is not so.
+    /// Describes a difference between the watcher's view and the state, if there is one.
     pub(crate) fn misses(&self, state: &State) -> Option<String> {
         let now = state.sandboxes.after(None).map(|(_, record)| state.view(record));
         let now: BTreeMap<Vec<u8>, v1::Sandbox> =
@@ -45,7 +45,7 @@ impl Onlooker {
         let ids: BTreeSet<&Vec<u8>> = self.all.keys().chain(now.keys()).collect();
         let wrong = ids.into_iter().find(|id| self.all.get(*id) != now.get(*id))?;
         Some(format!(
-            "at revision {} the onlooker sees {:?}, and there is {:?}",
+            "at revision {} the watcher sees {:?}, but the state has {:?}",
             self.revision,
             self.all.get(wrong),
             now.get(wrong)
