@@ -2,6 +2,7 @@
 //! test that it is current. Needs no protoc: protox compiles the schema.
 
 pub mod dependencies;
+pub mod imports;
 pub mod links;
 
 use std::path::{Path, PathBuf};

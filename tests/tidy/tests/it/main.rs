@@ -3,3 +3,4 @@
 mod dependencies;
 mod docs;
 mod generated;
+mod imports;
