@@ -1,10 +1,10 @@
-//! Plays a Cloud Hypervisor with a fault, for `tests/it/vmm_faults.rs`: the fault and the order that it
-//! meets are in its own file name (`fake-vmm.500.vm.create`). It runs no VM. What it is told it
-//! appends to `told` in its folder.
+//! A fake Cloud Hypervisor with an injected fault, for `tests/it/vmm_faults.rs`. Its file name
+//! selects the fault and the request that triggers it (`fake-vmm.500.vm.create`). It runs no VM,
+//! and appends each request's name to the file `log` in its working directory.
 //!
-//! As v53.0 does, it serves one request at a time, writes all of a guest's memory to a snapshot, and
-//! refuses a snapshot while an `OnDemand` restore is under way (the fault `restoring`).
-#![allow(clippy::unwrap_used, clippy::print_stdout, clippy::exit, reason = "a program of tests")]
+//! Like v53.0, it serves one request at a time, writes all of a guest's memory to a snapshot, and
+//! refuses a snapshot while an `OnDemand` restore is in progress (the fault `restoring`).
+#![allow(clippy::unwrap_used, clippy::print_stdout, clippy::exit, reason = "a test fixture")]
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,7 +12,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-/// Snapshots that are refused before an on-demand restore is done.
+/// Number of snapshots refused before an on-demand restore finishes.
 const RESTORING_REFUSALS: u32 = 3;
 
 #[derive(Default)]
@@ -24,12 +24,12 @@ struct Vm {
 fn main() {
     let arguments: Vec<_> = std::env::args().collect();
     let name = arguments[0].rsplit('/').next().unwrap();
-    let (fault, meets) = name.strip_prefix("fake-vmm.").unwrap().split_once('.').unwrap();
+    let (fault, trigger) = name.strip_prefix("fake-vmm.").unwrap().split_once('.').unwrap();
     if arguments[1] == "--version" {
-        println!("{}", if fault == "version" { meets } else { "cloud-hypervisor v53.0" });
+        println!("{}", if fault == "version" { trigger } else { "cloud-hypervisor v53.0" });
         return;
     }
-    if (fault, meets) == ("exit", "start") {
+    if (fault, trigger) == ("exit", "start") {
         std::process::exit(3);
     }
     let socket = arguments[2].strip_prefix("path=").unwrap();
@@ -37,23 +37,23 @@ fn main() {
     let refusals_left = if fault == "restoring" { RESTORING_REFUSALS } else { 0 };
     let mut vm = Vm { refusals_left, ..Vm::default() };
     for stream in listener.incoming() {
-        serve(stream.unwrap(), fault, meets, &mut vm);
+        serve(stream.unwrap(), fault, trigger, &mut vm);
     }
 }
 
-fn serve(mut stream: UnixStream, fault: &str, meets: &str, vm: &mut Vm) {
-    let (order, body) = read_order(&stream);
-    let mut told = std::fs::File::options().create(true).append(true).open("told").unwrap();
-    writeln!(told, "{order}").unwrap();
+fn serve(mut stream: UnixStream, fault: &str, trigger: &str, vm: &mut Vm) {
+    let (endpoint, body) = read_request(&stream);
+    let mut log = std::fs::File::options().create(true).append(true).open("told").unwrap();
+    writeln!(log, "{endpoint}").unwrap();
     let answer = match fault {
-        _ if order != meets => vm.obey(&order, &body),
-        "restoring" => vm.obey(&order, &body),
-        // Takes until the test creates the file `go`.
+        _ if endpoint != trigger => vm.handle(&endpoint, &body),
+        "restoring" => vm.handle(&endpoint, &body),
+        // Block until the test creates the file `go`.
         "slow" => {
             while !Path::new("go").exists() {
                 std::thread::sleep(std::time::Duration::from_millis(5));
             }
-            vm.obey(&order, &body)
+            vm.handle(&endpoint, &body)
         }
         "exit" => std::process::exit(3),
         "hang" => loop {
@@ -67,14 +67,14 @@ fn serve(mut stream: UnixStream, fault: &str, meets: &str, vm: &mut Vm) {
         }
         status => format!("HTTP/1.1 {status} \r\nContent-Length: 9\r\n\r\nno reason"),
     };
-    // Whoever asked may have gone.
+    // The client may have disconnected.
     let _ = stream.write_all(answer.as_bytes());
 }
 
 impl Vm {
-    fn obey(&mut self, order: &str, body: &Value) -> String {
+    fn handle(&mut self, endpoint: &str, body: &Value) -> String {
         let (mut status, mut answer) = (200, json!({}));
-        match order {
+        match endpoint {
             "vm.pause" => self.paused = true,
             "vm.resume" => self.paused = false,
             "vm.info" => answer = json!({"state": if self.paused { "Paused" } else { "Running" }}),
@@ -100,7 +100,7 @@ impl Vm {
     }
 }
 
-/// 4 MiB of memory, of which the guest has used one byte.
+/// Writes a snapshot with 4 MiB of memory, of which one byte is non-zero.
 fn write_snapshot(to: &Path) -> std::io::Result<()> {
     let mut memory = vec![0; 4 << 20];
     memory[1 << 20] = 7;
@@ -108,12 +108,12 @@ fn write_snapshot(to: &Path) -> std::io::Result<()> {
     std::fs::write(to.join("config.json"), r#"{"disks": []}"#)
 }
 
-/// Reads a request whole; gives its order and body.
-fn read_order(stream: &UnixStream) -> (String, Value) {
+/// Reads a complete request and returns its endpoint name and body.
+fn read_request(stream: &UnixStream) -> (String, Value) {
     let mut lines = BufReader::new(stream);
     let mut line = String::new();
     lines.read_line(&mut line).unwrap();
-    let order = line.split(' ').nth(1).unwrap_or_default().replace("/api/v1/", "");
+    let endpoint = line.split(' ').nth(1).unwrap_or_default().replace("/api/v1/", "");
     let mut body = 0;
     while lines.read_line(&mut line).unwrap() > 0 && !line.ends_with("\r\n\r\n") {
         let lower = line.to_ascii_lowercase();
@@ -123,5 +123,5 @@ fn read_order(stream: &UnixStream) -> (String, Value) {
     }
     let mut bytes = Vec::new();
     lines.take(body).read_to_end(&mut bytes).unwrap();
-    (order, serde_json::from_slice(&bytes).unwrap_or_default())
+    (endpoint, serde_json::from_slice(&bytes).unwrap_or_default())
 }

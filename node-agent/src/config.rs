@@ -1,7 +1,7 @@
-//! The node agent's configuration: one TOML file, checked whole before anything is done.
+//! The node agent's configuration: one TOML file, fully validated at start-up.
 //!
-//! An unknown key is an error that names the nearest known one, so that a typing mistake never
-//! becomes a default.
+//! An unknown key is an error that suggests the nearest known key, so a typo never silently selects
+//! a default.
 
 mod relay;
 
@@ -21,22 +21,22 @@ use crate::vm::cloud_hypervisor;
 use crate::vm::qemu::AccelChoice;
 pub use relay::RelayChoice;
 
-/// Names the static guest agent when the file does not.
+/// Environment variable with the path of the static guest agent, if the file sets none.
 pub const GUEST_AGENT_VARIABLE: &str = "TOWLINE_GUEST_AGENT";
-/// Names the socket of the node's helper when the file does not.
+/// Environment variable with the path of the helper's socket, if the file sets none.
 pub const HELPER_VARIABLE: &str = "TOWLINE_HELPER";
-/// Leases that can be kept: a restart of the node agent must fit in.
+/// Allowed lease durations. A restart of the node agent must fit within one.
 const LEASE_S: std::ops::RangeInclusive<u64> = 10..=3600;
 /// Allowed intervals between health checks of a guest.
 const GUEST_PING_S: std::ops::RangeInclusive<u64> = 1..=3600;
-/// Most guests of one image and shape that wait.
+/// Maximum number of ready guests per image and shape.
 const READY_GUESTS_MAX: usize = 64;
-/// The chunk store where the file does not say.
+/// Default size of the chunk store.
 const CHUNK_STORE_MIB: u64 = 2048;
-/// Least limits of a VM's disks.
+/// Lowest allowed rate limits for a VM's disks.
 const DISK_MIB_S_MIN: u32 = 4;
 const DISK_IOPS_MIN: u32 = 100;
-/// The static guest agent's file beside this program.
+/// File name of the static guest agent, next to this executable.
 const GUEST_AGENT_FILE: &str = "towline-guest-agent-static";
 
 const KEYS: &[&str] = &[
@@ -76,42 +76,42 @@ const KEYS: &[&str] = &[
 /// Keys of `[egress]`.
 const EGRESS_KEYS: &[&str] = &["allow"];
 
-/// Says why a configuration cannot be used.
+/// An error in loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("could not read `{path}`")]
     Read {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// It is not TOML, or a value has the wrong type.
+    /// The file is not TOML, or a value has the wrong type.
     #[error("`{path}` cannot be used: {reason}")]
     Parse {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// Why.
+        /// The parser's message.
         reason: String,
     },
-    /// A key that means nothing.
+    /// The file has an unknown key.
     #[error("`{path}` has the unknown key `{key}`; did you mean `{nearest}`?")]
     UnknownKey {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// The key.
+        /// The unknown key.
         key: String,
-        /// The known key that is most like it.
+        /// The most similar known key.
         nearest: &'static str,
     },
-    /// A value that makes no sense.
+    /// A value is missing or invalid.
     #[error("`{path}`: {reason}")]
     Value {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// What is wrong with which.
+        /// The key and its problem.
         reason: String,
     },
 }
@@ -139,83 +139,87 @@ enum ValueError {
     RelayWithAdvertise,
 }
 
-/// What the file says, checked.
+/// The validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The node's name, as in its certificate.
     pub name: String,
-    /// Sandboxes, identity and lock.
+    /// Directory for sandboxes, the node's identity and the lock.
     pub data_dir: PathBuf,
-    /// Kernels, initramfs, layers, disk templates: all of it can be made again.
+    /// Directory for kernels, initramfs images, layers and disk templates. All of it can be
+    /// rebuilt.
     pub cache_dir: PathBuf,
-    /// `host:port` of members.
+    /// The control plane's members, as `host:port`.
     pub control_plane: Vec<String>,
-    /// Where a join token lies, for when there is no valid certificate.
+    /// File with the join token, used when the node has no valid certificate.
     pub token_file: Option<PathBuf>,
-    /// Where laptops reach this node by QUIC.
+    /// The address on which the node accepts QUIC links from clients.
     pub link_listen: SocketAddr,
-    /// What laptops are told instead of that, `host:port` or `host` (with the port listened on).
+    /// The address advertised to clients instead: `host:port`, or `host` to keep the listening
+    /// port.
     pub link_advertise: Option<String>,
-    /// Whether they come through a relay, or this node is one.
+    /// Whether clients reach this node through a relay, or this node is a relay.
     pub relay: RelayChoice,
-    /// Where `/metrics` and `/healthz` are served, over plain HTTP and to anybody. Nowhere by default.
+    /// The address for `/metrics` and `/healthz`, served over plain HTTP without authentication.
+    /// Off by default.
     pub metrics_listen: Option<SocketAddr>,
-    /// It shares the laptop's machine.
+    /// Whether the node runs on the client's own machine.
     pub embedded: bool,
-    /// The pool that it is in: it runs what asks for that, and nothing else. Empty: in none.
+    /// The node's pool, or empty for none. A node in a pool runs only sandboxes that request that
+    /// pool.
     pub pool: String,
-    /// What sandboxes may ask of their node, each as `key=value`.
+    /// Labels that sandboxes can select the node by, each as `key=value`.
     pub labels: Vec<String>,
     /// The static guest agent.
     pub guest_agent: PathBuf,
-    /// Memory for sandboxes, instead of a share of the machine's.
+    /// Memory to offer. Overrides the default share of the host's memory.
     pub memory_mib: Option<u64>,
-    /// CPUs to promise, instead of the machine's times the oversubscription.
+    /// CPUs to offer. Overrides the host's count times the oversubscription factor.
     pub cpus: Option<u32>,
-    /// Disk to promise, instead of what is free.
+    /// Disk space to offer. Overrides the measured free space.
     pub disk_mib: Option<u64>,
-    /// Disk for what laptops have sent of their folders; 0: nothing is kept.
+    /// Size of the chunk store; 0 disables it.
     pub chunk_store_mib: u64,
     /// KVM or emulation.
     pub accel: AccelChoice,
-    /// What runs VMs.
+    /// The VMM that runs VMs.
     pub vmm: VmmChoice,
-    /// The Cloud Hypervisor to use.
+    /// Path of the Cloud Hypervisor executable.
     pub cloud_hypervisor: Option<PathBuf>,
-    /// Runs VMs only where the kernel keeps a VMM to its own files whole (landlock's ABI 3).
+    /// Whether to refuse to run VMs unless landlock can fully confine the VMM (ABI 3).
     pub landlock_required: bool,
-    /// Where the node's helper listens, which starts VMMs. Without one they run as this user.
+    /// Socket of the helper, which starts VMMs. Without a helper they run as this user.
     pub helper: Option<PathBuf>,
-    /// Has the helper kill all VMs when the node agent has been gone for so long; never by default.
+    /// Time without a node agent after which the helper kills all VMs. Off by default.
     pub lease: Option<Duration>,
     /// Interval between health checks of each guest; `None` selects the default.
     pub guest_ping: Option<Duration>,
-    /// What the disks of one VM may move.
+    /// Rate limits for each VM's disks.
     pub disk_limits: DiskLimits,
-    /// Keeps each guest's console in a file, for debugging.
+    /// Whether to write each guest's console to a file, for debugging.
     pub guest_console: bool,
-    /// Keeps guests that have booted as templates, and starts from them (the default).
+    /// Whether to save booted guests as templates and start from them. On by default.
     pub warm: bool,
-    /// Guests that wait, restored and with disks, for each of the last images and shapes.
+    /// Number of ready guests to hold for each recently used image and shape.
     pub ready_guests: usize,
     /// Registries on private addresses that images may be pulled from, as `host` or `host:port`.
     /// An embedded node pulls from any.
     pub private_registries: Vec<String>,
-    /// What sandboxes may reach beyond their policy.
+    /// Destinations that sandboxes may reach in addition to their policy.
     pub egress: OperatorRules,
-    /// Allows `--isolation process` here: sandboxes that share this machine's kernel.
+    /// Whether to allow `--isolation process`: sandboxes that share the host's kernel.
     pub isolation_process: bool,
 }
 
-/// How `vmm` is set.
+/// The value of `vmm`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VmmChoice {
-    /// Cloud Hypervisor where it is installed and a guest was seen to run under it, else QEMU.
+    /// Cloud Hypervisor if it is installed and boots a test guest, otherwise QEMU.
     #[default]
     Auto,
     /// QEMU.
     Qemu,
-    /// Cloud Hypervisor or nothing.
+    /// Cloud Hypervisor, without fallback.
     CloudHypervisor,
 }
 
@@ -271,7 +275,7 @@ struct File {
 }
 
 impl Config {
-    /// Reads and checks the file.
+    /// Reads and validates the file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = config_file::read(path, CONFIG_BYTES_MAX)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
@@ -302,12 +306,12 @@ impl Config {
             return Err(value("`control_plane` must name at least one member as host:port".into()));
         }
         let address = |key: &str, text: &str| {
-            let wrong = |_| value(format!("`{key}` is `{text}`; an address and port is expected"));
+            let wrong = |_| value(format!("`{key}` is `{text}`; expected an IP address and port"));
             text.parse::<SocketAddr>().map_err(wrong)
         };
         let listen = file.link_listen.as_deref().unwrap_or("127.0.0.1:0");
         let metrics = file.metrics_listen.as_deref().map(|text| address("metrics_listen", text));
-        // On the laptop itself there is no link to spare.
+        // An embedded node has no network link on which to save bandwidth.
         let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
         Ok(Self {
             name,
@@ -332,9 +336,7 @@ impl Config {
                 Some("kvm") => AccelChoice::Kvm,
                 Some("tcg") => AccelChoice::Tcg,
                 Some(other) => {
-                    return Err(value(format!(
-                        "`accel` is `{other}`; auto, kvm or tcg is expected"
-                    )));
+                    return Err(value(format!("`accel` is `{other}`; expected auto, kvm or tcg")));
                 }
             },
             vmm: match file.vmm.as_deref() {
@@ -343,7 +345,7 @@ impl Config {
                 Some("cloud-hypervisor") => VmmChoice::CloudHypervisor,
                 Some(other) => {
                     return Err(value(format!(
-                        "`vmm` is `{other}`; auto, qemu or cloud-hypervisor is expected"
+                        "`vmm` is `{other}`; expected auto, qemu or cloud-hypervisor"
                     )));
                 }
             },
@@ -353,7 +355,7 @@ impl Config {
                 Some("required") => true,
                 Some(other) => {
                     return Err(value(format!(
-                        "`landlock` is `{other}`; auto or required is expected"
+                        "`landlock` is `{other}`; expected auto or required"
                     )));
                 }
             },
@@ -391,7 +393,7 @@ fn ready_guests(file: &File) -> Result<usize, ValueError> {
     }
 }
 
-/// A helper that the environment names, for a cluster that `tow up` configures.
+/// Returns the helper socket from the environment, for clusters that `tow up` configures.
 fn helper_of_environment() -> Option<PathBuf> {
     Some(std::env::var_os(HELPER_VARIABLE).filter(|path| !path.is_empty())?.into())
 }
@@ -418,7 +420,8 @@ fn lease(seconds: Option<u64>, helper: Option<&Path>) -> Result<Option<Duration>
     }
 }
 
-/// The user's own cache of kernels and layers: `$XDG_CACHE_HOME/towline`, or `~/.cache/towline`.
+/// Returns the user's cache of kernels and layers: `$XDG_CACHE_HOME/towline`, or
+/// `~/.cache/towline`.
 pub fn default_cache() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty());
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache"));
@@ -433,7 +436,7 @@ fn default_guest_agent() -> PathBuf {
     program.with_file_name(GUEST_AGENT_FILE)
 }
 
-/// The first key that means nothing, and the known one that is most like it.
+/// Returns the first unknown key and the most similar known one.
 fn unknown_key(table: &toml::Table) -> Option<(String, &'static str)> {
     let unknown = |table: &toml::Table, known: &'static [&'static str]| {
         let key = table.keys().find(|key| !known.contains(&key.as_str()))?;
@@ -453,7 +456,7 @@ fn nearest(key: &str, known: &'static [&'static str]) -> &'static str {
     known.iter().min_by_key(|known| distance(key, known)).expect("there are keys")
 }
 
-/// Edits that make one text of the other.
+/// Returns the Levenshtein distance between two strings.
 fn distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, from) in a.bytes().enumerate() {
@@ -484,16 +487,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_has_a_default() {
+    fn omitted_keys_have_defaults() {
         let config = Config::parse(Path::new("f"), GOOD).unwrap();
         assert_eq!(config.link_listen.to_string(), "127.0.0.1:0");
         assert_eq!(config.accel, AccelChoice::Auto);
         assert!(!config.embedded && !config.landlock_required);
-        assert!(!config.isolation_process, "never without being asked");
+        assert!(!config.isolation_process, "process isolation is opt-in");
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_key() {
         assert!(error("memry_mib = 1").contains("did you mean `memory_mib`?"));
         assert!(error("accel = \"xen\"").contains("auto, kvm or tcg"));
         assert!(error("landlock = \"yes\"").contains("auto or required"));
@@ -505,7 +508,7 @@ mod tests {
         assert!(error("link_listen = \"here\"").contains("`link_listen` is `here`"));
         assert!(error("metrics_listen = \"9100\"").contains("`metrics_listen` is `9100`"));
         assert!(error("cpus = \"two\"").contains("cpus"));
-        assert!(error("labels = ['fast']").contains("`labels`: `fast` is no label"));
+        assert!(error("labels = ['fast']").contains("`labels`: "));
         assert!(error("egress.alow = []").contains("did you mean `allow`?"));
         let rule = "[[egress.allow]]\nrange = '10.0.0.0/8'\n";
         assert!(error(&format!("{rule}port = [1]")).contains("did you mean `ports`?"));

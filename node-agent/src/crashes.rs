@@ -1,9 +1,9 @@
 //! Records which sandbox the node agent was working for when it aborted.
 //!
-//! Work for a sandbox runs in a [`scope`]. A panic (in release builds), a stack overflow and a failed
-//! allocation all raise SIGABRT on the faulting thread, and the handler appends that thread's sandbox
-//! to `<data_dir>/crashes`. SIGKILL runs no handler, so it is never blamed on a sandbox. The next node
-//! agent reads the file and decides (`machine/quarantine.rs`).
+//! Work for a sandbox runs in a [`scope`]. A panic (in release builds), a stack overflow and a
+//! failed allocation all raise SIGABRT on the faulting thread, and the handler appends that
+//! thread's sandbox to `<data_dir>/crashes`. SIGKILL runs no handler, so it is never blamed on a
+//! sandbox. The next node agent reads the file and decides (`sandbox/executor/quarantine.rs`).
 #![expect(unsafe_code, reason = "installs a signal handler")]
 
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ tokio::task_local! {
     static SANDBOX: Option<SandboxId>;
 }
 
-/// Opened in advance: a signal handler may do little more than write.
+/// The journal, opened in advance because a signal handler can do little more than write.
 static JOURNAL: OnceLock<File> = OnceLock::new();
 
 /// Records aborts of this process in `journal` from now on.
@@ -51,13 +51,13 @@ pub(crate) fn take(journal: &Path) -> io::Result<Vec<SandboxId>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         bytes => bytes?,
     };
-    // In place, because the handler holds it open.
+    // Truncate in place, because the handler holds the file open.
     File::options().write(true).open(journal)?.set_len(0)?;
     let ids = bytes.chunks_exact(size_of::<SandboxId>());
     Ok(ids.filter_map(|id| SandboxId::try_from(id).ok()).collect())
 }
 
-/// The sandbox that the calling task works for.
+/// Returns the sandbox that the calling task works for.
 pub(crate) fn current() -> Option<SandboxId> {
     SANDBOX.try_with(|sandbox| *sandbox).ok().flatten()
 }
@@ -87,7 +87,7 @@ mod tests {
 
     use super::*;
 
-    /// Set in the child process that the test starts: how it ends.
+    /// Environment variable that selects the fault in the test's child process.
     const FAULT: &str = "TOWLINE_TEST_FAULT";
     const TEST: &str = "crashes::tests::only_an_abort_in_a_sandboxs_scope_is_recorded";
 

@@ -1,5 +1,7 @@
-//! `towline-node-agent doctor`: what this machine lacks to be a node, and what to do about it.
-//! Changes nothing; with a configuration it boots one small guest to see which VMM it would use.
+//! `towline-node-agent doctor`: checks that this machine can run a node, and suggests fixes.
+//!
+//! It changes nothing. With a configuration it boots one small guest to find out which VMM would be
+//! used.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,41 +17,41 @@ use crate::node::{capacity, prepare};
 use crate::vm::disks;
 use crate::vm::{cloud_hypervisor, confine, qemu};
 
-/// Programs that the node agent runs, the Debian package of each, and what is not there without it.
+/// Programs that the node agent runs: name, Debian package, and the effect of its absence.
 const PROGRAMS: &[(&str, &str, &str)] = &[
     ("mksquashfs", "squashfs-tools", "no image can be used"),
-    ("mke2fs", "e2fsprogs", "no sandbox can have a disk"),
+    ("mke2fs", "e2fsprogs", "sandbox disks cannot be created"),
     ("depmod", "kmod", "guests have no /lib/modules"),
 ];
-/// Without these nothing runs.
+/// Programs without which no sandbox can run.
 const NEEDED: &[&str] = &["mksquashfs", "mke2fs"];
 const KVM: &str = "/dev/kvm";
-/// Less room than this and images or disks will soon not fit.
+/// Free space below which images or disks will soon not fit.
 const DISK_MIN_MIB: u64 = 5 << 10;
-/// A node with many sandboxes holds a descriptor for each of their connections.
+/// Recommended descriptor limit: the node holds one descriptor per sandbox connection.
 const FILES_WANTED: u64 = 65_536;
 
-/// How a check ended.
+/// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Grade {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// Works, but something should be known.
+    /// The node works, with a limitation.
     Note,
-    /// This machine cannot be a node without it.
+    /// A requirement is missing: this machine cannot run a node.
     Missing,
 }
 
-/// One thing that was looked at.
+/// One check and its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// Of what.
+    /// The subject of the check.
     pub name: &'static str,
-    /// How it ended.
+    /// The result.
     pub grade: Grade,
-    /// What is here.
+    /// The observed state.
     pub found: String,
-    /// What to do; empty where nothing is to be done.
+    /// The suggested fix, or empty if none is needed.
     pub todo: String,
 }
 
@@ -66,7 +68,7 @@ impl Check {
         Self { name, grade: Grade::Missing, found: found.into(), todo: todo.into() }
     }
 
-    /// For people: a line, and one with what to do.
+    /// Formats the check for a terminal: one line, plus one for the fix.
     pub fn text(&self) -> String {
         let mark = match self.grade {
             Grade::Ok => "ok     ",
@@ -78,7 +80,7 @@ impl Check {
         format!("{mark} {}: {}{todo}", self.name, self.found)
     }
 
-    /// For programs: as `tow doctor --json` has it.
+    /// Formats the check as JSON, in the schema of `tow doctor --json`.
     pub fn object(&self) -> Value {
         let grade = match self.grade {
             Grade::Ok => "ok",
@@ -92,7 +94,7 @@ impl Check {
     }
 }
 
-/// Looks at everything; what depends on it by `config`, or else as without one.
+/// Runs all checks. Without `config`, checks assume the defaults or are skipped.
 pub async fn check(config: Option<&Config>) -> Vec<Check> {
     let vmm = config.map(|config| config.vmm).unwrap_or_default();
     let helper_socket = config.and_then(|config| config.helper.as_deref());
@@ -115,7 +117,7 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
         }
         None => checks.push(Check::note(
             "configuration",
-            "none given: folders, capacity and which VMM would be used were not looked at",
+            "none given: directories, capacity and the choice of VMM were not checked",
             "towline-node-agent --config FILE doctor",
         )),
     }
@@ -133,8 +135,8 @@ fn processor() -> Check {
         _ => Check::note(
             NAME,
             "no hardware virtualisation: guests are emulated, several times slower, and emulation is \
-             no security boundary",
-            "a machine of bare metal, or a virtual one whose provider switches nesting on",
+             not a security boundary",
+            "use a bare-metal machine, or a VM with nested virtualisation enabled",
         ),
     }
 }
@@ -142,20 +144,20 @@ fn processor() -> Check {
 fn kvm(by_helper: bool) -> Check {
     const NAME: &str = "kvm";
     if by_helper && Path::new(KVM).exists() {
-        return Check::ok(NAME, format!("{KVM} is there, for VMMs by the helper"));
+        return Check::ok(NAME, format!("{KVM} exists; the helper gives VMMs access"));
     }
     match File::options().read(true).write(true).open(KVM) {
-        Ok(_) => Check::ok(NAME, format!("{KVM} opens")),
+        Ok(_) => Check::ok(NAME, format!("{KVM} is accessible")),
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Check::note(
             NAME,
-            format!("{KVM} is there but not for this user"),
-            "put the node agent's user into the group kvm: usermod -aG kvm USER",
+            format!("{KVM} exists, but this user may not open it"),
+            "add the node agent's user to the group kvm: usermod -aG kvm USER",
         ),
         Err(error) => Check::note(NAME, format!("{KVM}: {error}"), "modprobe kvm-intel or kvm-amd"),
     }
 }
 
-/// Of both VMMs: what is wanted must be there, and one of them in any case.
+/// Checks both VMMs. The configured one is required, and at least one in any case.
 fn vmms(wanted: VmmChoice, program: Option<PathBuf>) -> Vec<Check> {
     let program = program.or_else(cloud_hypervisor::find_program);
     let cloud = program
@@ -178,11 +180,13 @@ fn vmms(wanted: VmmChoice, program: Option<PathBuf>) -> Vec<Check> {
 
 fn landlock(required: bool) -> Check {
     const NAME: &str = "landlock";
-    const TODO: &str = "a kernel of 6.2 or newer with `landlock` in its `lsm=`";
+    const TODO: &str = "use Linux 6.2 or newer with `landlock` in `lsm=`";
     let found = match confine::abi() {
         Some(abi) if abi >= confine::ABI_WANTED => return Check::ok(NAME, format!("ABI {abi}")),
-        Some(abi) => format!("ABI {abi}: a VMM is kept to its own files, but for truncating"),
-        None => "a VMM cannot be kept to its own files by this kernel".to_owned(),
+        Some(abi) => {
+            format!("ABI {abi}: a VMM is confined to its own files, except for truncation")
+        }
+        None => "this kernel cannot confine a VMM to its own files".to_owned(),
     };
     match required {
         true => Check::missing(NAME, found, TODO),
@@ -190,7 +194,7 @@ fn landlock(required: bool) -> Check {
     }
 }
 
-/// Whether VMMs have users of their own.
+/// Checks the helper, which gives each VMM its own user.
 fn helper(socket: Option<&Path>) -> Check {
     const NAME: &str = "helper";
     const TODO: &str = "run towline-node-helper as root, and set `helper` to its socket";
@@ -200,7 +204,8 @@ fn helper(socket: Option<&Path>) -> Check {
     };
     match Helper::new(socket).list() {
         Ok(running) => {
-            let found = format!("`{}` answers, {} VMMs run", socket.display(), running.len());
+            let found =
+                format!("`{}` responds; {} VMMs are running", socket.display(), running.len());
             Check::ok(NAME, found)
         }
         Err(error) => Check::missing(NAME, chain(&error), TODO),
@@ -226,8 +231,8 @@ fn descriptors() -> Check {
     match rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum {
         Some(most) if most < FILES_WANTED => Check::note(
             NAME,
-            format!("at most {most}: sandboxes may have half as many connections together"),
-            format!("LimitNOFILE={FILES_WANTED} in the service, or ulimit -n"),
+            format!("at most {most}: all sandboxes together can open half as many connections"),
+            format!("set LimitNOFILE={FILES_WANTED} in the service, or raise ulimit -n"),
         ),
         most => {
             Check::ok(NAME, most.map_or("no limit".to_owned(), |most| format!("at most {most}")))
@@ -240,16 +245,16 @@ fn guest_agent(path: &Path) -> Check {
     match fs::metadata(path) {
         Ok(meta) if meta.is_file() => Check::ok(NAME, path.display().to_string()),
         Ok(_) => {
-            Check::missing(NAME, format!("`{}` is no file", path.display()), "set `guest_agent`")
+            Check::missing(NAME, format!("`{}` is not a file", path.display()), "set `guest_agent`")
         }
         Err(error) => {
             let found = format!("`{}`: {error}", path.display());
-            Check::missing(NAME, found, "install it beside this program, or set `guest_agent`")
+            Check::missing(NAME, found, "install it next to this program, or set `guest_agent`")
         }
     }
 }
 
-/// The folder, or the nearest above it that is there.
+/// Returns the path, or its nearest ancestor that exists.
 fn existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"))
 }
@@ -259,7 +264,11 @@ fn disk_space(name: &'static str, path: &Path) -> Check {
     let shown = path.display();
     if let Err(error) = tempfile::tempfile_in(at) {
         let found = format!("`{shown}` cannot be written to: {error}");
-        return Check::missing(name, found, format!("give `{shown}` to the node agent's user"));
+        return Check::missing(
+            name,
+            found,
+            format!("make the node agent's user the owner of `{shown}`"),
+        );
     }
     match rustix::fs::statvfs(at) {
         Err(error) => Check::missing(name, format!("`{shown}`: {error}"), ""),
@@ -280,8 +289,8 @@ fn reflinks(data: &Path) -> Check {
         true => Check::ok(NAME, "disks are copied at no cost"),
         false => Check::note(
             NAME,
-            "the file system of `data_dir` has none: a fork copies what its disk has in use",
-            "XFS or Btrfs for `data_dir`, if sandboxes are forked often",
+            "not supported by the file system of `data_dir`: a fork copies all used blocks of the disk",
+            "use XFS or Btrfs for `data_dir`, if sandboxes are forked often",
         ),
     }
 }
@@ -293,7 +302,7 @@ fn offered_capacity(config: &Config) -> Check {
         Ok(offered) => Check::ok(
             NAME,
             format!(
-                "{} CPUs (promised), {} MiB of memory, {} MiB of disk",
+                "{} CPUs (oversubscribed), {} MiB of memory, {} MiB of disk",
                 offered.cpus, offered.memory_mib, offered.disk_mib
             ),
         ),
@@ -303,7 +312,7 @@ fn offered_capacity(config: &Config) -> Check {
     }
 }
 
-/// What sandboxes would run under: seen, not guessed.
+/// Checks which driver sandboxes would use, by initialising it.
 async fn driver(config: &Config) -> Check {
     const NAME: &str = "driver";
     let wanted = config.clone();
@@ -325,7 +334,9 @@ async fn driver(config: &Config) -> Check {
             }
             match has.missing.is_empty() {
                 true => Check::ok(NAME, found),
-                false => Check::note(NAME, found, format!("not here: {}", has.missing.join("; "))),
+                false => {
+                    Check::note(NAME, found, format!("unavailable: {}", has.missing.join("; ")))
+                }
             }
         }
     }
@@ -336,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vmm_that_is_asked_for_must_be_there() {
+    fn the_configured_vmm_is_required() {
         let none = || Some(PathBuf::from("/nonexistent/cloud-hypervisor"));
         let graded = |checks: Vec<Check>, name| {
             checks.into_iter().find(|check| check.name == name).unwrap().grade
@@ -344,12 +355,12 @@ mod tests {
         let asked = vmms(VmmChoice::CloudHypervisor, none());
         assert_eq!(graded(asked, "cloud-hypervisor"), Grade::Missing);
         let other = vmms(VmmChoice::CloudHypervisor, Some("/bin/true".into()));
-        assert!(other[0].found.contains("does not say that it is"), "{other:?}");
+        assert!(other[0].found.contains("does not identify itself as"), "{other:?}");
         assert_eq!(graded(vmms(VmmChoice::Qemu, none()), "cloud-hypervisor"), Grade::Note);
     }
 
     #[test]
-    fn a_folder_that_cannot_be_written_to_is_missing() {
+    fn an_unwritable_directory_fails_the_check() {
         let dir = tempfile::tempdir().unwrap();
         let check = disk_space("data_dir", &dir.path().join("not/yet/there"));
         assert_ne!(check.grade, Grade::Missing, "{check:?}");
@@ -363,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_no_guest_agent() {
+    fn the_guest_agent_must_be_a_file() {
         for path in ["/", "/nonexistent"] {
             assert_eq!(guest_agent(Path::new(path)).grade, Grade::Missing);
         }

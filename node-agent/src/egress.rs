@@ -1,8 +1,10 @@
-//! A sandbox's only way out: the node decides about each connection, datagram flow and name that a
-//! guest asks for, resolves, checks the address that it got, and dials that very address.
+//! Egress: a sandbox's only access to the network. For each connection, UDP flow and lookup that a
+//! guest requests, the node resolves the name, checks the resulting address and dials exactly that
+//! address.
 //!
-//! A guest may forge anything: nothing it says is used but a name or address and a port, and what
-//! it may have open at once is bounded. [`policy`] decides and is pure; the other files do.
+//! The guest is untrusted: only a name or address and a port are taken from it, and its open
+//! connections are limited. [`policy`] makes the decisions and is pure; the other modules do the
+//! I/O.
 
 pub mod dial;
 pub mod local_addresses;
@@ -39,25 +41,24 @@ use policy::{Decision, Policy};
 use resolver::Resolve;
 use rules::OperatorRules;
 
-/// TCP connections of one sandbox, open or being opened: a package manager wants some tens.
+/// Maximum TCP connections per sandbox, open or opening. A package manager uses a few dozen.
 pub const TCP_MAX: usize = 512;
-/// Datagram flows of one sandbox.
+/// Maximum UDP flows per sandbox.
 pub const UDP_MAX: usize = 256;
-/// Names of one sandbox that are looked up at once; more wait. Far less than all sandboxes may, so
-/// that one with names that nobody answers does not stop the others.
+/// Maximum concurrent lookups per sandbox; further ones wait. It is far below the node's limit, so
+/// one sandbox's slow lookups cannot block the others.
 pub const LOOKUPS_MAX: usize = 16;
 
-/// What all sandboxes of a node share.
+/// Egress state shared by all sandboxes of a node.
 #[derive(Debug)]
 pub struct Egress {
     dialer: Dialer,
-    /// Descriptors that all of them may hold, so that the node agent always has some left.
+    /// The descriptor budget of all sandboxes, which leaves the node agent some for itself.
     sockets: Arc<Semaphore>,
 }
 
 impl Egress {
-    /// One that asks this resolver and counts these as the node. `sockets_max` bounds all sandboxes
-    /// together.
+    /// Creates the shared state. `sockets_max` limits the connections of all sandboxes together.
     pub fn new(
         rules: OperatorRules,
         own: LocalAddresses,
@@ -68,12 +69,12 @@ impl Egress {
         Arc::new(Self { dialer: Dialer { rules, own, resolver }, sockets })
     }
 
-    /// More addresses that are the cluster's: no sandbox reaches them.
+    /// Adds control plane endpoints, which sandboxes must not reach.
     pub fn add_control_plane(&self, members: &[String]) {
         self.dialer.own.add_cluster(members);
     }
 
-    /// One sandbox's share.
+    /// Returns the egress handle of one sandbox.
     pub fn for_sandbox(
         self: &Arc<Self>,
         sandbox: SandboxId,
@@ -94,7 +95,7 @@ impl Egress {
     }
 }
 
-/// One sandbox's way out.
+/// One sandbox's egress policy and limits.
 #[derive(Debug)]
 pub struct SandboxEgress {
     node: Arc<Egress>,
@@ -115,7 +116,7 @@ struct Permit {
 }
 
 impl SandboxEgress {
-    /// Serves a stream that began with `open`, until it or the sandbox ends.
+    /// Serves a stream that began with `open`, until the stream or the sandbox ends.
     pub(crate) async fn serve<R, W>(
         &self,
         open: EgressOpen,
@@ -131,7 +132,7 @@ impl SandboxEgress {
         };
         tokio::select! {
             () = self.connect(&open, &pass, reader, writer) => {}
-            // Dropping it resets both ends.
+            // Dropping the connection future resets both ends.
             () = pass.clone().revoked() => {}
         }
     }
@@ -189,7 +190,7 @@ impl SandboxEgress {
         dial::flow(&allowed, wanted.2).await
     }
 
-    /// Which addresses may be dialled; what was decided goes into the feed.
+    /// Returns the addresses that may be dialled, and records the decision in the feed.
     async fn decide(
         &self,
         (protocol, target, port): (EgressProtocol, &Target, u16),
@@ -231,11 +232,11 @@ impl SandboxEgress {
             }
         };
         let sandbox = Arc::clone(own).try_acquire_owned().map_err(|_| {
-            limit(format!("the sandbox has {max} {what} open, which is the most it may have"))
+            limit(format!("the sandbox has reached its limit of {max} open {what}"))
         })?;
-        let node = Arc::clone(&self.node.sockets).try_acquire_owned().map_err(|_| {
-            limit("the node's sandboxes have as many connections as it allows".into())
-        })?;
+        let node = Arc::clone(&self.node.sockets)
+            .try_acquire_owned()
+            .map_err(|_| limit("the node has reached its limit of sandbox connections".into()))?;
         Ok(Permit { _sandbox: sandbox, _node: node })
     }
 }
@@ -259,7 +260,7 @@ fn feed_decision(
     }
 }
 
-/// Checks what a guest asks for.
+/// Validates a guest's request and returns its protocol, target and port.
 pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Refused> {
     let invalid = |message: String| Refused::new(StreamErrorCode::Invalid, message);
     let protocol = match open.protocol() {
@@ -277,7 +278,7 @@ pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Re
         Some(egress_open::Target::Address(bytes)) => Target::Address(
             address(bytes).ok_or_else(|| invalid("an address has 4 or 16 bytes".into()))?,
         ),
-        None => return Err(invalid("nothing is named".into())),
+        None => return Err(invalid("the request has no target".into())),
     };
     Ok((protocol, target, port))
 }
@@ -289,7 +290,7 @@ fn address(bytes: &[u8]) -> Option<std::net::IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(Into::into)
 }
 
-/// Does to any bytes what is done to those with which a guest asks for the network; for fuzzing.
+/// Fuzz entry point: processes arbitrary bytes as a guest's egress request.
 pub fn fuzz(bytes: &[u8]) {
     use prost::Message as _;
     if let Ok(open) = towline_proto::v1::LookupOpen::decode(bytes) {
@@ -305,12 +306,12 @@ pub fn fuzz(bytes: &[u8]) {
     assert!(!policy::decide(Policy::None, &rules, &own, wanted).allowed);
 }
 
-/// Says that it is open.
+/// Tells the guest that the connection is open.
 async fn send_opened<W: AsyncWrite + Unpin>(writer: &mut FrameWriter<W>) -> std::io::Result<()> {
     writer.send(&Frame::message(FrameKind::EgressOpened, &EgressOpened {})).await
 }
 
-/// The error of a socket as the guest is told it.
+/// Converts a socket error to the refusal that the guest receives.
 fn socket_refusal(error: &std::io::Error) -> Refused {
     use std::io::ErrorKind;
     let code = match error.kind() {
@@ -321,7 +322,7 @@ fn socket_refusal(error: &std::io::Error) -> Refused {
         _ if [Some(libc::EMFILE), Some(libc::ENFILE)].contains(&error.raw_os_error()) => {
             StreamErrorCode::Limit
         }
-        // No route, a firewall, an address family that this machine does not have.
+        // No route, a firewall, or an address family that this host lacks.
         _ => StreamErrorCode::Unreachable,
     };
     Refused::new(code, error.to_string())

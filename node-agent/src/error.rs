@@ -2,7 +2,7 @@
 
 use towline_node_core::Failure;
 
-/// An error and its causes on one line.
+/// Formats an error and its sources on one line.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

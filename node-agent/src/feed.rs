@@ -1,8 +1,8 @@
-//! What happened to a sandbox, for its owner: what its policy refused and allowed, starts and ends.
-//! Kept in the sandbox's folder, bounded, over restarts of the node agent.
+//! A sandbox's event log for its owner: egress decisions, starts and stops. It is stored in the
+//! sandbox's directory, is bounded in size and survives restarts of the node agent.
 //!
-//! A guest causes entries, so the same ones are counted instead of repeated, and new ones have a
-//! rate ([`coalesce`]). An entry that could not be written to disk is still told.
+//! A guest can cause entries, so duplicates are counted instead of repeated and new entries are
+//! rate-limited (`coalesce`). An entry that cannot be written to disk is still delivered.
 
 mod coalesce;
 mod file;
@@ -24,18 +24,18 @@ use file::FeedFile;
 
 pub(crate) use serve::serve;
 
-/// Entries of one sandbox in memory; the files hold about as many.
+/// Maximum entries per sandbox in memory. The files hold about as many.
 const ENTRIES_MAX: usize = 1024;
-/// Longest text of a note.
+/// Maximum length of a note, in characters.
 const NOTE_MAX: usize = 300;
-/// After the first repetition, how long before it is told how many there were.
+/// Delay from the first duplicate until the count is emitted.
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
 
 /// One sandbox's feed.
 #[derive(Debug)]
 pub struct Feed {
     state: Mutex<State>,
-    /// The newest sequence.
+    /// The newest sequence number.
     newest: watch::Sender<u64>,
     start: Instant,
 }
@@ -50,7 +50,7 @@ struct State {
 }
 
 impl Feed {
-    /// Takes up what the folder holds.
+    /// Opens the feed in a directory and loads its entries.
     pub fn open(folder: &Path) -> Arc<Self> {
         let (file, entries) = FeedFile::open(folder);
         let mut entries = VecDeque::from(entries);
@@ -82,7 +82,7 @@ impl Feed {
         }
     }
 
-    /// Records a sentence, unless it is the newest one already.
+    /// Records a note, unless it equals the previous note.
     pub fn note(&self, text: &str) {
         let text: String = text.chars().filter(|c| !c.is_control()).take(NOTE_MAX).collect();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -92,14 +92,14 @@ impl Feed {
         }
     }
 
-    /// Entries after this sequence, the oldest first, at most so many.
+    /// Returns up to `max` entries after this sequence number, oldest first.
     fn after(&self, sequence: u64, max: usize) -> Vec<FeedEntry> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let from = state.entries.partition_point(|entry| entry.sequence <= sequence);
         state.entries.range(from..).take(max).cloned().collect()
     }
 
-    /// Tells what was only counted so far.
+    /// Emits the pending counts.
     fn flush(&self) {
         let now = self.start.elapsed();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -143,36 +143,36 @@ pub struct Feeds {
 }
 
 impl Feeds {
-    /// Of the sandboxes of this store.
+    /// Creates the registry for the sandboxes of this store.
     pub fn new(store: Arc<Store>) -> Arc<Self> {
         Arc::new(Self { store, feeds: Mutex::default() })
     }
 
-    /// A sandbox's feed; reads it from its folder the first time.
+    /// Returns a sandbox's feed, loading it on first use.
     pub fn of(&self, sandbox: SandboxId) -> Arc<Feed> {
         let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
         let open = || Feed::open(&self.store.sandbox(sandbox).feed());
         Arc::clone(feeds.entry(sandbox).or_insert_with(open))
     }
 
-    /// The feed of a sandbox that this node has; `None` for any other.
+    /// Returns a sandbox's feed, or `None` if the sandbox is not on this node.
     pub fn existing(&self, sandbox: SandboxId) -> Option<Arc<Feed>> {
         self.store.sandbox(sandbox).exists().then(|| self.of(sandbox))
     }
 
-    /// Forgets a sandbox that is gone.
+    /// Drops the feed of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
         self.feeds.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
     }
 }
 
-/// Does to any bytes what is done to a feed's file; for fuzzing.
+/// Fuzz entry point: parses arbitrary bytes as a feed file.
 pub fn fuzz_file(bytes: &[u8]) {
     let (entries, good) = file::parse(bytes);
     assert!(good <= bytes.len() && entries.len() <= bytes.len());
 }
 
-/// What a folder's files hold.
+/// Returns the entries stored in a directory.
 #[cfg(test)]
 pub(crate) fn file_of(folder: &Path) -> Vec<FeedEntry> {
     FeedFile::open(folder).1
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_feed_is_taken_up_where_it_was_and_counts_repetitions() {
+    async fn a_feed_counts_duplicates_and_survives_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let feed = Feed::open(dir.path());
         feed.note("running");

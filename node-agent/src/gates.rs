@@ -1,8 +1,11 @@
-//! Who may open streams to which sandbox now, and how the open ones are ended. What a sandbox writes
-//! goes out through a [`Pass`]: one that may be placed anew elsewhere is heard only under a lease, also
-//! when this process has just stood still for an hour.
+//! Admission control for streams: which sandboxes accept new streams, and when open streams must
+//! end.
 //!
-//! The core decides, the tunnel asks. A lock is held only to look something up.
+//! A sandbox's output passes through a [`Pass`]. A sandbox that may be rescheduled to another node
+//! can send only while the node holds a lease. The lease is checked on every write, so this holds
+//! even if the process has been stalled for an hour.
+//!
+//! The core sets the gates and the tunnel queries them. The lock is held only for lookups.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,34 +23,34 @@ use towline_proto::v1::StreamErrorCode;
 
 use crate::host::boottime;
 
-/// A stream that may not be opened.
+/// The reason why a stream is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refused {
-    /// For programs.
+    /// The machine-readable code.
     pub code: StreamErrorCode,
-    /// For people.
+    /// The human-readable message.
     pub message: String,
 }
 
 impl Refused {
-    /// A refusal.
+    /// Creates a refusal.
     pub fn new(code: StreamErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 }
 
-/// All sandboxes' gates.
+/// The gates of all sandboxes.
 #[derive(Debug, Default)]
 pub struct Gates {
     gates: Mutex<BTreeMap<SandboxId, Entry>>,
     lease: Arc<Lease>,
 }
 
-/// This node's right to let out what needs one.
+/// The node's lease from the control plane.
 #[derive(Debug, Default)]
 struct Lease {
-    /// On the machine's own clock, in milliseconds.
+    /// Expiry time on the boot clock, in milliseconds.
     until: AtomicU64,
 }
 
@@ -60,13 +63,13 @@ impl Lease {
 #[derive(Debug)]
 struct Entry {
     gate: Gate,
-    /// Dropped to end the streams that were let in.
+    /// Dropped to revoke the admitted streams.
     open: Option<watch::Sender<()>>,
-    /// Whether its streams need one.
+    /// The node's lease, if this sandbox's streams need it.
     lease: Option<Arc<Lease>>,
 }
 
-/// Held by an open stream.
+/// The permission of an open stream.
 #[derive(Debug, Clone)]
 pub struct Pass {
     open: watch::Receiver<()>,
@@ -74,24 +77,24 @@ pub struct Pass {
 }
 
 impl Pass {
-    /// Waits until the stream must end.
+    /// Waits until the pass is revoked.
     pub async fn revoked(mut self) {
         while self.open.changed().await.is_ok() {}
     }
 
-    /// Whether what the sandbox writes may go out now.
+    /// Returns whether the sandbox's output may be sent now.
     pub fn holds(&self) -> bool {
         let has_lease = self.lease.as_ref().is_none_or(|lease| lease.holds());
         has_lease && self.open.has_changed().is_ok()
     }
 
-    /// Lets bytes out only while the pass holds; the stream breaks with the first that may not.
+    /// Wraps a writer so that writes fail once the pass no longer holds.
     pub fn guard<W>(&self, out: W) -> Guarded<W> {
         Guarded { out, pass: self.clone() }
     }
 }
 
-/// What [`Pass::guard`] gives.
+/// The writer returned by [`Pass::guard`].
 #[derive(Debug)]
 pub struct Guarded<W> {
     out: W,
@@ -105,7 +108,7 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Guarded<W> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         if !self.pass.holds() {
-            let why = "this node may not speak for the sandbox now";
+            let why = "the sandbox has stopped, or this node's lease has expired";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
         Pin::new(&mut self.out).poll_write(cx, bytes)
@@ -121,19 +124,19 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Guarded<W> {
 }
 
 impl Gates {
-    /// Lets out until then what needs a lease.
+    /// Sets the lease's expiry time, on the boot clock.
     pub fn renew(&self, until: Duration) {
         let until = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
         self.lease.until.store(until, Ordering::Relaxed);
     }
 
-    /// Does what the core decided; `needs_lease` is of the sandbox.
+    /// Sets a sandbox's gate, and whether its streams need the lease.
     pub fn set(&self, sandbox: SandboxId, gate: Gate, needs_lease: bool) {
         let lease = needs_lease.then(|| Arc::clone(&self.lease));
         let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
         let old = gates.remove(&sandbox).and_then(|entry| entry.open);
         let open = match &gate {
-            // Streams that were let in before a pause go on after it.
+            // Streams admitted before a pause continue after it.
             Gate::Open { .. } => Some(old.unwrap_or_default()),
             Gate::Closing { .. } => old,
             Gate::Shut { .. } => None,
@@ -141,17 +144,17 @@ impl Gates {
         gates.insert(sandbox, Entry { gate, open, lease });
     }
 
-    /// Forgets a sandbox that is gone.
+    /// Removes the gate of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
         self.gates.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
     }
 
-    /// Lets a stream in that shows a ticket of this epoch.
+    /// Admits a client's stream whose ticket has this epoch.
     pub fn enter(&self, sandbox: SandboxId, epoch: u64) -> Result<Pass, Refused> {
         self.admit(sandbox, Some(epoch))
     }
 
-    /// Lets a stream in that the sandbox's own guest opened.
+    /// Admits a stream that the sandbox's own guest opened.
     pub fn enter_running(&self, sandbox: SandboxId) -> Result<Pass, Refused> {
         self.admit(sandbox, None)
     }
@@ -173,12 +176,13 @@ impl Gates {
             Some(Entry { gate: Gate::Open { epoch: current }, open, lease }) => match (epoch, open)
             {
                 (Some(epoch), _) if *current != epoch => {
-                    let message =
-                        format!("the ticket is of epoch {epoch}, the sandbox of {current}");
+                    let message = format!(
+                        "the ticket is for epoch {epoch}, but the sandbox is at epoch {current}"
+                    );
                     Err(Refused::new(StreamErrorCode::Ticket, message))
                 }
                 (_, Some(open)) => Ok(Pass { open: open.subscribe(), lease: lease.clone() }),
-                (_, None) => not_running("it is being shut"),
+                (_, None) => not_running("it is shutting down"),
             },
         }
     }
@@ -189,7 +193,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn streams_live_through_closing_and_end_when_shut() {
+    async fn streams_survive_closing_and_end_when_shut() {
         let (gates, id) = (Gates::default(), SandboxId::from_bytes([1; 16]));
         assert_eq!(gates.enter(id, 1).unwrap_err().code, StreamErrorCode::NotRunning);
         gates.set(id, Gate::Open { epoch: 2 }, false);
@@ -202,13 +206,13 @@ mod tests {
         assert!(!revoked.is_finished());
         gates.set(id, Gate::Open { epoch: 2 }, false);
         tokio::task::yield_now().await;
-        assert!(!revoked.is_finished(), "it was paused and goes on");
+        assert!(!revoked.is_finished(), "the stream survives a pause");
         gates.set(id, Gate::Shut { reason: "stopped".into() }, false);
         (&mut revoked).await.unwrap();
     }
 
     #[tokio::test]
-    async fn what_needs_a_lease_is_let_out_only_under_one() {
+    async fn leased_output_stops_when_the_lease_expires() {
         use tokio::io::AsyncWriteExt as _;
 
         let (gates, free, leased) =
@@ -222,7 +226,7 @@ mod tests {
         for out in &mut out {
             out.write_all(b"heard").await.unwrap();
         }
-        // As after a long sleep of this process.
+        // Simulate a long stall of this process.
         gates.renew(boottime());
         out[0].write_all(b" too").await.unwrap();
         assert_eq!(

@@ -1,8 +1,8 @@
-//! One attendant per running guest: holds its link, takes it up again when it is cut, hears what
-//! the guest says, serves the streams that it opens, and sees the end of its VM.
+//! Running guests. Each has a supervisor task that holds its link, reconnects it, reads its events,
+//! serves the streams that it opens and reports the exit of its VM.
 //!
-//! The guest is hostile: its texts are cut, its events slowed down, its streams counted, and what
-//! it says decides about nothing but its own sandbox.
+//! The guest is untrusted: its texts are truncated, its events rate-limited and its streams
+//! counted. Nothing it sends affects another sandbox.
 
 pub mod local_image;
 pub(crate) mod remote_image;
@@ -36,37 +36,38 @@ use crate::vm::guest_link::{Control, GuestLink, GuestLinkError};
 use crate::vm::{Vm, VmExit};
 use local_image::LocalImage;
 
-/// How long a guest whose link was cut is waited for, before it counts as lost.
+/// Time allowed for a reconnect before the guest counts as lost.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
-/// A link that lives shorter than this was not one.
+/// Minimum lifetime of a link that counts as successful.
 const LINK_LIFE_MIN: Duration = Duration::from_secs(2);
-/// So many of those in a row, and the guest is lost.
+/// Consecutive short-lived links after which the guest counts as lost.
 const SHORT_LINKS_MAX: u32 = 20;
-/// Between two links.
+/// Delay before a reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// A client's stream waits this long for a link that is being taken up again.
+/// Time that a client's stream waits for a reconnect.
 const LINK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two events of a guest: each may cost the node a write to its disk.
+/// Minimum interval between a guest's events: each may cost the node a disk write.
 const EVENT_INTERVAL: Duration = Duration::from_millis(100);
-/// Between two notices about a guest's local image: the control plane commits each.
+/// Minimum interval between notices about a local image: the control plane commits each.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-/// Until the workload is frozen: a process that waits for a disk is not before that has answered.
+/// Timeout for freezing the workload. A process blocked on disk I/O freezes only when that
+/// completes.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Commands that wait for a link: a shutdown and a few clock settings.
+/// Capacity of the command queue: a shutdown and a few clock updates.
 const COMMANDS_MAX: usize = 8;
-/// Longest text of or about a guest that is shown to people.
+/// Maximum length of a text from or about a guest that is shown to users.
 const TEXT_MAX: usize = 300;
 
-/// One run's guest.
+/// The guest of one run of a sandbox.
 #[derive(Debug)]
 pub struct Guest {
-    /// Whose.
+    /// The sandbox.
     pub sandbox: SandboxId,
-    /// Which run.
+    /// The run.
     pub run: Run,
-    /// Its VM.
+    /// The VM.
     pub vm: Arc<Vm>,
-    /// Held by who halts its VM or lets it go on; whether it is paused.
+    /// Whether the VM is paused. Hold the lock while pausing or resuming it.
     pub orders: tokio::sync::Mutex<bool>,
     is_saved: watch::Sender<bool>,
     link: watch::Sender<Option<MuxHandle>>,
@@ -75,7 +76,7 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// Opens a stream to the guest agent, waiting for a link that is being taken up again.
+    /// Opens a stream to the guest agent, waiting for a reconnect if necessary.
     pub async fn open(
         &self,
         priority: towline_streams::Priority,
@@ -98,13 +99,13 @@ impl Guest {
         })
     }
 
-    /// Has the guest agent freeze its workload, so that a copy can be made of it.
+    /// Freezes the guest's workload for a fork.
     pub async fn freeze(&self, fork: ForkId) -> Result<(), String> {
         self.frozen.send_replace(None);
         let mut frozen = self.frozen.subscribe();
         let command = guest_command::Command::Freeze(Freeze { fork_id: fork.to_vec() });
         if !self.command(GuestCommand { command: Some(command) }) {
-            return Err("its guest agent takes no orders".into());
+            return Err("its guest agent does not accept commands".into());
         }
         let fork = fork.to_vec();
         let answered = frozen.wait_for(|event| event.as_ref().is_some_and(|it| it.fork_id == fork));
@@ -120,25 +121,24 @@ impl Guest {
         }
     }
 
-    /// Waits until it is being saved, so that copies can be made of it: it is halted then, and cannot
-    /// answer.
+    /// Waits until the guest is being saved for a fork. It is paused then and cannot respond.
     pub async fn until_saved(&self) {
         let mut is_saved = self.is_saved.subscribe();
-        // We hold the sender.
+        // `self` holds the sender, so this cannot fail.
         let _ = is_saved.wait_for(|is_saved| *is_saved).await;
     }
 
-    /// Says whether it is, by who holds the orders.
+    /// Sets whether the guest is being saved. The caller must hold `orders`.
     pub(crate) fn set_saved(&self, is_saved: bool) {
         self.is_saved.send_replace(is_saved);
     }
 
-    /// Sends a command for which it waits within a bound; false when there was no room.
+    /// Queues a command, waiting up to `bound` for room. Returns false on timeout.
     pub async fn command_within(&self, command: GuestCommand, bound: Duration) -> bool {
         matches!(timeout(bound, self.commands.send(command)).await, Ok(Ok(())))
     }
 
-    /// Sends a command when there is a link; false when too many wait already.
+    /// Queues a command for the link. Returns false if the queue is full.
     pub fn command(&self, command: GuestCommand) -> bool {
         self.commands.try_send(command).is_ok()
     }
@@ -148,12 +148,12 @@ impl Guest {
 #[derive(Debug, Default)]
 pub struct Guests {
     guests: Mutex<BTreeMap<SandboxId, Arc<Guest>>>,
-    /// Their attendants, which end with the table.
+    /// The supervisor tasks, aborted when the table is dropped.
     supervisors: Mutex<JoinSet<()>>,
 }
 
 impl Guests {
-    /// The guest of a sandbox.
+    /// Returns the guest of a sandbox.
     pub fn get(&self, sandbox: SandboxId) -> Option<Arc<Guest>> {
         self.guests.lock().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
     }
@@ -171,38 +171,38 @@ impl Guests {
     }
 }
 
-/// What an attendant needs.
+/// The state of the task that supervises one guest.
 #[derive(Debug)]
 pub struct GuestSupervisor {
-    /// Whose guest.
+    /// The sandbox.
     pub sandbox: SandboxId,
-    /// Which run.
+    /// The run.
     pub run: Run,
-    /// Its VM.
+    /// The VM.
     pub vm: Arc<Vm>,
-    /// Marks later sessions.
+    /// The secret marker for later guest link sessions.
     pub secret: [u8; 32],
-    /// What it may ask the node for.
+    /// The services that the guest may use.
     pub served: Arc<GuestServices>,
-    /// Where to tell what happens.
+    /// The core's input queue.
     pub inputs: mpsc::Sender<Input>,
-    /// The newest that the guest said of being frozen.
+    /// The guest's latest response to a freeze.
     pub frozen: watch::Sender<Option<Frozen>>,
 }
 
-/// What serves the streams that a guest opens.
+/// The services behind the streams that a guest opens.
 #[derive(Debug)]
 pub struct GuestServices {
-    /// Its local image, if it has one.
+    /// The guest's local image, if it has one.
     pub local: Option<Arc<LocalImage>>,
-    /// The newest that people should know about its local image; empty once it was told.
+    /// The latest notice for the user about the local image; empty once forwarded.
     pub notices: watch::Sender<String>,
-    /// Its way out.
+    /// The guest's network access.
     pub egress: Arc<SandboxEgress>,
 }
 
-/// Attends to a guest from its first link on, until its VM has ended. Puts it into the table at
-/// once, so that streams can be opened when this returns.
+/// Supervises a guest from its first link until its VM exits. The guest is in the table, and
+/// accepts streams, as soon as this returns.
 pub fn supervise(
     guests: &Arc<Guests>,
     supervisor: GuestSupervisor,
@@ -238,7 +238,7 @@ pub fn supervise(
     }));
 }
 
-/// An exit in words for people.
+/// Describes an exit for users.
 pub fn exit_reason(exit: &VmExit) -> String {
     if exit.status == "exit status: 0" {
         return "the guest powered itself off, or its kernel crashed".into();
@@ -247,8 +247,8 @@ pub fn exit_reason(exit: &VmExit) -> String {
 }
 
 impl GuestSupervisor {
-    /// Configures a guest. Serves its streams meanwhile: it wants its local image before it can
-    /// answer. Returns the streams that go on.
+    /// Configures a guest and serves its streams meanwhile, since it reads its local image before
+    /// it can respond. Returns the streams that are still open.
     pub async fn configure(
         &self,
         link: &mut GuestLink,
@@ -259,7 +259,7 @@ impl GuestSupervisor {
         self.request(link, &configure, |frame| configured(Some(&frame)).map(Some), bound).await
     }
 
-    /// Tells a copy who it is, and waits until it has become that. As `configure`.
+    /// Gives a clone its new identity and waits for the confirmation. Otherwise like `configure`.
     pub async fn become_copy(
         &self,
         link: &mut GuestLink,
@@ -272,7 +272,7 @@ impl GuestSupervisor {
         self.request(link, &request, |frame| became(&frame, &fork_id), bound).await
     }
 
-    /// Sends an order and waits for what answers it: `answer` takes the guest's frames until it has it.
+    /// Sends a request, then passes the guest's frames to `answer` until it returns `Some`.
     async fn request(
         &self,
         link: &mut GuestLink,
@@ -329,12 +329,12 @@ impl GuestSupervisor {
             short = if since.elapsed() < LINK_LIFE_MIN { short + 1 } else { 0 };
             link = match self.reconnect(guest, short).await {
                 Ok(mut link) => {
-                    // The order to go on was lost with the session, unless a fork is under way.
+                    // Unless a fork is in progress, the thaw command was lost with the session.
                     if link.hello.frozen && guest.orders.try_lock().is_ok() {
                         let command = Some(guest_command::Command::Thaw(Thaw {}));
                         let thaw = GuestCommand { command };
                         let commands = &mut link.control.commands;
-                        // A session that is cut again has the next one do it.
+                        // If this session fails too, the next one sends it again.
                         let _ = commands.send_message(FrameKind::Command, &thaw).await;
                     }
                     link
@@ -349,7 +349,7 @@ impl GuestSupervisor {
     }
 
     async fn reconnect(&self, guest: &Guest, short: u32) -> Result<GuestLink, GuestLinkError> {
-        tracing::debug!(sandbox = %self.sandbox, "guest link was cut, taking it up again");
+        tracing::debug!(sandbox = %self.sandbox, "guest link lost, reconnecting");
         if short > SHORT_LINKS_MAX {
             let problem = "it ends each session as soon as it begins".to_owned();
             return Err(GuestLinkError::Protocol(problem));
@@ -358,7 +358,7 @@ impl GuestSupervisor {
         let link = loop {
             let saves = guest.is_saved.subscribe();
             let link = GuestLink::connect(&self.vm, self.secret, RECONNECT_TIMEOUT).await;
-            // A guest that was halted for a fork meanwhile could not answer.
+            // A guest that was paused for a fork in the meantime could not respond.
             let was_halted =
                 saves.has_changed().unwrap_or(false) || guest.orders.try_lock().is_err();
             if !(was_halted && matches!(link, Err(GuestLinkError::TimedOut { .. }))) {
@@ -374,11 +374,11 @@ impl GuestSupervisor {
     async fn lost(&self, reason: String) {
         let (sandbox, run) = (self.sandbox, self.run);
         tracing::warn!(%sandbox, run, reason, "guest lost");
-        let reason = format!("the guest agent is out of reach: {reason}");
+        let reason = format!("the guest agent is unreachable: {reason}");
         let _ = self.inputs.send(Input::GuestLost { sandbox, run, reason }).await;
     }
 
-    /// Serves one session, until it ends.
+    /// Serves one session until it ends.
     async fn serve(
         &self,
         link: &mut GuestLink,
@@ -406,7 +406,7 @@ impl GuestSupervisor {
     async fn serve_incoming(&self, incoming: &mut Incoming, opened: &mut JoinSet<()>) {
         while let Some((send, recv)) = incoming.next().await {
             while opened.try_join_next().is_some() {}
-            // One too many is dropped, which resets it.
+            // A stream over the limit is dropped, which resets it.
             if opened.len() < GUEST_OPENED_MAX {
                 let serve = serve_opened(Arc::clone(&self.served), send, recv);
                 opened.spawn(crashes::scope(Some(self.sandbox), serve));
@@ -414,13 +414,13 @@ impl GuestSupervisor {
         }
     }
 
-    /// Tells the newest notice, and the next one not before a pause.
+    /// Forwards the latest notice to the core, at most once per [`NOTICE_INTERVAL`].
     async fn forward_notices(&self) -> Infallible {
         let (sandbox, run) = (self.sandbox, self.run);
         let mut notices = self.served.notices.subscribe();
         loop {
             let some = notices.wait_for(|notice| !notice.is_empty()).await;
-            drop(some.expect("we hold the sender"));
+            drop(some.expect("the supervisor holds the sender"));
             let text = sanitize(&self.served.notices.send_replace(String::new()));
             tracing::info!(%sandbox, run, text, "local image");
             let _ = self.inputs.send(Input::GuestNotice { sandbox, run, text }).await;
@@ -444,7 +444,7 @@ impl GuestSupervisor {
                 }
                 Ok(ControlEvent::Became(_) | ControlEvent::Nothing) => continue,
                 Err(error) => {
-                    tracing::warn!(%sandbox, %error, "guest breaks the protocol");
+                    tracing::warn!(%sandbox, %error, "guest violated the protocol");
                     return;
                 }
             };
@@ -456,7 +456,7 @@ impl GuestSupervisor {
     }
 }
 
-/// Whether the guest's answer to CONFIGURE is that it is ready.
+/// Checks the guest's response to CONFIGURE.
 fn configured(frame: Option<&Frame>) -> Result<(), GuestLinkError> {
     let frame = frame.filter(|frame| frame.is(FrameKind::Configured)).ok_or_else(|| {
         GuestLinkError::Protocol("it did not answer CONFIGURE with CONFIGURED".into())
@@ -469,34 +469,34 @@ fn configured(frame: Option<&Frame>) -> Result<(), GuestLinkError> {
     }
 }
 
-/// Whether a frame is a copy's answer that it has become what it was told.
+/// Returns `Some` if the frame confirms the clone's new identity.
 fn became(frame: &Frame, fork_id: &[u8]) -> Result<Option<()>, GuestLinkError> {
     match parse_event(frame).map_err(|error| GuestLinkError::Protocol(error.to_string()))? {
         ControlEvent::Became(event) if event.fork_id == fork_id => match event.error {
             None => Ok(Some(())),
             Some(error) => Err(GuestLinkError::Refused(sanitize(&error.message))),
         },
-        // What it says besides is its source's, or comes again.
+        // Other events belong to the source, or will be sent again.
         _ => Ok(None),
     }
 }
 
-/// What a frame of the control stream means.
+/// A parsed frame of the control stream.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ControlEvent {
-    /// The newest main command ended.
+    /// The latest main command exited.
     MainEnded(ExitStatus),
-    /// People should know.
+    /// A message for the user.
     Notice(String),
-    /// The workload is frozen, or could not be.
+    /// The result of a freeze.
     Frozen(Frozen),
-    /// A copy has become what it was told, or could not.
+    /// The result of giving a clone its identity.
     Became(Became),
-    /// Nothing that this node agent knows.
+    /// An event that this node agent ignores or does not know.
     Nothing,
 }
 
-/// Reads a frame that a guest sent on its control stream, and cuts its texts.
+/// Parses a frame of a guest's control stream and sanitises its texts.
 pub fn parse_event(frame: &Frame) -> Result<ControlEvent, FrameError> {
     if !frame.is(FrameKind::Event) {
         return Err(FrameError::Unexpected { got: frame.kind, wanted: "an EVENT" });
@@ -515,7 +515,7 @@ pub fn parse_event(frame: &Frame) -> Result<ControlEvent, FrameError> {
     })
 }
 
-/// A text of or about a guest, fit for people and logs.
+/// Truncates a text and strips control characters, so that it is safe to show and log.
 fn sanitize(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(TEXT_MAX).collect()
 }
@@ -533,14 +533,14 @@ async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) 
         Ok(Some(Kind::Egress(open))) => return served.egress.serve(open, reader, writer).await,
         Ok(Some(Kind::Lookup(open))) => return served.egress.serve_lookup(open, writer).await,
         Ok(_) => {
-            Refused::new(StreamErrorCode::Unsupported, "the node serves no such stream to guests")
+            Refused::new(StreamErrorCode::Unsupported, "guests cannot open this kind of stream")
         }
         Err(refused) => refused,
     };
     streams::refuse(&mut writer, &refused).await;
 }
 
-/// Does to any bytes what is done to those that a guest sends on its control stream; for fuzzing.
+/// Fuzz entry point: processes arbitrary bytes as a guest's control stream.
 pub fn fuzz_control(bytes: &[u8]) {
     let mut buffer = bytes::BytesMut::from(bytes);
     while let Ok(Some(frame)) = towline_proto::frame::decode(&mut buffer) {
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_main_commands_end_is_told_and_texts_are_cut() {
+    fn only_main_exits_are_reported_and_texts_are_sanitized() {
         let ended = |main| {
             let status = ExitStatus { reason: "\x1b[2Jx".repeat(200), ..ExitStatus::default() };
             let status = Some(status);
@@ -572,7 +572,7 @@ mod tests {
         };
         assert_eq!(parse_event(&ended(false)), Ok(ControlEvent::Nothing));
         let Ok(ControlEvent::MainEnded(status)) = parse_event(&ended(true)) else {
-            panic!("not told")
+            panic!("no event")
         };
         assert!(status.reason.chars().count() <= TEXT_MAX && !status.reason.contains('\x1b'));
         let message = "x".repeat(100_000);

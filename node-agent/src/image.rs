@@ -1,8 +1,12 @@
-//! From a sandbox's image reference to layer disks and settings, or to a server of the laptop's own
-//! system: this machine's if it is embedded, else that of a laptop that lends it (`image_exports.rs`).
+//! Images: prepares a sandbox's image, and serves the streams that import, pull, export, push and
+//! save images.
 //!
-//! Blocking, and safe to repeat: what is there is used. A sandbox keeps the local image that it was
-//! made with, whatever happens to the machine's files or the cache.
+//! An OCI reference becomes layer disks and settings. A local image becomes a server of the
+//! client's own system: this host's on an embedded node, otherwise the one that the client exports
+//! (`guest/remote_image.rs`).
+//!
+//! Preparation blocks and is idempotent. A sandbox retains the manifest of the local image that it
+//! was created with, whatever happens to the host's files or the cache.
 
 pub(crate) mod access;
 pub(crate) mod export;
@@ -34,25 +38,25 @@ use crate::guest::local_image::{LocalImage, RemoteImage};
 use crate::guest::remote_image::HostImageExports;
 use crate::store::SandboxDir;
 
-/// What was written within this time stays, whoever uses it: its name may be on its way. Longer than
-/// a ticket lives, so that what a ticket does not know yet is always younger.
+/// Age below which garbage collection spares a file, since its name may be about to be registered.
+/// It exceeds a ticket's lifetime, so an image that a ticket does not list yet is always younger.
 const COLLECT_GRACE: Duration = Duration::from_secs(3600);
 
-/// Most that is kept of laptops' files, in bytes.
+/// Maximum size of the cache of remote image content, in bytes.
 const REMOTE_CACHE_MAX: u64 = 16 << 30;
-/// Most bytes of manifests in use, of images that are a laptop's own system: they stay in memory.
+/// Maximum total size of the local image manifests in use, which stay in memory.
 const MANIFESTS_MAX: usize = 1 << 30;
 
-/// A sandbox's image, ready.
+/// A sandbox's prepared image.
 #[derive(Debug)]
 pub struct Image {
     /// Manifest digest, or the local image's id.
     pub digest: String,
     /// Squashfs files, the lowest first; empty for a local image.
     pub layers: Vec<PathBuf>,
-    /// How its programs are started.
+    /// The image's defaults for starting programs.
     pub config: ImageConfig,
-    /// Serves it, if it is a local one.
+    /// The image's server, if it is a local image.
     pub local: Option<Arc<LocalImage>>,
 }
 
@@ -61,35 +65,35 @@ pub struct Image {
 pub struct Images {
     store: Store,
     cache: PathBuf,
-    /// What local images are images of: `/`, but in tests.
+    /// The root of local images: `/`, except in tests.
     root: PathBuf,
     embedded: bool,
     private_registries: Private,
-    /// Manifests in use: sandboxes of one image share one.
+    /// Manifests in use, shared between sandboxes of the same image.
     manifests: Mutex<BTreeMap<String, Weak<Manifest>>>,
-    /// Who lends sandboxes their system, and what is kept of that.
+    /// The clients that export their system to sandboxes, and the cache of their content.
     image_exports: HostImageExports,
     remote_cache: Arc<Kept>,
-    /// Locked by each node agent that uses the cache.
+    /// A lock file that every node agent using the cache holds in shared mode.
     users: fs::File,
     scan_lock: ScanLock,
 }
 
 const SCANNING: &str = "looking at this machine's own system";
 
-/// Between two reports of who waits for the look of another.
+/// Interval of progress reports while waiting for another sandbox's scan.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The look at this machine's own system, which takes memory: one sandbox after another.
+/// Serialises scans of the host's file system, which use much memory.
 #[derive(Debug, Default)]
 struct ScanLock {
-    /// How many entries the look that is on has seen.
+    /// The number of entries seen by the current scan, if one is running.
     seen: Mutex<Option<u64>>,
     ended: Condvar,
 }
 
 impl ScanLock {
-    /// Waits for its turn; `progress` is told how far the look of the other is.
+    /// Waits for the lock, and reports the running scan's progress meanwhile.
     fn begin(&self, progress: &mut dyn FnMut(String)) -> ScanGuard<'_> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(entries) = *seen {
@@ -107,7 +111,7 @@ impl ScanLock {
     }
 }
 
-/// One look; the next begins when it is dropped.
+/// A running scan. Dropping it lets the next one start.
 struct ScanGuard<'a>(&'a ScanLock);
 
 impl ScanGuard<'_> {
@@ -156,31 +160,32 @@ impl Images {
         })
     }
 
-    /// The store, for imports.
+    /// Returns the OCI image store.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// Which registries may be on private addresses.
+    /// Returns the registries that may have private addresses.
     pub(crate) fn private_registries(&self) -> &Private {
         &self.private_registries
     }
 
-    /// Laptops that lend sandboxes their system.
+    /// Returns the clients that export their system to sandboxes.
     pub(crate) fn image_exports(&self) -> &HostImageExports {
         &self.image_exports
     }
 
-    /// Removes what only images that are not in `keep` need. Blocks.
+    /// Deletes all data that the images in `keep` do not need. Blocks.
     pub fn collect(&self, keep: &[String]) -> Result<Collected, Refused> {
         let parsed: Result<BTreeSet<Digest>, _> = keep.iter().map(|text| text.parse()).collect();
         let keep = parsed.map_err(|_| {
-            Refused::new(StreamErrorCode::Invalid, "the list of images holds what is no digest")
+            Refused::new(StreamErrorCode::Invalid, "the list of images contains an invalid digest")
         })?;
-        // Of another node agent's images nothing is known here.
+        // The images that another node agent uses are unknown here.
         if flock(&self.users, FlockOperation::NonBlockingLockExclusive).is_err() {
             let _ = flock(&self.users, FlockOperation::LockShared);
-            let why = "another node agent uses this cache too: images stay while it does";
+            let why =
+                "another node agent uses this cache too: images cannot be removed until it stops";
             return Err(Refused::new(StreamErrorCode::Limit, why));
         }
         let collected = collect(&self.store, &keep, COLLECT_GRACE);
@@ -194,7 +199,7 @@ impl Images {
         })
     }
 
-    /// Makes the image of a sandbox ready. `progress` is told what it does.
+    /// Prepares a sandbox's image and reports each step to `progress`.
     pub fn prepare(
         &self,
         assignment: &Assignment,
@@ -220,7 +225,7 @@ impl Images {
         let text = if digest.is_empty() { name } else { digest };
         let digest: Digest = text.parse().map_err(|_| {
             permanent(format!(
-                "the image `{name}` has no digest here: `tow image pull` or `tow image import` brings it in"
+                "the image `{name}` has no digest on this node: run `tow image pull` or `tow image import`"
             ))
         })?;
         let mut on_progress =
@@ -233,7 +238,7 @@ impl Images {
         Ok(Image { digest, layers: prepared.layers, config: prepared.config, local: None })
     }
 
-    /// Whose files a local image has, where they are not this machine's own.
+    /// Returns the remote source of a sandbox's local image, unless the files are this host's own.
     fn remote(&self, assignment: &Assignment) -> Option<RemoteImage> {
         let image = assignment.spec.image.as_ref().and_then(|image| image.source.as_ref());
         if self.embedded || !matches!(image, Some(Source::Local(_))) {
@@ -241,7 +246,7 @@ impl Images {
         }
         let sandbox = assignment.sandbox;
         let cache = match assignment.project.as_str() {
-            // An older control plane does not say whose it is: it shares with none.
+            // An older control plane names no project, so the sandbox gets a cache of its own.
             "" => self.remote_cache.of_project(&format!("none but {sandbox}")),
             project => self.remote_cache.of_project(project),
         };
@@ -252,7 +257,7 @@ impl Images {
         })
     }
 
-    /// Has a laptop say what it has, for a sandbox whose image that will be.
+    /// Fetches the manifest from the client, if the sandbox uses a remote image and has none yet.
     pub(crate) async fn fetch_manifest(
         &self,
         assignment: &Assignment,
@@ -260,12 +265,12 @@ impl Images {
         progress: impl Fn(String),
     ) -> Result<(), Failure> {
         let own = dir.local_manifest();
-        // A copy gets that of its source.
+        // A clone inherits its source's manifest.
         let has_one = own.exists() || assignment.copies().is_some();
         let Some(remote) = self.remote(assignment).filter(|_| !has_one) else { return Ok(()) };
         if self.bytes_of_manifests() > MANIFESTS_MAX {
             let reason =
-                "too many laptops lend their system to this node: name an image (`--image REF`)";
+                "too many local images are in use on this node: use an OCI image (`--image REF`)";
             return Err(permanent(reason.into()));
         }
         progress("waiting for the laptop whose system is the image".into());
@@ -292,7 +297,8 @@ impl Images {
         let manifest = if stored.exists() {
             local::open(&stored).map_err(failed)?
         } else if remote.is_some() {
-            let reason = "it is not known any more what the laptop has: `tow run --new`";
+            let reason =
+                "the manifest of the local image is lost: create a new sandbox (`tow run --new`)";
             return Err(permanent(reason.into()));
         } else {
             progress(SCANNING.into());
@@ -314,7 +320,7 @@ impl Images {
         Ok(Image { digest, layers: Vec::new(), config: ImageConfig::default(), local })
     }
 
-    /// The manifest that others use already, if it is the same.
+    /// Returns an identical manifest that is already in use, or else registers this one.
     fn shared(&self, manifest: Arc<Manifest>) -> Arc<Manifest> {
         let mut manifests = self.manifests.lock().unwrap_or_else(PoisonError::into_inner);
         manifests.retain(|_, used| used.strong_count() > 0);
@@ -329,20 +335,20 @@ impl Images {
     }
 }
 
-/// How much is kept of laptops' files: no more than a tenth of the disk.
+/// Returns the size limit of the remote image cache: at most a tenth of the disk.
 fn remote_cache_max(cache: &Path) -> u64 {
     let disk = rustix::fs::statvfs(cache).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     REMOTE_CACHE_MAX.min(disk.unwrap_or(u64::MAX) / 10)
 }
 
-/// Says that this node agent uses the cache, for as long as the file is held.
+/// Takes the shared lock that marks the cache as in use, until the file is closed.
 fn lock_shared(cache: &Path) -> io::Result<fs::File> {
     let file = fs::File::options().create(true).append(true).open(cache.join("images/.users"))?;
     flock(&file, FlockOperation::LockShared)?;
     Ok(file)
 }
 
-/// Links a file of the cache, or copies it where the cache is another file system.
+/// Hard-links a file from the cache, or copies it across file systems.
 fn keep(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
@@ -362,7 +368,7 @@ fn store_failure(error: &io::Error) -> Failure {
                       (`tow rm`)";
         return permanent(reason.into());
     }
-    // The cache may have forgotten the manifest in this moment.
+    // The manifest may just have been evicted from the cache.
     let transient = error.kind() == io::ErrorKind::NotFound;
-    Failure { reason: format!("could not keep the local image's manifest: {error}"), transient }
+    Failure { reason: format!("could not store the local image's manifest: {error}"), transient }
 }

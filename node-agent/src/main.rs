@@ -1,5 +1,5 @@
-//! `towline-node-agent --config F [prepare | doctor]`: arguments, signals, exit code. All else is in the
-//! library.
+//! The `towline-node-agent --config F [prepare | doctor]` binary: arguments, signals and exit code.
+//! The rest is in the library.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,11 +26,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Fetch the guest kernel ahead and, with a configuration, make the initramfs; then exit
+    /// Download the guest kernel and, with --config, build the initramfs; then exit
     Prepare,
-    /// Say what this machine lacks to be a node, and what to do; exit code 1 when something is missing
+    /// Check that this machine can run a node and suggest fixes; exit with 1 if a requirement is
+    /// missing
     Doctor {
-        /// Print an object per check
+        /// Print one JSON object per check
         #[arg(long)]
         json: bool,
     },
@@ -45,7 +46,8 @@ fn main() -> ExitCode {
         .context("starting the runtime")
         .and_then(|runtime| {
             let result = runtime.block_on(run(arguments));
-            // Blocking work (an import, a copy) may go on for long, and may be cut off anywhere.
+            // Do not wait for blocking work (an import, a copy): it may be slow and is safe to
+            // interrupt.
             runtime.shutdown_background();
             result
         });
@@ -58,7 +60,7 @@ fn main() -> ExitCode {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the one place that says why the process ends")]
+#[expect(clippy::print_stderr, reason = "prints the fatal error")]
 fn report(error: &anyhow::Error) {
     eprintln!("error: {error:#}");
 }
@@ -89,7 +91,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
                     _ = terminate.recv() => {}
                     _ = interrupt.recv() => {}
                 }
-                tracing::info!("stopping; sandboxes go on");
+                tracing::info!("stopping; sandboxes keep running");
             };
             start(config, stop).await
         }
@@ -98,7 +100,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     result.map(|()| ExitCode::SUCCESS)
 }
 
-#[expect(clippy::print_stdout, reason = "what was asked for")]
+#[expect(clippy::print_stdout, reason = "prints the command's output")]
 fn show(checks: &[Check], json: bool) {
     for check in checks {
         match json {
@@ -108,13 +110,13 @@ fn show(checks: &[Check], json: bool) {
     }
 }
 
-/// Fetches the guest kernel into the user's own cache.
+/// Downloads the guest kernel into the user's cache.
 fn prepare_kernel() -> anyhow::Result<()> {
     let cache = std::env::var_os("TOWLINE_CACHE")
         .filter(|folder| !folder.is_empty())
         .map(PathBuf::from)
         .or_else(default_cache)
-        .context("neither XDG_CACHE_HOME nor HOME is set: name a --config FILE")?;
+        .context("neither XDG_CACHE_HOME nor HOME is set: pass --config FILE")?;
     kernel::ensure(&cache, &|text| tracing::info!("{text}")).context("getting the guest kernel")?;
     Ok(())
 }

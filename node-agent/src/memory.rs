@@ -1,17 +1,17 @@
-//! Keeps the allocator from holding what was freed: looking at a machine's system takes a hundred
-//! megabytes for a second, and an idle node agent should be small.
-#![expect(unsafe_code, reason = "glibc's allocator is told by C functions")]
+//! Tunes glibc's allocator to return freed memory. A scan of the host's system briefly takes a
+//! hundred megabytes, and an idle node agent should be small.
+#![expect(unsafe_code, reason = "glibc's allocator is configured through C functions")]
 
 #[doc(hidden)]
 pub use crate::compat::renamed::{be_frugal, give_back};
 
-/// Allocations from this size on are mappings of their own, returned when they are freed. Set, it
-/// stays; unset, glibc raises it with the first large allocation that is freed.
+/// Size from which allocations use mmap and are unmapped when freed. Setting it stops glibc from
+/// raising it after the first large free.
 const MAPPED_FROM: libc::c_int = 256 << 10;
-/// Arenas: each keeps its own leftovers.
+/// Maximum number of arenas. Each retains its own free memory.
 const ARENAS_MAX: libc::c_int = 4;
 
-/// Sets the allocator up. Call it before the first thread starts.
+/// Configures the allocator. Call it before the first thread starts.
 pub fn tune_malloc() {
     // SAFETY: both options take any number and only change how glibc allocates from here on.
     unsafe {
@@ -20,7 +20,7 @@ pub fn tune_malloc() {
     }
 }
 
-/// Returns free memory to the system, after something large.
+/// Returns free memory to the system. Call it after a large temporary allocation.
 pub fn trim() {
     // SAFETY: it may be called at any time by any thread.
     unsafe {

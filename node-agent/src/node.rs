@@ -42,21 +42,21 @@ pub use drivers::prepare;
 use join::Join;
 use metrics::MetricsSource;
 
-/// For the end of guests that wait; a stop takes longer only where one cannot be killed.
+/// Time allowed at shutdown for ready guests to exit. It expires only if one cannot be killed.
 const READY_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What egress knows of the world outside of the node.
+/// The host's network, as egress needs it.
 #[derive(Debug)]
 pub struct HostNetwork {
-    /// What counts as the node itself.
+    /// The addresses that belong to the node itself.
     pub own: LocalAddresses,
-    /// Looks names up.
+    /// The name resolver.
     pub resolver: Arc<dyn Resolve>,
 }
 
-/// Runs a node agent with the drivers of this machine until `stop` is ready. VMs live on.
+/// Runs a node agent with this host's drivers until `stop` completes. VMs keep running afterwards.
 pub async fn start(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
-    // The only one on these data, or it has no say about a lease.
+    // Lock the data directory first: only its owner may renew the helper's lease.
     let store = Arc::new(Store::open(&config.data_dir)?);
     let journal = store.crash_journal();
     crashes::install(&journal).with_context(|| format!("opening `{}`", journal.display()))?;
@@ -64,7 +64,8 @@ pub async fn start(config: Config, stop: impl Future<Output = ()>) -> anyhow::Re
     if let Some(helper) = &helper {
         lease::renew(helper, config.lease).await.context("`helper` is configured")?;
     }
-    // Also while a kernel is fetched, or a VMM is tried: VMs of the node agent before run meanwhile.
+    // Renew during start-up too: the previous node agent's VMs run while the kernel is downloaded
+    // or a VMM is probed.
     let lease = config.lease;
     let running = Box::pin(start_on(store, config, stop));
     match (&helper, lease) {
@@ -92,7 +93,7 @@ async fn start_on(
     run(config, store, hypervisors, network, Path::new("/"), stop).await
 }
 
-/// Runs a node agent on the given store and drivers; local images are images of `root`.
+/// Runs a node agent on the given store and drivers. Local images are built from `root`.
 pub async fn run(
     config: Config,
     store: Arc<Store>,
@@ -147,15 +148,15 @@ pub async fn run(
     let result = tokio::select! {
         result = driver.run(waiting, stop) => result,
         result = serve_metrics(&config, source) => result,
-        result = join.run() => result.context("taking part in the cluster"),
+        result = join.run() => result.context("joining the cluster"),
         never = templates => match never {},
     };
-    // What no sandbox has taken is nobody's when this ends.
+    // Unclaimed ready guests must not outlive the node agent.
     drop(stop_ready);
     if let Some(pool) = ready_pool
         && timeout(READY_SHUTDOWN_TIMEOUT, pool).await.is_err()
     {
-        tracing::warn!("ready guests are left to the next node agent, which ends them");
+        tracing::warn!("ready guests did not exit in time; the next node agent will kill them");
     }
     result
 }

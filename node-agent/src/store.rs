@@ -1,11 +1,16 @@
 //! The node agent's data directory: `<data_dir>/{lock,node,link_port,crashes,sandboxes/<id>/…}`.
 //!
-//! A file is written beside its name, synced and renamed, so what is found is whole. Each sandbox's
-//! folder holds `spec` (its record), `state` (of its newest start), `vm/` (the VMM's own folder),
-//! `upper.img`, `feed` (see `feed.rs`) and, with a local image, `local.manifest`. Every name derives from
-//! the id, so removing twice is harmless; where a ready guest was taken over (`ready.rs`), `vm` is a
-//! link to its folder, `ready/<name>/vm`. `crashes` counts the node agents that the sandbox has crashed,
-//! and `saving` exists while it is saved for a fork. All of it blocks.
+//! Files are written atomically: to a temporary file, synced, then renamed. All calls block. Every
+//! path derives from the sandbox's id, so removal is idempotent. A sandbox's directory holds:
+//!
+//! - `spec`: its record.
+//! - `state`: the state of its latest start.
+//! - `vm/`: the VMM's directory, or a symlink to `ready/<name>/vm` if it took a ready guest.
+//! - `upper.img`: its writable disk.
+//! - `feed`: its event log (see `feed.rs`).
+//! - `local.manifest`: the manifest of its local image, if it has one.
+//! - `crashes`: the number of node agent crashes that it has caused.
+//! - `saving`: a marker that exists while it is saved for a fork.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -19,9 +24,9 @@ use towline_node_core::{Assignment, Record, Rest};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{DesiredSandbox, ExitStatus, NodeRegistered};
 
-/// A sandbox's writable disk.
+/// File name of a sandbox's writable disk.
 pub const UPPER: &str = "upper.img";
-/// The folder of a VM.
+/// Name of a VM's directory.
 pub const VM: &str = "vm";
 const READY: &str = "ready";
 const SPEC: &str = "spec";
@@ -49,44 +54,44 @@ struct StoredRecord {
     image_digest: String,
 }
 
-/// What is known of a sandbox's newest start.
+/// The persisted state of a sandbox's latest start.
 #[derive(Clone, PartialEq, Message)]
 pub struct State {
-    /// Marks guest-link sessions after the first.
+    /// The secret marker for guest link sessions after the first.
     #[prost(bytes = "vec", tag = "1")]
     pub resync_marker: Vec<u8>,
-    /// Kernel boot id of the machine when it was started.
+    /// The host's boot id at the start.
     #[prost(string, tag = "2")]
     pub boot_id: String,
-    /// The record's version that was started.
+    /// The epoch of the record that was started.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// See `epoch`.
+    /// The generation of the record that was started.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
 }
 
-/// The data directory, held by this process alone.
+/// The data directory, locked exclusively by this process.
 #[derive(Debug)]
 pub struct Store {
     root: PathBuf,
     _lock: File,
 }
 
-/// Says why the data directory cannot be used.
+/// An error in accessing the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another node agent has it.
+    /// Another node agent holds the lock.
     #[error("another node agent uses `{0}`; stop it first")]
     Locked(PathBuf),
-    /// Any other failure.
+    /// Any other I/O error.
     #[error("could not {action} `{path}`")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -100,7 +105,7 @@ fn failed<'a>(
 }
 
 impl Store {
-    /// Takes the directory, making it if needed.
+    /// Locks the directory, and creates it if necessary.
     pub fn open(root: &Path) -> Result<Self, StoreError> {
         private_dir(&root.join("sandboxes"))?;
         private_dir(&root.join(READY))?;
@@ -119,115 +124,115 @@ impl Store {
         }
     }
 
-    /// A sandbox's folder.
+    /// Returns a sandbox's directory.
     pub fn sandbox(&self, id: SandboxId) -> SandboxDir {
         SandboxDir { root: self.root.join("sandboxes").join(id.to_string()) }
     }
 
-    /// The sandboxes that have a folder.
+    /// Returns the sandboxes that have a directory.
     pub fn sandboxes(&self) -> Result<Vec<SandboxId>, StoreError> {
         let path = self.root.join("sandboxes");
         let entries = fs::read_dir(&path).map_err(failed("read", &path))?;
         Ok(entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect())
     }
 
-    /// The file in which an aborting node agent records the sandbox that it was working for.
+    /// Returns the file in which an aborting node agent records the sandbox that it was working
+    /// for.
     pub fn crash_journal(&self) -> PathBuf {
         self.root.join(CRASHES)
     }
 
-    /// Where ready guests wait.
+    /// Returns the directory of the ready guests.
     pub fn ready(&self) -> PathBuf {
         self.root.join(READY)
     }
 
-    /// The folders of those that sandboxes have taken, without links.
+    /// Returns the canonical directories of the ready guests that sandboxes have claimed.
     pub fn taken(&self) -> Result<BTreeSet<PathBuf>, StoreError> {
         let sandboxes = self.sandboxes()?;
         Ok(sandboxes.into_iter().filter_map(|id| self.sandbox(id).taken()).collect())
     }
 
-    /// What the control plane said when it last registered this node: tickets can be checked with
-    /// it before the control plane is reached again.
+    /// Returns the last registration response. It lets the node verify tickets before it reaches
+    /// the control plane again.
     pub fn registered(&self) -> Option<NodeRegistered> {
         let bytes = fs::read(self.root.join(REGISTERED)).ok()?;
         NodeRegistered::decode(bytes.as_slice()).ok()
     }
 
-    /// Keeps that.
+    /// Stores the registration response.
     pub fn set_registered(&self, registered: &NodeRegistered) -> Result<(), StoreError> {
         write(&self.root, REGISTERED, &registered.encode_to_vec())
     }
 
-    /// The link's port of the last time: laptops may know it still.
+    /// Returns the link's previous port, which clients may have cached.
     pub fn link_port(&self) -> Option<u16> {
         fs::read_to_string(self.root.join(LINK_PORT)).ok()?.trim().parse().ok()
     }
 
-    /// Keeps that.
+    /// Stores the link's port.
     pub fn set_link_port(&self, port: u16) -> Result<(), StoreError> {
         write(&self.root, LINK_PORT, port.to_string().as_bytes())
     }
 }
 
-/// One sandbox's folder.
+/// One sandbox's directory.
 #[derive(Debug, Clone)]
 pub struct SandboxDir {
     root: PathBuf,
 }
 
 impl SandboxDir {
-    /// The VMM's own folder.
+    /// Returns the VMM's directory.
     pub fn vm(&self) -> PathBuf {
         self.root.join(VM)
     }
 
-    /// Takes over a ready guest's disk and VM, in the place of a disk that nothing was written to and
-    /// of a folder that no VM has used. The disk keeps its old name as well: QEMU opens it anew by that
-    /// when it is saved.
+    /// Takes over a ready guest's disk and VM directory, replacing the sandbox's unused ones. The
+    /// disk keeps its old name too, because QEMU reopens it by that name during a save.
     pub fn take(&self, folder: &Path) -> Result<(), StoreError> {
         let (vm, disk) = (self.vm(), folder.join(UPPER));
         let name = folder.file_name().unwrap_or_default();
-        // As seen from the sandbox's folder: the data directory may be moved.
+        // The symlink is relative, so that the data directory can be moved.
         let target = Path::new("../..").join(READY).join(name).join(VM);
         fs::remove_dir(&vm).map_err(failed("replace", &vm))?;
         fs::remove_file(self.upper()).map_err(failed("replace", &self.upper()))?;
         fs::hard_link(&disk, self.upper()).map_err(failed("take", &disk))?;
-        symlink(target, &vm).map_err(failed("make", &vm))
+        symlink(target, &vm).map_err(failed("create", &vm))
     }
 
-    /// The folder of the ready guest that was taken.
+    /// Returns the directory of the ready guest that this sandbox took, if any.
     fn taken(&self) -> Option<PathBuf> {
         let target = fs::read_link(self.vm()).ok()?;
         fs::canonicalize(self.root.join(target.parent()?)).ok()
     }
 
-    /// The writable disk.
+    /// Returns the path of the writable disk.
     pub fn upper(&self) -> PathBuf {
         self.root.join(UPPER)
     }
 
-    /// The manifest of its local image.
+    /// Returns the path of the local image's manifest.
     pub fn local_manifest(&self) -> PathBuf {
         self.root.join("local.manifest")
     }
 
-    /// Where its feed is kept.
+    /// Returns the directory of the sandbox's feed.
     pub fn feed(&self) -> PathBuf {
         self.root.clone()
     }
 
-    /// Whether this node has the sandbox.
+    /// Returns whether the sandbox has a record on this node.
     pub fn exists(&self) -> bool {
         self.root.join(SPEC).exists()
     }
 
-    /// Makes the folders.
+    /// Creates the directories.
     pub fn create(&self) -> Result<(), StoreError> {
         private_dir(&self.vm())
     }
 
-    /// The record, if there is a whole one.
+    /// Returns the record, if a valid one exists.
     pub fn record(&self) -> Option<Record> {
         let bytes = fs::read(self.root.join(SPEC)).ok()?;
         let stored = StoredRecord::decode(bytes.as_slice()).ok()?;
@@ -264,12 +269,12 @@ impl SandboxDir {
         write(&self.root, SPEC, &stored.encode_to_vec())
     }
 
-    /// The state of the newest start.
+    /// Returns the state of the latest start.
     pub fn state(&self) -> Option<State> {
         State::decode(fs::read(self.root.join(STATE)).ok()?.as_slice()).ok()
     }
 
-    /// Writes it durably.
+    /// Writes the state durably.
     pub fn set_state(&self, state: &State) -> Result<(), StoreError> {
         write(&self.root, STATE, &state.encode_to_vec())
     }
@@ -281,13 +286,13 @@ impl SandboxDir {
         write(&self.root, CRASHES, total.to_string().as_bytes()).map(|()| total)
     }
 
-    /// The file that exists while its VMM may be writing a snapshot.
+    /// Returns the marker file that exists while the VMM may be writing a snapshot.
     pub fn saving_marker(&self) -> PathBuf {
         self.root.join(SAVING)
     }
 
-    /// Removes everything; that there is nothing is fine. The record goes first, so that a removal
-    /// that is cut off is not mistaken for a sandbox. Returns the bytes that are free now.
+    /// Removes the sandbox's files, if any, and returns the bytes freed. The record goes first, so
+    /// that an interrupted removal is not mistaken for a sandbox.
     pub fn remove(&self) -> Result<u64, StoreError> {
         let taken = self.taken();
         let mut freed = disk_use(&self.root);
@@ -299,7 +304,7 @@ impl SandboxDir {
                 _ => {}
             }
         }
-        // The disk that was taken over has one name left. The link to its folder goes last.
+        // A claimed disk has one hard link left. The symlink to its directory is removed last.
         freed += taken.as_deref().map_or(0, disk_use);
         for path in taken.iter().chain([&self.root]) {
             match fs::remove_dir_all(path) {
@@ -313,7 +318,7 @@ impl SandboxDir {
     }
 }
 
-/// What the files below take on the disk; one with another name elsewhere frees nothing.
+/// Returns the disk usage below a directory, without files that have other hard links.
 fn disk_use(folder: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => disk_use(&entry.path()),
@@ -323,12 +328,12 @@ fn disk_use(folder: &Path) -> u64 {
     fs::read_dir(folder).into_iter().flatten().flatten().map(size).sum()
 }
 
-/// Makes a folder that only its owner may look into.
+/// Creates a directory that only its owner can access.
 pub fn private_dir(path: &Path) -> Result<(), StoreError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("make", path))
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("create", path))
 }
 
-/// Writes a file whole and durably, or not at all.
+/// Writes a file atomically and durably.
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
     let path = dir.join(name);
     let keep = || -> io::Result<()> {
@@ -353,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back_as_it_was() {
+    fn a_record_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let folder = store.sandbox(id());
@@ -388,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ready_guest_that_is_taken_goes_with_its_sandbox() {
+    fn a_claimed_ready_guest_is_removed_with_its_sandbox() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(&fs::canonicalize(dir.path()).unwrap()).unwrap();
         let (folder, other) = (store.ready().join("a"), store.ready().join("b"));
@@ -403,10 +408,10 @@ mod tests {
         assert_eq!(fs::read(sandbox.upper()).unwrap(), b"its disk");
         assert_eq!(fs::canonicalize(sandbox.vm()).unwrap(), folder.join(VM));
         assert_eq!(store.taken().unwrap(), BTreeSet::from([folder.clone()]));
-        // A later start has the folder as it is.
+        // A later start keeps the linked directory.
         sandbox.create().unwrap();
         fs::write(sandbox.vm().join("vm.json"), "{}").unwrap();
-        // One that a VM has used is not replaced.
+        // A directory that a VM has used is not replaced.
         assert!(sandbox.take(&other).is_err());
         let disk = fs::metadata(sandbox.upper()).unwrap().blocks() * 512;
         assert!(sandbox.remove().unwrap() >= disk && disk > 0);

@@ -1,4 +1,5 @@
-//! The beginning of every stream: one OPEN frame within a bound, or one ERROR frame as the answer.
+//! Helpers for the start of a stream: reading its OPEN frame with a timeout, and refusing it with
+//! an ERROR frame.
 
 use std::time::Duration;
 
@@ -11,10 +12,10 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use crate::gates::Refused;
 
-/// Bound on a stream's first frame, and on telling why it was refused.
+/// Timeout for reading a stream's first frame, and for sending a refusal.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Frames both ways.
+/// Wraps both halves of a stream in frame codecs.
 pub(crate) fn framed<R, W>(reader: R, writer: W) -> (FrameReader<R>, FrameWriter<W>)
 where
     R: AsyncRead + Unpin,
@@ -23,7 +24,7 @@ where
     (FrameReader::new(reader), FrameWriter::new(writer))
 }
 
-/// Reads the first frame.
+/// Reads and decodes the OPEN frame.
 pub(crate) async fn read_open<R: AsyncRead + Unpin>(
     reader: &mut FrameReader<R>,
 ) -> Result<StreamOpen, Refused> {
@@ -31,8 +32,8 @@ pub(crate) async fn read_open<R: AsyncRead + Unpin>(
     match timeout(OPEN_TIMEOUT, reader.next()).await {
         Ok(Ok(Some(frame))) => open_of(&frame),
         Ok(Ok(None)) => Err(invalid("the stream ended before its OPEN")),
-        Ok(Err(error)) => Err(invalid(&format!("the stream's first frame is broken: {error}"))),
-        Err(_) => Err(invalid("the stream did not say what it is for")),
+        Ok(Err(error)) => Err(invalid(&format!("the stream's first frame is invalid: {error}"))),
+        Err(_) => Err(invalid("timed out waiting for the stream's OPEN frame")),
     }
 }
 
@@ -44,14 +45,14 @@ pub(crate) fn open_of(frame: &Frame) -> Result<StreamOpen, Refused> {
     frame.decode().map_err(|error| invalid(error.to_string()))
 }
 
-/// Says why a stream is refused, and ends it.
+/// Sends the refusal and finishes the stream.
 pub(crate) async fn refuse<W: AsyncWrite + Unpin>(writer: &mut FrameWriter<W>, refused: &Refused) {
     let error = StreamError { code: refused.code.into(), message: refused.message.clone() };
     let send = async {
         writer.send_message(FrameKind::Error, &error).await?;
         writer.finish().await
     };
-    // Who does not listen is not told.
+    // Delivery is best effort: the peer may not be reading.
     let _ = timeout(OPEN_TIMEOUT, send).await;
 }
 

@@ -1,5 +1,5 @@
-//! Which trace the start of a sandbox belongs to: that of whoever asked for it, where the control plane names
-//! one, else one of its own.
+//! The trace context of sandbox starts. A start joins the requester's trace if the control plane
+//! passes one, and otherwise begins its own.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,13 +7,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use towline_link::trace::{self, Step};
 use towline_proto::ids::SandboxId;
 
-/// The step that each sandbox is started from (`traceparent`), as long as there is the sandbox. Empty where
-/// nothing is exported.
+/// The parent span (`traceparent`) of each sandbox's start, for the sandbox's lifetime. Empty if
+/// tracing is off.
 #[derive(Debug, Default)]
 pub struct Traces(Mutex<BTreeMap<SandboxId, String>>);
 
 impl Traces {
-    /// Somebody wants it to run, from this step or from none.
+    /// Sets the parent span of the sandbox's next start. An empty `traceparent` clears it.
     pub fn set_parent(&self, sandbox: SandboxId, traceparent: String) {
         if traceparent.is_empty() {
             self.forget(sandbox);
@@ -22,7 +22,8 @@ impl Traces {
         }
     }
 
-    /// Begins a step of its start. The first one of a trace of its own is where the next ones belong.
+    /// Begins a span of the sandbox's start. Without a parent, the first span becomes the parent of
+    /// later ones.
     pub fn step(&self, name: &str, sandbox: SandboxId) -> Step {
         if !trace::is_recorded() {
             return Step::default();
@@ -34,7 +35,7 @@ impl Traces {
         step
     }
 
-    /// It is gone.
+    /// Removes a sandbox's trace context.
     pub fn forget(&self, sandbox: SandboxId) {
         self.lock().remove(&sandbox);
     }

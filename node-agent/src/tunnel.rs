@@ -1,7 +1,9 @@
-//! The node's end of the link: laptops' streams, each let in by its ticket and then only copied.
+//! The node's end of the link: admits each client stream by its ticket, then splices it to the
+//! guest.
 //!
-//! A stream's first frame carries the ticket, which the guest never sees. What the guest has no part
-//! in is served here: pings, feeds, image imports, and what the chunk store has of a folder.
+//! A stream's first frame carries the ticket, which the guest never sees. Streams that do not
+//! involve the guest are served by the node: pings, feeds, image transfers, and the chunk store's
+//! part of a folder sync.
 
 pub mod chunks;
 mod stalled;
@@ -25,11 +27,10 @@ use towline_link::ticket::{
 use towline_link::trace::{self, Step};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::image_ref::Source;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{ImagesCollected, LayerOpen, NodeRegistered, StreamErrorCode, StreamOpen};
-use towline_streams::{FrameReader, FrameWriter, Priority as GuestPriority, splice};
+use towline_streams::{FrameReader, FrameWriter, splice};
 
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
@@ -49,16 +50,16 @@ use stalled::Stalled;
 pub use traffic::Bytes;
 use traffic::Traffic;
 
-/// Connections of laptops at once.
+/// Maximum concurrent client connections.
 const CONNECTIONS_MAX: usize = 1024;
-/// Imports at once: each unpacks on all CPUs.
+/// Maximum concurrent imports. Each unpacks on all CPUs.
 const IMPORTS_MAX: usize = 2;
-/// Exports at once: each reads from the disk as fast as its laptop takes.
+/// Maximum concurrent exports. Each reads from disk as fast as its client receives.
 const EXPORTS_MAX: usize = 8;
-/// A node that has just been started for the first time is given this long to be registered.
+/// Time that a stream waits for a new node's first registration.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who this node is to ticket holders.
+/// The node's identity and the keys for verifying tickets.
 #[derive(Debug)]
 struct Authority {
     node: NodeId,
@@ -66,7 +67,7 @@ struct Authority {
     verifier: TicketVerifier,
 }
 
-/// What streams are served with.
+/// The server for clients' streams.
 #[derive(Debug)]
 pub struct Tunnel {
     gates: Arc<Gates>,
@@ -87,7 +88,7 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// One that lets nobody in until it knows who signs tickets.
+    /// Creates a tunnel. It admits no stream until [`Tunnel::registered`] provides the ticket keys.
     pub fn new(
         gates: Arc<Gates>,
         guests: Arc<Guests>,
@@ -121,7 +122,7 @@ impl Tunnel {
         })
     }
 
-    /// Takes what the control plane said at registration.
+    /// Applies the control plane's registration response.
     pub fn registered(&self, registered: &NodeRegistered) {
         let Ok(node) = NodeId::try_from(&registered.node_id[..]) else { return };
         let authority = Authority {
@@ -132,12 +133,12 @@ impl Tunnel {
         self.authority.send_replace(Some(Arc::new(authority)));
     }
 
-    /// Where to say who was shut out.
+    /// Returns the sender for the list of revoked identities.
     pub fn revoked(&self) -> watch::Sender<Revoked> {
         self.revoked.clone()
     }
 
-    /// What all links have carried.
+    /// Returns the total traffic of all links.
     pub fn carried(&self) -> Bytes {
         self.carried.bytes()
     }
@@ -148,7 +149,7 @@ impl Tunnel {
         while let Some(handshake) = server.accept().await {
             while connections.try_join_next().is_some() {}
             if connections.len() >= CONNECTIONS_MAX {
-                tracing::warn!(CONNECTIONS_MAX, "too many laptops connected, one was refused");
+                tracing::warn!(CONNECTIONS_MAX, "too many clients connected, refusing one");
                 continue;
             }
             let tunnel = Arc::clone(&self);
@@ -161,15 +162,16 @@ impl Tunnel {
         }
     }
 
-    /// Serves a laptop until it leaves or is shut out: tickets alone would leave open what is open.
+    /// Serves a client until it disconnects or is revoked. Ticket checks alone would not end
+    /// streams that are already open.
     async fn until_revoked(self: Arc<Self>, connection: LinkConnection) {
         let (revocations, laptop) = (self.revoked.subscribe(), connection.clone());
         tokio::select! {
             biased;
             () = revoked::refusal(revocations, laptop.peer()) => {
                 let identity = laptop.peer().identity.as_ref().map(ToString::to_string);
-                tracing::info!(?identity, "link ended: shut out");
-                laptop.close(CLOSE_REFUSED, "whoever this is was shut out");
+                tracing::info!(?identity, "link closed: the client was revoked");
+                laptop.close(CLOSE_REFUSED, "this identity was revoked");
             }
             () = self.connection(connection) => {}
         }
@@ -178,9 +180,9 @@ impl Tunnel {
     async fn connection(self: Arc<Self>, connection: LinkConnection) {
         let address = connection.peer().address;
         let identity = connection.peer().identity.as_ref().map(ToString::to_string);
-        tracing::debug!(?address, ?identity, "laptop connected");
+        tracing::debug!(?address, ?identity, "client connected");
         let _counted = self.carried.count(connection.clone());
-        // The transport bounds how many there are at once.
+        // The transport limits the number of concurrent streams.
         let (mut open, stalled) = (JoinSet::new(), Stalled::default());
         while let Ok(stream) = connection.accept().await {
             while open.try_join_next().is_some() {}
@@ -188,7 +190,7 @@ impl Tunnel {
             let stalled = stalled.clone();
             open.spawn(async move { tunnel.stream(&connection, stream, stalled).await });
         }
-        tracing::debug!(?address, "laptop left");
+        tracing::debug!(?address, "client disconnected");
     }
 
     async fn stream(&self, connection: &LinkConnection, mut stream: LinkStream, stalled: Stalled) {
@@ -225,7 +227,10 @@ impl Tunnel {
                 if checked.identity.role() == Role::Node
                     && !matches!(kind, Some(Kind::ImageExport(_))) =>
             {
-                Refused::new(StreamErrorCode::Ticket, "another node may fetch images, and no more")
+                Refused::new(
+                    StreamErrorCode::Ticket,
+                    "a node's ticket only permits fetching images",
+                )
             }
             (Some(Kind::Ping(ping)), _) if !ping.guest => {
                 let pong = Frame::raw(FrameKind::Pong, &b""[..]);
@@ -255,7 +260,7 @@ impl Tunnel {
                 }
             },
             (Some(Kind::Feed(open)), TicketTarget::Sandbox(sandbox)) => {
-                // Whatever the sandbox is doing: why it does not run is of interest too.
+                // Serve the feed in any phase: it explains why a sandbox is not running.
                 match self.feeds.existing(sandbox) {
                     Some(feed) => return feed::serve(feed, *open, stream).await,
                     None => Refused::new(
@@ -274,7 +279,7 @@ impl Tunnel {
                 }
             }
             (Some(Kind::LocalImage(open)), TicketTarget::Sandbox(sandbox)) => {
-                // It takes this to start: no gate is open yet.
+                // The sandbox needs this stream to start, so its gate is not open yet.
                 let (image_exports, dir) =
                     (self.images.image_exports(), self.sandboxes.sandbox(sandbox));
                 return image_exports.serve(sandbox, checked.epoch, open, &dir, stream).await;
@@ -356,7 +361,7 @@ impl Tunnel {
         streams::refuse(&mut stream.writer, &refusal).await;
     }
 
-    /// Removes images; only what the control plane said is not used.
+    /// Deletes unused images. The list to keep must match the digest that the control plane signed.
     async fn collect(&self, wanted: &[u8], keep: Vec<String>) -> Result<ImagesCollected, Refused> {
         if wanted.is_empty() || keep_digest(&keep) != wanted {
             let why = "the ticket does not name this list of images to keep";
@@ -371,7 +376,7 @@ impl Tunnel {
         Ok(ImagesCollected { images, files, bytes })
     }
 
-    /// What a sandbox is saved from.
+    /// Opens the guest stream and finds the base image for a save.
     async fn source(&self, sandbox: SandboxId, epoch: u64) -> Result<save::Source, Refused> {
         let pass = self.gates.enter(sandbox, epoch)?;
         let not_running = |why: &str| Refused::new(StreamErrorCode::NotRunning, why);
@@ -380,19 +385,18 @@ impl Tunnel {
         let record = record.ok_or_else(|| not_running("the node does not have this sandbox"))?;
         let image = record.assignment.spec.image.as_ref().and_then(|image| image.source.as_ref());
         let Some(Source::Oci(name)) = image else {
-            let why = "the sandbox is of this machine's own system (`--image local`), which no \
-                       image can hold: save one that was made of an image";
+            let why = "the sandbox uses this machine's own system (`--image local`), which cannot be saved as an image: save a sandbox created from an OCI image";
             return Err(Refused::new(StreamErrorCode::Unsupported, why));
         };
         let base = record.image_digest.parse().map_err(|_| {
             Refused::new(StreamErrorCode::Internal, "the node does not know the sandbox's image")
         })?;
-        let priority = priority(Some(&Kind::Layer(LayerOpen::default())));
+        let priority = Priority::of(Some(&Kind::Layer(LayerOpen::default()))).on_guest_link();
         let guest = guest.open(priority).await?;
         Ok(save::Source { base, base_name: name.clone(), guest, pass })
     }
 
-    /// Copies between laptop and guest until both ended, or until the sandbox's streams must end.
+    /// Splices a client's stream to the guest, until both directions end or the pass is revoked.
     async fn to_guest(
         &self,
         sandbox: SandboxId,
@@ -409,12 +413,13 @@ impl Tunnel {
             let refused = Refused::new(StreamErrorCode::NotRunning, "its VM has just ended");
             return Err((refused, stream));
         };
-        let (mut send, recv) = match guest.open(priority(open.kind.as_ref())).await {
+        let priority = Priority::of(open.kind.as_ref()).on_guest_link();
+        let (mut send, recv) = match guest.open(priority).await {
             Ok((send, recv)) => (stalled.bound(send), recv),
             Err(refused) => return Err((refused, stream)),
         };
         drop(guest);
-        // The guest exports nothing: the node tells how long it was at it.
+        // The guest exports no spans, so the node records the exec's duration.
         let _step = match open.kind {
             Some(Kind::Exec(_)) => follow("guest exec", &mut open),
             _ => Step::default(),
@@ -449,7 +454,8 @@ impl Tunnel {
         Ok(())
     }
 
-    /// What a files stream has of the chunk store. An older control plane names no project.
+    /// Returns a files stream's handle on the chunk store. There is none if an older control plane
+    /// named no project.
     fn chunks_of(&self, sandbox: SandboxId, ticket: &CheckedTicket) -> Option<Access> {
         let chunks = self.chunks.as_ref()?;
         let project = self.sandboxes.sandbox(sandbox).record()?.assignment.project;
@@ -486,8 +492,8 @@ impl Tunnel {
     }
 }
 
-/// Begins a step of the trace that a stream belongs to, and has what follows belong to that. Streams of no
-/// trace begin none: forwarded connections come by the hundred.
+/// Begins a span in the stream's trace and makes it the parent for the next hop. Untraced streams
+/// get none, because forwarded connections come by the hundred.
 fn follow(name: &str, open: &mut StreamOpen) -> Step {
     if open.traceparent.is_empty() || !trace::is_recorded() {
         return Step::default();
@@ -495,37 +501,4 @@ fn follow(name: &str, open: &mut StreamOpen) -> Step {
     let step = Step::asked(name, &open.traceparent);
     open.traceparent = step.traceparent();
     step
-}
-
-fn priority(kind: Option<&Kind>) -> GuestPriority {
-    match kind {
-        Some(Kind::Exec(_)) => GuestPriority::Interactive,
-        Some(Kind::Files(_)) => GuestPriority::Bulk,
-        Some(Kind::Fuse(_) | Kind::LocalImage(_)) => GuestPriority::Demand,
-        Some(
-            Kind::ImageImport(_)
-            | Kind::ImagePull(_)
-            | Kind::ImageExport(_)
-            | Kind::ImagePush(_)
-            | Kind::Copy(_)
-            | Kind::Diff(_)
-            | Kind::Save(_)
-            | Kind::Layer(_),
-        ) => GuestPriority::Bulk,
-        Some(Kind::Forward(open)) if matches!(open.listener, Some(Listener::UdpPort(_))) => {
-            GuestPriority::Interactive
-        }
-        Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Egress(_)) => GuestPriority::Interactive,
-        Some(
-            Kind::Control(_)
-            | Kind::Ping(_)
-            | Kind::ExecList(_)
-            | Kind::Lookup(_)
-            | Kind::ImageCollect(_)
-            | Kind::Feed(_)
-            | Kind::PortList(_)
-            | Kind::Forward(_),
-        )
-        | None => GuestPriority::Control,
-    }
 }

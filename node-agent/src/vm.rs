@@ -1,8 +1,9 @@
-//! What the node agent asks of a virtual machine monitor, and the handle of a running VM. The
-//! `process` driver does the same without a VM: where code says VM it means the sandbox's machine.
+//! Virtual machines: the hypervisor interface and its drivers, the handle of a running VM, the
+//! guest link, and the kernel, initramfs and disks that a VM needs. The `process` driver implements
+//! the same interface without a VM; there, "VM" means the sandbox's processes.
 //!
-//! A VM is one process in a session of its own: it outlives the node agent, and a restarted node
-//! agent adopts it by (boot id, pid, start time, executable) or by the directory that it runs in.
+//! A VM is one process in its own session, so it outlives the node agent. A restarted node agent
+//! adopts it by (boot id, pid, start time, executable) or by its working directory.
 
 pub mod cloud_hypervisor;
 pub mod disks;
@@ -34,25 +35,24 @@ pub use handle::{Vm, VmExit, VmIdentity, Vmm};
 pub use launch::Starter;
 pub use towline_node_helper::confine;
 
-/// Most layer disks that one VM can have: the tail of a longer image is squashed into one.
+/// Maximum layer disks per VM. The remaining layers of a longer image are squashed into one.
 pub const LAYER_DISKS_MAX: usize = 16;
-/// Least memory with which the guest kernel starts.
+/// Minimum memory with which the guest kernel boots.
 pub const MEMORY_MIN_MIB: u64 = 96;
 /// File name of the guest link's socket in a VM's directory.
 pub const LINK_SOCKET: &str = "link.sock";
 
 /// A virtual machine monitor.
 pub trait Hypervisor: Send + Sync + fmt::Debug {
-    /// What it can do on this machine, and what it does not guard.
+    /// Returns the driver's features and missing protections on this host.
     fn capabilities(&self) -> &Capabilities;
 
-    /// Starts a VM. It has been started, and is not yet ready, when this returns; readiness is the
-    /// guest's hello.
+    /// Boots a VM. Returns once it has started; the guest is ready only when it sends its hello.
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
 
-    /// Starts a VM from the template of its shape: a guest that was saved when it had said hello and
-    /// knew nothing yet of image, identity or disks. `None` where there is no template (yet). It may
-    /// fail in any way that a start can; a start by `boot` is never worse.
+    /// Starts a VM from the template of its shape: a guest saved after its hello, before it had an
+    /// image, identity or disks. Returns `None` if there is no template yet. It can fail like any
+    /// start, and `boot` is always a valid fallback.
     fn restore<'a>(
         &'a self,
         _spec: &'a VmSpec,
@@ -60,33 +60,34 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Box::pin(async { Ok(None) })
     }
 
-    /// Makes the template of a shape, if it is not there. Takes longer than a boot, at the lowest
-    /// priority; leaves nothing behind when it fails or is given up.
+    /// Builds the template of a shape if it is missing. This takes longer than a boot and runs at
+    /// the lowest priority. It leaves nothing behind on failure or cancellation.
     fn make_template(&self, _shape: VmShape) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Forgets a template from which a guest did not come up.
+    /// Discards a template from which a guest failed to start.
     fn drop_template(&self, _shape: VmShape) {}
 
-    /// Writes all of a halted VM but its disks to a new file or folder `to`. It stays halted, and may
-    /// go on afterwards. The caller limits the time; the VMM may go on writing after that.
+    /// Writes the state of a paused VM, except its disks, to the new file or directory `to`. The VM
+    /// stays paused and can be resumed. The caller limits the time; the VMM may continue to write
+    /// after that.
     fn save<'a>(&'a self, _vm: &'a Vm, _to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Err(io::Error::other("this driver cannot save memory")) })
     }
 
-    /// The most that `save` writes for this VM, which has `memory_mib` of memory.
+    /// Returns an upper bound on the bytes that `save` writes for a VM with `memory_mib` of memory.
     fn snapshot_bytes(&self, _vm: &Vm, memory_mib: u64) -> u64 {
         memory_mib << 20
     }
 
-    /// Removes unused memory from what `save` wrote. The VM may run meanwhile.
+    /// Removes unused memory from a snapshot. The VM may run meanwhile.
     fn compact<'a>(&'a self, _saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// What a saved VM must find again to be restored: kernel, VMM, processor, this boot of the host.
-    /// `None` where nothing can be saved.
+    /// Returns a key for everything that must be unchanged to restore a snapshot: kernel, VMM,
+    /// processor and host boot. `None` if the driver cannot take snapshots.
     fn snapshot_compat_key(&self) -> Option<&str> {
         self.fits()
     }
@@ -98,8 +99,8 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Starts a VM from what `save` wrote, with disks that are as they were then. It runs when this
-    /// returns, and believes that it is the one that was saved.
+    /// Starts a VM from a snapshot, with disks in the same state as when it was taken. The VM is
+    /// running on return, and still has the source's identity.
     fn start_copy<'a>(
         &'a self,
         _spec: &'a VmSpec,
@@ -108,16 +109,16 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Box::pin(async { Err(HypervisorError::Spec("this driver cannot restore memory".into())) })
     }
 
-    /// The VM that runs in this directory, if one does, started by whichever node agent.
+    /// Returns the VM that runs in this directory, whichever node agent started it.
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError>;
 
-    /// The VMs of this driver whose directory was beneath `folder` and has been removed.
+    /// Returns this driver's VMs whose directory under `folder` has been deleted.
     fn strays(&self, _folder: &Path) -> Vec<Vm> {
         Vec::new()
     }
 }
 
-/// What a template fits: nothing else of a VM is known when it is made.
+/// The size of a VM: the only part of its spec that a template depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VmShape {
     /// Virtual CPUs.
@@ -137,17 +138,17 @@ impl fmt::Display for VmShape {
 pub struct Hypervisors(Vec<Arc<dyn Hypervisor>>);
 
 impl Hypervisors {
-    /// Takes the drivers, the usual one first.
+    /// Creates the set from drivers, the default one first.
     pub fn new(drivers: Vec<Arc<dyn Hypervisor>>) -> Self {
         Self(drivers)
     }
 
-    /// All of them.
+    /// Iterates over the drivers.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Hypervisor>> {
         self.0.iter()
     }
 
-    /// The driver for sandboxes that ask for this isolation; never another one.
+    /// Returns the driver for this isolation. There is no fallback to another.
     pub fn get(&self, isolation: Isolation) -> Option<&Arc<dyn Hypervisor>> {
         let wanted = match isolation {
             Isolation::Unspecified | Isolation::Vm => Isolation::Vm,
@@ -156,7 +157,7 @@ impl Hypervisors {
         self.iter().find(|driver| driver.capabilities().isolation == wanted)
     }
 
-    /// The VM that runs in this directory, whichever driver's it is.
+    /// Returns the VM of any driver that runs in this directory.
     pub fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
         for driver in self.iter() {
             if let Some(vm) = driver.adopt(dir)? {
@@ -167,32 +168,33 @@ impl Hypervisors {
     }
 }
 
-/// What a VM is made of.
+/// The specification of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmSpec {
     /// Virtual CPUs, at least one.
     pub cpus: u32,
     /// Memory of the guest.
     pub memory_mib: u64,
-    /// Processes of the workload, for drivers that bound them from outside.
+    /// Maximum workload processes, for drivers that enforce the limit from outside.
     pub processes_max: u32,
     /// Read-only images, the lowest first: disks `layer0`, `layer1`…
     pub layers: Vec<PathBuf>,
     /// The writable disk: `upper`.
     pub upper: Option<PathBuf>,
-    /// The VM's own directory, which exists: sockets and logs go there, and nothing else is writable
-    /// to it but `upper`.
+    /// The VM's existing directory, for sockets and logs. Apart from `upper`, the VM can write
+    /// nowhere else.
     pub dir: PathBuf,
-    /// Writes the guest's console to `console.log` there. For debugging only: a guest can fill it.
+    /// Whether to write the guest's console to `console.log` in `dir`. For debugging only: a guest
+    /// can fill it.
     pub console: bool,
 }
 
-/// Bounds of what the disks of one VM move, all together and in both directions.
+/// Rate limits shared by all disks of one VM, for reads and writes together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskLimits {
-    /// MiB a second.
+    /// MiB per second.
     pub mib_s: Option<u32>,
-    /// Requests a second.
+    /// Requests per second.
     pub iops: Option<u32>,
 }
 
@@ -202,19 +204,19 @@ impl DiskLimits {
     }
 }
 
-/// How guest instructions are executed.
+/// The execution mode of guest instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accel {
-    /// By the processor.
+    /// Hardware virtualisation.
     Kvm,
-    /// Emulated: works everywhere, is slow, and is not a security boundary.
+    /// Emulation: works everywhere, is slow, and is not a security boundary.
     Tcg,
-    /// Not at all: the sandbox shares this machine's kernel.
+    /// No virtualisation: the sandbox shares the host's kernel.
     None,
 }
 
 impl Accel {
-    /// As `Driver.accel` says it.
+    /// Returns the value for `Driver.accel`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Kvm => "kvm",
@@ -224,43 +226,44 @@ impl Accel {
     }
 }
 
-/// What a hypervisor can do on this machine.
+/// The features of a hypervisor on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capabilities {
-    /// `qemu`, `cloud-hypervisor`, `process`.
+    /// The driver's name: `qemu`, `cloud-hypervisor` or `process`.
     pub driver: &'static str,
-    /// What keeps a sandbox from this machine.
+    /// The boundary between a sandbox and the host.
     pub isolation: Isolation,
     /// The program's version.
     pub version: String,
-    /// How guests are executed.
+    /// The execution mode of guests.
     pub accel: Accel,
-    /// Why KVM is not used; empty when it is.
+    /// The reason why KVM is not used; empty if it is.
     pub accel_reason: String,
-    /// Memory snapshots.
+    /// Whether memory snapshots are supported.
     pub snapshot: bool,
-    /// Devices while it runs.
+    /// Whether devices can be hot-plugged.
     pub hotplug: bool,
-    /// GPUs by VFIO.
+    /// Whether GPUs can be passed through with VFIO.
     pub gpu: bool,
-    /// Whether landlock keeps the process to its own files.
+    /// Whether landlock confines the process to its own files.
     pub landlock: bool,
-    /// A sandbox has a kernel of its own, and may do to it what it likes.
+    /// Whether each sandbox has its own kernel, under its full control.
     pub own_kernel: bool,
-    /// A sandbox's disk has an end of its own.
+    /// Whether a sandbox's disk size is limited.
     pub disk_limit: bool,
-    /// A sandbox's memory has an end of its own.
+    /// Whether a sandbox's memory is limited.
     pub memory_limit: bool,
-    /// A command that runs out of memory ends as a whole, not only the process that asked last.
+    /// Whether running out of memory kills the whole command, not just the last process to
+    /// allocate.
     pub memory_limit_ends_commands: bool,
-    /// A sandbox's processes have a bound of their own.
+    /// Whether a sandbox's process count is limited.
     pub process_limit: bool,
-    /// Limits that are missing on this machine, for `tow doctor`.
+    /// Limits that this host does not enforce, for `tow doctor`.
     pub missing: Vec<String>,
 }
 
 impl Capabilities {
-    /// As `Observed.isolation` says it.
+    /// Returns the value for `Observed.isolation`.
     pub fn isolation(&self) -> &'static str {
         match self.accel {
             Accel::Kvm => "vm (kvm)",
@@ -270,67 +273,66 @@ impl Capabilities {
     }
 }
 
-/// Says why a VM could not be started or taken over.
+/// An error in starting or adopting a VM.
 #[derive(Debug, thiserror::Error)]
 pub enum HypervisorError {
-    /// The program is not there, or does not say its version.
+    /// The VMM is not installed, or does not report its version.
     #[error("could not run `{program}`: {problem}; {hint}")]
     Missing {
-        /// What was looked for.
+        /// The program.
         program: String,
-        /// What happened.
+        /// The failure.
         problem: String,
-        /// What to do.
+        /// The suggested fix.
         hint: &'static str,
     },
-    /// The program is none that this node agent was made for.
+    /// The VMM's version is not supported.
     #[error("`{program}` cannot be used: {problem}")]
     Version {
         /// The program.
         program: String,
-        /// Which it is, and which would be right.
+        /// The version found and the version required.
         problem: String,
     },
-    /// Sandboxes run under another VMM, and would be lost.
+    /// Sandboxes run under another VMM and would be lost.
     #[error(
-        "sandboxes of this node run under {running}, and only that can take them up: stop them \
+        "sandboxes of this node run under {running}, and only that VMM can adopt them: stop them \
          first (tow stop), or set vmm = \"{running}\""
     )]
     InUse {
         /// The VMM that they run under.
         running: &'static str,
     },
-    /// A VMM refused an order.
+    /// A VMM rejected a command.
     #[error("the VMM in `{dir}` refused {order}: {problem}")]
     Refused {
         /// The VM's directory.
         dir: PathBuf,
-        /// What it was told.
+        /// The command.
         order: &'static str,
-        /// What it said.
+        /// The VMM's response.
         problem: String,
     },
-    /// An ordinary user asks for what only root may do.
+    /// The driver needs root, and the node agent runs as an ordinary user.
     #[error(
-        "the `process` driver needs root: run the node agent as root, or leave \
-         `isolation_process` out of its configuration"
+        "the `process` driver needs root: run the node agent as root, or remove `isolation_process` from its configuration"
     )]
     NoPrivileges,
-    /// The configuration wants landlock, and this kernel has none or too little.
+    /// The configuration requires landlock, and the kernel's support is missing or too old.
     #[error(
         "landlock = \"required\" is configured, but {0}; run a kernel of 6.2 or newer with `landlock` \
          in its `lsm=`, or set landlock = \"auto\" to run VMs without"
     )]
     NoLandlock(String),
-    /// The helper did not do it, or cannot be asked.
+    /// The helper refused the request or is unreachable.
     #[error(transparent)]
     Helper(#[from] towline_node_helper::client::HelperError),
-    /// KVM was asked for by name and does not work.
+    /// KVM is required but does not work.
     #[error(
-        "accel = \"kvm\" was asked for, but {0}; use accel = \"auto\" to fall back to emulation"
+        "accel = \"kvm\" is configured, but {0}; use accel = \"auto\" to fall back to emulation"
     )]
     NoKvm(String),
-    /// The VM's shape or paths are not possible.
+    /// The VM's shape or paths are invalid.
     #[error("this VM cannot be started: {0}")]
     Spec(String),
     /// The process could not be started.
@@ -340,26 +342,26 @@ pub enum HypervisorError {
         program: String,
         /// The VM's directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A template could not be made.
-    #[error("could not make the template of {shape}: {problem}")]
+    /// A template could not be built.
+    #[error("could not build the template for {shape}: {problem}")]
     Template {
-        /// For which shape.
+        /// The template's shape.
         shape: VmShape,
-        /// Why not.
+        /// The failure.
         problem: String,
     },
-    /// Anything else about files and processes.
+    /// Any other error from a file or process operation.
     #[error("could not {action} `{path}`")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -378,12 +380,13 @@ fn utf8(path: &Path) -> Result<String, HypervisorError> {
 }
 
 impl VmSpec {
-    /// Its shape.
+    /// Returns the VM's shape.
     pub fn shape(&self) -> VmShape {
         VmShape { cpus: self.cpus, memory_mib: self.memory_mib }
     }
 
-    /// The same with no path that depends on where the VMM runs, or on links.
+    /// Returns the spec with canonical disk paths, independent of symlinks and of the VMM's working
+    /// directory.
     fn absolute(&self) -> Result<Self, HypervisorError> {
         let resolve =
             |path: &PathBuf| std::fs::canonicalize(path).map_err(HypervisorError::io("find", path));
@@ -394,7 +397,7 @@ impl VmSpec {
         })
     }
 
-    /// Refuses what no driver can start.
+    /// Rejects a spec that no driver can start.
     pub fn check(&self) -> Result<(), HypervisorError> {
         let refuse = |problem: String| Err(HypervisorError::Spec(problem));
         if self.cpus == 0 {

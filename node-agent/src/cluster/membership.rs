@@ -1,7 +1,8 @@
-//! Who this node is in the cluster: its certificate and key under `<data_dir>/identity`, got by the
-//! join token when there is no valid one, renewed at half of its life.
+//! The node's identity in the cluster: its certificate and key under `<data_dir>/identity`. The
+//! node enrols with the join token if it has no valid certificate, and renews the certificate at
+//! half of its lifetime.
 //!
-//! Nothing is sent to a control plane whose CA is not the token's, or later the kept one.
+//! Nothing is sent to a control plane unless its CA matches the token or, later, the stored CA.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -17,55 +18,57 @@ use towline_link::tls::{self, ALPN_H2, CertStore, Trust};
 use crate::config::Config;
 use crate::error::chain;
 
-/// Between looks at the certificate's age.
+/// Interval for checking the certificate's age.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Bound on one attempt to enrol or renew.
+/// Timeout of one attempt to enrol or renew.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Enough for `tow up` to write a new token; then the process ends and is started again.
+/// Total time for enrolment, enough for `tow up` to write a new token. The process then exits and
+/// is restarted.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Says why this node has no certificate.
+/// An error in obtaining the node's certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// There is none, and no way to get one.
+    /// The node has neither a valid certificate nor a token file.
     #[error("this node has no valid certificate, and `token_file` is not set in its configuration")]
     NoToken,
     /// The token cannot be read.
     #[error("could not read the join token `{path}`")]
     Token {
-        /// Where it should be.
+        /// The token file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// No member gave one.
+    /// No member issued a certificate.
     #[error("could not enrol this node")]
     Enroll(#[source] EnrollError),
-    /// No answer within the bound.
+    /// The member did not respond in time.
     #[error("no answer from `{endpoint}` within {} s", ATTEMPT_TIMEOUT.as_secs())]
     Silent {
         /// The member.
         endpoint: String,
     },
-    /// It cannot be kept.
-    #[error("could not keep the certificate")]
+    /// The certificate could not be stored.
+    #[error("could not store the certificate")]
     Keep(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// The node's certificate and the CA that it trusts.
 #[derive(Debug, Clone)]
 pub struct Membership {
-    /// For every connection; replaced at a renewal.
+    /// The certificate for all connections. A renewal replaces it in place.
     pub store: CertStore,
-    /// The cluster's.
+    /// The cluster's CA.
     pub ca: CaCertificate,
     key_pem: std::sync::Arc<str>,
     dir: PathBuf,
 }
 
 impl Membership {
-    /// The kept certificate, or a new one by the token; tries for a while.
+    /// Loads the stored certificate, or else renews it or enrols with the token. Retries for five
+    /// minutes.
     pub async fn obtain(config: &Config) -> Result<Self, MembershipError> {
         let dir = config.data_dir.join("identity");
         if let Some(stored) = Self::load(&dir, &config.name) {
@@ -81,21 +84,26 @@ impl Membership {
                     Some(Ok(membership)) => return Ok(membership),
                     Some(Err(EnrollError::Refused(error))) if !error.may_retry() => Some(error),
                     Some(Err(error)) => {
-                        tracing::debug!(endpoint, reason = chain(&error), "not taken back");
+                        tracing::debug!(
+                            endpoint,
+                            reason = chain(&error),
+                            "could not renew the expired certificate"
+                        );
                         None
                     }
                     None => None,
                 };
                 match Self::enroll(config, endpoint, &dir).await {
                     Ok(membership) => return Ok(membership),
-                    // Without one it can still come back, once the control plane answers.
+                    // Without a token, an expired certificate can still be renewed once the control
+                    // plane responds.
                     Err(error @ MembershipError::NoToken) if Self::former(&dir).is_none() => {
                         return Err(error);
                     }
                     Err(error @ MembershipError::Keep(_)) => return Err(error),
                     Err(error) => {
                         if let Some(reason) = refused {
-                            tracing::error!(endpoint, %reason, "this node is not taken back");
+                            tracing::error!(endpoint, %reason, "the control plane refused to renew this node's expired certificate");
                         }
                         let reason = chain(&error);
                         tracing::warn!(endpoint, reason, "enrolment failed, trying again");
@@ -137,7 +145,7 @@ impl Membership {
             .map_err(MembershipError::Enroll)?;
         let store = enrolled.store().map_err(|e| MembershipError::Keep(e.into()))?;
         crate::store::private_dir(dir).map_err(|e| MembershipError::Keep(e.into()))?;
-        // The certificate goes last: with it, the others are there.
+        // Write the certificate last: its presence implies that of the other files.
         persist(dir, "ca.pem", &enrolled.ca_pem)?;
         persist(dir, "node.key", &enrolled.key_pem)?;
         persist(dir, "node.pem", &enrolled.certificate_pem)?;
@@ -146,7 +154,7 @@ impl Membership {
         Ok(Self { store, ca: enrolled.ca, key_pem, dir: dir.into() })
     }
 
-    /// Has the certificate renewed that this node had, though it is over. Nothing, if it had none.
+    /// Renews the node's expired certificate. Returns `None` if it has none.
     async fn renew_expired(
         config: &Config,
         endpoint: &str,
@@ -165,18 +173,18 @@ impl Membership {
             Ok((certificate, _)) => persist(dir, "node.pem", &certificate).ok()?,
             Err(error) => return Some(Err(error)),
         }
-        tracing::info!("the certificate was over, and is renewed");
+        tracing::info!("expired certificate renewed");
         Self::load(dir, &config.name).map(Ok)
     }
 
-    /// The key that this node had, and its certificate. If it was off for longer than that lives, the control
-    /// plane knows it by them as the same node.
+    /// Returns the node's previous key and certificate. They identify the node to the control plane
+    /// even after the certificate has expired.
     fn former(dir: &Path) -> Option<(LeafKey, String)> {
         let read = |file: &str| std::fs::read_to_string(dir.join(file)).ok();
         Some((LeafKey::from_pem(&read("node.key")?).ok()?, read("node.pem")?))
     }
 
-    /// Renews the certificate whenever half of its life is over. Runs until it is dropped.
+    /// Renews the certificate at half of its lifetime. Runs until dropped.
     pub async fn renew_forever(self, endpoints: Vec<String>) {
         loop {
             if self.store.wants_renewal(SystemTime::now()) {
@@ -190,7 +198,7 @@ impl Membership {
                             let reason = chain(&error);
                             tracing::warn!(endpoint, reason, "renewal failed, will be tried again");
                         }
-                        Err(_) => tracing::warn!(endpoint, "renewal had no answer"),
+                        Err(_) => tracing::warn!(endpoint, "renewal timed out"),
                     }
                 }
             }

@@ -1,9 +1,9 @@
-//! The session with the control plane: register, heartbeats, reports up, desired records down.
+//! The session with the control plane: sends the registration, heartbeats and reports, and receives
+//! desired records. It makes no decisions.
 //!
-//! It is level-triggered: a session that breaks is made anew after a jittered pause, and the core
-//! tells and is told everything again. A session whose heartbeats are not answered for half of a lease
-//! is broken, whatever TCP says: that leaves time to find who leads before the lease ends. Decides
-//! nothing.
+//! The session is level-triggered: after a failure it reconnects with jittered backoff, and both
+//! sides resend their full state. A session whose heartbeats go unanswered for half a lease counts
+//! as failed, whatever the TCP state. That leaves time to find the leader before the lease expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,15 +33,17 @@ use crate::error::chain;
 use crate::host::boottime;
 use crate::traces::Traces;
 
-/// What waits for the connection: one report, and sandboxes that the control plane has forgotten.
+/// Capacity of the driver's report queue: one report, plus sandboxes that the control plane has
+/// forgotten.
 const REPORTS_MAX: usize = 4096;
-/// What waits in a connection.
+/// Capacity of a connection's send queue.
 const SEND_QUEUE_CAPACITY: usize = 16;
-/// Bound on connecting and on the first answer.
+/// Timeout for connecting, and for the first response.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session whose heartbeats were not answered for so long is given up.
+/// Time without a heartbeat response after which the session is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() / 2);
-/// The pauses between sessions. There is no deadline: a node without a control plane waits for it.
+/// Backoff between sessions. It has no effective deadline: a node waits for its control plane
+/// indefinitely.
 const RECONNECT_POLICY: RetryPolicy = RetryPolicy {
     first: Duration::from_millis(100),
     longest: Duration::from_secs(3),
@@ -51,34 +53,34 @@ const RECONNECT_POLICY: RetryPolicy = RetryPolicy {
 /// A report for one session.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// The session that it is for; in another it is dropped.
+    /// The session that the report belongs to. Any other session drops it.
     pub session: Session,
-    /// What to say.
+    /// The report.
     pub report: Report,
 }
 
-/// What the uplink works with.
+/// The client of the control plane's node API.
 #[derive(Debug)]
 pub struct Uplink {
-    /// Who we are.
+    /// The node's identity.
     pub membership: Membership,
-    /// The control plane's members; only the one that leads holds sessions.
+    /// The control plane's members. Only the leader accepts sessions.
     pub members: Members,
-    /// What is registered; the newest at each session.
+    /// The registration request. Each session sends the latest value.
     pub register: watch::Receiver<RegisterNode>,
-    /// What the control plane says goes here.
+    /// The core's input queue, which receives the directives.
     pub inputs: mpsc::Sender<Input>,
-    /// The images to keep for the cluster go here.
+    /// Publishes the images that this node must replicate.
     pub held_images: watch::Sender<Vec<String>>,
-    /// What it said at registration goes here, before the input.
+    /// Publishes the registration response, before the core receives its input.
     pub registered: watch::Sender<Option<NodeRegistered>>,
-    /// Who was shut out goes here.
+    /// Publishes the revoked identities.
     pub revoked: watch::Sender<Revoked>,
-    /// Who asked for a sandbox is noted here, before the input.
+    /// Receives a sandbox's trace context, before the core receives its input.
     pub traces: Arc<Traces>,
 }
 
-/// The end of the driver's side.
+/// Creates the report queue from the driver to the uplink.
 pub fn channel() -> (mpsc::Sender<Outgoing>, mpsc::Receiver<Outgoing>) {
     mpsc::channel(REPORTS_MAX)
 }
@@ -99,14 +101,14 @@ enum SessionError {
     Ended,
     #[error("the control plane wants a new session: {0}")]
     Reset(String),
-    #[error("the control plane broke the protocol: {0}")]
+    #[error("the control plane violated the protocol: {0}")]
     Protocol(String),
     #[error("this node agent is stopping")]
     Stopping,
 }
 
 impl SessionError {
-    /// What it says of the member: whether to ask another.
+    /// Converts the error to the form that decides whether to try another member.
     fn to_rpc_error(&self) -> RpcError {
         match self {
             Self::Status(status) => status.clone().into(),
@@ -117,7 +119,7 @@ impl SessionError {
 }
 
 impl Uplink {
-    /// Holds a session whenever one can be had. Runs until it is dropped or the driver is gone.
+    /// Maintains a session, reconnecting as needed. Runs until it is dropped or the driver is gone.
     pub async fn run(mut self, mut reports: mpsc::Receiver<Outgoing>) {
         let mut backoff = Backoff::new(RECONNECT_POLICY);
         let mut session = 0;
@@ -163,13 +165,17 @@ impl Uplink {
         match first?.and_then(|message| message.directive) {
             Some(Directive::Registered(answer)) => self.registered(session, answer).await?,
             Some(Directive::MustReset(reset)) => return Err(SessionError::Reset(reset.reason)),
-            _ => return Err(SessionError::Protocol("it did not say `registered` first".into())),
+            _ => {
+                return Err(SessionError::Protocol(
+                    "its first message was not `registered`".into(),
+                ));
+            }
         }
         *is_registered = true;
         tracing::info!(endpoint, session, "registered with the control plane");
         let mut beat = interval(HEARTBEAT_INTERVAL);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // When the newest heartbeat was sent that was answered.
+        // The send time of the latest acknowledged heartbeat.
         let mut answered = boottime();
         loop {
             tokio::select! {
@@ -186,7 +192,7 @@ impl Uplink {
                     }
                     let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
                     let report = Report::Heartbeat(Heartbeat { sent_boottime_ms });
-                    // One that does not fit is not missed: the next one comes in a second.
+                    // Drop the heartbeat if the queue is full: the next one follows in a second.
                     let _ = up.try_send(NodeReport { report: Some(report) });
                 }
                 outgoing = reports.recv() => {
@@ -258,10 +264,10 @@ impl Uplink {
             }
             Some(Directive::MustReset(reset)) => Err(SessionError::Reset(reset.reason)),
             Some(Directive::Registered(_)) => {
-                Err(SessionError::Protocol("it said `registered` twice".into()))
+                Err(SessionError::Protocol("it sent `registered` twice".into()))
             }
             Some(Directive::Heartbeat(answer)) => {
-                // Counted from when it was sent, whenever the answer comes.
+                // The lease counts from when the heartbeat was sent, however late the response is.
                 let sent = Duration::from_millis(answer.sent_boottime_ms).min(boottime());
                 let until = sent + Duration::from_millis(answer.lease_ms).min(NODE_LEASE);
                 self.input(Input::Lease { session, until }).await
@@ -274,7 +280,7 @@ impl Uplink {
                 self.revoked.send_replace(Revoked::new(&revoked.revocations));
                 Ok(())
             }
-            // A newer control plane may say what this node agent does not know.
+            // A newer control plane may send directives that this node agent does not know.
             None => Ok(()),
         }
     }

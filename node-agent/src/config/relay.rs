@@ -1,27 +1,28 @@
-//! What `relay` says: how laptops reach this node, and whether it leads them to others.
+//! The `relay` setting: whether this node is a relay, or is reached through one.
 
 use toml::Value;
 use towline_link::relay::RELAYS_MAX;
 
 use super::ValueError;
 
-/// Longest `host:port` of a relay: all of them fit into what a node announces.
+/// Maximum length of a relay's `host:port`, so that all relays fit into the advertised endpoint.
 const ADDRESS_MAX: usize = 128;
 
-/// How `relay` is set.
+/// The value of `relay`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum RelayChoice {
-    /// Laptops dial this node, and it leads them to no other.
+    /// Clients dial this node directly, and it relays for no other node.
     #[default]
     Direct,
-    /// Laptops dial this node, and come by it to nodes that wait here.
+    /// Clients dial this node directly, and it relays for other nodes.
     Relay,
-    /// Laptops cannot dial this node: it waits for them at these relays, `host:port`.
+    /// Clients cannot dial this node and reach it through these relays, each `host:port`.
     Behind(Vec<String>),
 }
 
 impl RelayChoice {
-    /// Reads `true`, a relay, or several, beside what `link_advertise` says.
+    /// Parses a boolean, one relay or a list of relays, and checks for a conflict with
+    /// `link_advertise`.
     pub(super) fn read(
         given: Option<&Value>,
         advertised: Option<&str>,
@@ -47,7 +48,7 @@ fn is_address(text: &&str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let fits = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'@' | b',');
     let port = port.parse::<u16>().unwrap_or(0);
-    // An IPv6 address without brackets would lose its end to the port.
+    // Without brackets, the last group of an IPv6 address would be read as the port.
     let in_brackets = host.starts_with('[') && host.ends_with(']');
     let is_host = !host.is_empty() && host.contains(':') == in_brackets;
     is_host && port != 0 && text.len() <= ADDRESS_MAX && text.bytes().all(fits)
@@ -63,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_relays_or_waits_at_relays_or_neither() {
+    fn all_forms_of_relay_are_parsed() {
         assert_eq!(read("").unwrap(), RelayChoice::Direct);
         assert_eq!(read("relay = false").unwrap(), RelayChoice::Direct);
         assert_eq!(read("relay = true").unwrap(), RelayChoice::Relay);
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_relays_are_rejected() {
         for wrong in ["7443", "'gpu1'", "'gpu1:0'", "'n1@a:1'", "'a:1,b:1'", "[]", "['a:1', 2]"] {
             let error = read(&format!("relay = {wrong}")).unwrap_err();
             assert!(matches!(error, ValueError::InvalidRelay), "{wrong}: {error}");

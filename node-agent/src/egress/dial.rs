@@ -1,7 +1,7 @@
-//! From what was asked for to an open socket: resolve once, decide about every address of the
-//! answer, dial those that are allowed, in the resolver's order.
+//! Opens a socket to a target: resolves it once, checks every resulting address, and dials the
+//! allowed ones in the resolver's order.
 //!
-//! The invariant: what is dialled is what was decided about; there is no second look-up.
+//! Only checked addresses are dialled. There is no second lookup, so DNS rebinding has no effect.
 
 use std::fmt;
 use std::io;
@@ -22,21 +22,21 @@ use super::rules::OperatorRules;
 use super::socket_refusal;
 use crate::gates::Refused;
 
-/// Addresses of one name that are dialled.
+/// Maximum addresses of one name that are dialled.
 const TRIES_MAX: usize = 6;
-/// How long one of several is waited for, and the last or only one: as long as Linux tries by
-/// default would keep a stream busy for two minutes.
+/// Connect timeouts for each address but the last, and for the last. Linux's default would hold a
+/// stream for two minutes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A peer that has vanished is noticed after this much silence and some probes.
+/// Idle time before TCP keepalive probes start.
 const KEEPALIVE: Duration = Duration::from_secs(120);
 
-/// What a workload asked for.
+/// The destination that a workload requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// By name.
+    /// A host name.
     Name(TargetName),
-    /// By address.
+    /// An IP address.
     Address(IpAddr),
 }
 
@@ -49,16 +49,16 @@ impl fmt::Display for Target {
     }
 }
 
-/// What was decided.
+/// The policy's result for all addresses of a target.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// These may be dialled; at least one.
+    /// The allowed addresses; never empty.
     Allowed(Vec<(IpAddr, Decision)>),
-    /// None may: the first of them and why, or no address where none was looked up.
+    /// All addresses are blocked. Holds the first one, if a lookup took place, and its decision.
     Blocked(Option<IpAddr>, Decision),
 }
 
-/// Resolves and decides.
+/// Resolves targets and applies the policy.
 #[derive(Debug)]
 pub(crate) struct Dialer {
     pub(crate) rules: OperatorRules,
@@ -67,7 +67,7 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Decides about every address of a target.
+    /// Applies the policy to every address of a target.
     pub(crate) async fn choose(
         &self,
         policy: Policy,
@@ -88,7 +88,7 @@ impl Dialer {
         let (mut allowed, mut blocked) = (Vec::new(), None);
         for address in addresses {
             let own = self.own.addresses(address).await.map_err(|error| {
-                let message = format!("the node does not know its own addresses: {error}");
+                let message = format!("could not list the node's own addresses: {error}");
                 Refused::new(StreamErrorCode::Internal, message)
             })?;
             let wanted = Destination { name, address, port, protocol };
@@ -118,7 +118,7 @@ fn not_found(name: &TargetName, error: &ResolveError) -> Refused {
     Refused::new(code, format!("{name}: {error}"))
 }
 
-/// Connects to the first of these that answers.
+/// Connects to the first address that accepts.
 pub(crate) async fn connect(allowed: &[IpAddr], port: u16) -> Result<TcpStream, Refused> {
     let mut worst: Option<Refused> = None;
     let tries = allowed.len().min(TRIES_MAX);
@@ -140,7 +140,7 @@ pub(crate) async fn connect(allowed: &[IpAddr], port: u16) -> Result<TcpStream, 
     Err(worst.unwrap_or_else(|| Refused::new(StreamErrorCode::Unreachable, "no address to try")))
 }
 
-/// Which of several failures says most about the other end.
+/// Ranks failures by how informative they are about the remote end.
 fn severity(refused: &Refused) -> u8 {
     match refused.code {
         StreamErrorCode::ConnectionRefused => 3,
@@ -155,7 +155,7 @@ fn set_up(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))
 }
 
-/// A socket for datagrams to the first of these that there is a way to.
+/// Returns a UDP socket connected to the first routable address.
 pub(crate) async fn flow(allowed: &[IpAddr], port: u16) -> Result<UdpSocket, Refused> {
     let mut last = None;
     for address in allowed.iter().take(TRIES_MAX) {

@@ -1,7 +1,7 @@
-//! Which addresses are the node itself, and where its control plane is.
+//! The addresses of the node itself and of its control plane.
 //!
-//! Asked of the system when something is to be decided, at most once per [`INTERFACES_TTL`], so that an idle
-//! node does nothing. If the system cannot say, nothing is decided.
+//! Interfaces are listed on demand, at most once per `INTERFACES_TTL`, so an idle node does no
+//! work. If the listing fails, the request fails.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,15 +13,15 @@ use tokio::time::Instant;
 
 use super::policy::OwnAddresses;
 
-/// How long an answer is used. A new address of an interface is the node's that much later; the
-/// kernel's own routes are asked each time besides.
+/// Cache lifetime of the interface addresses. A new address is noticed that much later, but the
+/// kernel's routes are also checked on every request.
 const INTERFACES_TTL: Duration = Duration::from_secs(1);
-/// How long the control plane's addresses are used.
+/// Cache lifetime of the control plane's addresses.
 const CLUSTER_TTL: Duration = Duration::from_secs(60);
-/// How long they are waited for when they are names: then the ones of before count.
+/// Timeout for resolving the control plane's names. On expiry the previous addresses are used.
 const CLUSTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Looks the node's addresses up.
+/// A cached source of the node's and the cluster's addresses.
 #[derive(Debug)]
 pub struct LocalAddresses {
     cluster: Mutex<BTreeSet<String>>,
@@ -33,13 +33,13 @@ pub struct LocalAddresses {
 struct Cache {
     node: Option<(Instant, Vec<IpAddr>)>,
     cluster: Vec<IpAddr>,
-    /// When they were looked up; none: they are to be looked up anew.
+    /// Time of the last lookup; `None` forces a new one.
     cluster_at: Option<Instant>,
 }
 
 impl LocalAddresses {
-    /// Of this machine, whose control plane is at these `host:port`, and which others reach by this
-    /// `host` or `host:port`: a translator may lead that back to it.
+    /// Creates the source for this host. `control_plane` lists `host:port` endpoints. `advertised`
+    /// is the node's public `host` or `host:port`, which NAT may route back to it.
     pub fn for_host(control_plane: Vec<String>, advertised: Option<&str>) -> Self {
         let mut cluster = BTreeSet::from_iter(control_plane);
         cluster.extend(advertised.map(|host| match host.contains(':') {
@@ -49,7 +49,7 @@ impl LocalAddresses {
         Self { cluster: Mutex::new(cluster), fixed: None, cache: Mutex::default() }
     }
 
-    /// The control plane is at these `host:port`, too.
+    /// Adds control plane endpoints, each `host:port`.
     pub(super) fn add_cluster(&self, endpoints: &[String]) {
         let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         let before = cluster.len();
@@ -59,12 +59,12 @@ impl LocalAddresses {
         }
     }
 
-    /// Always these; for tests.
+    /// Creates a source with fixed addresses, for tests.
     pub fn fixed(own: OwnAddresses) -> Self {
         Self { cluster: Mutex::default(), fixed: Some(own), cache: Mutex::default() }
     }
 
-    /// The node's addresses now, this one among them if the kernel would deliver it to itself.
+    /// Returns the current addresses, including `about` if the kernel routes it to this host.
     pub(crate) async fn addresses(&self, about: IpAddr) -> io::Result<OwnAddresses> {
         if let Some(fixed) = &self.fixed {
             return Ok(fixed.clone());
@@ -114,8 +114,8 @@ impl LocalAddresses {
     }
 }
 
-/// Whether the kernel's routes lead this address to the machine itself, as a local route without an
-/// address of an interface does: then it is also what the machine would send from. Sends nothing.
+/// Returns whether the kernel routes this address to the host itself, as a local route without an
+/// interface address does. Such an address is also the chosen source address. Sends no packet.
 fn routes_to_itself(address: IpAddr) -> bool {
     let any: SocketAddr = match address {
         IpAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
@@ -126,7 +126,7 @@ fn routes_to_itself(address: IpAddr) -> bool {
         socket.connect((address, 9))?;
         Ok(socket.local_addr()?.ip())
     };
-    // Without a route nothing is reached either.
+    // An address without a route is unreachable anyway.
     source().is_ok_and(|source| source == address)
 }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_machine_knows_its_loopback_and_its_routes() {
+    async fn loopback_and_cluster_addresses_are_found() {
         let own = LocalAddresses::for_host(vec!["127.0.0.9:1".into()], Some("127.0.0.8"));
         let loopback: IpAddr = "127.0.0.1".parse().unwrap();
         let addresses = own.addresses("8.8.8.8".parse().unwrap()).await.unwrap();

@@ -1,7 +1,7 @@
-//! What a name is, as far as a guest agent needs to know to answer DNS: whether it is there, of
-//! which families, or its records of another type. Addresses are not told.
+//! Name lookups for the guest agent's DNS server: whether a name exists, its address families, or
+//! its records of another type. Addresses are not revealed to the guest.
 //!
-//! Under policy `none` nothing is looked up: not even a name leaks.
+//! Under policy `none` no lookup is made, so not even a name leaks.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,8 @@ const AAAA: u16 = 28;
 const SERVER_FAILURE: u32 = 2;
 const NO_SUCH_NAME: u32 = 3;
 const REFUSED: u32 = 5;
-/// Types that mean a transfer or everything: no answer to a stub (RFC 6895, RFC 8482).
+/// Meta types such as zone transfers and ANY, which a stub resolver is refused (RFC 6895, RFC
+/// 8482).
 const META_TYPES: std::ops::RangeInclusive<u16> = 128..=255;
 
 impl SandboxEgress {

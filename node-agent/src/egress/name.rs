@@ -1,18 +1,18 @@
-//! A host name that a guest asked for: checked, lower case, without the dot at its end.
+//! Validated host names: lower case, without a trailing dot.
 //!
-//! Everything that is compared with a rule or handed to the resolver has this type.
+//! Every name that is matched against a rule or passed to the resolver has this type.
 
 use std::fmt;
 
-/// Bytes of a name as it is written, and of one label (RFC 1035).
+/// Maximum length in bytes of a name and of one label (RFC 1035).
 const NAME_MAX: usize = 253;
 const LABEL_MAX: usize = 63;
 
-/// A name.
+/// A validated host name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TargetName(String);
 
-/// Says why a text is no name.
+/// The error for an invalid host name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not a host name (labels of 1 to {LABEL_MAX} letters, digits, `-` or `_`, at most {NAME_MAX} bytes)"
@@ -20,7 +20,7 @@ pub struct TargetName(String);
 pub struct NameError;
 
 impl TargetName {
-    /// Checks a name. Labels may hold `_`, which names of services do.
+    /// Validates a name. Labels may contain `_`, as service names do.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         let text = text.strip_suffix('.').unwrap_or(text);
         let label = |label: &str| {
@@ -35,12 +35,12 @@ impl TargetName {
         Ok(Self(text.to_ascii_lowercase()))
     }
 
-    /// The text.
+    /// Returns the name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is a name within the other one's, and not that itself.
+    /// Returns whether this name is a strict subdomain of `other`.
     pub(crate) fn is_below(&self, other: &Self) -> bool {
         self.0.strip_suffix(&other.0).is_some_and(|rest| rest.ends_with('.'))
     }

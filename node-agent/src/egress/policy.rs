@@ -1,8 +1,9 @@
-//! May this sandbox reach that address? Pure: everything that decides comes in as an argument.
+//! The egress policy: decides whether a sandbox may reach an address. Pure: all inputs are
+//! arguments.
 //!
-//! `none` reaches nothing. `public` reaches what the registries call globally reachable, but not
-//! mail and not the node itself, and what the operator's rules allow. An address is judged in every
-//! form in which somebody on the way may read it.
+//! `none` allows nothing. `public` allows addresses that IANA lists as globally reachable, except
+//! SMTP and the node itself, plus anything the operator's rules allow. An address is checked in
+//! every form to which a gateway on the path might translate it.
 
 use std::net::IpAddr;
 
@@ -15,40 +16,40 @@ use super::special::{Special, carried, special};
 #[doc(hidden)]
 pub use crate::compat::renamed::Wanted;
 
-/// Mail between servers: a way to send spam, and of no use to a build.
+/// The SMTP port: useful for spam, and not for builds.
 pub const MAIL_PORT: u16 = 25;
 
 /// A sandbox's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// The public internet, and what the operator allows.
+    /// The public internet, plus the operator's rules.
     Public,
-    /// Nothing.
+    /// No network access.
     None,
 }
 
 impl Policy {
-    /// Reads it from a spec. A name that this version does not know means nothing is reachable.
+    /// Parses the policy name of a spec. An unknown name allows nothing.
     pub fn from_spec(name: &str) -> Self {
         if name == "public" { Self::Public } else { Self::None }
     }
 }
 
-/// What leads to the node, beyond the registries.
+/// Addresses that lead to the node or its cluster, in addition to the special-purpose ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnAddresses {
-    /// The addresses of all its interfaces.
+    /// The addresses of all the node's interfaces.
     pub node: Vec<IpAddr>,
-    /// Where the control plane is, and where others reach this node.
+    /// The control plane's addresses and the node's advertised address.
     pub cluster: Vec<IpAddr>,
 }
 
-/// A connection or flow that is wanted.
+/// The destination of a requested connection or flow.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination<'a> {
-    /// What the workload asked for, if it was a name.
+    /// The requested name, if the workload used one.
     pub name: Option<&'a TargetName>,
-    /// What it would be dialled as.
+    /// The address to dial.
     pub address: IpAddr,
     /// The port.
     pub port: u16,
@@ -56,27 +57,27 @@ pub struct Destination<'a> {
     pub protocol: EgressProtocol,
 }
 
-/// The answer.
+/// The policy's decision about one destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether it may be dialled.
+    /// Whether the destination may be dialled.
     pub allowed: bool,
     /// The rule that decided: `policy none`, `private 10.0.0.0/8`, `allow mirror.example:443`.
     pub rule: String,
-    /// What would allow it; empty when it is allowed.
+    /// Advice on how to allow the destination; empty if it is allowed.
     pub hint: String,
 }
 
-/// What policy `none` says to everything, before a name is even looked up.
+/// Returns the decision of policy `none`, which applies before any lookup.
 pub fn closed() -> Decision {
     Decision {
         allowed: false,
         rule: "policy none".into(),
-        hint: "a sandbox made with `--policy public` reaches the public internet".into(),
+        hint: "a sandbox created with `--policy public` reaches the public internet".into(),
     }
 }
 
-/// Decides about one address.
+/// Applies the policy to one destination.
 pub fn decide(
     policy: Policy,
     rules: &OperatorRules,
@@ -101,7 +102,7 @@ pub fn decide(
     Decision { allowed: true, rule: "policy public".into(), hint: String::new() }
 }
 
-/// Everything that keeps an address off, in any of its forms.
+/// Returns every blocked range that contains the address in any of its forms.
 fn blocks(address: IpAddr, own: &OwnAddresses) -> Vec<Special> {
     let forms = [address].into_iter().chain(carried(address).into_iter().map(IpAddr::V4));
     forms.flat_map(|form| [owned(form, own), special(form)]).flatten().collect()
@@ -121,8 +122,9 @@ fn owned(address: IpAddr, own: &OwnAddresses) -> Option<Special> {
     }
 }
 
-/// A name rule opens what the name leads to, but never what is guarded. A range opens a guarded
-/// block only from within it: `0.0.0.0/0` does not mean the node's loopback.
+/// Returns whether a rule allows the destination. A name rule never opens a guarded block. A range
+/// rule opens one only if it lies within that block, so `0.0.0.0/0` does not include the node's
+/// loopback.
 fn admits(rule: &Rule, wanted: &Destination<'_>, blocks: &[Special]) -> bool {
     if let Some(range) = rule.range_with(wanted.address) {
         return blocks.iter().filter(|block| block.guarded).all(|block| {

@@ -38,7 +38,7 @@ fn ask(policy: Policy, rules: &OperatorRules, target: (&str, &str, u16)) -> Deci
 }
 
 #[test]
-fn public_is_the_public_internet_and_nothing_else() {
+fn policy_public_allows_only_the_public_internet() {
     let none = OperatorRules::default();
     let cases = [
         ("8.8.8.8", 443, true, "policy public"),
@@ -73,7 +73,7 @@ fn public_is_the_public_internet_and_nothing_else() {
 }
 
 #[test]
-fn operators_open_what_they_name_and_no_more() {
+fn operator_rules_allow_only_their_subject() {
     let rules = rules(
         "allow = [
             { name = 'mirror.example', ports = [443] },
@@ -89,7 +89,7 @@ fn operators_open_what_they_name_and_no_more() {
         ("mirror.example", "10.0.0.1", 443, true),
         ("mirror.example", "10.0.0.1", 80, false),
         ("mirror.example", "fd00::1", 443, true),
-        // What the name leads to is not followed to the node or its metadata.
+        // A name rule does not extend to the node or its metadata service.
         ("mirror.example", "127.0.0.1", 443, false),
         ("mirror.example", "169.254.169.254", 443, false),
         ("mirror.example", "10.9.9.9", 443, false),
@@ -103,14 +103,14 @@ fn operators_open_what_they_name_and_no_more() {
         ("", "10.1.2.3", 25, true),
         ("", "10.2.2.3", 443, false),
         ("", "::ffff:10.1.2.3", 443, false),
-        // All of IPv4 is not the node.
+        // A rule for all of IPv4 does not include the node.
         ("", "10.77.1.1", 7, true),
         ("", "127.0.0.1", 7, false),
         ("", "10.9.9.9", 7, false),
         ("", "169.254.169.254", 7, false),
         ("", "224.0.0.1", 7, false),
         ("", "0.0.0.0", 7, false),
-        // The node itself, where somebody wrote down that it is meant.
+        // The node itself is allowed by an explicit rule.
         ("", "10.9.9.9", 8, true),
         ("", "127.0.0.7", 9, true),
         ("", "127.0.1.7", 9, false),
@@ -124,7 +124,7 @@ fn operators_open_what_they_name_and_no_more() {
 }
 
 #[test]
-fn a_hint_is_a_rule_that_would_allow_it() {
+fn the_hinted_rule_allows_the_destination() {
     let none = OperatorRules::default();
     let cases = [
         ("mirror.example", "10.0.0.1", 443),
@@ -144,7 +144,7 @@ fn a_hint_is_a_rule_that_would_allow_it() {
     }
 }
 
-/// Every way to write an IPv4 address into an IPv6 one.
+/// Returns every IPv6 encoding of an IPv4 address.
 fn encodings(address: Ipv4Addr) -> Vec<IpAddr> {
     let [a, b, c, d] = address.octets().map(u16::from);
     let (high, low) = (a << 8 | b, c << 8 | d);

@@ -1,8 +1,8 @@
-//! What a name is: addresses by the system's own resolver (`getaddrinfo`, so /etc/hosts, split DNS
-//! and whatever else this node is set up with count), other records by DNS.
+//! Name resolution. Addresses come from the system resolver (`getaddrinfo`), so /etc/hosts, split
+//! DNS and the rest of the host's setup apply. Other record types come from DNS.
 //!
-//! Left out: whether an address may be used. A look-up is bounded in time for whoever waits, and in
-//! number for all, because the system's cannot be given up.
+//! The policy is applied elsewhere. Each lookup has a timeout, and their number is limited because
+//! `getaddrinfo` cannot be cancelled.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -20,39 +20,39 @@ use towline_proto::v1::DnsRecord;
 
 use super::name::TargetName;
 
-/// Look-ups of the system that run at once, each on a thread of its own.
+/// Maximum concurrent `getaddrinfo` calls, each on its own thread.
 const SYSTEM_LOOKUPS_MAX: usize = 128;
-/// How long a look-up is waited for: as long as a stub resolver tries by default, twice.
+/// Timeout of a lookup: twice that of a default stub resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Addresses of one name that are looked at.
+/// Maximum addresses of one name that are considered.
 pub const ADDRESSES_MAX: usize = 32;
-/// Records of an answer, and bytes of one, that are passed on.
+/// Maximum records per answer, and bytes per record, that are forwarded.
 const RECORDS_MAX: usize = 64;
 const RECORD_BYTES_MAX: usize = 4096;
 
-/// Says why a name has no answer.
+/// An error in resolving a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
-    /// Nobody has this name.
+    /// The name does not exist (NXDOMAIN).
     #[error("there is no such name")]
     NoSuchName,
     /// The name has no records of this type.
     #[error("the name has no such records")]
     NoData,
-    /// No answer in time.
+    /// The lookup timed out.
     #[error("no answer within {} s", LOOKUP_TIMEOUT.as_secs())]
     TimedOut,
-    /// Something else.
-    #[error("the node could not look it up: {0}")]
+    /// Any other failure.
+    #[error("the lookup failed on the node: {0}")]
     Failed(String),
 }
 
-/// Looks names up.
+/// A name resolver.
 pub trait Resolve: fmt::Debug + Send + Sync {
-    /// The addresses of a name, in the order in which they should be tried.
+    /// Returns the addresses of a name, in the order in which to try them.
     fn addresses(&self, name: TargetName) -> BoxFuture<'_, Result<Vec<IpAddr>, ResolveError>>;
 
-    /// Its records of a type other than A and AAAA.
+    /// Returns the name's records of a type other than A and AAAA.
     fn records(
         &self,
         name: TargetName,
@@ -60,7 +60,7 @@ pub trait Resolve: fmt::Debug + Send + Sync {
     ) -> BoxFuture<'_, Result<Vec<DnsRecord>, ResolveError>>;
 }
 
-/// As this machine is set up.
+/// A resolver that uses the host's configuration.
 pub struct SystemResolver {
     running: Arc<Semaphore>,
     dns: OnceCell<TokioResolver>,
@@ -84,7 +84,8 @@ impl Resolve for SystemResolver {
             let work = async {
                 let permit = Arc::clone(&self.running).acquire_owned().await;
                 let looked_up = tokio::task::spawn_blocking(move || {
-                    // Held by the look-up itself: one that nobody waits for still takes a thread.
+                    // The blocking call holds the permit: an abandoned lookup still occupies a
+                    // thread.
                     let _permit = permit;
                     system_addresses(&name)
                 });
@@ -142,7 +143,7 @@ async fn dns_records(
     record_type: u16,
 ) -> Result<Vec<DnsRecord>, ResolveError> {
     let wanted = RecordType::from(record_type);
-    // With its dot, so that nobody's search list is asked.
+    // The trailing dot bypasses the search list.
     let answer = resolver.lookup(format!("{name}."), wanted).await.map_err(|error| {
         if error.is_nx_domain() {
             ResolveError::NoSuchName
@@ -166,7 +167,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_machines_hosts_file_counts_and_odd_literals_are_what_they_are() {
+    async fn hosts_file_and_numeric_forms_resolve() {
         let resolver = SystemResolver::default();
         for name in ["localhost", "127.1", "2130706433", "0x7f.1", "0177.0.0.1"] {
             let name = TargetName::parse(name).unwrap();

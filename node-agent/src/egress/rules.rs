@@ -1,8 +1,7 @@
-//! What an operator allows beyond a policy: names, ranges and ports, from `[[egress.allow]]` of
+//! The operator's egress rules: names, ranges and ports from `[[egress.allow]]` in
 //! `node-agent.toml`.
 //!
-//! Checked whole when it is read: a rule that could match nothing, or that has a typing mistake, is
-//! an error.
+//! All rules are validated on load. A malformed rule, or one that could never match, is an error.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,7 +13,7 @@ use super::name::{NameError, TargetName};
 
 /// Keys of one rule.
 pub const KEYS: &[&str] = &["name", "range", "ports"];
-/// Rules of one node: each is looked at for each connection.
+/// Maximum rules per node. Every rule is evaluated for every connection.
 const RULES_MAX: usize = 4096;
 
 /// One `[[egress.allow]]` as written.
@@ -43,31 +42,31 @@ enum RuleError {
     HostBits(String, IpNet),
 }
 
-/// What a rule is about.
+/// The destinations that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Subject {
-    /// This name.
+    /// Exactly this name.
     Name(TargetName),
-    /// Every name below this one.
+    /// Every subdomain of this name.
     Below(TargetName),
-    /// Every address in it.
+    /// Every address in this range.
     Range(IpNet),
 }
 
-/// One thing that is allowed.
+/// One allow rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     subject: Subject,
-    /// Empty: every port but 25.
+    /// The allowed ports. Empty means every port but 25.
     ports: Vec<u16>,
 }
 
-/// All that an operator allows.
+/// All of the operator's allow rules.
 #[derive(Debug, Clone, Default)]
 pub struct OperatorRules(Vec<Rule>);
 
 impl OperatorRules {
-    /// Checks what was written.
+    /// Validates the rules of a configuration file.
     pub fn parse(texts: Vec<RuleText>) -> Result<Self, String> {
         if texts.len() > RULES_MAX {
             return Err(format!("`egress.allow` has {} rules; at most {RULES_MAX}", texts.len()));
@@ -76,7 +75,7 @@ impl OperatorRules {
         rules.map(Self).map_err(|error| error.to_string())
     }
 
-    /// Returns the rules that are about this port.
+    /// Returns the rules that cover this port.
     pub(crate) fn for_port(&self, port: u16) -> impl Iterator<Item = &Rule> {
         self.0.iter().filter(move |rule| rule.has_port(port))
     }
@@ -95,7 +94,7 @@ impl Rule {
         Ok(Self { subject, ports: text.ports })
     }
 
-    /// A rule without ports is about every port but 25: mail is opened by naming it only.
+    /// Returns whether the rule covers this port. Port 25 (SMTP) must be listed explicitly.
     fn has_port(&self, port: u16) -> bool {
         self.ports.contains(&port) || (self.ports.is_empty() && port != super::policy::MAIL_PORT)
     }
@@ -108,7 +107,7 @@ impl Rule {
         }
     }
 
-    /// The range, if it is a rule about a range that has this address.
+    /// Returns the rule's range, if it has one that contains this address.
     pub(crate) fn range_with(&self, address: IpAddr) -> Option<IpNet> {
         match &self.subject {
             Subject::Range(range) if range.contains(&address) => Some(*range),
@@ -161,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_print_as_they_were_meant() {
+    fn rules_display_in_canonical_form() {
         let cases = [
             ("name = 'Mirror.Example.'\nports = [443, 80]", "allow mirror.example:443,80"),
             ("name = '*.example'", "allow *.example"),
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_rules_are_rejected() {
         let cases = [
             ("", "either a `name` or a `range`"),
             ("name = 'a'\nrange = '10.0.0.0/8'", "either a `name` or a `range`"),
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suffix_is_below_only() {
+    fn a_wildcard_matches_only_subdomains() {
         let rule = parse("name = '*.b.example'").unwrap();
         let about = |name: &str| rule.matches_name(&TargetName::parse(name).unwrap());
         assert!(about("a.b.example") && about("x.A.B.EXAMPLE."));

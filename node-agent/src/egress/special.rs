@@ -1,8 +1,8 @@
-//! Which addresses are on the public internet: IANA's special-purpose registries for IPv4 and IPv6
-//! (RFC 6890 and what updates it), multicast, and where clouds keep their metadata.
+//! Classifies addresses as public or not, using IANA's special-purpose registries for IPv4 and IPv6
+//! (RFC 6890 and its updates), multicast ranges and cloud metadata addresses.
 //!
-//! Pure. The longest matching block decides; what no block calls globally reachable is not. An IPv6
-//! address that carries an IPv4 one stands for both, and must be reachable as both.
+//! Pure. The longest matching prefix decides, and an address is public only if that block is
+//! globally reachable. An IPv6 address that embeds an IPv4 address must be reachable as both.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -11,15 +11,16 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 /// A block of addresses that is not on the public internet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Special {
-    /// What people call it: `private`, `loopback`.
+    /// The block's common name, such as `private` or `loopback`.
     pub name: &'static str,
-    /// Its range.
+    /// The block's range.
     pub range: IpNet,
-    /// Leads to the node itself or its cloud's metadata: only a range within the block opens it.
+    /// Whether the block leads to the node or its cloud's metadata. Only a range rule within the
+    /// block opens it.
     pub guarded: bool,
 }
 
-/// How a block is treated.
+/// The classification of a block.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Global,
@@ -68,7 +69,7 @@ const V6: &[(Ipv6Net, &str, Scope)] = &[
     (v6([0; 4], 0, 96), "IPv4-compatible", Guarded),
     (v6([0; 4], 0, 128), "unspecified", Guarded),
     (v6([0; 4], 1, 128), "loopback", Guarded),
-    // Its IPv4 address is looked at too.
+    // The embedded IPv4 address is checked too.
     (v6([0x64, 0xff9b, 0, 0], 0, 96), "NAT64", Global),
     (v6([0x64, 0xff9b, 1, 0], 0, 48), "local NAT64", NonGlobal),
     (v6([0x100, 0, 0, 0], 0, 64), "discard", NonGlobal),
@@ -96,8 +97,8 @@ const V6: &[(Ipv6Net, &str, Scope)] = &[
 /// `::ffff:0:0/96`, which cannot be written with [`v6`].
 const MAPPED: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0, 0, 0, 0, 0, 0xffff, 0, 0), 96);
 
-/// Returns the block that keeps an address off the public internet. Looks at this address only,
-/// not at those that it carries.
+/// Returns the non-public block that contains an address. Embedded IPv4 addresses are not
+/// considered.
 pub fn special(address: IpAddr) -> Option<Special> {
     let (range, name, reach) = match address {
         IpAddr::V4(address) => {
@@ -117,8 +118,8 @@ pub fn special(address: IpAddr) -> Option<Special> {
     (reach != Global).then_some(Special { name, range, guarded: reach == Guarded })
 }
 
-/// Returns the IPv4 addresses that an IPv6 address carries, for whoever translates it: mapped and
-/// compatible forms, NAT64, 6to4, Teredo (server and client), ISATAP.
+/// Returns the IPv4 addresses embedded in an IPv6 address: mapped and compatible forms, NAT64,
+/// 6to4, Teredo (server and client) and ISATAP.
 pub fn carried(address: IpAddr) -> Vec<Ipv4Addr> {
     let IpAddr::V6(address) = address else { return Vec::new() };
     let word = |at: usize| {
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_registries_edges() {
+    fn block_boundaries_are_classified() {
         let cases = [
             ("9.255.255.255", None),
             ("10.0.0.0", Some("private")),
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn carried_addresses_are_found() {
+    fn embedded_ipv4_addresses_are_found() {
         let cases = [
             ("::ffff:10.0.0.1", vec!["10.0.0.1"]),
             ("::ffff:0:10.0.0.1", vec!["10.0.0.1"]),

@@ -1,7 +1,8 @@
-//! Bytes between a guest and what was dialled for it, each way until its own end.
+//! Relays a TCP connection between a guest and its upstream. Each direction runs to its own end.
 //!
-//! A way that ends well is half-closed. One that breaks breaks the other too, by a reset on both
-//! sides: nobody takes a cut upload for a whole one.
+//! A clean end is forwarded as a half-close. An error in either direction resets both sides, so a
+//! truncated upload is never mistaken for a complete one. This, and the growing buffer, set it
+//! apart from [`towline_streams::splice`].
 
 use std::io;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use crate::gates::Pass;
 
-/// Bytes that are carried at once, to begin with and at most: idle connections hold little.
+/// Initial and maximum size of the copy buffer. It starts small so that idle connections use little
+/// memory.
 const BUFFER_MIN: usize = 4 << 10;
 const BUFFER_MAX: usize = 64 << 10;
 
-/// A connection that is reset when it is dropped before its end.
+/// An upstream connection that is reset if it is dropped before a clean end.
 #[derive(Debug)]
 pub(super) struct Upstream {
     stream: TcpStream,
@@ -33,13 +35,13 @@ impl Upstream {
 impl Drop for Upstream {
     fn drop(&mut self) {
         if !self.clean {
-            // Closing sends RST then.
+            // With a linger time of zero, closing sends RST.
             let _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
         }
     }
 }
 
-/// Says that it is open, then copies until both ways have ended or one broke.
+/// Confirms the connection to the guest, then copies until both directions have ended or one fails.
 pub(super) async fn relay<R, W>(
     mut upstream: Upstream,
     pass: &Pass,

@@ -1,5 +1,5 @@
-//! Egress between doubles: a resolver that says what a test wants, real sockets on loopback (which
-//! a rule of the test opens), and a guest that is the other end of an in-memory pipe.
+//! Egress tests with a fake resolver, real loopback sockets (allowed by a test rule) and an
+//! in-memory pipe as the guest.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Gives one answer after another, the last one for ever.
+/// A resolver that returns its answers in order and repeats the last one.
 #[derive(Debug, Default)]
 struct FakeResolver {
     left: Mutex<VecDeque<Vec<IpAddr>>>,
@@ -66,7 +66,7 @@ fn id() -> SandboxId {
     SandboxId::from_bytes([1; 16])
 }
 
-/// A sandbox for which the operator opened these ports of 127.0.0.1.
+/// Returns a sandbox whose operator rules allow these ports of 127.0.0.1.
 fn fixture(policy: Policy, ports: &[u16], resolver: Arc<dyn Resolve>) -> Fixture {
     let folder = tempfile::tempdir().unwrap();
     let gates = Arc::new(Gates::default());
@@ -97,7 +97,7 @@ impl Fixture {
         (FrameReader::new(read), FrameWriter::new(write))
     }
 
-    /// The code with which it is refused; `None` when it is opened.
+    /// Returns the error code of the refusal, or `None` if the stream opens.
     async fn refused(&self, open: EgressOpen) -> Option<StreamErrorCode> {
         let (mut reader, _writer) = self.open(open);
         let frame = next(&mut reader).await;
@@ -111,7 +111,7 @@ impl Fixture {
         next(&mut FrameReader::new(near)).await.decode().unwrap()
     }
 
-    /// What the feed holds, as `target:port rule`.
+    /// Returns the feed's entries as `target:port rule`.
     fn feed(&self) -> Vec<String> {
         let entries = crate::feed::file_of(self.folder.path());
         let line = |entry: towline_proto::v1::FeedEntry| match entry.what {
@@ -173,7 +173,7 @@ async fn bytes_pass_both_ways_with_half_close() {
 }
 
 #[tokio::test]
-async fn connect_is_told_the_truth() {
+async fn connect_errors_have_distinct_codes() {
     if !towline_test_support::is_offline() {
         return;
     }
@@ -196,7 +196,7 @@ async fn connect_is_told_the_truth() {
 }
 
 #[tokio::test]
-async fn a_guest_that_forges_is_refused() {
+async fn malformed_requests_are_refused() {
     if !towline_test_support::is_offline() {
         return;
     }
@@ -221,7 +221,7 @@ async fn a_guest_that_forges_is_refused() {
 }
 
 #[tokio::test]
-async fn a_name_that_moves_is_dialled_where_it_was_decided_about() {
+async fn dns_rebinding_cannot_reach_a_blocked_address() {
     let (public, port) = listener("127.0.0.1:0").await;
     let private = TcpListener::bind(("127.0.0.2", port)).await.unwrap();
     let names = FakeResolver::new(&[&["127.0.0.1"], &["127.0.0.2"]]);
@@ -232,11 +232,11 @@ async fn a_name_that_moves_is_dialled_where_it_was_decided_about() {
     let blocked = Some(StreamErrorCode::Blocked);
     assert_eq!(fixture.refused(to_name("rebind.example", port)).await, blocked);
     let accepted = tokio::time::timeout(Duration::from_millis(50), private.accept()).await;
-    assert!(accepted.is_err(), "the private server heard of it");
+    assert!(accepted.is_err(), "the private server received a connection");
 }
 
 #[tokio::test]
-async fn of_a_mixed_answer_only_what_is_allowed_is_tried() {
+async fn only_allowed_addresses_of_an_answer_are_dialled() {
     if !towline_test_support::is_offline() {
         return;
     }
@@ -250,7 +250,7 @@ async fn of_a_mixed_answer_only_what_is_allowed_is_tried() {
 }
 
 #[tokio::test]
-async fn policy_none_asks_nobody() {
+async fn policy_none_makes_no_lookups() {
     let (_held, port) = listener("127.0.0.1:0").await;
     let names = FakeResolver::new(&[&["127.0.0.1"]]);
     let fixture = fixture(Policy::None, &[port], Arc::<FakeResolver>::clone(&names));
@@ -269,7 +269,7 @@ async fn policy_none_asks_nobody() {
 }
 
 #[tokio::test]
-async fn lookups_say_what_a_resolver_says() {
+async fn lookups_reflect_the_resolvers_answer() {
     let names = FakeResolver::new(&[&["10.0.0.1"], &["fd00::1", "8.8.8.8"]]);
     let open = fixture(Policy::Public, &[], names);
     let answer = open.look_up("a.example", 1).await;
@@ -277,7 +277,7 @@ async fn lookups_say_what_a_resolver_says() {
     let answer = open.look_up("a.example", 28).await;
     assert_eq!((answer.response_code, answer.has_ipv4, answer.has_ipv6), (0, true, true));
     assert_eq!(open.look_up("a.example", 16).await.records[0].data, [1]);
-    // Transfers and ANY are not for a stub.
+    // Zone transfers and ANY are refused.
     for refused in [0, 252, 255] {
         assert_eq!(open.look_up("a.example", refused).await.response_code, 5);
     }
@@ -286,7 +286,7 @@ async fn lookups_say_what_a_resolver_says() {
 }
 
 #[tokio::test]
-async fn datagrams_come_back_and_a_refusal_is_told() {
+async fn datagrams_are_relayed_and_errors_reported() {
     let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = server.local_addr().unwrap().port();
     let fixture = fixture(Policy::Public, &[port], FakeResolver::new(&[]));
@@ -308,7 +308,7 @@ async fn datagrams_come_back_and_a_refusal_is_told() {
 
 #[tokio::test]
 async fn connections_are_bounded_and_end_with_the_gate() {
-    // An ordinary user's shell allows fewer descriptors than both ends of all of them need.
+    // The default descriptor limit is too low for both ends of all connections.
     crate::host::sockets_max();
     let (listener, port) = listener("127.0.0.1:0").await;
     let accept = tokio::spawn(async move {
@@ -334,7 +334,7 @@ async fn connections_are_bounded_and_end_with_the_gate() {
         let end = tokio::time::timeout(TIMEOUT, reader.next()).await.unwrap();
         assert!(matches!(end, Ok(None) | Err(_)));
     }
-    // To the servers it is a reset: nobody takes what they got for all of it.
+    // The servers see a reset, so they cannot mistake truncated data for complete data.
     for (mut stream, _) in accept.await.unwrap() {
         let error = stream.read(&mut [0; 8]).await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);

@@ -1,5 +1,5 @@
-//! Datagrams between a guest and what was connected for it, until the guest ends the flow, the
-//! other end refuses, or nothing came either way for [`IDLE_TIMEOUT`].
+//! Relays a UDP flow between a guest and its upstream, until the guest ends it, the upstream
+//! refuses, or it is idle for [`IDLE_TIMEOUT`].
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use towline_streams::{FrameReader, FrameWriter};
 use super::{error_frame, socket_refusal};
 use crate::gates::Pass;
 
-/// Silence after which a flow is forgotten, as NATs do.
+/// Idle time after which a flow is closed, as in a NAT.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Says that it is open, then passes datagrams on.
+/// Confirms the flow to the guest, then relays datagrams.
 pub(super) async fn relay<R, W>(
     socket: &UdpSocket,
     pass: &Pass,
@@ -37,7 +37,7 @@ pub(super) async fn relay<R, W>(
                 Ok(Some(frame)) if is_datagram(&frame) && pass.holds() => {
                     socket.send(&frame.body).await.map(drop)
                 }
-                // The guest has done with it, does not keep to the protocol, or may not speak.
+                // The guest closed the flow, violated the protocol or lost its pass.
                 Ok(_) | Err(_) => break,
             },
             received = socket.recv(&mut buffer) => match received {
@@ -54,7 +54,7 @@ pub(super) async fn relay<R, W>(
         };
         match passed {
             Ok(()) => deadline = Instant::now() + IDLE_TIMEOUT,
-            // One datagram too long for the way is lost, as on any way.
+            // A datagram that exceeds the path MTU is dropped, as on any network.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
             Err(error) => {
                 let _ = writer.send(&error_frame(&socket_refusal(&error))).await;

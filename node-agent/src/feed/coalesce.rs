@@ -1,35 +1,35 @@
-//! Keeps a guest from flooding its feed: the same decision is told once and then counted, and new
-//! ones are told at a bounded rate. Sans-IO; time comes in.
+//! Stops a guest from flooding its feed. A repeated decision is emitted once and then counted, and
+//! new decisions are rate-limited. Sans-IO: the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use towline_proto::v1::EgressDecision;
 
-/// Different decisions that are remembered as told.
+/// Maximum distinct decisions that are remembered.
 const KEYS_MAX: usize = 256;
-/// How often the same decision is told again, with its count.
+/// Minimum interval between entries for the same decision.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// Decisions that may be told at once, and then one more each so often.
+/// Token bucket for entries: its size, and the interval at which it gains a token.
 const BURST: u32 = 64;
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 type Key = (i32, String, u32, String);
 
-/// What was told lately.
+/// Deduplicates and rate-limits decisions.
 #[derive(Debug)]
 pub(super) struct Coalescer {
     emitted: BTreeMap<Key, Emitted>,
     tokens: u32,
     refilled: Duration,
-    /// Decisions that are not told one by one.
+    /// Number of decisions dropped by the rate limit.
     suppressed: u64,
 }
 
 #[derive(Debug)]
 struct Emitted {
     at: Duration,
-    /// Counts those since.
+    /// The decision, with the number of repeats since it was last emitted.
     since: EgressDecision,
 }
 
@@ -40,7 +40,7 @@ impl Default for Coalescer {
 }
 
 impl Coalescer {
-    /// Takes a decision; returns what is to be told now.
+    /// Accepts a decision and returns the entries to emit now.
     pub(super) fn take(&mut self, now: Duration, decision: EgressDecision) -> Vec<EgressDecision> {
         let d = &decision;
         let key = (d.protocol, d.target.clone(), d.port, d.rule.clone());
@@ -68,18 +68,19 @@ impl Coalescer {
         all
     }
 
-    /// Whether something was counted and not told.
+    /// Returns whether any count has not been emitted yet.
     pub(super) fn has_pending(&self) -> bool {
         self.suppressed > 0 || self.emitted.values().any(|emitted| emitted.since.count > 0)
     }
 
-    /// Tells what was counted, and how many were not told one by one.
+    /// Returns the pending repeat counts and the number of suppressed decisions.
     pub(super) fn flush(&mut self, now: Duration) -> (Vec<EgressDecision>, u64) {
         let emitted = self.emitted.values_mut().filter_map(|emitted| emitted.emit(now)).collect();
         (emitted, std::mem::take(&mut self.suppressed))
     }
 
-    /// Forgets the one that was told longest ago, with its count.
+    /// Evicts the least recently emitted decision if the table is full, and returns its pending
+    /// count.
     fn evict(&mut self) -> Vec<EgressDecision> {
         if self.emitted.len() < KEYS_MAX {
             return Vec::new();
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_is_told_once_then_counted() {
+    fn a_duplicate_is_emitted_once_then_counted() {
         let mut coalescer = Coalescer::default();
         assert_eq!(coalescer.take(at(0), decision(80)).len(), 1);
         for ms in 1..500 {
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_different_ones_has_a_rate_and_is_counted() {
+    fn distinct_decisions_are_rate_limited_and_counted() {
         let mut coalescer = Coalescer::default();
         let mut emitted = 0;
         for port in 0..60_000 {

@@ -1,8 +1,8 @@
-//! A feed on disk: two files, the older of which is dropped when the newer is full. Each entry has
-//! its length and checksum in front, so that one that was cut off by a crash ends what is read.
+//! A feed on disk: two files, rotated when the newer one is full. Each entry is prefixed with its
+//! length and checksum, so reading stops at an entry torn by a crash.
 //!
-//! Nothing is synced: entries that a power cut loses are no loss of the sandbox. A disk that is full
-//! or gone loses entries, never more.
+//! Nothing is synced: losing entries in a power cut does not harm the sandbox. A full or missing
+//! disk loses only entries.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use towline_proto::v1::FeedEntry;
 
-/// Bytes of one file; two of them are kept.
+/// Maximum size of each of the two files.
 const FILE_MAX: u64 = 128 << 10;
-/// Bytes of one entry.
+/// Maximum size of one entry.
 const ENTRY_MAX: usize = 4 << 10;
 /// Length and CRC32C, both little endian.
 const HEADER_LEN: usize = 8;
@@ -28,13 +28,14 @@ pub(super) struct FeedFile {
 }
 
 impl FeedFile {
-    /// Reads what is there, oldest first. A part that is cut off or damaged is dropped.
+    /// Opens the feed and returns its entries, oldest first. A torn or corrupt tail is dropped.
     pub(super) fn open(folder: &Path) -> (Self, Vec<FeedEntry>) {
         let mut entries = parse(&read(&old(folder))).0;
         let bytes = read(&new(folder));
         let (newer, good) = parse(&bytes);
         entries.extend(newer);
-        // Sequences that do not grow are another file's, or somebody's.
+        // Drop entries whose sequence does not increase: they come from another file or were
+        // tampered with.
         let mut last = 0;
         entries.retain(|entry| {
             let grows = entry.sequence > last;
@@ -60,13 +61,13 @@ impl FeedFile {
         if self.file.is_none() {
             let open =
                 OpenOptions::new().create(true).append(true).mode(0o600).open(new(&self.folder));
-            // A folder that is gone is not made again.
+            // A deleted directory is not recreated.
             self.file = open.ok();
         }
         let Some(file) = &mut self.file else { return };
         match file.write_all(&bytes) {
             Ok(()) => self.len += bytes.len() as u64,
-            // What may have been written in part would end the reading: begin anew.
+            // A partial write would hide all later entries, so start a new file.
             Err(_) => self.rotate(),
         }
     }
@@ -107,7 +108,8 @@ fn encode(entry: &FeedEntry) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Reads whole entries until the end or the first that is not one; returns how many bytes were good.
+/// Parses entries up to the end or the first invalid one. Also returns the length of the valid
+/// prefix.
 pub(super) fn parse(bytes: &[u8]) -> (Vec<FeedEntry>, usize) {
     let (mut entries, mut at) = (Vec::new(), 0);
     while let Some((entry, len)) = next(&bytes[at..]) {
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_or_damaged_tail_is_dropped_and_appending_goes_on() {
+    fn a_torn_or_corrupt_tail_is_dropped_and_appends_continue() {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, none) = FeedFile::open(dir.path());
         assert!(none.is_empty());
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_small_and_keeps_the_newest() {
+    fn rotation_bounds_the_size_and_keeps_the_newest() {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, _) = FeedFile::open(dir.path());
         let text = "x".repeat(500);
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_gone_is_not_made_again() {
+    fn a_deleted_directory_is_not_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
         let (mut file, _) = FeedFile::open(&gone);

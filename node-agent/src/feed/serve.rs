@@ -1,4 +1,5 @@
-//! A laptop's view of a feed: what there is after what it knows, then what comes.
+//! Streams a feed to a client: the entries after its last sequence number, then new ones as they
+//! arrive.
 
 use std::sync::Arc;
 
@@ -8,10 +9,10 @@ use towline_proto::v1::{FeedEnd, FeedOpen};
 
 use super::Feed;
 
-/// Entries that are copied out at once.
+/// Maximum entries copied out of the feed at once.
 const BATCH: usize = 128;
 
-/// Serves a stream that began with `open`, until the laptop leaves.
+/// Serves a stream that began with `open`, until the client disconnects.
 pub(crate) async fn serve(feed: Arc<Feed>, open: FeedOpen, stream: LinkStream) {
     let LinkStream { mut reader, mut writer } = stream;
     let mut newest = feed.newest.subscribe();
@@ -35,8 +36,8 @@ pub(crate) async fn serve(feed: Arc<Feed>, open: FeedOpen, stream: LinkStream) {
             }
         }
     };
-    // A laptop says nothing more, so anything it does is leaving; but one that only follows no
-    // longer than what there is may have finished its side at once.
+    // The client sends nothing after OPEN, so the end of its side means that it left. Without
+    // `follow`, however, it may close its side at once.
     let left = async {
         while let Ok(Some(_)) = reader.next().await {}
         if !open.follow {
@@ -45,7 +46,7 @@ pub(crate) async fn serve(feed: Arc<Feed>, open: FeedOpen, stream: LinkStream) {
     };
     tokio::select! {
         result = work => if let Err(error) = result {
-            tracing::debug!(%error, "feed's reader left");
+            tracing::debug!(%error, "feed client disconnected");
         },
         () = left => {}
     }

@@ -1,10 +1,11 @@
-//! Serves a guest's Fuse stream from its local image: FUSE_REQUEST frames in, FUSE_ANSWER frames
-//! out, in any order, a bounded number at once. Files are read from this machine, on blocking
-//! threads; those of a laptop elsewhere are had from there, ahead of the guest where its access
-//! profile tells, and kept for the next time. What people should know (a file changed on the laptop)
-//! is left in `notices`, the newest only.
+//! Serves a guest's FUSE stream from its local image: FUSE_REQUEST frames in, FUSE_ANSWER frames
+//! out, in any order and with limited concurrency.
 //!
-//! What may be read, and that nothing else can be named, is the affair of `towline-images`.
+//! Files of this host are read on blocking threads. Files of a remote client are fetched from it,
+//! prefetched according to its access profile, and cached. The latest message for the user, such as
+//! a file having changed on the client, is left in `notices`.
+//!
+//! `towline-images` enforces that only files of the image can be named and read.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,31 +25,31 @@ use towline_streams::{FrameReader, FrameWriter, answer_each};
 use crate::crashes::spawn_blocking;
 use crate::guest::remote_image::{ExportUnavailable, HostImageExport};
 
-/// Requests of one guest that are worked on at once. Each may hold an answer of 1 MiB.
+/// Maximum concurrent requests per guest. Each may hold a response of 1 MiB.
 const REQUESTS_MAX: usize = 16;
-/// Blocks that are fetched ahead at once: the laptop takes the guest's own questions beside them.
+/// Maximum concurrent prefetches. It leaves room on the stream for the guest's own reads.
 const PREFETCH_MAX: usize = 32;
-/// Blocks that wait for that. Others are fetched when they are read.
+/// Capacity of the prefetch queue. Blocks that do not fit are fetched on demand.
 const PREFETCH_QUEUE_CAPACITY: usize = 256;
-/// The largest manifest that a laptop may send: of some seven hundred thousand files.
+/// Maximum size of a client's manifest: about 700,000 files.
 const MANIFEST_MAX: usize = 64 << 20;
-/// Blocks of it that are asked for at once.
+/// Manifest blocks requested at once.
 const MANIFEST_BATCH: u64 = 16;
 
-/// The image of one sandbox.
+/// The local image of one sandbox.
 #[derive(Debug)]
 pub struct LocalImage {
     server: Server,
-    /// Where files come from, if not from this machine.
+    /// The source of the files, unless they are this host's.
     remote: Option<RemoteImage>,
 }
 
-/// A laptop that lends its files, and what is kept of them.
+/// A client's exported system and the cache of its content.
 #[derive(Debug)]
 pub(crate) struct RemoteImage {
     pub(crate) export: Arc<HostImageExport>,
     pub(crate) cache: ProjectKept,
-    /// Whose laptop it is. What somebody else's says of a file counts for nothing here.
+    /// The client's user. Cache entries from other users' clients are not trusted.
     pub(crate) owner: String,
 }
 
@@ -84,7 +85,8 @@ pub(crate) enum ManifestError {
     Task(#[from] JoinError),
 }
 
-/// Serves until the stream ends. The answers under way are dropped then: the guest asks again.
+/// Serves the stream until it ends. Pending responses are dropped then; the guest repeats its
+/// requests.
 pub(crate) async fn serve<R, W>(
     image: Arc<LocalImage>,
     notices: watch::Sender<String>,
@@ -124,7 +126,7 @@ async fn answer(
             spawn_blocking(move || image.server.handle(&request.body)).await.ok()?
         }
     };
-    // Before the answer: people are told before the guest's command fails of it.
+    // Publish the notice first, so that the user sees it before the guest's command fails.
     if let Some(newest) = image.server.take_messages().pop() {
         notices.send_replace(newest);
     }
@@ -136,7 +138,7 @@ impl LocalImage {
         Self { server, remote }
     }
 
-    /// Has a block kept before it is read. What goes wrong is told when it is, if ever.
+    /// Caches a block before it is read. Errors are ignored here and surface on the actual read.
     async fn prefetch(&self, wanted: LocalContentWanted) {
         let Some(remote) = &self.remote else { return };
         let (name, cache) = (self.server.name_of(&remote.owner, wanted), remote.cache.clone());
@@ -147,7 +149,7 @@ impl LocalImage {
 }
 
 impl RemoteImage {
-    /// Answers a guest that reads a file.
+    /// Answers a guest's read request.
     async fn read(&self, server: &Server, part: &Part) -> Vec<u8> {
         let blocks = part.blocks().map(|wanted| self.block(server, wanted));
         match try_join_all(blocks).await.map(|blocks| part.answer(&blocks.concat())) {
@@ -157,7 +159,7 @@ impl RemoteImage {
         }
     }
 
-    /// A block of a file: kept, or else the laptop's.
+    /// Returns a block from the cache, or else from the client.
     async fn block(
         &self,
         server: &Server,
@@ -173,15 +175,15 @@ impl RemoteImage {
         let keep = spawn_blocking(move || {
             let bytes = unpack(&content, Some(len)).map_err(BlockError::Content)?;
             if let Err(error) = cache.put_as(&name, &bytes) {
-                // It is asked for again.
-                tracing::warn!(%error, "content of a local image not kept");
+                // The block will be fetched again on the next read.
+                tracing::warn!(%error, "could not cache a block of a local image");
             }
             Ok(bytes)
         });
         keep.await.unwrap_or_else(|error| Err(BlockError::Task(error)))
     }
 
-    /// Has the manifest of the laptop's system brought here, and returns its file.
+    /// Fetches the client's manifest into the cache and returns its path.
     pub(crate) async fn fetch_manifest(&self) -> Result<PathBuf, ManifestError> {
         let digest = self.export.manifest().await.ok_or(ManifestError::NotAnnounced)?;
         let (path, cache) = (self.cache.path(&digest), self.cache.clone());

@@ -1,9 +1,10 @@
-//! Laptops that lend their own system to sandboxes here, as their image. A laptop's daemon opens a
-//! stream for each; over that the node asks for what it lacks.
+//! Remote images: clients that export their own system as the image of a sandbox on this node. The
+//! client's daemon opens one stream per sandbox, over which the node requests the blocks that it
+//! lacks.
 //!
-//! Many questions are under way at once, and a block is asked for once however many wait for it.
-//! What a stream takes with it when it breaks is asked over the next one, and a laptop that is away
-//! is waited for, within a bound. What answers are worth is `towline-images`' affair.
+//! Requests are pipelined, and concurrent requests for one block are merged. Requests lost with a
+//! broken stream are repeated on the next one, and a disconnected client is awaited for a limited
+//! time. `towline-images` validates the responses.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -24,16 +25,17 @@ use crate::gates::Refused;
 use crate::store::SandboxDir;
 use crate::streams;
 
-/// How long a laptop is waited for that is away. One that has been for longer is not waited for: a
-/// command that reads a hundred files would fail a hundred times as late.
+/// Time after a disconnect during which reads wait for the client. Later reads fail at once:
+/// otherwise a command that reads a hundred files would wait a hundred times.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for one that has not come yet: it looks at all of its files first.
+/// Timeout for the client's first connection. It scans all of its files first.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(150);
-/// For an answer, over all streams. Guests wait for longer, and then nobody says why.
+/// Timeout for one block, across reconnects. It is shorter than the guest's own timeout, which
+/// would give no reason.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(100);
-/// Questions that are under way at once.
+/// Maximum requests in flight.
 const IN_FLIGHT_MAX: usize = 64;
-/// How often it is seen to that a laptop lends nothing to what does not run any more.
+/// Interval for closing image streams of stopped sandboxes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// No client exports the image. The message follows the name of the file that was read.
@@ -44,22 +46,23 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 )]
 pub(crate) struct ExportUnavailable;
 
-/// The laptops of all sandboxes.
+/// The exports of all sandboxes.
 #[derive(Debug, Default)]
 pub(crate) struct HostImageExports(Mutex<BTreeMap<SandboxId, Weak<HostImageExport>>>);
 
-/// The laptop of one sandbox, there or not.
+/// The export that backs one sandbox's image, whether or not its client is connected.
 #[derive(Debug)]
 pub(crate) struct HostImageExport {
     streams: watch::Sender<Streams>,
 }
 
-/// Several daemons of one laptop may lend the same, and another laptop something else.
+/// The streams of one export. Several daemons of one client may export the same manifest, and
+/// another client a different one.
 #[derive(Debug)]
 struct Streams {
-    /// The newest last.
+    /// The open streams, newest last.
     open: Vec<ExportStream>,
-    /// When the last one ended.
+    /// The time at which a stream last ended.
     disconnected_at: Instant,
 }
 
@@ -77,7 +80,7 @@ struct BlockRequest {
 }
 
 impl HostImageExports {
-    /// That of a sandbox, from now on.
+    /// Returns a sandbox's export, and creates it if necessary.
     pub(crate) fn of(&self, sandbox: SandboxId) -> Arc<HostImageExport> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, export| export.strong_count() > 0);
@@ -89,7 +92,8 @@ impl HostImageExports {
         export
     }
 
-    /// Has a laptop asked over a stream that it has opened, while the sandbox is to run here.
+    /// Fetches blocks over a stream that a client has opened, for as long as the sandbox should run
+    /// on this node.
     pub(crate) async fn serve(
         &self,
         sandbox: SandboxId,
@@ -101,7 +105,7 @@ impl HostImageExports {
         let refused = match check(dir, epoch, open) {
             Err(refused) => refused,
             Ok(manifest) => {
-                tracing::info!(%sandbox, %manifest, "a laptop lends its system");
+                tracing::info!(%sandbox, %manifest, "a client exports its system");
                 let export = self.of(sandbox);
                 let LinkStream { reader, writer } = &mut stream;
                 tokio::select! {
@@ -114,23 +118,23 @@ impl HostImageExports {
     }
 }
 
-/// Refuses unless the sandbox is to run here, as of this epoch, and with this image.
+/// Checks that the sandbox should run on this node, at this epoch and with this image.
 fn check(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Result<Digest, Refused> {
     let refused = |code, why: &str| Err(Refused::new(code, why));
     let Some(record) = dir.record() else {
         return refused(StreamErrorCode::NotRunning, "the node does not have this sandbox (yet)");
     };
     if record.assignment.epoch != epoch {
-        return refused(StreamErrorCode::Ticket, "the ticket is of another epoch than the sandbox");
+        return refused(StreamErrorCode::Ticket, "the ticket's epoch differs from the sandbox's");
     }
     if record.rest.is_some() || !record.assignment.desired.is_up() {
-        return refused(StreamErrorCode::NotRunning, "the sandbox does not run");
+        return refused(StreamErrorCode::NotRunning, "the sandbox is not running");
     }
     if !record.image_digest.is_empty() && record.image_digest != open.manifest {
         return refused(StreamErrorCode::Invalid, "the sandbox has another image");
     }
     open.manifest.parse().map_err(|_| {
-        Refused::new(StreamErrorCode::Invalid, "the stream does not say which image it lends")
+        Refused::new(StreamErrorCode::Invalid, "the stream names no valid manifest digest")
     })
 }
 
@@ -148,7 +152,7 @@ impl HostImageExport {
         Self { streams: watch::Sender::new(Streams { open: Vec::new(), disconnected_at }) }
     }
 
-    /// Which manifest it has, once it is there.
+    /// Waits for a client to connect and returns the digest of its manifest.
     pub(crate) async fn manifest(&self) -> Option<Digest> {
         let mut streams = self.streams.subscribe();
         let is_connected = |streams: &Streams| !streams.open.is_empty();
@@ -157,7 +161,8 @@ impl HostImageExport {
         streams.open.last().map(|stream| stream.manifest)
     }
 
-    /// What a guest that reads this will read next, by the laptop's access profile. Nothing while that is away.
+    /// Returns the blocks that the client's access profile predicts after this read. Empty while
+    /// the client is disconnected.
     pub(crate) fn prefetch_after(
         &self,
         server: &Server,
@@ -170,7 +175,7 @@ impl HostImageExport {
         ahead.after(read, |wanted| server.block_len(wanted))
     }
 
-    /// Asks for a block, as of this manifest.
+    /// Fetches a block of this manifest.
     pub(crate) async fn fetch(
         &self,
         manifest: Digest,
@@ -180,7 +185,7 @@ impl HostImageExport {
             loop {
                 let requests = self.requests(manifest).await?;
                 let (answer, answered) = oneshot::channel();
-                // What its stream takes with it is asked again.
+                // A request that is lost with its stream is repeated.
                 if requests.send(BlockRequest { wanted, answer }).await.is_ok()
                     && let Ok(content) = answered.await
                 {
@@ -192,7 +197,8 @@ impl HostImageExport {
         content.ok_or(ExportUnavailable)
     }
 
-    /// Where to ask one that has this manifest; `None` where it does not come.
+    /// Returns the request queue of a stream with this manifest, or `None` if none connects in
+    /// time.
     async fn requests(&self, manifest: Digest) -> Option<mpsc::Sender<BlockRequest>> {
         let mut streams = self.streams.subscribe();
         let until = streams.borrow().disconnected_at + RECONNECT_TIMEOUT;
@@ -202,7 +208,7 @@ impl HostImageExport {
         streams.open.iter().rfind(has_it).map(|stream| stream.requests.clone())
     }
 
-    /// Asks over a stream until that ends.
+    /// Sends requests over a stream and dispatches the responses, until the stream ends.
     async fn fetch_over<R, W>(
         &self,
         manifest: Digest,
@@ -218,17 +224,17 @@ impl HostImageExport {
         self.streams.send_modify(|streams| {
             streams.open.push(ExportStream { manifest, ahead, requests: requests.clone() });
         });
-        // Dropped before the questions that wait: whoever asks again does not ask here.
+        // Dropped before the pending requests, so that their retries do not pick this stream.
         let _open = StreamGuard { export: self, requests };
         let mut pending: BTreeMap<_, Vec<oneshot::Sender<LocalContent>>> = BTreeMap::new();
         loop {
             tokio::select! {
                 request = waiting.recv(), if pending.len() < IN_FLIGHT_MAX => {
-                    // The stream itself holds a sender.
+                    // The guard holds a sender, so the queue never closes.
                     let Some(BlockRequest { wanted, answer }) = request else { return };
                     let waiters = pending.entry((wanted.entry, wanted.block)).or_default();
                     waiters.push(answer);
-                    // Questions are short: there is room for all of them on their way.
+                    // Requests are small, so all in flight fit the send buffer.
                     let request = Frame::message(FrameKind::LocalContentWanted, &wanted);
                     if waiters.len() == 1 && writer.send(&request).await.is_err() {
                         return;
@@ -250,7 +256,7 @@ impl HostImageExport {
     }
 }
 
-/// An open stream: nobody is asked over it any more once this is dropped.
+/// Unregisters an open stream on drop.
 struct StreamGuard<'a> {
     export: &'a HostImageExport,
     requests: mpsc::Sender<BlockRequest>,
@@ -291,7 +297,7 @@ mod tests {
         (dir, server)
     }
 
-    /// Lends a machine's files over one stream. That breaks with the question after so many.
+    /// Exports a machine's files over one stream, which breaks after `times` responses.
     async fn lend(export: &HostImageExport, server: &Server, times: u32, pending: &Cell<u32>) {
         let (near, far) = tokio::io::duplex(BLOCK);
         let (read, write) = tokio::io::split(near);
@@ -318,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_block_is_asked_for_once_and_again_where_a_stream_breaks() {
+    async fn requests_are_merged_and_repeated_after_a_broken_stream() {
         let (_dir, server) = machine(b"tool");
         let (exports, id) = (HostImageExports::default(), SandboxId::from_bytes([1; 16]));
         let export = exports.of(id);
@@ -338,21 +344,21 @@ mod tests {
             }
             let whole = fetch(LocalContentWanted::default()).await.unwrap();
             assert_eq!(unpack(&whole, None).unwrap(), server.manifest().bytes());
-            // Whoever has another manifest is another machine, or has changed since.
+            // A different manifest belongs to another machine, or to this one after a change.
             tokio::select! {
                 answer = export.fetch(Digest::of(b"another"), tool) => panic!("{answer:?}"),
                 answer = fetch(tool) => assert!(answer.is_ok()),
             }
         };
         tokio::select! {
-            () = lending => panic!("it lends for ever"),
+            () = lending => panic!("the export never ends"),
             () = asking => {}
         }
-        assert_eq!(requests.get(), 4, "two at once are one, and one was asked twice");
+        assert_eq!(requests.get(), 4, "two requests were merged, and one was repeated");
     }
 
     #[tokio::test]
-    async fn a_laptop_that_has_been_away_for_long_is_not_waited_for() {
+    async fn a_long_disconnected_client_is_not_awaited() {
         let long_ago = Instant::now().checked_sub(RECONNECT_TIMEOUT).unwrap();
         let export = HostImageExport::disconnected_at(long_ago);
         let pending = export.fetch(Digest::of(b"it"), LocalContentWanted::default());
@@ -361,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_laptop_lends_only_to_what_runs_and_is_of_its_system() {
+    fn an_export_needs_a_running_sandbox_with_its_image() {
         let data = tempfile::tempdir().unwrap();
         let store = crate::store::Store::open(data.path()).unwrap();
         let dir = store.sandbox(SandboxId::from_bytes([1; 16]));

@@ -1,8 +1,8 @@
 //! Authorises users' access to this node's image store.
 //!
-//! A ticket for the store names no image, so the node asks the control plane before it exports or pushes one.
-//! It also reports each image that a user has imported, pulled or saved: only then may the user's project name
-//! it. Operators and other nodes may read every image.
+//! A ticket for the store names no image, so the node checks with the control plane before it
+//! exports or pushes one. It also reports each image that a user has imported, pulled or saved:
+//! only then may the user's project name it. Operators and other nodes may read every image.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl ImageAccess {
         Self { cluster: Arc::clone(cluster), user }
     }
 
-    /// The handle through which the caller adds images to the store.
+    /// Returns the handle through which the caller adds images to the store.
     pub(crate) fn store(&self, store: &Store) -> Store {
         self.user.as_ref().map_or_else(|| store.clone(), |user| store.for_tenant(user))
     }
@@ -49,7 +49,7 @@ impl ImageAccess {
         Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
     }
 
-    /// Tells the control plane that the caller has supplied the image's content.
+    /// Reports to the control plane that the caller has supplied the image's content.
     pub(crate) async fn record_upload(&self, digest: &str, bytes: u64) -> Result<(), Refused> {
         let Some(user) = &self.user else { return Ok(()) };
         let (user, digest) = (user.clone(), digest.to_owned());
@@ -62,7 +62,8 @@ impl ImageAccess {
     }
 }
 
-/// A cluster with a member that lacks these calls has only shared images: there is nothing to protect yet.
+/// Treats `Unimplemented` as success: a cluster with a member that lacks these calls has only
+/// shared images, so there is nothing to protect.
 fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<()>, Status> {
     match answer {
         Err(status) if status.code() != Code::Unimplemented => Err(status),

@@ -1,8 +1,8 @@
-//! Sends an image of this node's store to a laptop: EXPORT_DATA frames with the archive, with
-//! progress in between, or an ERROR.
+//! Serves an image export: EXPORT_DATA frames with the archive, interleaved with progress, or an
+//! ERROR.
 //!
-//! The archive is written on a blocking thread as the laptop takes it; a few pieces wait between, no
-//! more. Only an empty EXPORT_DATA says that it is whole: an archive that broke off never does.
+//! A blocking thread writes the archive through a short queue, at the client's pace. An empty
+//! EXPORT_DATA marks a complete archive and is never sent after a failure.
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -54,11 +54,11 @@ pub(crate) async fn serve(store: Store, open: &ImageExportOpen, stream: LinkStre
     };
     let sent = tokio::select! {
         sent = send => sent,
-        // The laptop has nothing more to say: whatever comes is its end.
+        // The client sends nothing after OPEN, so any read result means that it left.
         _ = reader.next() => Err(std::io::ErrorKind::ConnectionAborted.into()),
     };
     if let Err(error) = sent {
-        tracing::info!(%digest, %error, "image export ended: the laptop went away");
+        tracing::info!(%digest, %error, "image export cancelled: the client disconnected");
         return;
     }
     let refused = match exporting.await {

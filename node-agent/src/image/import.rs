@@ -1,7 +1,7 @@
-//! Takes an OCI image in from a laptop's stream: IMPORT_DATA frames with the archive, answered by
-//! progress and at last IMPORTED or an ERROR.
+//! Serves an OCI image import: IMPORT_DATA frames with the archive, answered by progress and
+//! finally IMPORTED or an ERROR.
 //!
-//! The archive is read on a blocking thread as it comes; a few frames wait between, no more.
+//! A blocking thread reads the archive as it arrives, through a short queue.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::image::access::ImageAccess;
 use crate::image::pull;
 use crate::streams;
 
-/// Frames of up to 1 MiB that wait for the importer.
+/// Capacity of the importer's queue, in frames of up to 1 MiB.
 const QUEUE_CAPACITY: usize = 4;
-/// Between two reports of progress.
+/// Minimum interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves one import.
@@ -40,13 +40,13 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
         loop {
             let frame = tokio::select! {
                 frame = reader.next() => frame,
-                // An importer that stopped reading has its reason.
+                // The importer stopped reading and will return its own error.
                 () = data.closed() => return reader,
             };
             let piece = match frame {
                 Ok(Some(frame)) if frame.is(FrameKind::ImportData) => Ok(frame.body),
                 Ok(Some(_)) => Err(io::ErrorKind::InvalidData.into()),
-                // The laptop went away: what was read so far is not an archive.
+                // The client disconnected, so the archive is incomplete.
                 Ok(None) | Err(_) => Err(io::ErrorKind::ConnectionAborted.into()),
             };
             let last = piece.as_ref().map_or(true, Bytes::is_empty);
@@ -67,7 +67,7 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
-    // The report ends with the importer, which drops its end of the progress.
+    // Reporting ends when the importer drops the progress sender.
     let (reader, ()) = tokio::join!(feed, report);
     let result = import.await;
     let mut stream = LinkStream { reader, writer };
@@ -90,7 +90,7 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
     }
 }
 
-/// Records the upload and sends the result, at the stream's end.
+/// Records the upload, sends the result and finishes the stream.
 pub(crate) async fn answer(mut stream: LinkStream, imported: &Imported, access: &ImageAccess) {
     let Imported { digest, bytes, layers } = *imported;
     let imported = ImageImported { digest: digest.to_string(), bytes, layers };
@@ -103,7 +103,7 @@ pub(crate) async fn answer(mut stream: LinkStream, imported: &Imported, access: 
     }
 }
 
-/// The archive's bytes, as a blocking reader.
+/// A blocking reader over the archive's frames.
 struct Archive {
     frames: mpsc::Receiver<io::Result<Bytes>>,
     now: Bytes,

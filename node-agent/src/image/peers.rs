@@ -1,8 +1,8 @@
-//! Images that another node has: fetched from there when a sandbox needs one that this node lacks.
+//! Fetches images that this node lacks from other nodes.
 //!
-//! The control plane says whom to ask and signs a ticket for it; the bytes come straight from that node,
-//! and are checked as those of any archive are. The same way the images are brought that the control
-//! plane has this node keep, so that none is lost with a node.
+//! The control plane picks a node and signs a ticket for it. The archive comes directly from that
+//! node and is validated like any import. The same path replicates the images that the control
+//! plane assigns to this node, so that no image is lost with a node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -33,13 +33,13 @@ use towline_streams::archive_reader;
 use crate::cluster::membership::Membership;
 use crate::error::chain;
 
-/// Nodes that are asked for one image.
+/// Maximum nodes tried for one image.
 const PEERS_MAX: usize = 16;
-/// Bound on the certificate of a node that has just been started.
+/// Time allowed for a newly started node to obtain its certificate.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before images are looked for again that nobody gave.
+/// Delay before retrying images that could not be replicated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// A node that says nothing for so long while it sends has gone.
+/// Time without data after which the sending node counts as gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The other nodes of the cluster.
@@ -47,11 +47,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Peers {
     membership: watch::Sender<Option<Membership>>,
     members: Mutex<Option<Members>>,
-    /// Held by who fetches an image, for as long as others want the same.
+    /// One lock per image being fetched, alive while any task wants that image.
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-/// Why one node did not give an image.
+/// An error in fetching an image from one node.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
@@ -60,20 +60,20 @@ enum FetchError {
     Stream(String),
     #[error("{0}")]
     Refused(String),
-    #[error("what it sent is not the image")]
+    #[error("it sent an invalid image")]
     Image(#[from] towline_images::ImageError),
     #[error("it sent {0} instead")]
     WrongDigest(Digest),
 }
 
 impl Peers {
-    /// Says who this node is, and which members of the control plane there are.
+    /// Sets this node's identity and the control plane's members.
     pub fn joined(&self, membership: Membership, members: Members) {
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
         self.membership.send_replace(Some(membership));
     }
 
-    /// Brings an image into the store, if it is not there. `on_progress` is told how far it is.
+    /// Fetches an image into the store if it is missing, and reports to `on_progress`.
     pub async fn fetch(
         &self,
         store: &Store,
@@ -87,7 +87,9 @@ impl Peers {
         let _guard = fetch_lock.lock().await;
         let transient = |reason: String| Failure { reason, transient: true };
         let membership = self.membership().await.ok_or_else(|| {
-            transient(format!("the image {digest} is not here, and this node has no certificate"))
+            transient(format!(
+                "the image {digest} is not on this node, and this node has no certificate"
+            ))
         })?;
         let mut not_nodes = Vec::new();
         let mut last = String::new();
@@ -95,18 +97,18 @@ impl Peers {
             let ticket = self.ticket(&digest, &not_nodes).await.map_err(|error| {
                 let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
                 let reason = format!(
-                    "the image {digest} is not on this node, and no other gives it: {error}{why}; \
-                     `tow image pull` or `tow image import` brings it in again"
+                    "the image {digest} is not on this node, and no other node provides it: {error}{why}; \
+                     run `tow image pull` or `tow image import` again"
                 );
                 Failure { reason, transient: error.may_retry() }
             })?;
             let fetched = from_node(store, &membership, &digest, &ticket, &on_progress).await;
             let Err(error) = fetched else { continue };
-            last = format!("{} said: {}", ticket.link_endpoint, chain(&error));
-            tracing::info!(%digest, reason = last, "image not got from another node");
+            last = format!("{}: {}", ticket.link_endpoint, chain(&error));
+            tracing::info!(%digest, reason = last, "could not fetch the image from another node");
             not_nodes.push(ticket.node_id);
             if not_nodes.len() >= PEERS_MAX {
-                return Err(transient(format!("no node gives the image {digest}: {last}")));
+                return Err(transient(format!("no node provides the image {digest}: {last}")));
             }
         }
         Ok(())
@@ -120,14 +122,14 @@ impl Peers {
         fetch_lock
     }
 
-    /// Brings what this node is to keep, one image after the other, until nobody tells any more.
+    /// Fetches the images assigned to this node, one at a time, until the sender is dropped.
     pub async fn replicate(&self, store: &Store, mut updates: watch::Receiver<Vec<String>>) {
         loop {
             let wanted = updates.borrow_and_update().clone();
             let mut missing = 0;
             for digest in wanted.iter().filter_map(|digest| digest.parse::<Digest>().ok()) {
                 if let Err(failure) = self.fetch(store, digest, |_| {}).await {
-                    tracing::warn!(%digest, reason = failure.reason, "image to keep is not here");
+                    tracing::warn!(%digest, reason = failure.reason, "could not replicate the image");
                     missing += 1;
                 }
             }
@@ -144,7 +146,7 @@ impl Peers {
         known.ok().and_then(Result::ok).and_then(|known| known.clone())
     }
 
-    /// Makes a call to the control plane's leader as this node. It must be safe to repeat.
+    /// Calls the control plane's leader as this node. The call must be idempotent.
     pub(crate) async fn call_control_plane<T, F>(
         &self,
         call: impl Fn(Channel) -> F,
@@ -226,7 +228,7 @@ async fn from_node(
     };
     let imported = importing.await.map_err(|error| FetchError::Stream(error.to_string()))?;
     link.close().await;
-    // Why it was not sent says more than what the importer made of the half.
+    // A transfer error explains more than the importer's error about a truncated archive.
     received?;
     match imported?.digest {
         got if got == *digest => Ok(()),
@@ -234,7 +236,7 @@ async fn from_node(
     }
 }
 
-/// Hands the archive on as it comes. The importer sees an archive that breaks off as one.
+/// Forwards the archive to the importer as it arrives. The importer detects a truncated archive.
 async fn receive(
     mut stream: LinkStream,
     pieces: mpsc::Sender<bytes::Bytes>,
@@ -244,12 +246,12 @@ async fn receive(
         let frame: Option<Frame> = match frame {
             Ok(Ok(frame)) => frame,
             Ok(Err(error)) => return Err(FetchError::Stream(error.to_string())),
-            Err(_) => return Err(FetchError::Stream("it fell silent".into())),
+            Err(_) => return Err(FetchError::Stream("it stopped sending".into())),
         };
         let Some(frame) = frame else { return Err(FetchError::Stream("it ended early".into())) };
         if frame.is(FrameKind::ExportData) {
             let is_last = frame.body.is_empty();
-            // An importer that has stopped has its reason.
+            // The importer stopped reading and will return its own error.
             if pieces.send(frame.body).await.is_err() || is_last {
                 return Ok(());
             }

@@ -1,8 +1,8 @@
-//! Fetches an image from a registry for a laptop's stream: one ImagePullOpen, answered by progress
-//! and at last IMPORTED or an ERROR.
+//! Serves an image pull from a registry: one ImagePullOpen, answered by progress and finally
+//! IMPORTED or an ERROR.
 //!
-//! The laptop's credentials live as long as the stream and are written nowhere. A laptop that goes
-//! away ends the pull; what came by then is used by the next one.
+//! The client's credentials live only as long as the stream and are never stored. A disconnect
+//! cancels the pull; the next pull reuses the data already downloaded.
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ use crate::image::access::ImageAccess;
 use crate::image::import;
 use crate::streams;
 
-/// Pulls at once, over all laptops; further ones wait.
+/// Maximum concurrent pulls across all clients; further ones wait.
 const PULLS_MAX: usize = 8;
 
-/// What pulls are served with.
+/// The image pull service.
 #[derive(Debug)]
 pub(crate) struct Pulls {
     puller: Puller,
@@ -32,7 +32,8 @@ pub(crate) struct Pulls {
 }
 
 impl Pulls {
-    /// `turns` is shared with imports: making disks uses all CPUs.
+    /// Creates the service. `turns` is shared with imports, because building layer disks uses all
+    /// CPUs.
     pub(crate) fn new(images: &Images, turns: Arc<Semaphore>) -> Pulls {
         let (store, private) = (images.store().clone(), images.private_registries().clone());
         let puller = Puller { store, turns, private, pace: Pace::default() };
@@ -62,13 +63,13 @@ impl Pulls {
             let puller = Puller { store: access.store(&self.puller.store), ..self.puller.clone() };
             puller.pull(request, &progress).await
         };
-        // The reports end with the pull, which drops its end: no frame is cut in the middle.
+        // Reporting ends when the pull drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(pull, report(&mut updates, &mut writer)) };
         let result = tokio::select! {
             (result, ()) = work => result,
-            // The laptop has nothing more to say: whatever comes is its end.
+            // The client sends nothing after OPEN, so any read result means that it left.
             _ = reader.next() => {
-                tracing::info!(reference, "image pull ended: the laptop went away");
+                tracing::info!(reference, "image pull cancelled: the client disconnected");
                 return;
             }
         };
@@ -88,7 +89,7 @@ impl Pulls {
     }
 }
 
-/// Sends each news; ends when no more can come, or the laptop takes none.
+/// Sends each progress update, until the sender is dropped or a write fails.
 pub(crate) async fn report(
     updates: &mut watch::Receiver<Option<Progress>>,
     writer: &mut FrameWriter<LinkSend>,
@@ -104,28 +105,28 @@ pub(crate) async fn report(
     }
 }
 
-/// Bytes of each part of the credentials; cloud registries' tokens have some thousands.
+/// Maximum bytes per credential field. Tokens of cloud registries have a few thousand.
 const SECRET_MAX: usize = 64 << 10;
 
-/// Bounds and checks a login as a laptop sent it.
+/// Validates a client's registry credentials.
 pub(crate) fn validate(sent: RegistryCredentials) -> Result<Option<Credentials>, Refused> {
     let RegistryCredentials { username, password, identity_token } = sent;
     if [&username, &password, &identity_token].iter().any(|part| part.len() > SECRET_MAX) {
-        let why = format!("registry credentials of more than {} KiB", SECRET_MAX >> 10);
+        let why = format!("registry credentials exceed {} KiB", SECRET_MAX >> 10);
         return Err(Refused::new(StreamErrorCode::Limit, why));
     }
     if !identity_token.is_empty() {
         return Ok(Some(Credentials::Identity(identity_token)));
     }
     if username.contains(':') {
-        let why = "a registry's user name cannot have a colon";
+        let why = "a registry user name cannot contain a colon";
         return Err(Refused::new(StreamErrorCode::Invalid, why));
     }
     let given = !username.is_empty() || !password.is_empty();
     Ok(given.then_some(Credentials::Basic { username, password }))
 }
 
-/// What a program goes by when a registry cannot be used.
+/// Returns the stream error code for a registry error.
 pub(crate) fn code(error: &PullError) -> StreamErrorCode {
     match error {
         PullError::Blocked { .. } => StreamErrorCode::Blocked,
@@ -146,12 +147,12 @@ pub(crate) fn code(error: &PullError) -> StreamErrorCode {
     }
 }
 
-/// What a program goes by when an image is refused.
+/// Returns the stream error code for an image error.
 pub(crate) fn image_code(error: &ImageError) -> StreamErrorCode {
     match error {
         ImageError::NoSpace { .. } => StreamErrorCode::NoSpace,
         ImageError::Limit { .. } => StreamErrorCode::Limit,
-        // Another node may have it.
+        // On `NotFound` the caller may try another node.
         ImageError::Unknown(_) | ImageError::LostBlob { .. } => StreamErrorCode::NotFound,
         ImageError::DamagedBlob { .. }
         | ImageError::Io { .. }
@@ -166,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_checked_and_may_be_none() {
+    fn credentials_are_validated_and_optional() {
         let sent = |username: &str, password: &str, identity_token: &str| RegistryCredentials {
             username: username.into(),
             password: password.into(),

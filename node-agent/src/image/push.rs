@@ -1,8 +1,8 @@
-//! Sends an image to a registry for a laptop's stream: one ImagePushOpen, answered by progress and
-//! at last PUSHED or an ERROR.
+//! Serves an image push to a registry: one ImagePushOpen, answered by progress and finally PUSHED
+//! or an ERROR.
 //!
-//! The laptop's credentials live as long as the stream and are written nowhere. A laptop that goes
-//! away ends the push: the registry keeps whole blobs, which the next push finds there.
+//! The client's credentials live only as long as the stream and are never stored. A disconnect
+//! cancels the push; the next push skips the blobs that the registry already has.
 
 use tokio::sync::{Semaphore, watch};
 use towline_images::Progress;
@@ -18,10 +18,10 @@ use crate::image::Images;
 use crate::image::pull;
 use crate::streams;
 
-/// Pushes at once, over all laptops; further ones wait.
+/// Maximum concurrent pushes across all clients; further ones wait.
 const PUSHES_MAX: usize = 8;
 
-/// What pushes are served with.
+/// The image push service.
 #[derive(Debug)]
 pub(crate) struct Pushes {
     pusher: Pusher,
@@ -44,20 +44,20 @@ impl Pushes {
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
         let (progress, mut updates) = watch::channel(None);
-        // Boxed: it is far larger than what other streams need.
+        // Boxed because this future is far larger than those of other streams.
         let push = Box::pin(async move {
             let waiting = Progress { stage: "waiting for other pushes".into(), done: 0, total: 0 };
             progress.send_replace(Some(waiting));
             let _permit = self.slots.acquire().await;
             self.pusher.push(request, &progress).await
         });
-        // The reports end with the push, which drops its end: no frame is cut in the middle.
+        // Reporting ends when the push drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(push, pull::report(&mut updates, &mut writer)) };
         let result = tokio::select! {
             (result, ()) = work => result,
-            // The laptop has nothing more to say: whatever comes is its end.
+            // The client sends nothing after OPEN, so any read result means that it left.
             _ = reader.next() => {
-                tracing::info!(reference, "image push ended: the laptop went away");
+                tracing::info!(reference, "image push cancelled: the client disconnected");
                 return;
             }
         };
@@ -105,7 +105,7 @@ async fn answer(mut stream: LinkStream, pushed: Pushed) {
 fn code(error: &PushError) -> StreamErrorCode {
     match error {
         PushError::Registry(error) => pull::code(error),
-        // Not that the node lacks the image, which another node may have.
+        // Avoid `NotFound`, which would make the client try another node.
         PushError::NoRepository { .. } | PushError::Unauthorized { .. } => {
             StreamErrorCode::Unauthorized
         }

@@ -1,9 +1,8 @@
-//! Makes an image of a sandbox for a laptop's stream: one SaveOpen, answered by progress and at last
-//! SAVED or an ERROR.
+//! Serves the saving of a sandbox as an image: one SaveOpen, answered by progress and finally SAVED
+//! or an ERROR.
 //!
-//! What changed comes from the guest, frame by frame, and is written on a blocking thread; a few
-//! frames wait between, no more. A laptop that goes away ends it, and so does the guest: then there is
-//! no image. The sandbox goes on in any case.
+//! The guest streams its changes, and a blocking thread writes them, through a short queue. If the
+//! client or the guest disconnects, no image is created. The sandbox keeps running in every case.
 
 use std::time::Duration;
 
@@ -30,34 +29,34 @@ use crate::image::access::ImageAccess;
 use crate::image::pull::image_code;
 use crate::streams;
 
-/// Images that are made at once; each uses a CPU. Further ones wait.
+/// Maximum concurrent saves, each using one CPU; further ones wait.
 const SAVES_MAX: usize = 2;
-/// Frames of up to 1 MiB that wait for the writer.
+/// Capacity of the writer's queue, in frames of up to 1 MiB.
 const QUEUE_CAPACITY: usize = 4;
-/// How long a guest may say nothing: it tells every second that it goes on.
+/// Timeout for the guest's next frame. It sends one at least every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Between two reports of progress.
+/// Minimum interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Settings of an image: each far above what an image has.
+/// Limits on the number and size of an image's settings, far above those of real images.
 const TEXTS_MAX: usize = 1000;
 const TEXT_MAX: usize = 64 << 10;
 
-/// What sandboxes are saved with.
+/// The save service.
 #[derive(Debug)]
 pub(crate) struct Saves {
     store: Store,
     slots: Semaphore,
 }
 
-/// The sandbox that is saved.
+/// The sandbox to save.
 pub(crate) struct Source {
-    /// Digest of its image.
+    /// The digest of its base image.
     pub(crate) base: Digest,
-    /// What that was called.
+    /// The name of its base image.
     pub(crate) base_name: String,
     /// A stream to its guest.
     pub(crate) guest: (MuxSend, MuxRecv),
-    /// Says when its streams must end.
+    /// The permission for its streams, revoked when it stops.
     pub(crate) pass: Pass,
 }
 
@@ -66,7 +65,7 @@ impl Saves {
         Self { store, slots: Semaphore::new(SAVES_MAX) }
     }
 
-    /// Serves one.
+    /// Serves one save.
     pub(crate) async fn serve(
         &self,
         open: SaveOpen,
@@ -84,9 +83,9 @@ impl Saves {
         };
         let result = tokio::select! {
             result = work => result,
-            // The laptop has nothing more to say: whatever comes is its end.
+            // The client sends nothing after OPEN, so any read result means that it left.
             _ = reader.next() => {
-                tracing::info!(%base, "a save ended: the laptop went away");
+                tracing::info!(%base, "save cancelled: the client disconnected");
                 return;
             }
             () = pass.revoked() => {
@@ -149,33 +148,33 @@ impl Saves {
             (_, Err(error)) => Err(Refused::new(code(&error), chain(&error))),
             (Ok(done), Ok(Some(image))) => Ok(Outcome::Saved(saved(&image, &done))),
             (Ok(_) | Err(ForwardError::WriterStopped), Ok(_)) => {
-                Err(Refused::new(StreamErrorCode::Internal, "the image was not ended"))
+                Err(Refused::new(StreamErrorCode::Internal, "the image was not completed"))
             }
         }
     }
 }
 
-/// What is told.
+/// The result for the client.
 enum Outcome {
     Saved(Saved),
     Secrets(SaveSecrets),
 }
 
-/// Why the guest's frames were not passed on to their end.
+/// The reason why forwarding the guest's frames stopped early.
 enum ForwardError {
     Refused(Refused),
-    /// It has its reason.
+    /// The writer stopped and will return its own error.
     WriterStopped,
 }
 
-/// What the writer is given.
+/// An item in the writer's queue.
 enum Item {
     Frame(Frame),
-    /// All has come.
+    /// The guest has sent everything.
     End,
 }
 
-/// Gives the guest's frames to the writer until the guest has said all.
+/// Forwards the guest's frames to the writer until LAYER_DONE.
 async fn forward(
     guest: &mut FrameReader<MuxRecv>,
     frames: mpsc::Sender<Item>,
@@ -190,7 +189,7 @@ async fn forward(
             Ok(Ok(None)) => return Err(ForwardError::Refused(guest_lost("it ended"))),
             Ok(Err(error)) => return Err(ForwardError::Refused(guest_lost(&error.to_string()))),
             Err(_) => {
-                let why = format!("the guest said nothing for {} s", IDLE_TIMEOUT.as_secs());
+                let why = format!("the guest sent nothing for {} s", IDLE_TIMEOUT.as_secs());
                 return Err(refused(StreamErrorCode::TimedOut, why));
             }
         };
@@ -210,18 +209,18 @@ async fn forward(
         if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
             progress.stage = "saving".into();
-            // Who does not listen has gone, which is seen elsewhere.
+            // A disconnected client is detected by the caller.
             let _ = laptop.send_message(FrameKind::ImportProgress, &progress).await;
         }
     }
 }
 
 fn guest_lost(why: &str) -> Refused {
-    let text = format!("the guest went away while its files were read: {why}");
+    let text = format!("the guest disconnected while its files were read: {why}");
     Refused::new(StreamErrorCode::NotRunning, text)
 }
 
-/// Writes what comes; nothing when it ended early.
+/// Writes the queued frames to a new image. Returns `None` if the queue closes early.
 fn write(
     store: &Store,
     request: SaveRequest,
@@ -237,7 +236,7 @@ fn write(
     Ok(None)
 }
 
-/// Takes one frame of a guest.
+/// Applies one of the guest's frames to the image.
 fn take(save: &mut Save, frame: &Frame) -> Result<(), SaveError> {
     if frame.is(FrameKind::LayerPart) {
         let part: LayerPart =
@@ -254,16 +253,16 @@ fn take(save: &mut Save, frame: &Frame) -> Result<(), SaveError> {
     }
 }
 
-/// Checks what a laptop asked for.
+/// Validates a client's request.
 fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveRequest, Refused> {
     let invalid = |why: &str| Refused::new(StreamErrorCode::Invalid, why);
     let times = match (open.keep_times, open.timestamp_s) {
         (true, None) => Times::Keep,
         (true, Some(_)) => return Err(invalid("times cannot both be kept and clamped")),
         (false, None) => Times::Base,
-        (false, Some(seconds)) => {
-            Times::Clamp(i64::try_from(seconds).map_err(|_| invalid("the time is too late"))?)
-        }
+        (false, Some(seconds)) => Times::Clamp(
+            i64::try_from(seconds).map_err(|_| invalid("the timestamp is out of range"))?,
+        ),
     };
     let compression = match open.compression() {
         LayerCompression::Unspecified | LayerCompression::Zstd => Compression::Zstd,
@@ -271,13 +270,15 @@ fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveReques
     };
     let settings = settings(open.settings.unwrap_or_default())?;
     if open.allowed_secrets.len() > TEXTS_MAX {
-        let why = format!("more than {TEXTS_MAX} paths whose secrets are let through");
+        let why = format!("more than {TEXTS_MAX} paths with allowed secrets");
         return Err(Refused::new(StreamErrorCode::Limit, why));
     }
     let allowed = open.allowed_secrets.into_iter().map(|AllowedSecret { path, reason }| {
-        let path = path.strip_prefix(b"/").ok_or_else(|| invalid("a path begins with /"))?;
+        let path = path
+            .strip_prefix(b"/")
+            .ok_or_else(|| invalid("the path of an allowed secret must be absolute"))?;
         if reason.is_empty() || reason.len() > TEXT_MAX || path.len() > TEXT_MAX {
-            return Err(invalid("a secret that is let through has a reason"));
+            return Err(invalid("an allowed secret needs a reason"));
         }
         let path = path.strip_suffix(b"/").unwrap_or(path).to_vec();
         Ok(Allowed { path, reason })
@@ -300,22 +301,22 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
         .collect();
     if texts.len() > TEXTS_MAX || texts.iter().any(|text| text.len() > TEXT_MAX) {
         let why = format!(
-            "an image's settings are at most {TEXTS_MAX} texts of at most {} KiB",
+            "an image's settings are limited to {TEXTS_MAX} strings of {} KiB each",
             TEXT_MAX >> 10
         );
         return Err(Refused::new(StreamErrorCode::Limit, why));
     }
     if texts.iter().any(|text| text.contains('\0')) {
-        return Err(invalid("an image's settings cannot have a NUL"));
+        return Err(invalid("an image's settings cannot contain a NUL"));
     }
     if workdir.as_ref().is_some_and(|workdir| !workdir.starts_with('/')) {
-        return Err(invalid("an image's working directory is absolute"));
+        return Err(invalid("an image's working directory must be absolute"));
     }
     let pairs = |list: Vec<String>| -> Result<Vec<(String, String)>, Refused> {
         list.into_iter()
             .map(|pair| match pair.split_once('=') {
                 Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
-                _ => Err(invalid("settings of an image are NAME=VALUE")),
+                _ => Err(invalid("environment variables and labels must have the form NAME=VALUE")),
             })
             .collect()
     };

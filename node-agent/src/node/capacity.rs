@@ -1,8 +1,8 @@
-//! What this machine offers to sandboxes, and the machine's facts that come with it.
+//! The capacity that this host offers to sandboxes.
 //!
-//! Memory is the real bound: an embedded node offers three quarters of it. CPUs and an embedded
-//! node's disk are promised several times over, because sandboxes wait more than they compute and
-//! their disks are sparse; what that may cost is a slow sandbox, or one that meets a full disk.
+//! Memory is the hard limit: an embedded node offers three quarters of it. CPUs and an embedded
+//! node's disk are oversubscribed, because sandboxes are mostly idle and their disks are sparse.
+//! The risk is a slow sandbox, or one that hits a full disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,16 +12,16 @@ use towline_proto::v1::Capacity;
 use crate::config::Config;
 use crate::host::machine_cpus;
 
-/// Share of the machine's memory that an embedded node offers, in percent. The rest is the user's.
+/// Share of the host's memory that an embedded node offers, in percent. The rest is the user's.
 const EMBEDDED_MEMORY_PERCENT: u64 = 75;
-/// A node of its own keeps this much for itself.
+/// Share of the host's memory that a dedicated node offers, in percent.
 const NODE_MEMORY_PERCENT: u64 = 90;
-/// How often each CPU is promised.
+/// Oversubscription factor for CPUs.
 pub const CPU_OVERSUBSCRIPTION: u32 = 8;
-/// How often an embedded node promises its free disk: disks are sparse and mostly empty.
+/// Oversubscription factor for an embedded node's free disk: disks are sparse and mostly empty.
 pub const EMBEDDED_DISK_OVERSUBSCRIPTION: u64 = 4;
 
-/// What this node offers.
+/// Returns the capacity that this node offers.
 pub fn capacity(config: &Config) -> io::Result<Capacity> {
     let cpus = machine_cpus()?.saturating_mul(CPU_OVERSUBSCRIPTION);
     let percent = if config.embedded { EMBEDDED_MEMORY_PERCENT } else { NODE_MEMORY_PERCENT };
@@ -41,7 +41,7 @@ fn memory_mib() -> io::Result<u64> {
     kib.map(|kib| kib >> 10).ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))
 }
 
-/// What is free, and what our sandboxes and the chunk store hold already.
+/// Returns the free disk space plus the space that sandboxes and the chunk store already use.
 fn disk_mib(data_dir: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(data_dir)?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize) >> 20;
@@ -66,7 +66,7 @@ mod tests {
     use crate::host::{boot_id, boottime};
 
     #[test]
-    fn a_machine_has_memory_and_a_boot() {
+    fn host_properties_are_readable() {
         assert!(memory_mib().unwrap() > 100);
         assert_eq!(boot_id().len(), 36);
         assert!(boottime() > Duration::ZERO);

@@ -16,20 +16,20 @@ use crate::vm::{
     Hypervisor, HypervisorError, Hypervisors, Starter, Vmm, confine, initramfs, kernel,
 };
 
-/// Fetches and makes ahead what the first start of a VM needs: the guest kernel, the initramfs.
-/// Blocks, for minutes when it must download.
+/// Downloads the guest kernel and builds the initramfs, unless they are cached. Blocks, for minutes
+/// if it has to download.
 pub fn prepare(config: &Config) -> anyhow::Result<QemuConfig> {
     let progress = |text: &str| tracing::info!("{text}");
     let kernel =
         kernel::ensure(&config.cache_dir, &progress).context("getting the guest kernel")?;
     let initramfs = initramfs::ensure(&config.cache_dir, &kernel, &config.guest_agent)
-        .context("making the guest's initramfs")?;
+        .context("building the guest's initramfs")?;
     let (cache_dir, accel, starter) = (config.cache_dir.clone(), config.accel, starter(config));
     let disk_limits = config.disk_limits;
     Ok(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
 }
 
-/// Who starts VMMs, as configured.
+/// Returns the configured way to start VMM processes.
 fn starter(config: &Config) -> Starter {
     let helper = config.helper.as_ref().map(|socket| Arc::new(Helper::new(socket)));
     helper.map_or(Starter::Own, Starter::Helper)
@@ -51,19 +51,23 @@ pub(super) async fn load(store: &Store, config: &Config) -> anyhow::Result<Hyper
         let (accel, reason) = (capabilities.accel.as_str(), &capabilities.accel_reason);
         tracing::info!(driver = capabilities.driver, accel, reason, "hypervisor ready");
         for missing in &capabilities.missing {
-            tracing::warn!(driver = capabilities.driver, missing, "a limit is missing here");
+            tracing::warn!(
+                driver = capabilities.driver,
+                missing,
+                "a resource limit is not enforced on this host"
+            );
         }
     }
     Ok(Hypervisors::new(drivers))
 }
 
-/// What VMs of an earlier node agent run under, if there are some.
+/// Returns the VMM under which an earlier node agent's VMs run, if any do.
 fn running_vmm(store: &Store, starter: &Starter) -> Result<Option<Vmm>, HypervisorError> {
     let sandboxes = store.sandboxes().unwrap_or_default().into_iter();
     starter.running_vmm(&sandboxes.map(|id| store.sandbox(id).vm()).collect::<Vec<_>>())
 }
 
-/// The driver for VMs, as configured. Where VMs of an earlier node agent run, it is theirs.
+/// Returns the configured VM driver. If an earlier node agent's VMs still run, it must be theirs.
 pub(crate) async fn vm_driver(
     config: &Config,
     running: Option<Vmm>,

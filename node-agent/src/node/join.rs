@@ -89,12 +89,13 @@ fn registration(
         pool: config.pool.clone(),
         labels: config.labels.clone(),
         keeps_leases: true,
-        // No driver hands any out yet.
+        // No driver offers GPUs yet.
         gpus: Vec::new(),
     })
 }
 
-/// Listens where laptops may know this node from before, and waits for them at its relays.
+/// Binds the link server, on the previous port if possible since clients may have cached it, and
+/// connects to the configured relays.
 fn bind(
     config: &Config,
     store: &Store,
@@ -116,7 +117,7 @@ fn bind(
         result => result,
     }?;
     if wants_any && let Err(error) = store.set_link_port(server.local_addr()?.port()) {
-        tracing::warn!(reason = chain(&error), "link port not kept");
+        tracing::warn!(reason = chain(&error), "could not store the link port");
     }
     if let RelayChoice::Behind(relays) = &config.relay {
         server.wait_at(relays, own, ca)?;

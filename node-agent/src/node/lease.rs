@@ -1,5 +1,5 @@
-//! Tells the node's helper, again and again, how long VMs may run without this process: once it is
-//! gone for that long, they are killed, whoever is dead.
+//! Renews the node agent's lease with the helper. If the lease expires because the node agent has
+//! died or stalled, the helper kills all VMs.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 use towline_node_helper::client::{Helper, HelperError};
 
-/// So many renewals fit into a lease: one that is lost ends nothing.
+/// Renewals per lease period, so that one failed renewal does no harm.
 const RENEWALS: u32 = 3;
 
-/// Sets the deadline, or takes away that of an earlier node agent.
+/// Sets the lease's deadline. `None` clears the deadline of an earlier node agent.
 pub(crate) async fn renew(
     helper: &Arc<Helper>,
     lease: Option<Duration>,
@@ -28,7 +28,7 @@ pub(crate) async fn renew(
     renewed.unwrap_or_else(|error| Err(HelperError::Refused(error.to_string())))
 }
 
-/// Renews it until this process ends.
+/// Renews the lease until this process exits.
 pub(crate) async fn renew_forever(helper: &Arc<Helper>, lease: Duration) -> Infallible {
     loop {
         sleep(lease / RENEWALS).await;

@@ -1,6 +1,6 @@
-//! What operators watch of a node, and whether it is well: whether it has a session with the control plane.
+//! The node's metrics and health. A node is healthy while it has a session with the control plane.
 //!
-//! Left to `towline-link`: how that is served.
+//! `towline-link` implements the HTTP endpoints.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::host::boottime;
 use crate::sandbox::driver::StatsRequest;
 use crate::tunnel::Tunnel;
 
-/// What knows the figures.
+/// The sources of the node's metrics.
 #[derive(Debug, Clone)]
 pub(crate) struct MetricsSource {
     pub(crate) core: mpsc::Sender<StatsRequest>,
@@ -24,17 +24,17 @@ pub(crate) struct MetricsSource {
     pub(crate) starts: Outcomes,
 }
 
-/// How long VMs took to start, by how; and those that did not.
+/// Returns the histograms of VM start durations, by start method or failure.
 pub fn starts() -> Outcomes {
     Outcomes::new(start_histogram)
 }
 
-/// From 10 ms to 164 s.
+/// Returns a histogram from 10 ms to 164 s.
 fn start_histogram() -> Histogram {
     histogram(Duration::from_millis(10), 15)
 }
 
-/// Serves for as long as the node agent runs.
+/// Serves the metrics for as long as the node agent runs.
 pub(crate) async fn serve(address: SocketAddr, source: MetricsSource) -> anyhow::Result<()> {
     let listener = TcpListener::bind(address)
         .await
@@ -58,8 +58,12 @@ impl MetricsSource {
         let carried = self.tunnel.carried();
         let carried =
             [("received".to_owned(), carried.received), ("sent".to_owned(), carried.sent)];
-        named.sums_by("node_link_bytes", "What links have carried", "direction", carried);
-        named.outcomes("node_vm_start", "Starts of VMs until they are set up", &self.starts);
+        named.sums_by("node_link_bytes", "Bytes transferred over links", "direction", carried);
+        named.outcomes(
+            "node_vm_start",
+            "Time from the start of a VM until its guest is configured",
+            &self.starts,
+        );
         Ok(Condition { unwell, figures: named })
     }
 }
@@ -67,14 +71,14 @@ impl MetricsSource {
 fn named(figures: &Figures, now: Duration) -> metrics::Figures {
     let mut all = metrics::Figures::default();
     let session = figures.has_session.into();
-    all.one("node_session", "Whether the control plane hears this node", session);
+    all.one("node_session", "Whether the node has a session with the control plane", session);
     let lease = figures.lease.saturating_sub(now).as_secs();
-    all.one("node_lease_seconds", "What is left of its lease", lease);
+    all.one("node_lease_seconds", "Remaining time of the node's lease", lease);
     let phases = figures.sandboxes.iter().map(|(phase, count)| {
         (phase.as_str_name().trim_start_matches("PHASE_").to_lowercase(), *count)
     });
-    all.by("node_sandboxes", "Its sandboxes by phase", "phase", phases);
-    all.one("node_silent_guests", "Guests that run and do not answer", figures.unanswered);
+    all.by("node_sandboxes", "Sandboxes on the node, by phase", "phase", phases);
+    all.one("node_silent_guests", "Running guests that do not respond", figures.unanswered);
     let (offered, promised) = (figures.offered, figures.promised);
     let free = resources(
         u64::from(offered.cpus).saturating_sub(promised.cpus),
@@ -82,7 +86,7 @@ fn named(figures: &Figures, now: Duration) -> metrics::Figures {
         offered.disk_mib.saturating_sub(promised.disk_mib),
     );
     let reserved = resources(promised.cpus, promised.memory_mib, promised.disk_mib);
-    all.by("node_free", "What new sandboxes may have", "resource", free);
-    all.by("node_reserved", "What its sandboxes have", "resource", reserved);
+    all.by("node_free", "Resources available to new sandboxes", "resource", free);
+    all.by("node_reserved", "Resources reserved by sandboxes", "resource", reserved);
     all
 }

@@ -1,9 +1,9 @@
-//! What dead runs leave behind and no record names: temporary files of writers that were killed, and
-//! VMs whose folder was removed under them.
+//! Removes leftovers that no record refers to: temporary files of killed writers, and VMs whose
+//! directory was deleted.
 //!
-//! Left to `driver`: what a folder's record says. The invariant: in the data directory, which this
-//! process holds alone, every temporary file is a dead one's; in the cache, which others share, only
-//! one that is older than any writer takes.
+//! Sandboxes that have a directory are recovered by `driver`. This process holds the data directory
+//! exclusively, so every temporary file in it is stale. The cache is shared, so a temporary file in
+//! it is stale only once it is older than the slowest writer.
 
 use std::fs;
 use std::path::Path;
@@ -11,16 +11,17 @@ use std::time::Duration;
 
 use crate::vm::{Hypervisor, Vm};
 
-/// How the names of files and folders begin that get their own name only when they are whole.
+/// Name prefixes of files and directories that are renamed into place when complete.
 const TEMPORARY: &[&str] = &[".tmp", ".new-", ".disk-", ".template-", "unpack-"];
-/// Folders of the cache that this process writes to; `images/tmp` has locks of its own.
+/// Cache directories that this process writes to. `images/tmp` has its own locks.
 const CACHE_FOLDERS: &[&str] = &["", "kernels", "initramfs", "disks", "images/local"];
-/// The slowest writer, which downloads and unpacks the guest kernel, is done or dead by then.
+/// Age by which the slowest writer, the download and unpacking of the guest kernel, has finished or
+/// died.
 const STALE_AGE: Duration = Duration::from_secs(2 * 3600);
-/// Data directory, `sandboxes`, a sandbox, its VM's folder.
+/// Depth of the tree below the data directory: `sandboxes/<id>/vm`.
 const DEPTH_MAX: u32 = 3;
 
-/// Removes the temporary files of dead runs. A failure leaves one more file, which does no harm.
+/// Removes stale temporary files. Errors are ignored: a leftover file does no harm.
 pub fn remove_temporary(data: &Path, cache: &Path) {
     remove_in(data, Duration::ZERO, DEPTH_MAX);
     for folder in CACHE_FOLDERS {
@@ -36,7 +37,7 @@ fn remove_in(folder: &Path, older: Duration, depth: u32) {
         let temporary = name.to_str().is_some_and(is_temporary);
         let age = meta.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
         if temporary && age >= older {
-            tracing::info!(path = %path.display(), "temporary file of a dead run removed");
+            tracing::info!(path = %path.display(), "removing a stale temporary file");
             let _ = if meta.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         } else if meta.is_dir() && depth > 0 {
             remove_in(&path, older, depth - 1);
@@ -48,12 +49,11 @@ fn is_temporary(name: &str) -> bool {
     TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Ends VMs that run in a folder of `sandboxes` which is no longer there: their data directory was
-/// removed, and nobody else would ever end them.
+/// Kills VMs whose directory under `sandboxes` has been deleted. Nothing else would ever stop them.
 pub async fn kill_orphans(hypervisor: &dyn Hypervisor, sandboxes: &Path) {
     for vm in hypervisor.strays(sandboxes) {
         let pid = vm.identity().pid;
-        tracing::warn!(pid, dir = %vm.dir().display(), "vm whose folder was removed is ended");
+        tracing::warn!(pid, dir = %vm.dir().display(), "killing a vm whose directory was removed");
         kill(&vm).await;
     }
 }
@@ -61,7 +61,7 @@ pub async fn kill_orphans(hypervisor: &dyn Hypervisor, sandboxes: &Path) {
 async fn kill(vm: &Vm) {
     match vm.kill() {
         Ok(()) => drop(vm.wait_exit().await),
-        Err(error) => tracing::error!(%error, "it could not be killed"),
+        Err(error) => tracing::error!(%error, "could not kill the vm"),
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_dead_writer_left_goes() {
+    fn only_stale_temporary_files_are_removed() {
         let (data, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let vm = data.path().join("sandboxes/sandbox_x/vm");
         fs::create_dir_all(&vm).unwrap();
@@ -91,7 +91,7 @@ mod tests {
         for (path, stays) in &files {
             assert_eq!(path.exists(), *stays, "{}", path.display());
         }
-        // The cache's own go once nobody can be writing them any more.
+        // Temporary files in the cache are removed once they are old enough.
         remove_in(&cache.path().join("disks"), Duration::ZERO, 0);
         remove_in(&cache.path().join("kernels"), Duration::ZERO, 0);
         assert!(!cache.path().join("disks/.template-3").exists());

@@ -1,7 +1,8 @@
-//! The one task that owns the core: inputs in, effects out.
+//! The task that owns the sans-IO core: feeds it inputs and dispatches its effects.
 //!
-//! Records are written by one writer, in order; the core waits for it before it acts. The work for
-//! a sandbox is one task at a time, given up before its VM is killed or its folder removed.
+//! A single writer persists records in order, and the core waits for a write before it acts. Each
+//! sandbox has at most one running task, which is aborted before its VM is killed or its directory
+//! removed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,15 +23,15 @@ use crate::sandbox::executor::EffectExecutor;
 use crate::store::Store;
 use crate::tunnel::Tunnel;
 
-/// Inputs that wait: each comes from a task that waits too when there is no room.
+/// Capacity of the input queue. Senders wait when it is full.
 pub const INPUTS_MAX: usize = 1024;
-/// Records that wait to be written. The core coalesces nothing here, so this bounds memory only.
+/// Capacity of the record queue. Records are not coalesced, so this only bounds memory.
 const RECORDS_MAX: usize = 1024;
 
 /// A request for the core's statistics: the channel that receives them.
 pub type StatsRequest = oneshot::Sender<Figures>;
 
-/// The driver.
+/// The event loop around the core.
 #[derive(Debug)]
 pub struct Driver {
     core: NodeAgent,
@@ -46,7 +47,7 @@ pub struct Driver {
     _writer: Task,
 }
 
-/// A task that ends with its holder.
+/// A task that is aborted on drop.
 #[derive(Debug)]
 struct Task(JoinHandle<()>);
 
@@ -56,27 +57,27 @@ impl Drop for Task {
     }
 }
 
-/// What the driver is made of.
+/// The arguments of [`Driver::new`].
 #[derive(Debug)]
 pub struct Parts {
     /// A new core.
     pub core: NodeAgent,
-    /// Does what it decides.
+    /// The executor of the core's effects.
     pub machine: Arc<EffectExecutor>,
-    /// Streams' gates.
+    /// Admission control for streams.
     pub gates: Arc<Gates>,
-    /// Where ticket keys go.
+    /// The tunnel, which receives the ticket keys.
     pub tunnel: Arc<Tunnel>,
     /// Reports for the uplink.
     pub reports: mpsc::Sender<Outgoing>,
-    /// What the control plane said at registration.
+    /// The control plane's latest registration response.
     pub registered: watch::Receiver<Option<NodeRegistered>>,
-    /// Who wants the figures.
+    /// Requests for the core's statistics.
     pub askers: mpsc::Receiver<StatsRequest>,
 }
 
 impl Driver {
-    /// Makes the driver and starts its writer of records.
+    /// Creates the driver and spawns its record writer.
     pub fn new(parts: Parts) -> Self {
         let Parts { core, machine: executor, gates, tunnel, reports, registered, askers } = parts;
         let (records, waiting) = mpsc::channel(RECORDS_MAX);
@@ -99,7 +100,8 @@ impl Driver {
         }
     }
 
-    /// Takes up what an earlier node agent left, then runs until `stop` is ready. VMs live on.
+    /// Recovers the sandboxes of an earlier node agent, then runs until `stop` completes. VMs keep
+    /// running afterwards.
     pub async fn run(
         mut self,
         mut inputs: mpsc::Receiver<Input>,
@@ -123,14 +125,14 @@ impl Driver {
                     let _ = request.send(self.core.figures());
                     continue;
                 }
-                input = inputs.recv() => input.expect("the machine holds a sender"),
+                input = inputs.recv() => input.expect("the executor holds a sender"),
                 () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)), if wait.is_some() => Input::Tick,
             };
             self.step(input).await;
         }
     }
 
-    /// Looks at every sandbox's folder.
+    /// Reads every sandbox directory and looks for its VM.
     async fn find(&self) -> anyhow::Result<Vec<Found>> {
         let executor = Arc::clone(&self.executor);
         let sandboxes = executor.store.sandboxes()?;
@@ -188,9 +190,10 @@ impl Driver {
         let store = Arc::clone(&self.executor.store);
         tracing::info!(node, epoch = registered.epoch, "node registered");
         tokio::task::spawn_blocking(move || {
-            // Without it tickets wait for the first registration after a restart; no more is lost.
+            // A failure only means that, after a restart, tickets are not accepted until the node
+            // has registered.
             if let Err(error) = store.set_registered(&registered) {
-                tracing::warn!(reason = chain(&error), "registration not kept");
+                tracing::warn!(reason = chain(&error), "could not store the registration");
             }
         });
     }
@@ -199,7 +202,7 @@ impl Driver {
         let executor = Arc::clone(&self.executor);
         match effect {
             Effect::Persist { version, record } => {
-                // The writer lives as long as the driver, and never waits for it.
+                // The writer lives as long as the driver and never waits for it.
                 let _ = self.records.send(Job::Write(version, record)).await;
             }
             Effect::Prepare { run, assignment } => {
@@ -222,7 +225,7 @@ impl Driver {
                 self.abort_then(sandbox, executor.kill(sandbox, run));
             }
             Effect::Destroy { sandbox } => {
-                // No record may be written once the folder is gone.
+                // Flush the record queue first: a later write would recreate the directory.
                 let (written, all) = oneshot::channel();
                 let _ = self.records.send(Job::Barrier(written)).await;
                 self.abort_then(sandbox, async move {
@@ -245,7 +248,7 @@ impl Driver {
                 let sandbox_id = SandboxId::try_from(id).ok();
                 tracing::warn!(
                     ?sandbox_id,
-                    "the control plane has forgotten a sandbox: it is told"
+                    "reporting a sandbox that the control plane has forgotten"
                 );
                 self.send_report(session, Report::Forgotten(*sandbox));
             }
@@ -253,14 +256,14 @@ impl Driver {
     }
 
     fn send_report(&self, session: Session, report: Report) {
-        // One is under way per session, and few sandboxes are ever forgotten, so there is room unless the
-        // uplink is gone; then the next session is told everything.
+        // A session has one report in flight, and forgotten sandboxes are rare, so the queue has
+        // room unless the uplink is gone. The next session then receives the full state.
         if self.reports.try_send(Outgoing { session, report }).is_err() {
             tracing::warn!(session, "report dropped, there is no uplink");
         }
     }
 
-    /// Tells what was reported to whoever reads the log, and the sandbox's owner by its feed.
+    /// Writes a reported state to the log and to the sandbox's feed.
     fn note(&self, observed: &Observed) {
         let sandbox = SandboxId::try_from(&observed.sandbox_id[..]).ok();
         let (phase, reason) = (observed.phase(), &observed.reason);
@@ -271,7 +274,7 @@ impl Driver {
             Phase::Stopped => "stopped",
             Phase::Failed => "failed",
             Phase::Unknown => "unknown",
-            // On the way; or there is no feed any more.
+            // The phase is transitional, or the feed is gone.
             _ => return,
         };
         if let Some(feed) = sandbox.and_then(|sandbox| self.executor.feeds.existing(sandbox)) {
@@ -281,11 +284,11 @@ impl Driver {
     }
 
     fn spawn(&mut self, sandbox: SandboxId, work: impl Future<Output = ()> + Send + 'static) {
-        // What was there has told its end, or its run is over.
+        // The replaced task has already reported its result, or its run is over.
         self.work.insert(sandbox, Task(tokio::spawn(crashes::scope(Some(sandbox), work))));
     }
 
-    /// Gives up what is being done for a sandbox, waits until it is given up, then does this.
+    /// Aborts the sandbox's current task, waits for it to stop, then runs `then`.
     fn abort_then(&mut self, sandbox: SandboxId, then: impl Future<Output = ()> + Send + 'static) {
         let old = self.work.remove(&sandbox);
         let work = tokio::spawn(async move {
@@ -299,15 +302,15 @@ impl Driver {
     }
 }
 
-/// What the writer of records does.
+/// A job for the record writer.
 #[derive(Debug)]
 enum Job {
     Write(u64, Box<Record>),
-    /// All before it are done.
+    /// Signals that all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
 }
 
-/// Writes records one after another.
+/// Writes records in order.
 async fn write_records(
     store: Arc<Store>,
     mut records: mpsc::Receiver<Job>,
@@ -332,7 +335,7 @@ async fn write_records(
         let input = match reason {
             None => Input::Persisted { sandbox, version },
             Some(reason) => {
-                tracing::error!(%sandbox, reason, "record not written");
+                tracing::error!(%sandbox, reason, "could not write the record");
                 Input::PersistFailed { sandbox, version, reason }
             }
         };

@@ -1,8 +1,8 @@
-//! Carries out what the core decided about one sandbox: prepare, start, adopt, probe, stop, kill,
-//! destroy. Each is a task of its own that ends with an input.
+//! Executes the core's effects for one sandbox: prepare, start, adopt, probe, stop, kill and
+//! destroy. Each runs as its own task and ends by sending the core an input.
 //!
-//! The promise behind it: when a run is told to be over, no process of it lives. Every name derives
-//! from the sandbox's id, so everything may be done twice.
+//! A run is reported as over only when none of its processes is alive. Every path derives from the
+//! sandbox's id, so all effects are idempotent.
 
 mod clones;
 mod pause;
@@ -45,10 +45,11 @@ use crate::traces::Traces;
 use crate::vm::template_queue::TemplateQueue;
 use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm};
 
+/// Timeout for a guest's response to a ping.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
-/// A VMM that is killed may write its disks out first.
+/// Time allowed for a VMM to flush its disks before it is killed.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a VM is looked for that nobody can tell of, and how often.
+/// Timeout and retry interval for finding a VM while the helper is unavailable.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 const FIND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -82,50 +83,50 @@ enum TeardownError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// What the tasks share.
+/// The executor of the core's effects, and the state that its tasks share.
 #[derive(Debug)]
 pub struct EffectExecutor {
-    /// Records and folders.
+    /// Sandbox records and directories.
     pub store: Arc<Store>,
-    /// Images.
+    /// The node's images.
     pub images: Arc<Images>,
-    /// Other nodes, which may have an image that is not here.
+    /// Other nodes, from which missing images are fetched.
     pub neighbours: Arc<Peers>,
-    /// VMs.
+    /// The hypervisor drivers.
     pub hypervisors: Hypervisors,
     /// Running guests.
     pub guests: Arc<Guests>,
-    /// Their way out.
+    /// Network access for guests.
     pub egress: Arc<Egress>,
-    /// What happened to them.
+    /// The sandboxes' event logs.
     pub feeds: Arc<Feeds>,
-    /// Moments of which copies are made.
+    /// Fork snapshots.
     pub forks: Arc<Forks>,
-    /// Whether it is open.
+    /// Admission control for streams.
     pub gates: Arc<Gates>,
-    /// The core's inputs.
+    /// The core's input queue.
     pub inputs: mpsc::Sender<Input>,
-    /// Templates of disks.
+    /// The cache directory, which holds the disk templates.
     pub cache_dir: std::path::PathBuf,
-    /// Keep consoles.
+    /// Whether to log guest consoles.
     pub console: bool,
-    /// Start from templates where there are some.
+    /// Whether to start from templates when available.
     pub warm: bool,
-    /// Has the missing ones made.
+    /// Queue of VM shapes that need a template.
     pub templates: TemplateQueue,
-    /// Guests that wait for a sandbox.
+    /// The pool of ready guests.
     pub ready: Arc<ReadyGuests>,
-    /// How long VMs took to start.
+    /// VM start durations, by outcome.
     pub starts: Outcomes,
-    /// Whose traces their starts belong to.
+    /// The trace context of each sandbox's start.
     pub traces: Arc<Traces>,
-    /// VMs that were started here, from the moment that they live: they are reaped with their last
-    /// handle.
+    /// The VMs that this process started, from the moment they exist. A VM is reaped when its last
+    /// handle is dropped.
     pub vms: Mutex<BTreeMap<SandboxId, Arc<Vm>>>,
 }
 
 impl EffectExecutor {
-    /// What an earlier node agent left of a sandbox's VM.
+    /// Returns the state in which an earlier node agent left a sandbox's VM.
     pub fn found_vm(&self, record: &Record) -> FoundVm {
         let dir = self.store.sandbox(record.assignment.sandbox);
         match self.find_vm(&dir.vm()) {
@@ -152,12 +153,13 @@ impl EffectExecutor {
                     Isolation::Unspecified | Isolation::Vm => "the VM's process",
                     Isolation::Process => "its first process",
                 };
-                FoundVm::Ended { reason: format!("{what} ended while the node agent was away") }
+                FoundVm::Ended { reason: format!("{what} ended while the node agent was down") }
             }
         }
     }
 
-    /// Looks for a VM that runs in a folder; a helper that is just being restarted is asked again.
+    /// Finds the VM that runs in a directory. Retries on errors, since the helper may be
+    /// restarting.
     fn find_vm(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
         let until = Instant::now() + FIND_TIMEOUT;
         loop {
@@ -168,7 +170,7 @@ impl EffectExecutor {
         }
     }
 
-    /// Ends the VM of a folder whose record cannot be read.
+    /// Kills the VM of a directory whose record is unreadable.
     pub async fn end_leftover(&self, sandbox: SandboxId) {
         if let Err(error) = self.end_vm(sandbox).await {
             let reason = chain(&error);
@@ -176,19 +178,18 @@ impl EffectExecutor {
         }
     }
 
-    /// The driver that the sandbox asks for, or why there is none: never another one instead.
+    /// Returns the driver for the sandbox's isolation. There is no fallback to another.
     fn driver(&self, assignment: &Assignment) -> Result<&Arc<dyn Hypervisor>, Failure> {
         self.hypervisors.get(assignment.spec.isolation()).ok_or_else(|| {
             permanent(match assignment.spec.isolation() {
                 Isolation::Unspecified | Isolation::Vm => "this node runs no VMs".into(),
-                Isolation::Process => "this node does not allow `--isolation process`: leave it \
-                     away, or set `isolation_process = true` in the node agent's configuration"
+                Isolation::Process => "this node does not allow `--isolation process`: omit the flag, or set `isolation_process = true` in the node agent's configuration"
                     .into(),
             })
         })
     }
 
-    /// `Effect::Probe`: a ping through the very path that clients' streams take.
+    /// Executes `Effect::Probe`: pings the guest over the same path that client streams take.
     pub async fn probe(self: Arc<Self>, sandbox: SandboxId, run: Run) {
         let answer = timeout(PROBE_TIMEOUT, self.ping(sandbox)).await;
         let input = match answer.unwrap_or(Err(PingError::TimedOut)) {
@@ -202,29 +203,29 @@ impl EffectExecutor {
         let guest = self.guests.get(sandbox).ok_or(PingError::NoGuest)?;
         tokio::select! {
             answered = ping(&guest) => answered,
-            // That it cannot answer says nothing against it.
+            // A guest that is paused for a fork cannot respond, but is healthy.
             () = guest.until_saved() => Ok(()),
         }
     }
 
-    /// `Effect::StopVm`. The attendant tells the end; a guest that cannot be told meets the core's
-    /// deadline.
+    /// Executes `Effect::StopVm`. The supervisor reports the exit. An unreachable guest is killed
+    /// at the core's deadline.
     pub fn stop(&self, sandbox: SandboxId, grace: Duration) {
         let Some(guest) = self.guests.get(sandbox) else { return };
         let grace_ms = u32::try_from(grace.as_millis()).unwrap_or(u32::MAX);
         let command = Some(guest_command::Command::Shutdown(Shutdown { grace_ms }));
         if !guest.command(GuestCommand { command }) {
-            tracing::warn!(%sandbox, "guest takes no commands, it will be killed");
+            tracing::warn!(%sandbox, "guest does not accept commands, it will be killed");
         }
     }
 
-    /// `Effect::KillVm`, after the run's work has been given up.
+    /// Executes `Effect::KillVm`. The run's task must have been aborted.
     pub async fn kill(self: Arc<Self>, sandbox: SandboxId, run: Run) {
         let reason = match self.end_vm(sandbox).await {
             Ok(reason) => reason,
             Err(error) => {
                 let reason = chain(&error);
-                // The core asks again: a run is over only when nothing of it lives.
+                // The core retries: a run is over only when none of its processes is alive.
                 tracing::error!(%sandbox, run, reason, "vm could not be ended");
                 return;
             }
@@ -232,7 +233,7 @@ impl EffectExecutor {
         self.notify(Input::VmExited { sandbox, run, reason }).await;
     }
 
-    /// `Effect::Destroy`, after the sandbox's work has been given up.
+    /// Executes `Effect::Destroy`. The sandbox's task must have been aborted.
     pub async fn destroy(self: Arc<Self>, sandbox: SandboxId) {
         let input = match self.remove(sandbox).await {
             Ok(freed_bytes) => {
@@ -257,10 +258,10 @@ impl EffectExecutor {
         Ok(tokio::task::spawn_blocking(move || dir.remove()).await??)
     }
 
-    /// Ends whatever VM runs in the sandbox's folder.
+    /// Stops any VM that runs in the sandbox's directory and returns the exit reason.
     async fn end_vm(&self, sandbox: SandboxId) -> Result<String, TeardownError> {
         let known = self.vms.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
-        // That of an earlier start may have ended by itself, and another one run by now.
+        // The VM of an earlier start may have exited and been replaced by another.
         let known = known.filter(|vm| vm.is_running());
         let vm = match (self.guests.get(sandbox), known) {
             (Some(guest), _) => Some(Arc::clone(&guest.vm)),
@@ -275,7 +276,7 @@ impl EffectExecutor {
     }
 
     async fn notify(&self, input: Input) {
-        // Nobody listens only when the node agent stops.
+        // The receiver is gone only during shutdown.
         let _ = self.inputs.send(input).await;
     }
 }

@@ -1,9 +1,10 @@
-//! Moments of running sandboxes of which copies are made: `<data_dir>/forks/<fork>/{moment,saved,
-//! upper.img,local.manifest}`.
+//! Fork snapshots, from which clones of a running sandbox start:
+//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.manifest}`.
 //!
-//! The source's workload is frozen by its guest agent, so that nothing of it runs in a copy before that
-//! knows that it is one; its VM is halted, memory and disk are saved, and it goes on, whatever
-//! happened: a fork never kills its source. What lies under a fork's name is complete. The core says which are kept.
+//! The guest agent first freezes the source's workload, so that none of it runs in a clone before
+//! the clone has its own identity. The VM is then paused, its memory and disk are saved, and it is
+//! resumed whatever the outcome: a fork never kills its source. A snapshot is renamed into place
+//! only when complete. The core decides which snapshots are retained.
 
 mod space;
 
@@ -30,16 +31,16 @@ use crate::vm::Hypervisor;
 use crate::vm::disks::{self, DiskError};
 use crate::vm::seal::{Key, Seal};
 
-/// What is kept of a moment besides memory and disk.
+/// The metadata of a snapshot.
 #[derive(Clone, PartialEq, Message)]
 struct Metadata {
-    /// With which the source's guest agent is spoken to, and so each copy's at first.
+    /// The source's guest link secret, which each clone starts with.
     #[prost(bytes = "vec", tag = "1")]
     secret: Vec<u8>,
-    /// What must be found again to restore it.
+    /// The driver's snapshot compatibility key.
     #[prost(string, tag = "2")]
     compat_key: String,
-    /// Memory and disk as they were saved, with the rest of this and the fork's id.
+    /// The seal over memory, disk, the other metadata and the fork's id.
     #[prost(message, optional, tag = "3")]
     seal: Option<Seal>,
 }
@@ -51,38 +52,39 @@ impl Metadata {
     }
 }
 
-/// What to do about a copy that never came to be.
+/// Advice for a clone that could not be created.
 pub(crate) const RETRY_HINT: &str = "remove it (`tow rm`) and fork again";
-/// The key of their seals.
+/// File name of the key for the seals.
 const KEY: &str = "key";
 const METADATA: &str = "moment";
 const SAVED: &str = "saved";
 const MANIFEST: &str = "local.manifest";
-/// Names that `cleaning` removes when their maker was killed.
+/// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
 const TEMP_PREFIX: &str = ".new-";
-/// Halting a VM.
+/// Timeout for pausing the source's VM.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Writing all of a guest's memory, on a busy disk: shorter than the core's bound for a preparation.
+/// Timeout for writing all guest memory to a busy disk. It is shorter than the core's timeout for a
+/// preparation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(480);
-/// One attempt to resume it, and the pause before the next.
+/// Timeout of one attempt to resume the source, and the delay before the next.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A moment that copies can be made of.
+/// A snapshot of a running sandbox, from which clones start.
 #[derive(Debug)]
 pub struct ForkSnapshot {
     dir: PathBuf,
-    /// With which a copy is spoken to at first.
+    /// The guest link secret that a clone starts with.
     pub secret: [u8; 32],
 }
 
 impl ForkSnapshot {
-    /// Its memory and devices.
+    /// Returns the path of the saved memory and device state.
     pub fn saved(&self) -> PathBuf {
         self.dir.join(SAVED)
     }
 
-    /// Gives a sandbox this moment's disk, whatever it had. Blocks.
+    /// Replaces a sandbox's disk with a copy of the snapshot's. Blocks.
     pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
         space::check(&self.dir, 0, &self.dir.join(UPPER))?;
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
@@ -96,22 +98,22 @@ impl ForkSnapshot {
 
 type Outcome = watch::Receiver<Option<Result<(), Failure>>>;
 
-/// The moments of this node.
+/// The fork snapshots of this node.
 #[derive(Debug)]
 pub struct Forks {
     dir: PathBuf,
     in_progress: Mutex<BTreeMap<ForkId, Outcome>>,
-    /// Which are kept; all of them before it was first said.
+    /// The snapshots to retain. All are retained until the core first sets this.
     kept: Mutex<Option<BTreeSet<ForkId>>>,
 }
 
 impl Forks {
-    /// Those beneath the node's data directory.
+    /// Creates the registry in the node's data directory.
     pub fn new(data: &Path) -> Self {
         Self { dir: data.join("forks"), in_progress: Mutex::default(), kept: Mutex::default() }
     }
 
-    /// Makes a moment unless it was made; all copies of a fork wait for the same one.
+    /// Takes the fork's snapshot unless it exists. All clones of a fork wait for the same snapshot.
     pub async fn ready(
         self: &Arc<Self>,
         fork: Fork,
@@ -129,7 +131,7 @@ impl Forks {
                     let (forks, source) = (Arc::clone(self), source?);
                     let (done, outcome) = watch::channel(None);
                     in_progress.insert(fork.id, outcome.clone());
-                    // Of its own: a copy that is given up must not leave the source halted.
+                    // Use a separate task: cancelling a clone must not leave the source paused.
                     tokio::spawn(async move {
                         let made = forks.make(fork, source).await;
                         forks.prune();
@@ -141,25 +143,27 @@ impl Forks {
         };
         let made = outcome.wait_for(Option::is_some).await;
         made.ok().and_then(|made| made.clone()).unwrap_or_else(|| {
-            Err(permanent(format!("the node could not save what it is a copy of: {RETRY_HINT}")))
+            Err(permanent(format!(
+                "the node could not take a snapshot of the source: {RETRY_HINT}"
+            )))
         })
     }
 
-    /// A moment that was made; an error if this driver could not restore it.
+    /// Opens an existing snapshot. Fails if this driver cannot restore it.
     pub fn open(&self, fork: ForkId, driver: &dyn Hypervisor) -> Result<ForkSnapshot, Failure> {
         let dir = self.path(fork);
         let kept =
             fs::read(dir.join(METADATA)).ok().and_then(|bytes| Metadata::decode(&*bytes).ok());
         let gone =
-            || permanent(format!("what it is a copy of is not kept here any more: {RETRY_HINT}"));
+            || permanent(format!("the source's snapshot is no longer on this node: {RETRY_HINT}"));
         let kept = kept.ok_or_else(gone)?;
         let sealed = self.check(fork, &dir, &kept);
         sealed.map_err(|problem| {
-            permanent(format!("what it is a copy of cannot be used, {problem}: {RETRY_HINT}"))
+            permanent(format!("the source's snapshot cannot be used, {problem}: {RETRY_HINT}"))
         })?;
         if driver.snapshot_compat_key() != Some(&kept.compat_key) {
             return Err(permanent(format!(
-                "what it is a copy of was saved under another VMM, kernel or processor, or before \
+                "the source's snapshot was taken under another VMM, kernel or processor, or before \
                  this host was restarted: {RETRY_HINT}"
             )));
         }
@@ -171,7 +175,7 @@ impl Forks {
         Key::open(&self.dir.join(KEY))
     }
 
-    /// Notes the rest beside what was saved, which counts with that only.
+    /// Seals the saved files together with the metadata, and writes the metadata next to them.
     fn seal(&self, fork: ForkId, dir: &Path, mut kept: Metadata) -> io::Result<()> {
         kept.seal = Some(self.key()?.seal(dir, &[SAVED, UPPER], &kept.sealed_with(fork))?);
         fs::write(dir.join(METADATA), kept.encode_to_vec())
@@ -182,7 +186,7 @@ impl Forks {
         self.key()?.check(seal, dir, &[SAVED, UPPER], &kept.sealed_with(fork))
     }
 
-    /// Removes all but these. Blocks.
+    /// Deletes all snapshots except these. Blocks.
     pub fn keep(&self, forks: BTreeSet<ForkId>) {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(forks);
         self.prune();
@@ -194,7 +198,7 @@ impl Forks {
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let fork = entry.file_name().to_str().and_then(|name| name.parse::<ForkId>().ok());
             if fork.is_some_and(|fork| !kept.contains(&fork)) {
-                tracing::debug!(fork = ?entry.file_name(), "what was saved for copies is removed");
+                tracing::debug!(fork = ?entry.file_name(), "removing a fork snapshot");
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
@@ -220,50 +224,49 @@ impl Forks {
         compacted.map_err(|error| save_failure(&error))?;
         self.seal(fork.id, work.path(), kept).map_err(|error| save_failure(&error))?;
         fs::rename(work.path(), self.path(fork.id)).map_err(|error| save_failure(&error))?;
-        // It has another name by now.
+        // The directory has been renamed, so this deletes nothing.
         drop(work);
         Ok(())
     }
 }
 
-/// A running sandbox that is to be saved.
+/// The running sandbox of which a snapshot is taken.
 #[derive(Debug)]
 pub struct Source {
-    /// Its guest.
+    /// The sandbox's guest.
     pub guest: Arc<Guest>,
-    /// Its driver.
+    /// The sandbox's driver.
     pub driver: Arc<dyn Hypervisor>,
-    /// Its folder.
+    /// The sandbox's directory.
     pub dir: SandboxDir,
 }
 
 impl Source {
-    /// The sandbox that a fork is of, or why there is none.
+    /// Returns the source of a fork. Fails if it is not running.
     pub fn find(
         guest: Option<Arc<Guest>>,
         driver: Arc<dyn Hypervisor>,
         store: &Store,
         fork: Fork,
     ) -> Result<Self, Failure> {
-        let guest = guest.ok_or_else(|| {
-            permanent(format!("what it should be a copy of does not run any more: {RETRY_HINT}"))
-        })?;
+        let guest = guest
+            .ok_or_else(|| permanent(format!("the source is no longer running: {RETRY_HINT}")))?;
         Ok(Self { guest, driver, dir: store.sandbox(fork.source) })
     }
 
-    /// Saves it as it is, and lets it go on whatever happened.
+    /// Saves the sandbox, and resumes it whatever the outcome.
     async fn save(&self, fork: ForkId, to: &Path) -> Result<Metadata, Failure> {
         let state = self.dir.state();
         let secret = state.map(|state| state.resync_marker).unwrap_or_default();
         let compat_key = self.driver.snapshot_compat_key();
         let compat_key =
             compat_key.ok_or_else(|| permanent("its driver cannot save memory".into()))?.to_owned();
-        // Nobody else halts it or lets it go on meanwhile.
+        // The lock excludes other pauses and resumes.
         let paused = self.guest.orders.lock().await;
         if *paused {
-            // It was paused since the fork was asked for, and stays so.
+            // The source was paused after the fork was requested, and stays paused.
             return Err(permanent(format!(
-                "what it should be a copy of is paused: let it go on (`tow resume`), {RETRY_HINT}"
+                "the source is paused: resume it (`tow resume`), {RETRY_HINT}"
             )));
         }
         let shape = self.dir.record().and_then(|record| record.assignment.spec.shape);
@@ -281,11 +284,11 @@ impl Source {
                 self.save_frozen(to).await.map(|()| Metadata { secret, compat_key, seal: None })
             }
             Err(reason) => Err(permanent(format!(
-                "the workload of what it should be a copy of could not be frozen, {reason}: {RETRY_HINT}"
+                "the source's workload could not be frozen, {reason}: {RETRY_HINT}"
             ))),
         };
         if saved.is_err() {
-            // It may have filled the disk that the source is about to write to again.
+            // The partial snapshot may have filled the disk that the source is about to write to.
             let partial = to.to_owned();
             let _ = tokio::task::spawn_blocking(move || fs::remove_dir_all(partial)).await;
         }
@@ -293,8 +296,9 @@ impl Source {
         saved
     }
 
-    /// Resumes and thaws the source. Tries for as long as its VM lives: Cloud Hypervisor cannot cancel a
-    /// snapshot and answers nothing until it is written. `tow stop` and `tow rm` end the wait.
+    /// Resumes and thaws the source. Retries for as long as its VM lives: Cloud Hypervisor cannot
+    /// cancel a snapshot and does not respond until it is written. `tow stop` and `tow rm` end the
+    /// wait.
     async fn resume(&self) {
         let (sandbox, vm) = (self.guest.sandbox, &self.guest.vm);
         loop {
@@ -312,8 +316,8 @@ impl Source {
         for command in [clock, Command::Thaw(Thaw {})] {
             let command = GuestCommand { command: Some(command) };
             if !self.guest.command_within(command, RESUME_TIMEOUT).await {
-                // Its next guest link thaws it.
-                tracing::warn!(%sandbox, "guest takes no commands after a fork");
+                // The guest is thawed when its link reconnects.
+                tracing::warn!(%sandbox, "guest does not accept commands after a fork");
             }
         }
     }
@@ -324,7 +328,7 @@ impl Source {
             move |_| save_failure(&io::Error::other(problem))
         };
         let vm = &self.guest.vm;
-        let paused = timeout(PAUSE_TIMEOUT, vm.pause()).await.map_err(bounded("halting its VM"))?;
+        let paused = timeout(PAUSE_TIMEOUT, vm.pause()).await.map_err(bounded("pausing its VM"))?;
         paused.map_err(|error| save_failure(&error))?;
         let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &to.join(SAVED))).await;
         let saved = saved.map_err(bounded("saving its memory"))?;
@@ -351,19 +355,19 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "as `map_err` gives it")]
+#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes it by value")]
 fn disk_failure(error: DiskError) -> Failure {
     permanent(format!("{}: {RETRY_HINT}", chain(&error)))
 }
 
 fn save_failure(error: &io::Error) -> Failure {
     if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-        let reason = "no space left on the node to save what it is a copy of: free some, or remove \
+        let reason = "no space left on the node for the source's snapshot: free some, or remove \
                       sandboxes (`tow rm`)";
         return permanent(reason.into());
     }
     let problem = chain(error);
-    permanent(format!("what it is a copy of could not be saved, {problem}: {RETRY_HINT}"))
+    permanent(format!("the source could not be saved, {problem}: {RETRY_HINT}"))
 }
 
 #[cfg(test)]
@@ -375,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_wanted_stays() {
+    fn only_retained_snapshots_stay() {
         let dir = tempfile::tempdir().unwrap();
         let forks = Forks::new(dir.path());
         for n in 1..=3 {
@@ -383,17 +387,17 @@ mod tests {
         }
         fs::create_dir(forks.dir.join(".new-abc")).unwrap();
         forks.prune();
-        assert!(forks.path(id(1)).exists(), "nothing was said yet");
+        assert!(forks.path(id(1)).exists(), "all are retained at first");
         forks.keep([id(2)].into());
         let left = |n: u8| forks.path(id(n)).exists();
         assert_eq!([left(1), left(2), left(3)], [false, true, false]);
-        assert!(forks.dir.join(".new-abc").exists(), "one that is being made");
+        assert!(forks.dir.join(".new-abc").exists(), "an incomplete snapshot stays");
         forks.keep(BTreeSet::new());
         assert!(!left(2));
     }
 
     #[test]
-    fn a_moment_is_good_for_its_own_fork_and_as_it_was_saved_only() {
+    fn a_snapshot_is_valid_only_unmodified_and_for_its_own_fork() {
         let dir = tempfile::tempdir().unwrap();
         let forks = Forks::new(dir.path());
         let saved = |n: u8| {
@@ -421,6 +425,6 @@ mod tests {
         }
         fs::copy(other.join(SAVED), one.join(SAVED)).unwrap();
         let error = forks.check(id(1), &one, &kept).unwrap_err();
-        assert_eq!(error.to_string(), "`saved` was changed since");
+        assert_eq!(error.to_string(), "`saved` was modified after it was saved");
     }
 }

@@ -1,5 +1,5 @@
-//! What a guest is told once per boot: the sandbox's settings over those of its image, entropy from
-//! the operating system, the clock, and the secret that marks later sessions.
+//! Builds the configuration that a guest receives once per boot: the sandbox's settings merged over
+//! its image's, entropy, the time, and the secret for later guest link sessions.
 
 use std::collections::HashSet;
 use std::io;
@@ -16,12 +16,12 @@ use towline_proto::v1::{Become, GuestConfigure, Isolation, SandboxSpec};
 
 use crate::image::Image;
 
-/// Entropy for the guest's random number generator: twice what seeds it.
+/// Bytes of entropy for the guest's random number generator: twice its seed size.
 const ENTROPY: usize = 64;
-/// Longest hostname that Linux takes.
+/// Maximum hostname length on Linux.
 const HOSTNAME_MAX: usize = 64;
 
-/// Draws bytes from the operating system.
+/// Returns random bytes from the operating system.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     let mut filled = 0;
@@ -31,7 +31,7 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Makes the configuration; an `InvalidInput` error if it does not fit one frame.
+/// Builds the configuration. Fails with `InvalidInput` if it does not fit one frame.
 pub fn guest_configure(
     assignment: &Assignment,
     image: &Image,
@@ -57,9 +57,9 @@ pub fn guest_configure(
         image_user: user.clone(),
         processes_max: shape.processes_max,
         memory_max_bytes: match spec.isolation() {
-            // The guest agent keeps some for itself and gives the rest.
+            // The guest agent reserves some memory for itself and gives the workload the rest.
             Isolation::Unspecified | Isolation::Vm => 0,
-            // What the machine has is no measure.
+            // The guest agent sees the host's memory, so it needs an explicit limit.
             Isolation::Process => shape.memory_mib << 20,
         },
         git: spec.git.clone(),
@@ -76,7 +76,7 @@ pub fn guest_configure(
     Ok(configure)
 }
 
-/// Who a copy is from now on.
+/// Builds the message that gives a clone its new identity.
 pub fn guest_become(
     assignment: &Assignment,
     fork: ForkId,
@@ -93,7 +93,7 @@ pub fn guest_become(
     })
 }
 
-/// Now, for a guest's clock.
+/// Returns the current Unix time in nanoseconds, for a guest's clock.
 pub fn unix_ns() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
@@ -103,15 +103,16 @@ fn machine_id(assignment: &Assignment) -> Vec<u8> {
     Sha256::digest(assignment.sandbox.as_bytes())[..16].to_vec()
 }
 
-/// The environment of every command. A git that is not the system's own (in /usr/local, say) looks for
-/// the system's configuration, and with it for whose commits are, beside itself.
+/// Returns the environment of every command. It sets `GIT_CONFIG_SYSTEM` because a git under
+/// another prefix, such as /usr/local, would look there for the system configuration, which holds
+/// the commit identity.
 fn environment(image: &[Vec<u8>], spec: &SandboxSpec) -> Vec<Vec<u8>> {
     let git = spec.git.iter().map(|_| b"GIT_CONFIG_SYSTEM=/etc/gitconfig".to_vec());
     let defaults: Vec<_> = git.chain(image.iter().cloned()).collect();
     merged(&defaults, &spec.env)
 }
 
-/// The image's environment with the sandbox's over it, each name once.
+/// Merges the sandbox's environment over the image's. Each name appears once.
 fn merged(image: &[Vec<u8>], sandbox: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut names = HashSet::new();
     let newest_first = image.iter().chain(sandbox).rev();
@@ -121,7 +122,7 @@ fn merged(image: &[Vec<u8>], sandbox: &[Vec<u8>]) -> Vec<Vec<u8>> {
     env
 }
 
-/// A sandbox's name as a hostname.
+/// Converts a sandbox's name to a hostname.
 fn hostname(name: &str) -> String {
     let allowed = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
     let host: String = name.chars().map(allowed).take(HOSTNAME_MAX).collect();

@@ -1,10 +1,10 @@
-//! Keeps guests ready, as `towline_node_core::Ready` decides: restored from the template of their
-//! shape, with an image's disks and an empty one, greeted, and told nothing yet. A sandbox that takes
-//! one over need only configure it.
+//! The pool of ready guests, as decided by `towline_node_core::Ready`. A ready guest is restored
+//! from its shape's template with an image's disks and an empty writable disk, and has sent its
+//! hello. A sandbox that claims it only needs to configure it.
 //!
-//! Each lives in a folder of its own, `<data_dir>/ready/<name>/{vm/,upper.img}`. A VMM is known by the
-//! folder that it runs in, so that folder stays where it is: the sandbox's `vm` becomes a link to it.
-//! What no sandbox links to is a dead node agent's, and is ended by the next one.
+//! Each has its own directory, `<data_dir>/ready/<name>/{vm/,upper.img}`. A VMM is identified by
+//! its working directory, so the directory never moves: the sandbox's `vm` becomes a symlink to it.
+//! At start-up, the node agent kills any guest that no sandbox links to.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,11 +26,11 @@ use crate::vm::disks::{self, DiskError};
 use crate::vm::guest_link::{GuestLink, GuestLinkError};
 use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm, VmSpec};
 
-/// From spawn to hello, for a guest that nobody waits for.
+/// Timeout from spawn to hello. No sandbox is waiting for this guest.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(60);
-/// Until those are gone for which there is no room any more.
+/// Timeout for surplus ready guests to exit and release their memory.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
-/// Ends that wait to be noticed; the guests that end so are few.
+/// Capacity of the queue of unexpected exits, which are rare.
 const EXITS_MAX: usize = 64;
 
 /// The ready guests of this node.
@@ -48,12 +48,12 @@ struct State {
     waiting: BTreeMap<ReadyId, ReadyGuest>,
 }
 
-/// A guest that waits. Its VM ends with it, unless a sandbox takes it.
+/// A ready guest. Dropping it kills its VM, unless a sandbox has taken it.
 #[derive(Debug)]
 pub struct ReadyGuest {
-    /// What a sandbox takes over.
+    /// The directory that a sandbox takes over.
     pub folder: PathBuf,
-    /// Marks its guest link's sessions, once it is told.
+    /// The secret marker for its guest link, once it is configured.
     pub secret: [u8; 32],
     /// The session in which it can be configured.
     pub link: GuestLink,
@@ -61,7 +61,7 @@ pub struct ReadyGuest {
     watcher: Option<AbortHandle>,
 }
 
-/// A VM that ends with its holder.
+/// A VM that is killed on drop.
 #[derive(Debug)]
 struct KillOnDrop(Option<Arc<Vm>>);
 
@@ -76,7 +76,7 @@ impl Drop for KillOnDrop {
 }
 
 impl ReadyGuest {
-    /// The VM, which lives on, and the session with its guest.
+    /// Returns the VM and its guest link, and leaves the VM running.
     pub fn take(mut self) -> (Arc<Vm>, GuestLink) {
         if let Some(watcher) = self.watcher.take() {
             watcher.abort();
@@ -102,7 +102,7 @@ enum StartError {
     AlreadyConfigured,
 }
 
-/// How an order was carried out.
+/// The result of starting or stopping a ready guest.
 #[derive(Debug)]
 enum Outcome {
     Made(ReadyId, Box<ReadyGuest>),
@@ -112,7 +112,7 @@ enum Outcome {
 }
 
 impl ReadyGuests {
-    /// Keeps `wanted` of each kind in this store, once `keep` runs.
+    /// Creates a pool that holds `wanted` guests of each kind once `keep` runs.
     pub fn new(wanted: usize, store: &Store, cache_dir: &Path) -> Self {
         let state = State { core: Ready::new(wanted), waiting: BTreeMap::new() };
         Self {
@@ -123,19 +123,19 @@ impl ReadyGuests {
         }
     }
 
-    /// So much memory of what this node offers is promised to nobody.
+    /// Sets the amount of the node's memory that no sandbox has reserved.
     pub fn free(&self, free_mib: u64) {
         if self.lock().core.free(free_mib) {
             self.changed.send_replace(());
         }
     }
 
-    /// A sandbox of this kind is being started.
+    /// Records that a sandbox of this kind is starting.
     pub fn started(&self, kind: ReadyKind) {
         self.with(|core| core.started(boottime(), kind));
     }
 
-    /// A guest that is ready for just that.
+    /// Takes a ready guest of exactly this kind.
     pub fn claim(&self, kind: &ReadyKind) -> Option<ReadyGuest> {
         let mut state = self.lock();
         let id = state.core.claim(kind)?;
@@ -145,18 +145,18 @@ impl ReadyGuests {
         guest
     }
 
-    /// Waits until what is promised has room beside the guests that are left.
+    /// Waits until the sandboxes' reserved memory fits beside the remaining ready guests.
     pub async fn wait_for_memory(&self) -> Result<(), String> {
         let mut changed = self.changed.subscribe();
         let fits = async {
             while !self.lock().core.fits() {
-                // We hold the sender.
+                // `self` holds the sender, so this cannot fail.
                 let _ = changed.changed().await;
             }
         };
         timeout(RECLAIM_TIMEOUT, fits).await.map_err(|_| {
             let waited = RECLAIM_TIMEOUT.as_secs();
-            format!("waited {waited} s for ready guests to give their memory back, in vain")
+            format!("timed out after {waited} s waiting for ready guests to release their memory")
         })
     }
 
@@ -169,13 +169,14 @@ impl ReadyGuests {
         self.changed.send_replace(());
     }
 
-    /// Makes and ends guests as decided, until `stop` is ready; then ends all that no sandbox has taken.
+    /// Starts and kills guests as the core decides, until `stop` completes. Then kills all
+    /// unclaimed guests.
     pub(crate) async fn keep(
         self: Arc<Self>,
         driver: Arc<dyn Hypervisor>,
         stop: impl Future<Output = ()>,
     ) {
-        // Also where this is given up in the middle.
+        // Kill the guests even if this task is cancelled.
         let _all = ClearOnDrop(&self);
         tokio::pin!(stop);
         let mut changed = self.changed.subscribe();
@@ -196,7 +197,7 @@ impl ReadyGuests {
                         let (ready, driver) = (Arc::clone(&self), Arc::clone(&driver));
                         work.spawn(async move { ready.make(driver, id, kind, cancelled).await });
                     }
-                    // The task that makes it ends it.
+                    // Dropping the sender cancels the start, whose task cleans up.
                     ReadyEffect::End(id) if making.remove(&id).is_some() => {}
                     ReadyEffect::End(id) => {
                         let guest = self.lock().waiting.remove(&id);
@@ -241,8 +242,8 @@ impl ReadyGuests {
                         self.with(|core| core.absent(boottime(), id));
                     }
                     Ok(Outcome::Ended(id)) => self.with(|core| core.ended(id)),
-                    // Nothing is known of it any more, so its memory stays counted.
-                    Err(error) => tracing::error!(%error, "work on a ready guest broke"),
+                    // The guest's state is unknown, so its memory stays accounted.
+                    Err(error) => tracing::error!(%error, "a ready guest's task failed"),
                 },
             }
         }
@@ -268,7 +269,7 @@ impl ReadyGuests {
         let (folder, vm) = (OnceLock::new(), OnceLock::new());
         let made = tokio::select! {
             biased;
-            // Its sender is dropped.
+            // The sender was dropped to cancel the start.
             _ = cancelled => None,
             made = self.start(driver.as_ref(), &kind, &folder, &vm) => Some(made),
         };
@@ -277,7 +278,7 @@ impl ReadyGuests {
             Some(Ok(None)) => Outcome::Absent(id),
             Some(Err(error)) => {
                 let reason = chain(&error);
-                tracing::warn!(reason, "no guest could be made ready");
+                tracing::warn!(reason, "could not start a ready guest");
                 Outcome::Failed(id)
             }
             None => Outcome::Ended(id),
@@ -291,7 +292,8 @@ impl ReadyGuests {
         done
     }
 
-    /// `None` where there is no template. Notes what it has made, for who gives it up.
+    /// Starts a ready guest, or returns `None` if there is no template. Stores its directory and VM
+    /// in the cells, for cleanup after a cancellation.
     async fn start(
         &self,
         driver: &dyn Hypervisor,
@@ -326,7 +328,7 @@ impl ReadyGuests {
     }
 }
 
-/// Ends all that wait.
+/// Kills all ready guests on drop.
 struct ClearOnDrop<'a>(&'a ReadyGuests);
 
 impl Drop for ClearOnDrop<'_> {
@@ -356,11 +358,11 @@ async fn end(id: ReadyId, guest: Option<ReadyGuest>) -> Outcome {
 async fn remove(folder: PathBuf) {
     let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(folder)).await;
     if let Ok(Err(error)) = removed {
-        tracing::warn!(%error, "folder of a ready guest not removed");
+        tracing::warn!(%error, "could not remove a ready guest's directory");
     }
 }
 
-/// Ends and removes the guests of an earlier node agent that no sandbox has taken.
+/// Kills and removes an earlier node agent's ready guests that no sandbox has claimed.
 pub(crate) async fn kill_leftovers(hypervisors: &Hypervisors, store: &Store) -> io::Result<()> {
     let taken = store.taken().map_err(io::Error::other)?;
     for entry in fs::read_dir(store.ready())?.flatten() {
@@ -370,9 +372,9 @@ pub(crate) async fn kill_leftovers(hypervisors: &Hypervisors, store: &Store) -> 
         }
         let dir = folder.join(VM);
         let found = hypervisors.adopt(&dir).map_err(io::Error::other)?;
-        // It may be of a VMM that is not configured any more.
+        // The guest may run under a VMM that is no longer configured.
         if let Some(vm) = found.or_else(|| Vm::recorded(&dir)) {
-            tracing::info!(dir = %folder.display(), "ready guest of an earlier node agent ends");
+            tracing::info!(dir = %folder.display(), "killing a ready guest of an earlier node agent");
             vm.kill()?;
             vm.wait_exit().await;
         }

@@ -1,8 +1,8 @@
-//! The chunk store: what laptops have sent of their folders, so that a second sandbox, a renamed directory
-//! or a long file that changed in one place costs few bytes (decision 0039).
+//! The chunk store: a cache of the folder content that clients have uploaded. It makes a second
+//! sandbox, a renamed directory or a small edit to a large file cheap to sync (decision 0039).
 //!
-//! The node stands in a files stream and puts frames together (`towline_filesync::chunks`). The guest has no
-//! part in it: it can neither ask the store nor fill it, nor answer in the node's place.
+//! The node proxies a files stream and reassembles its frames (`towline_filesync::chunks`). The
+//! guest takes no part: it cannot query or fill the store, or answer on the node's behalf.
 
 mod store;
 
@@ -25,28 +25,28 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use store::{Scope, Segments};
 
-/// The store's folder in the data directory.
+/// The store's directory within the data directory.
 pub const FOLDER: &str = "chunks";
 
-/// Streams of one sandbox that may use it at once, each with up to 24 MiB of the node's memory. More are
-/// only copied.
+/// Streams per sandbox that may use the store at once, each with up to 24 MiB of the node's memory.
+/// Further streams are spliced unchanged.
 const STREAMS_MAX: usize = 2;
 
-/// How often a laptop hears that its frames arrive. On a slow link that goes on for minutes after the last
-/// answer.
+/// Interval for confirming to the client that its frames arrive. On a slow link an upload continues
+/// for minutes after the last reply.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Frames of the node's own that wait for the link.
+/// Capacity of the queue for the node's own replies.
 const QUEUE: usize = 16;
 
-/// The store of a node.
+/// A node's chunk store.
 #[derive(Debug)]
 pub struct Chunks {
     segments: Arc<Segments>,
     streams: Mutex<BTreeMap<SandboxId, Weak<Semaphore>>>,
 }
 
-/// What one files stream has of it.
+/// One files stream's handle on the chunk store.
 #[derive(Debug)]
 pub struct Access {
     scope: Scope,
@@ -55,15 +55,15 @@ pub struct Access {
 }
 
 impl Chunks {
-    /// Opens the one in a data directory, which takes at most so many MiB from now on. With 0 there is none,
-    /// and what there was is removed.
+    /// Opens the store in a data directory and limits it to `mib` MiB. A limit of 0 disables the
+    /// store and deletes its content.
     pub fn open(data: &Path, mib: u64) -> Option<Self> {
         let segments = Arc::new(Segments::open(data.join(FOLDER), mib.saturating_mul(1 << 20)));
         (mib > 0).then(|| Self { segments, streams: Mutex::default() })
     }
 
-    /// For a stream of this person to a sandbox of this project: nobody finds what another has sent, nor what
-    /// was sent for another project. `None` where the sandbox has too many.
+    /// Returns a handle for one stream, or `None` if the sandbox has too many. Chunks are scoped to
+    /// the user and the project: no other user or project can find them.
     pub fn access(&self, sandbox: SandboxId, project: &str, user: &str) -> Option<Access> {
         let mut all = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, slots| slots.strong_count() > 0);
@@ -79,8 +79,8 @@ impl Chunks {
 }
 
 impl Access {
-    /// Carries a files stream whose OPEN the guest has been sent, each way until its own end, as
-    /// [`towline_streams::splice`] does.
+    /// Proxies a files stream whose OPEN has been sent to the guest. Each direction runs to its own
+    /// end, as in [`towline_streams::splice`].
     pub async fn carry(
         self,
         from_laptop: FrameReader<impl AsyncRead + Unpin>,
@@ -120,7 +120,7 @@ impl Access {
                 Err(error) => {
                     let code = StreamErrorCode::Invalid.into();
                     let refusal = StreamError { code, message: error.to_string() };
-                    // Whoever is gone cannot be told.
+                    // The client may already have disconnected.
                     let _ = replies.send(Frame::message(FrameKind::Error, &refusal)).await;
                     return Err(io::Error::other(error));
                 }
@@ -132,7 +132,7 @@ impl Access {
         to_guest.finish().await
     }
 
-    /// Reads or writes the disk.
+    /// Handles an offer or a chunk frame. Does blocking disk I/O.
     fn take(&mut self, frame: &Frame) -> Result<Option<Frame>, WireError> {
         let mut store = self.scope.reader();
         match frame.is(FrameKind::ChunksOffer) {
@@ -155,7 +155,7 @@ async fn down(
             Some(frame) = queued.recv() => frame,
             frame = from_guest.next() => match frame? {
                 Some(frame) if frame.is(FrameKind::ChunksHave) => {
-                    return Err(io::Error::other("the guest answers for the chunk store"));
+                    return Err(io::Error::other("the guest sent a frame that only the chunk store may send"));
                 }
                 Some(frame) => frame,
                 None => return to_laptop.finish().await,
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_has_few_streams_that_take_the_nodes_memory() {
+    fn streams_per_sandbox_are_limited() {
         let data = tempfile::tempdir().unwrap();
         let chunks = Chunks::open(data.path(), 1).unwrap();
         let access = |id| chunks.access(SandboxId::from_bytes([id; 16]), "shop", "ann");

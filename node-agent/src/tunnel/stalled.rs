@@ -1,6 +1,9 @@
-//! What a laptop sends and a sandbox does not read stays in the window of the laptop's connection,
-//! which all of its streams share, those to other sandboxes too. A few streams may stall for ever, as a
-//! stopped command's does; beyond that they are given up, or one sandbox could silence all others.
+//! Limits the number of stalled streams per connection.
+//!
+//! Data that a sandbox does not read occupies the flow-control window of the client's connection,
+//! which all of its streams share, including those to other sandboxes. A few streams may stall
+//! indefinitely, as a stopped command's does. Further ones are reset, or one sandbox could block
+//! all others.
 
 use std::io;
 use std::pin::Pin;
@@ -12,13 +15,14 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A sandbox that lets a stream wait for so long while it takes less than this has stalled it.
+/// A stream is stalled once its writes have blocked for `STALL_TIMEOUT` while it accepted less than
+/// `PROGRESS_MIN` bytes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_MIN: usize = 256 << 10;
-/// Stalled streams of one connection: together they hold half of its window.
+/// Maximum stalled streams per connection. Together they hold half of its window.
 const STALLED_MAX: usize = 8;
 
-/// The streams of one connection that have stalled.
+/// The count of one connection's stalled streams.
 #[derive(Debug, Clone)]
 pub(super) struct Stalled {
     count: Arc<AtomicUsize>,
@@ -33,7 +37,7 @@ impl Default for Stalled {
 }
 
 impl Stalled {
-    /// The way to the sandbox, given up when it stalls and enough others have.
+    /// Wraps the writer to a sandbox, so that it fails if it stalls when the limit is reached.
     pub(super) fn bound<W>(&self, to: W) -> StallGuard<W> {
         let (stalled, waited) = (self.clone(), Duration::ZERO);
         StallGuard {
@@ -48,14 +52,14 @@ impl Stalled {
     }
 }
 
-/// What [`Stalled::bound`] gives.
+/// The writer returned by [`Stalled::bound`].
 #[derive(Debug)]
 pub(super) struct StallGuard<W> {
     to: W,
     stalled: Stalled,
     timer: Option<Pin<Box<Sleep>>>,
     waits_since: Option<Instant>,
-    /// Since it last took enough: how long it let us wait, and what it took.
+    /// Time blocked and bytes written since the stream last made enough progress.
     waited: Duration,
     taken: usize,
     is_counted: bool,
@@ -77,7 +81,7 @@ impl<W> StallGuard<W> {
         }
     }
 
-    /// Ready when it is to be given up.
+    /// Resolves to an error when the stream must be reset.
     fn poll_stall(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         if self.is_counted {
             return Poll::Pending;
@@ -94,7 +98,7 @@ impl<W> StallGuard<W> {
             return Poll::Pending;
         }
         self.clear_stall();
-        let why = "the sandbox reads neither this stream nor many others";
+        let why = "the sandbox is not reading this stream, and too many others have stalled";
         Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, why))
     }
 }
@@ -122,7 +126,8 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for StallGuard<W> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.to).poll_flush(cx))?;
-        // It has all that came. One that stalls again soon counts again at once.
+        // All data is delivered. The blocked time is kept, so a stream that stalls again soon
+        // counts at once.
         self.clear_stall();
         Poll::Ready(Ok(()))
     }
@@ -141,7 +146,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_few_streams_may_stall_and_others_are_given_up() {
+    async fn streams_beyond_the_stall_limit_are_reset() {
         let stalled = Stalled { timeout: Duration::ZERO, progress_min: 3, ..Stalled::default() };
         let mut streams = Vec::new();
         for _ in 0..STALLED_MAX {
@@ -150,7 +155,7 @@ mod tests {
             near.write_all(b"x").await.unwrap();
             streams.push((near, far));
         }
-        // Each is waited for until it counts.
+        // Poll each stream until it counts as stalled.
         for (number, (near, _)) in streams.iter_mut().enumerate() {
             poll_fn(|cx| {
                 assert!(Pin::new(&mut *near).poll_write(cx, b"y").is_pending());
@@ -163,7 +168,7 @@ mod tests {
         let mut one_more = stalled.bound(near);
         let error = one_more.write_all(b"xy").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        // One that is read again makes room, and not with the first byte.
+        // A stream that is read again frees its slot, but only after enough bytes.
         let (near, far) = &mut streams[0];
         for left in [STALLED_MAX, STALLED_MAX - 1] {
             far.read_u8().await.unwrap();

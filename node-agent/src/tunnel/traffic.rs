@@ -1,20 +1,20 @@
-//! How much links have carried, those that have ended among them. QUIC counts; here it is only added up.
+//! Total traffic of all links, open and closed, summed from QUIC's statistics.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use towline_link::endpoint::LinkConnection;
 
-/// Bytes each way, with all that packets need around them.
+/// Bytes in each direction, including QUIC's packet overhead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bytes {
-    /// From laptops and other nodes.
+    /// Bytes from clients and other nodes.
     pub received: u64,
-    /// To them.
+    /// Bytes to clients and other nodes.
     pub sent: u64,
 }
 
-/// All links of this node.
+/// The traffic counters of this node's links.
 #[derive(Debug, Default)]
 pub(super) struct Traffic(Mutex<Links>);
 
@@ -25,7 +25,7 @@ struct Links {
     numbers: u64,
 }
 
-/// Has a link counted until this is dropped, and what it has carried ever after.
+/// Tracks an open link. On drop, adds the link's final counts to the total.
 #[derive(Debug)]
 pub(super) struct TrackedLink<'a> {
     all: &'a Traffic,
@@ -41,7 +41,7 @@ impl Traffic {
         TrackedLink { all: self, number }
     }
 
-    /// Until now.
+    /// Returns the totals so far.
     pub(super) fn bytes(&self) -> Bytes {
         let links = self.lock();
         links.open.values().fold(links.ended, add)

@@ -1,9 +1,9 @@
-//! The `cloud-hypervisor` driver: one process per VM, told what to do over its API socket.
+//! The `cloud-hypervisor` driver: one process per VM, controlled through its API socket.
 //!
-//! Each is confined by landlock before it runs and by Cloud Hypervisor's own seccomp filters after,
-//! has no network card, and its guest talks to the node agent by a vsock only, which ends in a Unix
-//! socket of the VM's directory. A VMM that refuses any order of a start is killed: it may hold a VM
-//! that is not what was asked for.
+//! Each process is confined by landlock before it starts and by Cloud Hypervisor's own seccomp
+//! filters afterwards. The VM has no network card: its guest reaches the node agent only through a
+//! vsock, which ends in a Unix socket in the VM's directory. A VMM that rejects any request during
+//! a start is killed, since its VM may not match the spec.
 
 mod api;
 mod config;
@@ -32,50 +32,53 @@ use crate::error::chain;
 use crate::vm::kernel::Kernel;
 use api::{API_SOCKET, Api};
 
-/// Names the program when the configuration does not, and it is not on the PATH.
+/// Environment variable with the path of the executable. The configuration overrides it, and it
+/// overrides the PATH.
 pub const PROGRAM_VARIABLE: &str = "TOWLINE_CLOUD_HYPERVISOR";
 const PROGRAM: &str = "cloud-hypervisor";
-/// The first version whose behaviour is known and wanted.
+/// Oldest supported major version.
 const VERSION_MIN: u32 = 53;
-/// The last one that was tried.
+/// Newest tested major version.
 const VERSION_TESTED: u32 = 53;
 pub(crate) const INSTALL: &str = "install Cloud Hypervisor (the static binary of a release), or \
                                   name it in `cloud_hypervisor`";
-/// What it may map besides the guest's memory: each disk and CPU has a thread with 8 MiB of stack.
+/// Memory that the VMM may map in addition to the guest's: each disk and CPU has a thread with an 8
+/// MiB stack.
 const OVERHEAD_MIB: u64 = 1024;
-/// How long after its socket the end of its process may be seen.
+/// Time allowed for the VMM's exit to become visible after its socket closes.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(300);
-/// Making a VM opens its disks.
+/// Timeout for `vm.create`, which opens the disks.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Plugging a disk in, or letting a restored guest run.
+/// Timeout for hot-plugging a disk or resuming a guest.
 const HOTPLUG_TIMEOUT: Duration = Duration::from_secs(20);
-/// Restoring a template reads the little memory that a boot has used.
+/// Timeout for restoring a template, which holds only the little memory that a boot uses.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Restoring a fork reads all that its source has used: shorter than the core's bound for a boot.
+/// Timeout for restoring a fork, which holds all memory that its source used. It is shorter than
+/// the core's boot timeout.
 const COPY_RESTORE_TIMEOUT: Duration = Duration::from_secs(170);
-/// What `vm.info` calls a VM that is halted.
+/// The state that `vm.info` reports for a paused VM.
 const PAUSED: &str = "Paused";
-/// Booting it loads kernel and initramfs, and asks KVM for all that it has.
+/// Timeout for `vm.boot`, which loads the kernel and initramfs and sets up KVM.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the driver needs to know.
+/// The configuration of the Cloud Hypervisor driver.
 #[derive(Debug, Clone)]
 pub struct CloudHypervisorConfig {
-    /// Where the verdict about KVM is remembered.
+    /// Directory for the KVM probe's result and for templates.
     pub cache_dir: PathBuf,
-    /// The program.
+    /// The Cloud Hypervisor executable.
     pub program: PathBuf,
     /// The guest kernel.
     pub kernel: Kernel,
-    /// Its initramfs.
+    /// The guest's initramfs.
     pub initramfs: PathBuf,
-    /// Who starts it.
+    /// The way to start VMM processes.
     pub starter: Starter,
-    /// What a VM's disks may move.
+    /// Rate limits for each VM's disks.
     pub disk_limits: DiskLimits,
 }
 
-/// The driver.
+/// The Cloud Hypervisor driver.
 #[derive(Debug)]
 pub struct CloudHypervisor {
     program: PathBuf,
@@ -87,22 +90,22 @@ pub struct CloudHypervisor {
     disk_limits: DiskLimits,
 }
 
-/// How a VM begins.
+/// The way a VM starts.
 #[derive(Debug, Clone, Copy)]
 enum Start<'a> {
-    /// With the kernel.
+    /// A cold boot.
     Boot,
-    /// With the kernel, to see whether it does.
+    /// A cold boot that tests KVM.
     Probe,
-    /// With the kernel, to be saved later: in the background.
+    /// A cold boot at low priority, to be saved as a template.
     ToBeSaved,
-    /// With what was saved in this folder.
+    /// A restore of the template in this directory.
     Restore(&'a Path),
-    /// With a running guest that was saved in this folder.
+    /// A restore of the fork snapshot in this directory.
     Copy(&'a Path),
 }
 
-/// Halts the VM in this directory, unless it is halted.
+/// Pauses the VM in this directory, unless it is already paused.
 pub(super) async fn pause(dir: &Path) -> io::Result<()> {
     let api = Api(dir);
     if api.info().await.map_err(io::Error::other)?.state == PAUSED {
@@ -111,7 +114,7 @@ pub(super) async fn pause(dir: &Path) -> io::Result<()> {
     api.order::<()>("vm.pause", None, snapshot::PAUSE_TIMEOUT).await.map_err(io::Error::other)
 }
 
-/// Lets the VM in this directory go on; returns whether it was halted.
+/// Resumes the VM in this directory. Returns whether it was paused.
 pub(super) async fn resume(dir: &Path) -> io::Result<bool> {
     let api = Api(dir);
     let was_halted = api.info().await.map_err(io::Error::other)?.state == PAUSED;
@@ -121,7 +124,7 @@ pub(super) async fn resume(dir: &Path) -> io::Result<bool> {
     Ok(was_halted)
 }
 
-/// The program that the environment names, or that is on the PATH.
+/// Returns the executable named by the environment, or else found on the PATH.
 pub fn find_program() -> Option<PathBuf> {
     if let Some(given) = std::env::var_os(PROGRAM_VARIABLE).filter(|path| !path.is_empty()) {
         return Some(given.into());
@@ -131,7 +134,8 @@ pub fn find_program() -> Option<PathBuf> {
 }
 
 impl CloudHypervisor {
-    /// Looks at the program, and tries KVM: once, within a bound, per kernel, VMM and boot.
+    /// Checks the executable and probes KVM. The probe has a timeout and runs once per kernel, VMM
+    /// and host boot.
     pub async fn new(config: CloudHypervisorConfig) -> Result<Self, HypervisorError> {
         let driver = Self::find(&config)?;
         let subject = Subject {
@@ -148,7 +152,7 @@ impl CloudHypervisor {
         Ok(driver)
     }
 
-    /// Looks at the program only: whether KVM runs guests here is not known.
+    /// Checks the executable without probing KVM.
     pub fn find(config: &CloudHypervisorConfig) -> Result<Self, HypervisorError> {
         let program = fs::canonicalize(&config.program).map_err(|error| {
             let program = config.program.display().to_string();
@@ -158,11 +162,12 @@ impl CloudHypervisor {
         let landlock = confine::is_available();
         let mut missing = config.starter.missing();
         if !landlock {
-            missing.push("landlock: this kernel cannot keep the VMM to its own files".to_owned());
+            missing
+                .push("landlock: this kernel cannot confine the VMM to its own files".to_owned());
         }
         if major > VERSION_TESTED {
             missing.push(format!(
-                "version: {version} is newer than what was tried (v{VERSION_TESTED})"
+                "version: {version} is newer than the last tested version (v{VERSION_TESTED})"
             ));
         }
         let capabilities = Capabilities {
@@ -171,7 +176,8 @@ impl CloudHypervisor {
             version,
             accel: Accel::Kvm,
             accel_reason: String::new(),
-            // A kernel that has the disks' driver built in could not be saved before them.
+            // A kernel with the block driver built in cannot be saved before it has probed its
+            // disks.
             snapshot: config.kernel.has_module("virtio_blk"),
             hotplug: true,
             gpu: false,
@@ -194,7 +200,7 @@ impl CloudHypervisor {
             starter,
             disk_limits,
         };
-        // A saved guest's limits are those with which it was saved.
+        // A snapshot retains the rate limits with which it was taken.
         let limits = format!("{disk_limits:?}");
         if driver.capabilities.snapshot {
             let fits = CompatKey {
@@ -209,14 +215,14 @@ impl CloudHypervisor {
         Ok(driver)
     }
 
-    /// Starts the process of a VM, which has no VM yet.
+    /// Starts a VMM process that has no VM yet.
     fn spawn(&self, spec: &VmSpec, start: Start<'_>) -> Result<Vm, HypervisorError> {
         for name in [LINK_SOCKET, API_SOCKET] {
             remove_stale(&spec.dir.join(name))?;
         }
         let args = ["--api-socket", &format!("path={API_SOCKET}"), "--seccomp", "true"];
         let mut limits = limits(spec, OVERHEAD_MIB);
-        // Any may be saved.
+        // Any VM may be saved, so the file size limit must cover its memory.
         limits.file_bytes = limits.file_bytes.max(spec.memory_mib << 20);
         self.starter.start(Launch {
             program: &self.program,
@@ -246,7 +252,7 @@ impl CloudHypervisor {
         files.read.extend(self.kernel.modules_disk.iter().chain(&spec.layers).cloned());
         match start {
             Start::Boot | Start::Probe => {}
-            // The folder beside its own, where the snapshot goes.
+            // The snapshot is written next to the VM's directory.
             Start::ToBeSaved => files.own.extend(spec.dir.parent().map(PathBuf::from)),
             Start::Restore(saved) | Start::Copy(saved) => files.read.push(saved.to_owned()),
         }
@@ -268,7 +274,8 @@ impl CloudHypervisor {
             exit = vm.wait_exit() => Err(ended(exit)),
         };
         let Err(error) = result else { return Ok(vm) };
-        // One that dies cuts its socket a moment before its end is seen, and its log says why.
+        // A dying VMM closes its socket shortly before its exit is visible, and its log has the
+        // reason.
         if let Ok(exit) = timeout(EXIT_TIMEOUT, vm.wait_exit()).await {
             return Err(ended(exit));
         }
@@ -277,11 +284,11 @@ impl CloudHypervisor {
         Err(error)
     }
 
-    /// What a VMM that was just started is told.
+    /// Sends a new VMM the requests that create or restore its VM.
     async fn initialize(&self, spec: &VmSpec, start: Start<'_>) -> Result<(), HypervisorError> {
         let api = Api(&spec.dir);
         let info = api.ping().await?;
-        tracing::debug!(version = info.version, build = info.build_version, "vmm answers");
+        tracing::debug!(version = info.version, build = info.build_version, "vmm responds");
         match start {
             Start::Boot | Start::Probe | Start::ToBeSaved => {
                 let config = config::of(self, spec)?;
@@ -291,7 +298,7 @@ impl CloudHypervisor {
             Start::Restore(saved) => {
                 let source = snapshot::Source::new(saved)?;
                 api.order("vm.restore", Some(&source), RESTORE_TIMEOUT).await?;
-                // All are there when the guest runs again: it is told of them at once.
+                // Plug in all disks before resuming, so that the guest sees them at once.
                 for disk in config::disks(self, spec)? {
                     api.order("vm.add-disk", Some(&disk), HOTPLUG_TIMEOUT).await?;
                 }
@@ -299,7 +306,7 @@ impl CloudHypervisor {
             Start::Copy(saved) => {
                 let disks = config::disks(self, spec)?;
                 let own = snapshot::clone_dir(saved, &spec.dir, &disks)
-                    .map_err(HypervisorError::io("read what was saved in", saved))?;
+                    .map_err(HypervisorError::io("read the snapshot in", saved))?;
                 let source = snapshot::Source::new(own.path())?;
                 api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await?;
             }
@@ -339,7 +346,7 @@ impl Hypervisor for CloudHypervisor {
 
     fn save<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            // Only there may it write.
+            // The VMM can write only to its own directory.
             let own = tempfile::Builder::new().prefix(".new-").tempdir_in(vm.dir())?;
             let saved = own.path().join("saved");
             snapshot::write(vm, &saved).await?;
@@ -397,12 +404,12 @@ impl TemplateSource for CloudHypervisor {
     }
 }
 
-/// What the program says of its version; an error if it is not one that would be used.
+/// Returns the executable's version. Fails if it is not supported.
 pub(crate) fn version_of(program: &Path) -> Result<String, HypervisorError> {
     version(program).map(|(version, _)| version)
 }
 
-/// What the program says of its version, and the first number of it.
+/// Returns the executable's version string and major version.
 fn version(program: &Path) -> Result<(String, u32), HypervisorError> {
     let name = program.display().to_string();
     let output =
@@ -416,7 +423,7 @@ fn version(program: &Path) -> Result<(String, u32), HypervisorError> {
     let text = String::from_utf8_lossy(&output.stdout);
     let wrong = |problem| HypervisorError::Version { program: name.clone(), problem };
     let (version, major) = parse_version(&text).ok_or_else(|| {
-        wrong(format!("it does not say that it is a Cloud Hypervisor ({})", output.status))
+        wrong(format!("it does not identify itself as Cloud Hypervisor ({})", output.status))
     })?;
     if major < VERSION_MIN {
         return Err(wrong(format!("it is {version}; v{VERSION_MIN} or newer is needed")));
@@ -435,13 +442,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_known_by_what_it_says() {
+    fn the_version_output_is_parsed() {
         let parse = |text: &str| parse_version(text).map(|(_, major)| major);
         assert_eq!(parse("cloud-hypervisor v53.0.0\n"), Some(53));
         assert_eq!(parse("cloud-hypervisor v53.0-246-gae44c2971\n"), Some(53));
         assert_eq!(parse("QEMU emulator version 7.2.0"), None);
         assert_eq!(parse(""), None);
         let error = version(Path::new("/bin/true")).unwrap_err().to_string();
-        assert!(error.contains("does not say that it is a Cloud Hypervisor"), "{error}");
+        assert!(error.contains("does not identify itself as Cloud Hypervisor"), "{error}");
     }
 }

@@ -1,7 +1,7 @@
-//! Writable disks: sparse files with an empty ext4 file system, copied from a template made once per
-//! size, so that a start does not wait for mke2fs.
+//! Writable disks: sparse files with an empty ext4 file system. Each is copied from a template that
+//! is built once per size, so a start does not wait for mke2fs.
 //!
-//! A disk appears under its name only when it is complete. The host never mounts one.
+//! A disk is renamed into place only when it is complete. The host never mounts one.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,41 +11,41 @@ use std::process::{Command, Stdio};
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use tempfile::NamedTempFile;
 
-/// Changes when the options of the file system do.
+/// Version of the template; bump it when the file system options change.
 const LAYOUT: &str = "v1";
-/// Smallest disk on which ext4 and an overlay are of use.
+/// Smallest disk on which ext4 and an overlay are usable.
 pub const DISK_MIN_MIB: u64 = 16;
 const COPY_STEP: usize = 1 << 20;
 
-/// Says why there is no disk.
+/// An error in creating a disk.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// The node's own disk is full.
     #[error("no space left on the node for `{path}`: free some, or remove sandboxes (`tow rm`)")]
     NoSpace {
-        /// What was being written.
+        /// The file being written.
         path: PathBuf,
     },
-    /// Any other failure.
+    /// Any other I/O error.
     #[error("could not {action} `{path}`")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
     /// mke2fs is missing or failed.
-    #[error("could not make a file system with mke2fs (package e2fsprogs): {0}")]
+    #[error("could not create a file system with mke2fs (package e2fsprogs): {0}")]
     Format(String),
-    /// Nonsense size.
-    #[error("a disk of {0} MiB is too small; the least is {DISK_MIN_MIB} MiB")]
+    /// The size is below [`DISK_MIN_MIB`].
+    #[error("a disk of {0} MiB is too small; the minimum is {DISK_MIN_MIB} MiB")]
     TooSmall(u64),
 }
 
-/// Makes a writable disk of this size at `path`. One that is there already is kept.
+/// Creates a writable disk of this size at `path`, unless the file exists.
 pub fn create(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskError> {
     if path.exists() {
         return Ok(());
@@ -56,15 +56,14 @@ pub fn create(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskEr
     Ok(())
 }
 
-/// Puts a copy of a disk at `path`, in the place of any that is there. It shares blocks where the file
-/// system can.
+/// Copies a disk to `path`, replacing any existing file. Uses reflinks if the file system has them.
 pub fn replace(from: &Path, path: &Path) -> Result<(), DiskError> {
     let file = copy_beside(from, path)?;
     file.persist(path).map_err(|error| failed("write", path)(error.error))?;
     Ok(())
 }
 
-/// Whether copies within the file system of `folder` share their blocks.
+/// Returns whether the file system of `folder` supports reflinks.
 pub(crate) fn has_reflinks(folder: &Path) -> bool {
     let clone = || -> io::Result<()> {
         let mut from = tempfile::tempfile_in(folder)?;
@@ -74,7 +73,7 @@ pub(crate) fn has_reflinks(folder: &Path) -> bool {
     clone().is_ok()
 }
 
-/// A copy that is to become `path`.
+/// Copies `from` to a temporary file in the directory of `path`.
 fn copy_beside(from: &Path, path: &Path) -> Result<NamedTempFile, DiskError> {
     let parent = path.parent().unwrap_or(Path::new("."));
     let file = tempfile::Builder::new()
@@ -85,8 +84,7 @@ fn copy_beside(from: &Path, path: &Path) -> Result<NamedTempFile, DiskError> {
     Ok(file)
 }
 
-/// Makes the template for disks of this size, if it is not there; a node does so ahead of time for
-/// the usual size.
+/// Returns the template for disks of this size, and builds it if it is missing.
 pub fn template(cache_dir: &Path, size_mib: u64) -> Result<PathBuf, DiskError> {
     if size_mib < DISK_MIN_MIB {
         return Err(DiskError::TooSmall(size_mib));
@@ -109,7 +107,7 @@ pub fn template(cache_dir: &Path, size_mib: u64) -> Result<PathBuf, DiskError> {
 }
 
 fn format(path: &Path) -> Result<(), DiskError> {
-    // Debian keeps it where an ordinary user's PATH does not look.
+    // Debian installs mke2fs outside an ordinary user's PATH.
     let path_env = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     let output = Command::new("mke2fs")
         .env("PATH", path_env)
@@ -129,7 +127,7 @@ fn format(path: &Path) -> Result<(), DiskError> {
     Err(DiskError::Format(text))
 }
 
-/// Copies only what is not a hole; shares the blocks where the file system can.
+/// Copies a file, preserving holes. Uses reflinks if the file system has them.
 fn copy_sparse(from: &Path, to: &File) -> io::Result<()> {
     let from = File::open(from)?;
     let len = from.metadata()?.len();
@@ -179,13 +177,13 @@ fn failed<'a>(
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
 
     #[test]
-    fn a_disk_is_large_to_its_guest_and_small_on_the_node() {
+    fn a_new_disk_is_sparse_and_valid() {
         if !Path::new("/usr/sbin/mke2fs").exists() && !Path::new("/sbin/mke2fs").exists() {
             eprintln!("SKIPPED: mke2fs is not installed");
             return;
@@ -196,7 +194,7 @@ mod tests {
         let meta = fs::metadata(&disk).unwrap();
         assert_eq!(meta.len(), 20 << 30);
         assert!(meta.blocks() * 512 < 64 << 20, "{} blocks", meta.blocks());
-        // Made again, it stays what it is.
+        // A second call leaves the existing disk alone.
         let inode = meta.ino();
         create(dir.path(), &disk, 20 << 10).unwrap();
         assert_eq!(fs::metadata(&disk).unwrap().ino(), inode);
@@ -207,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_node_says_so() {
+    fn no_space_and_too_small_are_distinct_errors() {
         let error = failed("write", Path::new("/x"))(io::Error::from_raw_os_error(28));
         assert!(matches!(error, DiskError::NoSpace { .. }), "{error}");
         assert!(matches!(template(Path::new("/nonexistent"), 1), Err(DiskError::TooSmall(1))));

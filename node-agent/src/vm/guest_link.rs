@@ -1,8 +1,8 @@
-//! The node's end of the guest link: connects to a VM's socket, starts a session, takes the guest's
-//! control stream and its hello.
+//! The node's end of the guest link: connects to a VM's socket, starts a session, and accepts the
+//! guest's control stream and hello.
 //!
-//! What comes from the guest is hostile: frames are bounded, waits have an end, and one that breaks
-//! the rules loses its link. A session that is cut is started anew with the secret marker.
+//! The guest is untrusted: frames are bounded, every wait has a timeout, and a protocol violation
+//! ends the link. An interrupted session is restarted with the secret marker.
 
 use std::io;
 use std::time::Duration;
@@ -23,44 +23,44 @@ use towline_streams::{
 use crate::crashes;
 use crate::vm::{Vm, VmExit};
 
-/// How often the socket of a VMM that is just starting is tried.
+/// Interval between attempts to connect to a VMM that is starting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a guest may say nothing before it is connected to once more; each time it is twice as long.
-/// In QEMU (7.2), what a guest writes at the very moment when its connection ends can hold its serial
-/// port up until the next connection has ended, too.
+/// Time to wait for the hello before reconnecting; it doubles with each attempt. In QEMU 7.2, data
+/// that a guest writes just as its connection closes can stall the serial port until the next
+/// connection has closed too.
 const INITIAL_HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after its socket the end of a VMM's process may be seen.
+/// Time allowed for a VMM's exit to become visible after its socket closes.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest string that is taken from a guest's hello.
+/// Maximum length of a string taken from a guest's hello.
 const HELLO_TEXT_MAX: usize = 256;
 
-/// Says why there is no link to a guest.
+/// An error in establishing or using a guest link.
 #[derive(Debug, thiserror::Error)]
 pub enum GuestLinkError {
-    /// The VM ended first.
+    /// The VM exited.
     #[error("{0}")]
     Exited(VmExit),
-    /// The bound passed.
-    #[error("waited {waited:?} for {what}, in vain")]
+    /// The timeout expired.
+    #[error("timed out after {waited:?} waiting for {what}")]
     TimedOut {
-        /// What was waited for.
+        /// The awaited event.
         what: &'static str,
-        /// How long.
+        /// The timeout.
         waited: Duration,
     },
-    /// The guest broke the rules.
-    #[error("the guest agent does not keep to the protocol: {0}")]
+    /// The guest violated the protocol.
+    #[error("the guest agent violated the protocol: {0}")]
     Protocol(String),
-    /// A guest that was configured is not any more.
-    #[error("the guest began anew: its kernel crashed, or something in it rebooted it")]
+    /// A configured guest lost its configuration, so it has rebooted.
+    #[error("the guest restarted: its kernel crashed, or it was rebooted from inside")]
     BeganAnew,
-    /// The guest agent speaks another version.
+    /// The guest agent uses another protocol version.
     #[error("the guest agent speaks protocol {0}, this node agent {GUEST_PROTOCOL}")]
     Version(u32),
     /// The guest agent could not apply its configuration.
     #[error("the guest could not be set up: {0}")]
     Refused(String),
-    /// The link broke.
+    /// An I/O error on the link.
     #[error("the guest link broke")]
     Io(#[from] io::Error),
 }
@@ -68,9 +68,9 @@ pub enum GuestLinkError {
 /// The control stream of a session.
 #[derive(Debug)]
 pub struct Control {
-    /// EVENT frames come here.
+    /// The reader of EVENT frames.
     pub events: FrameReader<MuxRecv>,
-    /// COMMAND frames go here.
+    /// The writer of COMMAND frames.
     pub commands: FrameWriter<MuxSend>,
 }
 
@@ -79,16 +79,16 @@ pub struct Control {
 pub struct GuestLink {
     /// Opens streams to the guest agent.
     pub handle: MuxHandle,
-    /// Streams that the guest opens: the first frame of each is a `StreamOpen`.
+    /// Streams that the guest opens. The first frame of each is a `StreamOpen`.
     pub incoming: Incoming,
     /// The control stream.
     pub control: Control,
-    /// What the guest said.
+    /// The guest's hello.
     pub hello: GuestHello,
     _driver: Driver,
 }
 
-/// Ends the session's task when it is dropped.
+/// The session's task, aborted on drop.
 #[derive(Debug)]
 struct Driver(JoinHandle<()>);
 
@@ -99,8 +99,8 @@ impl Drop for Driver {
 }
 
 impl GuestLink {
-    /// Connects to a VM that has just been started or was adopted, and waits for its guest's hello.
-    /// `secret` is the sandbox's `GuestConfigure.resync_marker`, whether it was already sent or not.
+    /// Connects to a started or adopted VM and waits for its guest's hello. `secret` is the
+    /// sandbox's `GuestConfigure.resync_marker`, whether or not it has been sent yet.
     pub async fn connect(
         vm: &Vm,
         secret: [u8; 32],
@@ -109,8 +109,8 @@ impl GuestLink {
         Self::connect_as(vm, &[Marker::new(secret), Marker::BOOT], bound).await
     }
 
-    /// As [`GuestLink::connect`], to a copy of the guest whose secret was `source`, which is about to
-    /// take `secret` in its place (`Become.resync_marker`), in the midst of this session.
+    /// Like [`GuestLink::connect`], for a clone. The clone starts with the secret `source` and
+    /// switches to `secret` (`Become.resync_marker`) during this session.
     pub async fn connect_copy(
         vm: &Vm,
         secret: [u8; 32],
@@ -130,7 +130,7 @@ impl GuestLink {
         until_exit(vm, &deadline, work).await
     }
 
-    /// Waits, without a bound, until a guest that has just been booted answers at all.
+    /// Waits until a newly booted guest sends its hello. The caller limits the time.
     pub async fn wait_for_boot(vm: &Vm) -> Result<(), GuestLinkError> {
         let deadline = Deadline::new(Duration::from_secs(24 * 3600));
         let work = Self::connect_within(vm, &[Marker::BOOT], &deadline);
@@ -200,7 +200,7 @@ impl GuestLink {
         getrandom(&mut nonce, GetRandomFlags::empty()).map_err(io::Error::from)?;
         let (handle, mut incoming, driver) = MuxDriver::host(socket, markers, nonce);
         let driver = Driver(tokio::spawn(crashes::scope(crashes::current(), async move {
-            // Everybody who holds a part of the session is told the reason by it.
+            // Every holder of a session handle receives the error from the session.
             let _ = driver.await;
         })));
         let (send, events, hello) = loop {
@@ -217,8 +217,8 @@ impl GuestLink {
     }
 }
 
-/// What the guest agent says of itself; `None` on another stream. A guest agent of an older build may open one
-/// first, for somebody in the sandbox who connects to somewhere just then: that connection is refused.
+/// Reads the hello, or returns `None` for an egress or lookup stream. An older guest agent may open
+/// one first if the workload connects at that moment; that connection is refused.
 async fn read_hello(
     events: &mut FrameReader<MuxRecv>,
 ) -> Result<Option<GuestHello>, GuestLinkError> {
@@ -242,12 +242,12 @@ async fn read_hello(
     Ok(Some(hello))
 }
 
-/// A guest's text, fit for a log line: bounded and without control characters.
+/// Truncates a guest's text and strips control characters, so that it is safe to log.
 fn sanitize(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(HELLO_TEXT_MAX).collect()
 }
 
-/// A bound, and what is being waited for.
+/// A deadline and the event currently awaited.
 #[derive(Debug)]
 struct Deadline {
     start: Instant,
@@ -265,7 +265,7 @@ impl Deadline {
     }
 }
 
-/// Does the work unless the VM ends or the bound passes before.
+/// Runs `work` until it completes, the VM exits or the deadline passes.
 async fn until_exit<T>(
     vm: &Vm,
     deadline: &Deadline,
@@ -275,7 +275,7 @@ async fn until_exit<T>(
         tokio::select! {
             biased;
             result = work => match result {
-                // A VMM that dies cuts its socket a moment before its end is seen.
+                // A dying VMM closes its socket shortly before its exit is visible.
                 Err(GuestLinkError::Io(error)) => match timeout(EXIT_TIMEOUT, vm.wait_exit()).await {
                     Ok(exit) => Err(GuestLinkError::Exited(exit)),
                     Err(_) => Err(GuestLinkError::Io(error)),
@@ -297,7 +297,7 @@ mod tests {
 
     use super::*;
 
-    /// A guest that opens such streams in that order.
+    /// Connects to a fake guest that opens these streams in order.
     async fn greeted(kinds: Vec<Kind>) -> Result<GuestLink, GuestLinkError> {
         let (near, far) = UnixStream::pair().unwrap();
         let (mut sessions, driver) = MuxDriver::guest(far, Marker::BOOT);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_connects_to_somewhere_before_the_guest_says_hello_does_not_end_it() {
+    async fn egress_streams_before_the_hello_are_ignored() {
         let egress = || Kind::Egress(EgressOpen::default());
         let hello = GuestHello { protocol: GUEST_PROTOCOL, ..Default::default() };
         let greeted =
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_that_says_something_else_first_is_refused() {
+    async fn any_other_first_stream_is_a_protocol_error() {
         let ping = Kind::Ping(Default::default());
         assert!(matches!(greeted(vec![ping]).await, Err(GuestLinkError::Protocol(_))));
     }

@@ -1,7 +1,7 @@
-//! The handle of a running VM: a process that is ours or adopted, watched by its pidfd.
+//! The handle of a running VM: a started or adopted process, watched through its pidfd.
 //!
 //! Dropping the handle leaves the VM running.
-#![expect(unsafe_code, reason = "tokio asks for a promise about the pidfd")]
+#![expect(unsafe_code, reason = "registering the pidfd with tokio is unsafe")]
 
 use std::fmt;
 use std::fs::{self, File};
@@ -39,41 +39,42 @@ use towline_node_helper::client::Helper;
 use towline_node_helper::protocol::{Name, Running};
 
 const IDENTITY_FILE: &str = "vm.json";
-/// What the VMM writes to its standard error.
+/// File name of the VMM's standard output and error.
 pub(super) const LOG_FILE: &str = "vmm.log";
-/// Where a QEMU listens for orders.
+/// File name of QEMU's QMP socket.
 pub(super) const QMP_SOCKET: &str = "qmp.sock";
-/// Port of the guest link, where it goes over vsock: the guest agent listens.
+/// The vsock port on which the guest agent listens for the guest link.
 const VSOCK_PORT: u32 = towline_proto::mux::VSOCK_PORT;
-/// Longest answer to a CONNECT: `OK` and a number.
+/// Maximum length of the response to a CONNECT: `OK` and a number.
 const CONNECTED_MAX: usize = 32;
-/// Longest text about an end, and how long after it the helper may take to say it.
+/// Maximum length of the helper's exit status message, and the time allowed for it after the exit.
 const STATUS_MAX: u64 = 64;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much of the log explains an exit.
+/// Bytes from the end of the log that an exit report includes.
 const LOG_SHOWN: u64 = 2048;
 
-/// What makes a process the one that was started.
+/// The identity of a process, robust against pid reuse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmIdentity {
-    /// The machine's boot.
+    /// The host's boot id.
     pub boot_id: String,
     /// Process id.
     pub pid: i32,
     /// Start of the process in clock ticks since boot.
     pub start_time: u64,
-    /// Its program.
+    /// The process's executable.
     pub executable: PathBuf,
 }
 
-/// How a VM's process ended.
+/// The exit report of a VM's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmExit {
-    /// Which process ended, as people know it.
+    /// A description of the process, for users.
     pub what: &'static str,
-    /// `exit status: 0`, `signal: 9 (SIGKILL)`; empty when it was adopted, as only a parent is told.
+    /// The exit status, such as `exit status: 0` or `signal: 9 (SIGKILL)`. Empty for an adopted
+    /// process, since only the parent receives it.
     pub status: String,
-    /// The end of what it wrote to its log.
+    /// The end of the process's log.
     pub log: String,
 }
 
@@ -97,24 +98,25 @@ pub struct Vm {
     dir: PathBuf,
     pidfd: AsyncFd<OwnedFd>,
     kind: Kind,
-    /// The helper that started it, and alone can end it.
+    /// Set if the helper started the process; only the helper can then signal it.
     helper_process: Option<HelperProcess>,
     status: Mutex<String>,
-    /// A connection to the guest link that nobody has taken yet.
+    /// A guest link connection opened in advance and not yet used.
     ahead: Mutex<Option<UnixStream>>,
 }
 
-/// A program that runs VMs.
+/// A virtual machine monitor program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Vmm {
-    /// Its guest link is a serial port: whoever connects is there at once.
+    /// QEMU. Its guest link is a serial port, which accepts a connection at once.
     Qemu,
-    /// Its guest link is a vsock: whoever connects names a port, which may not be listened at yet.
+    /// Cloud Hypervisor. Its guest link is a vsock, on whose port the guest may not be listening
+    /// yet.
     CloudHypervisor,
 }
 
 impl Vmm {
-    /// As `vmm` of the configuration names it.
+    /// Returns the name used by the `vmm` setting.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Qemu => "qemu",
@@ -122,13 +124,13 @@ impl Vmm {
         }
     }
 
-    /// Which one a program is.
+    /// Identifies the VMM from its executable's name.
     pub(super) fn of_program(program: &Path) -> Self {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with("qemu-system") { Self::Qemu } else { Self::CloudHypervisor }
     }
 
-    /// What its process is called in an exit.
+    /// Returns the description of its process in an exit report.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Qemu => "the VM's process (QEMU)",
@@ -137,12 +139,12 @@ impl Vmm {
     }
 }
 
-/// What the node's helper knows of a VM that it started.
+/// A VMM process that the helper started.
 #[derive(Debug)]
 pub(super) struct HelperProcess {
     helper: Arc<Helper>,
     running: Running,
-    /// Says how it ended, to who had it started.
+    /// The pipe for the exit status, if this node agent requested the process.
     status: tokio::sync::Mutex<Option<PipeReader>>,
 }
 
@@ -156,7 +158,8 @@ impl HelperProcess {
         self.running.name.clone()
     }
 
-    /// How it ended, once; a helper that was started again since then does not know.
+    /// Reads the exit status, at most once. A helper that has restarted since the start cannot
+    /// provide it.
     async fn ended(&self) -> Option<String> {
         let pipe = self.status.lock().await.take()?;
         let pipe = pipe::Receiver::from_owned_fd(pipe.into()).ok()?;
@@ -170,43 +173,43 @@ impl HelperProcess {
     }
 }
 
-/// What it is a process of.
+/// The kind of process behind a handle.
 #[derive(Debug)]
 enum Kind {
-    /// A VMM, which takes orders and writes a log.
+    /// A VMM, which accepts commands and writes a log file.
     Vmm(Vmm),
-    /// A sandbox without a VM: its process 1, with whose end the kernel ends all others. Its log is
-    /// lost with the node agent that started it.
+    /// PID 1 of a process sandbox; when it exits, the kernel kills all others. Its log is lost with
+    /// the node agent that started it.
     Sandbox { log: Option<File>, cgroup: Mutex<Option<Cgroup>> },
 }
 
-/// What a sandbox's process 1 is called in an exit.
+/// The description of a sandbox's PID 1 in an exit report.
 const SANDBOX: &str = "the sandbox's first process";
 
 impl Vm {
-    /// What to know it by.
+    /// Returns the identity of the VM's process.
     pub fn identity(&self) -> &VmIdentity {
         &self.identity
     }
 
-    /// Its directory.
+    /// Returns the VM's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The socket of the guest link.
+    /// Returns the path of the guest link's socket.
     pub fn link_socket(&self) -> PathBuf {
         self.dir.join(LINK_SOCKET)
     }
 
-    /// Whether what the guest says may wait for a connection after the present one.
+    /// Returns whether the guest's output can stall until the link is reconnected.
     pub fn link_can_stall(&self) -> bool {
         matches!(self.kind, Kind::Vmm(Vmm::Qemu))
     }
 
-    /// Connects to the guest link of one that may be halted, before it goes on. A QEMU (7.2) that drops
-    /// a connection while it is halted does not tell its serial port, and what the guest writes before
-    /// there is another one holds the port up.
+    /// Connects to the guest link of a possibly paused VM before it is resumed. QEMU 7.2 does not
+    /// notify the serial port when a connection drops during a pause, and data that the guest
+    /// writes before the next connection stalls the port.
     pub async fn open_link_ahead(&self) {
         if self.link_can_stall() {
             let opened = self.open_link().await.ok();
@@ -214,7 +217,7 @@ impl Vm {
         }
     }
 
-    /// Connects to the guest link. Fails while nobody is there to answer.
+    /// Connects to the guest link. Fails if nothing is listening yet.
     pub async fn open_link(&self) -> io::Result<UnixStream> {
         if let Some(ahead) = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take() {
             return Ok(ahead);
@@ -227,9 +230,9 @@ impl Vm {
         Ok(stream)
     }
 
-    /// Waits until the process has ended. Cancel-safe, and may be called again.
+    /// Waits until the process has exited. Cancel-safe, and may be called again.
     pub async fn wait_exit(&self) -> VmExit {
-        // An error here could only mean that the runtime goes down.
+        // An error can only mean that the runtime is shutting down.
         let _ = self.pidfd.readable().await.map(|mut guard| guard.retain_ready());
         let reported = match &self.helper_process {
             Some(helper_process) => helper_process.ended().await,
@@ -245,8 +248,8 @@ impl Vm {
                 VmExit { what: vmm.name(), status, log: log_end(&self.dir.join(LOG_FILE)) }
             }
             Kind::Sandbox { log, cgroup } => {
-                // Once: a later run of the sandbox has a cgroup of the same name. It is empty, as
-                // process 1 is the last of its namespace to go, so this does not take long.
+                // Remove the cgroup only once: a later run of the sandbox reuses its name. This is
+                // fast because PID 1 is the last process of its namespace to exit.
                 let cgroup = cgroup.lock().unwrap_or_else(PoisonError::into_inner).take();
                 if let Some(Err(error)) = cgroup.map(|cgroup| cgroup.remove()) {
                     tracing::warn!(%error, dir = %self.dir.display(), "cgroup not removed");
@@ -257,7 +260,7 @@ impl Vm {
         }
     }
 
-    /// Takes the status of a child that has ended: there is one only of children, and only once.
+    /// Reaps the process if it is an exited child. Returns its status at most once.
     fn reap(&self) -> Option<ExitStatus> {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
         let ended = waitid(WaitId::PidFd(self.pidfd.get_ref().as_fd()), options).ok()??;
@@ -265,12 +268,12 @@ impl Vm {
         Some(ExitStatus::from_raw(ended.exit_status().unwrap_or(0) << 8 | signal))
     }
 
-    /// Whether the process is still there.
+    /// Returns whether the process is still running.
     pub fn is_running(&self) -> bool {
         start_time(self.identity.pid) == Some(self.identity.start_time)
     }
 
-    /// Kills the process. That it is gone already is fine.
+    /// Kills the process. Succeeds if it has already exited.
     pub fn kill(&self) -> io::Result<()> {
         if let Some(helper_process) = &self.helper_process {
             return self.end_by(helper_process, true);
@@ -289,16 +292,16 @@ impl Vm {
 
     fn end_by(&self, helper_process: &HelperProcess, kill: bool) -> io::Result<()> {
         match blocking(|| helper_process.helper.end(helper_process.name(), kill)) {
-            // It is gone already.
+            // The process has already exited.
             Err(_) if !self.is_running() => Ok(()),
             result => result.map_err(|error| io::Error::other(chain(&error))),
         }
     }
 
-    /// Ends the process: asks it to write its disks out and quit, and kills it after the bound.
+    /// Requests that the process flush its disks and quit, and kills it after `bound`.
     pub async fn quit(&self, bound: Duration) -> io::Result<VmExit> {
         let asked = timeout(bound, async {
-            // What a process has written is the kernel's already.
+            // A process sandbox has nothing to flush: its writes are already in the host's kernel.
             if matches!(self.kind, Kind::Sandbox { .. }) || self.request_quit().await.is_err() {
                 return None;
             }
@@ -313,7 +316,7 @@ impl Vm {
 
     async fn request_quit(&self) -> io::Result<()> {
         if matches!(self.kind, Kind::Vmm(Vmm::CloudHypervisor)) {
-            // It ends its VM in order then, and itself.
+            // On SIGTERM, Cloud Hypervisor shuts its VM down cleanly and exits.
             if let Some(helper_process) = &self.helper_process {
                 return self.end_by(helper_process, false);
             }
@@ -321,13 +324,13 @@ impl Vm {
         }
         let mut qmp = connect(&self.dir, QMP_SOCKET).await?;
         qmp.write_all(b"{\"execute\":\"qmp_capabilities\"}\n{\"execute\":\"quit\"}\n").await?;
-        // Its answers are of no interest, but reading them keeps it from waiting for us.
+        // Drain the responses so that QEMU does not block on them.
         let mut answers = [0; 1024];
         while qmp.read(&mut answers).await.is_ok_and(|len| len > 0) {}
         Ok(())
     }
 
-    /// Halts it with all that it has in memory. One that is halted stays so.
+    /// Pauses the VM, keeping its memory. A paused VM stays paused.
     pub async fn pause(&self) -> io::Result<()> {
         match &self.kind {
             Kind::Vmm(Vmm::Qemu) => {
@@ -339,12 +342,12 @@ impl Vm {
         }
     }
 
-    /// Lets it go on; returns whether it was halted.
+    /// Resumes the VM. Returns whether it was paused.
     pub async fn resume(&self) -> io::Result<bool> {
         match &self.kind {
             Kind::Vmm(Vmm::Qemu) => super::qemu::resume(&self.dir).await,
             Kind::Vmm(Vmm::CloudHypervisor) => cloud_hypervisor::resume(&self.dir).await,
-            // Its clock is this machine's, which has gone on.
+            // A process sandbox uses the host's clock, which kept running.
             Kind::Sandbox { .. } => self.freeze(false).await.map(|()| false),
         }
     }
@@ -356,11 +359,11 @@ impl Vm {
         tokio::task::spawn_blocking(move || cgroup.freeze(frozen)).await?
     }
 
-    /// Takes a process that was just spawned, and notes its identity in its directory.
+    /// Wraps a newly spawned process and records its identity in its directory.
     pub fn started(mut child: Child, dir: &Path, vmm: Vmm) -> Result<Self, HypervisorError> {
         let pid = i32::try_from(child.id()).unwrap_or(-1);
         let Some(vm) = attach(pid, dir, Kind::Vmm(vmm)) else {
-            // It is a zombie: it has ended already.
+            // The process has already exited and is a zombie.
             let status = child.wait().map(|status| status.to_string()).unwrap_or_default();
             let log = log_end(&dir.join(LOG_FILE));
             let error = io::Error::other(VmExit { what: vmm.name(), status, log }.to_string());
@@ -370,7 +373,7 @@ impl Vm {
         Ok(vm)
     }
 
-    /// Takes a process of the helper's, if it still runs.
+    /// Wraps a process that the helper started, if it is still running.
     pub(super) fn helper_process(
         helper_process: HelperProcess,
         dir: &Path,
@@ -379,7 +382,7 @@ impl Vm {
     ) -> Option<Self> {
         let Running { pid, start_time: started, .. } = helper_process.running;
         let pidfd = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::NONBLOCK).ok()?;
-        // The pidfd is that of the process that was meant only if that is still there.
+        // The pidfd refers to the intended process only if the start time still matches.
         if start_time(pid)? != started {
             return None;
         }
@@ -390,7 +393,7 @@ impl Vm {
         Some(vm)
     }
 
-    /// Takes a sandbox's process 1, a child that was just cloned. One that has ended is reaped.
+    /// Wraps a sandbox's newly cloned PID 1. Reaps it if it has already exited.
     pub(super) fn sandbox(
         pid: i32,
         dir: &Path,
@@ -410,19 +413,19 @@ impl Vm {
             })
     }
 
-    /// The sandbox whose process 1 this is, in a directory that was removed.
+    /// Wraps the PID 1 of a sandbox whose directory has been deleted.
     pub(super) fn stray(pid: i32, dir: &Path, cgroup: Cgroup) -> Option<Self> {
         attach(pid, dir, Kind::Sandbox { log: None, cgroup: Mutex::new(Some(cgroup)) })
     }
 
-    /// Notes in its directory what to know it by.
+    /// Records the process's identity in its directory.
     pub(super) fn record(&self) -> Result<(), HypervisorError> {
         write_identity(&self.dir, &self.identity)
             .map_err(HypervisorError::io("write the VM's identity in", &self.dir))
     }
 
-    /// The sandbox without a VM that runs in this directory. It was noted before it could do
-    /// anything, so there is no other way to find it.
+    /// Returns the process sandbox that runs in this directory. Its identity is recorded before it
+    /// is released, so no search is needed.
     pub(super) fn find_sandbox(dir: &Path, cgroup: Cgroup) -> Option<Self> {
         let recorded = read_identity(dir).filter(is_sandbox)?;
         let cgroup = Mutex::new(Some(cgroup));
@@ -430,10 +433,10 @@ impl Vm {
         (vm.identity == recorded).then_some(vm)
     }
 
-    /// What the VM that is noted in this directory runs under, if it still does. A driver takes up
-    /// the VMs of its own program only.
+    /// Returns the VMM of the VM recorded in this directory, if it is still running. A driver
+    /// adopts only VMs of its own program.
     ///
-    /// The VMM itself could have written the note: it must be of a process that runs there.
+    /// The VMM could have forged the record, so the process must also run in this directory.
     pub fn vmm_in(dir: &Path) -> Option<Vmm> {
         let recorded = read_identity(dir).filter(|recorded| !is_sandbox(recorded))?;
         let runs = recorded.boot_id == boot_id()
@@ -443,14 +446,14 @@ impl Vm {
         runs.then(|| Vmm::of_program(&recorded.executable))
     }
 
-    /// The VM that is noted in this directory, whatever its program.
+    /// Returns the VM recorded in this directory, whatever its program.
     pub(crate) fn recorded(dir: &Path) -> Option<Self> {
         let vmm = Self::vmm_in(dir)?;
         Self::find(dir, &read_identity(dir)?.executable, vmm)
     }
 
-    /// The VM that runs in this directory with this program: the one noted there, or, when a node
-    /// agent died before it could note it, the one that is found.
+    /// Returns the VM that runs this program in this directory. Searches /proc if a node agent died
+    /// before it recorded the identity.
     pub fn find(dir: &Path, program: &Path, vmm: Vmm) -> Option<Self> {
         if let Some(recorded) = read_identity(dir)
             && !is_sandbox(&recorded)
@@ -469,7 +472,7 @@ impl Vm {
     }
 }
 
-/// Removes a socket that an earlier VMM has left.
+/// Removes a file left by an earlier VMM.
 pub(super) fn remove_stale(path: &Path) -> Result<(), HypervisorError> {
     match fs::remove_file(path) {
         Ok(()) => Ok(()),
@@ -478,7 +481,7 @@ pub(super) fn remove_stale(path: &Path) -> Result<(), HypervisorError> {
     }
 }
 
-/// The VMs of this program that run beneath this folder in a directory that was removed.
+/// Returns this program's VMs whose directory under `folder` has been deleted.
 pub(super) fn strays(folder: &Path, program: &Path, vmm: Vmm) -> Vec<Vm> {
     let found = running_in_removed(folder, program);
     found.into_iter().filter_map(|(pid, dir)| attach(pid, &dir, Kind::Vmm(vmm))).collect()
@@ -490,7 +493,7 @@ impl Drop for Vm {
     }
 }
 
-/// In words, how a VM ended before anybody could look.
+/// Describes the exit of a VM that ended before it could be watched.
 pub(super) fn early_exit_reason(dir: &Path, vmm: Vmm) -> String {
     let (status, log) = (String::new(), log_end(&dir.join(LOG_FILE)));
     VmExit { what: vmm.name(), status, log }.to_string()
@@ -500,21 +503,21 @@ fn is_sandbox(identity: &VmIdentity) -> bool {
     identity.executable == Path::new(process::PROGRAM)
 }
 
-/// Connects to a socket in a directory whose path may be too long for a socket's address.
+/// Connects to a socket in a directory whose path may be too long for a socket address.
 pub(crate) async fn connect(dir: &Path, name: &str) -> io::Result<UnixStream> {
     use std::os::fd::AsRawFd;
     let dir = File::open(dir)?;
     UnixStream::connect(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())).await
 }
 
-/// Reads the VMM's answer to a CONNECT, and no byte of what follows it.
+/// Reads the VMM's response to a CONNECT without consuming any later byte.
 async fn read_connected(stream: &mut UnixStream) -> io::Result<()> {
     let mut answer = Vec::new();
     while answer.last() != Some(&b'\n') {
         if answer.len() == CONNECTED_MAX {
             return Err(io::Error::other("the VMM does not answer CONNECT with OK"));
         }
-        // It hangs up where the guest does not listen.
+        // The VMM closes the connection if the guest is not listening.
         answer.push(stream.read_u8().await?);
     }
     if answer.starts_with(b"OK ") {
@@ -527,7 +530,7 @@ fn attach(pid: i32, dir: &Path, kind: Kind) -> Option<Vm> {
     let before = start_time(pid)?;
     let pidfd = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::NONBLOCK).ok()?;
     let executable = executable(pid)?;
-    // The pidfd is that of the process of which the rest was read only if it did not change.
+    // The pidfd and the executable belong to the same process only if the start time is unchanged.
     if start_time(pid)? != before {
         return None;
     }
@@ -569,7 +572,7 @@ pub(super) fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The program that this process of the helper's was started with, as its directory has it.
+/// Returns the executable recorded in `dir` for a process that the helper started.
 pub(super) fn recorded_program(dir: &Path, running: &Running) -> Option<PathBuf> {
     let recorded = read_identity(dir)?;
     let is = (recorded.pid, recorded.start_time) == (running.pid, running.start_time);
@@ -586,7 +589,7 @@ fn write_identity(dir: &Path, identity: &VmIdentity) -> io::Result<()> {
 
 fn log_end(path: &Path) -> String {
     let read = || -> io::Result<String> {
-        // The VMM may have put something else there.
+        // The VMM may have replaced the log with a symlink or a pipe.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let mut file = File::options().read(true).custom_flags(flags).open(path)?;
         let metadata = file.metadata()?;
@@ -602,7 +605,7 @@ fn log_end(path: &Path) -> String {
     read().unwrap_or_default()
 }
 
-/// The end of a log in memory, whose unwritten part is NULs.
+/// Returns the end of a memfd log, whose unwritten part is NULs.
 fn memory_log(log: &File) -> String {
     use std::os::unix::fs::FileExt;
     let len = log.metadata().map(|meta| meta.len()).unwrap_or(0);
@@ -620,7 +623,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_runs_in_a_directory_is_known_until_it_ends() {
+    async fn a_vm_is_found_by_its_directory_until_it_exits() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Vm::vmm_in(dir.path()), None);
         let child = Command::new("sleep").arg("1000").current_dir(dir.path()).spawn().unwrap();
@@ -635,9 +638,10 @@ mod tests {
         assert!(Vm::recorded(dir.path()).is_none());
     }
 
-    /// A VMM can write to its own directory, and would have its neighbour killed in its stead.
+    /// A VMM can write to its own directory, and could try to get its neighbour killed in its
+    /// place.
     #[tokio::test]
-    async fn a_note_of_a_neighbours_process_is_not_believed() {
+    async fn a_forged_identity_of_another_vm_is_ignored() {
         let (own, neighbours) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let child = Command::new("sleep").arg("1000").current_dir(neighbours.path()).spawn();
         let vm = Vm::started(child.unwrap(), neighbours.path(), Vmm::Qemu).unwrap();

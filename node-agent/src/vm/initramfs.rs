@@ -1,7 +1,7 @@
-//! The initramfs: the static guest agent as `/init` and the kernel modules that it loads, as an
-//! uncompressed cpio archive (unpacking a compressed one costs an emulated guest more).
+//! Builds the initramfs: the static guest agent as `/init`, plus the kernel modules that it loads.
+//! The cpio archive is uncompressed, because decompression is slow in an emulated guest.
 //!
-//! Kept in the cache by the digests of kernel and guest agent; the same input gives the same bytes.
+//! The build is reproducible, and cached by the digests of the kernel and the guest agent.
 
 use std::fs;
 use std::io::{self, Write};
@@ -9,38 +9,38 @@ use std::path::{Path, PathBuf};
 
 use crate::vm::kernel::{Kernel, digest};
 
-/// Changes when the archive's layout does.
+/// Version of the archive; bump it when the layout changes.
 const LAYOUT: &str = "v1";
-/// How much of a digest names a file.
+/// Number of digest characters in a file name.
 const DIGEST_SHOWN: usize = 20;
 
-/// Says why there is no initramfs.
+/// An error in building the initramfs.
 #[derive(Debug, thiserror::Error)]
 pub enum InitramfsError {
-    /// The guest agent's program cannot be used.
+    /// The guest agent's executable cannot be used.
     #[error(
-        "the guest agent `{path}` cannot be used: {problem}; build it, or name it by `TOWLINE_GUEST_AGENT`"
+        "the guest agent `{path}` cannot be used: {problem}; build it, or set its path in `TOWLINE_GUEST_AGENT`"
     )]
     Agent {
-        /// The file.
+        /// The executable.
         path: PathBuf,
-        /// What is wrong.
+        /// The defect.
         problem: String,
     },
     /// A file could not be read or written.
     #[error("could not {action} `{path}` for the guest's initramfs")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Returns the initramfs for this kernel and guest agent, making it when it is not in the cache.
+/// Returns the initramfs for this kernel and guest agent, and builds it if it is not cached.
 pub fn ensure(
     cache_dir: &Path,
     kernel: &Kernel,
@@ -80,7 +80,7 @@ fn read_agent(path: &Path) -> Result<Vec<u8>, InitramfsError> {
     Ok(bytes)
 }
 
-/// Whether the program asks for a dynamic loader, which the guest does not have.
+/// Returns whether the program needs a dynamic loader, which the guest does not have.
 fn has_interpreter(elf: &[u8]) -> bool {
     let field = |at: usize, len: usize| -> Option<u64> {
         let bytes = elf.get(at..at.checked_add(len)?)?;
@@ -101,7 +101,7 @@ fn build(kernel: &Kernel, agent: &[u8]) -> Result<Vec<u8>, InitramfsError> {
     for dir in ["dev", "proc", "sys", "run", "tmp", "modules"] {
         archive.add(dir, 0o040_755, (0, 0), &[]);
     }
-    // Before devtmpfs is mounted, the kernel gives these to the guest agent.
+    // The guest agent needs these devices before devtmpfs is mounted.
     archive.add("dev/console", 0o020_600, (5, 1), &[]);
     archive.add("dev/null", 0o020_666, (1, 3), &[]);
     archive.add("init", 0o100_755, (0, 0), agent);
@@ -173,7 +173,7 @@ fn failed<'a>(
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 mod tests {
     use super::*;
 
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_holds_what_was_put_in_as_cpio_reads_it() {
+    fn cpio_lists_the_archives_entries() {
         let dir = tempfile::tempdir().unwrap();
         let archive = build(&kernel(dir.path()), b"agent").unwrap();
         let mut listing = std::process::Command::new("cpio");

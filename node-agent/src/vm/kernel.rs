@@ -1,8 +1,8 @@
-//! The guest kernel: Debian's cloud kernel package, downloaded, unpacked and kept by its digest,
-//! never installed on the host.
+//! The guest kernel: Debian's cloud kernel package, downloaded, unpacked and cached by digest. It
+//! is never installed on the host.
 //!
-//! Calling `ensure` twice, or from several processes at once, is fine; it needs no privilege. What
-//! lies under a digest's name is complete: it was renamed there as the last step.
+//! `ensure` is idempotent, safe to call from several processes at once, and needs no privileges. A
+//! cache entry is renamed into place only when complete.
 
 mod bzimage;
 mod modules;
@@ -16,66 +16,66 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
 
-/// Changes when what is kept of a package changes, so that older caches are not mistaken for it.
+/// Version of a cache entry; bump it when the stored files change.
 const LAYOUT: &str = "v5";
-/// The disk of all modules.
+/// File name of the disk with all modules.
 const MODULES_DISK: &str = "modules.squashfs";
 
 /// A guest kernel that is ready to be booted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kernel {
-    /// SHA-256 of the package that it comes from, in hexadecimal.
+    /// SHA-256 of the kernel's package, in hexadecimal.
     pub digest: String,
     /// `uname -r` in the guest.
     pub release: String,
     /// The uncompressed ELF with a PVH entry.
     pub vmlinux: PathBuf,
-    /// Where its `.ko` files are.
+    /// The directory of its `.ko` files.
     pub modules: PathBuf,
-    /// The module files in the order of loading.
+    /// The module files in load order.
     pub module_order: Vec<String>,
-    /// All of its modules as a disk for guests, where it could be made.
+    /// A disk with all modules for guests, if it could be built.
     pub modules_disk: Option<PathBuf>,
 }
 
 impl Kernel {
-    /// Whether the guest agent loads this module; else it is built in.
+    /// Returns whether the guest agent loads this module, as opposed to it being built in.
     pub fn has_module(&self, name: &str) -> bool {
         let name_of = |file: &String| file.trim_end_matches(".ko").replace('-', "_");
         self.module_order.iter().any(|file| name_of(file) == name)
     }
 }
 
-/// Says why there is no guest kernel.
+/// An error in obtaining the guest kernel.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     /// A file of the cache could not be read or written.
     #[error("could not {action} `{path}` for the guest kernel's cache")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
     /// apt or dpkg failed.
     #[error("{doing}: `{command}` {problem}")]
     Tool {
-        /// What it was for.
+        /// The purpose of the command.
         doing: &'static str,
         /// The command line.
         command: String,
-        /// How it failed, with the end of its output.
+        /// The failure, with the end of the command's output.
         problem: String,
     },
-    /// The package is not what a cloud kernel package should be.
+    /// The package is not a usable cloud kernel package.
     #[error("the kernel package `{package}` cannot be used: {problem}")]
     Package {
         /// The package.
         package: String,
-        /// What is wrong.
+        /// The defect.
         problem: String,
     },
 }
@@ -109,8 +109,8 @@ enum PackageError {
     ModuleIo { action: &'static str, name: String, error: io::Error },
 }
 
-/// Returns the guest kernel of this cache, fetching it when it is not there. Blocks, for minutes when
-/// it must download; `progress` is told what it does then.
+/// Returns the cached guest kernel, and downloads it if it is missing. A download blocks for
+/// minutes and reports each step to `progress`.
 pub fn ensure(cache_dir: &Path, progress: &dyn Fn(&str)) -> Result<Kernel, KernelError> {
     let kernels = cache_dir.join("kernels");
     if let Some(kernel) = cached(&kernels) {
@@ -136,7 +136,7 @@ pub fn ensure(cache_dir: &Path, progress: &dyn Fn(&str)) -> Result<Kernel, Kerne
     install(&kernels, work.path(), &deb, progress)
 }
 
-/// The kernel that `<kernels>/current` names, if all of it is there.
+/// Returns the kernel that `<kernels>/current` names, if it is complete.
 fn cached(kernels: &Path) -> Option<Kernel> {
     let name = fs::read_to_string(kernels.join("current")).ok()?;
     let digest = name.trim().strip_suffix(&format!("-{LAYOUT}"))?;
@@ -189,7 +189,7 @@ fn install(
     write_synced(&done.join("release"), release.as_bytes())?;
     let name = format!("{digest}-{LAYOUT}");
     let place = kernels.join(&name);
-    // A rest without a `current` that names it is of a version that we would not have accepted.
+    // An entry that `current` does not name was not accepted above, so replace it.
     if place.exists() {
         fs::remove_dir_all(&place).map_err(failed("remove", &place))?;
     }
@@ -200,7 +200,7 @@ fn install(
     open(&place, &digest).map_err(failed("read", &place))
 }
 
-/// The kernel image of the unpacked package, and its release.
+/// Returns the kernel image and release of the unpacked package.
 fn find_image(unpacked: &Path) -> Result<(PathBuf, String), PackageError> {
     for dir in [unpacked.join("boot"), unpacked.join("usr/lib/linux")] {
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -213,7 +213,7 @@ fn find_image(unpacked: &Path) -> Result<(PathBuf, String), PackageError> {
     Err(PackageError::NoImage)
 }
 
-/// SHA-256 of a file, in hexadecimal.
+/// Returns the SHA-256 of a file, in hexadecimal.
 fn file_digest(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let mut hasher = Sha256::new();
@@ -227,7 +227,7 @@ fn file_digest(path: &Path) -> io::Result<String> {
     }
 }
 
-/// SHA-256 of bytes, in hexadecimal.
+/// Returns the SHA-256 of bytes, in hexadecimal.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     hex(&Sha256::digest(bytes))
 }

@@ -1,5 +1,6 @@
-//! Starts the process of a VM: as a child of this process and as its user, or by the node's helper,
-//! which gives each a user, a cgroup and a root of its own. What a driver says of a VM is the same.
+//! Starts a VMM process, either as a child running as this user or through the helper, which gives
+//! each VMM its own user, cgroup and root directory. Drivers describe the process the same way for
+//! both.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,52 +20,52 @@ use towline_node_helper::protocol::{Access, Bounds, Given, Name, Spawn};
 use super::handle::{HelperProcess, LOG_FILE, remove_stale};
 use super::{HypervisorError, Vm, VmSpec, Vmm, handle, utf8};
 
-/// What it may write to a log where no disk is larger.
+/// Minimum file size limit, which bounds the logs of a VM without a larger disk.
 const LOGS_MAX: u64 = 64 << 20;
-/// Threads of a VMM: virtual CPUs and, under load, one for each request of each disk.
+/// Maximum threads of a VMM: one per virtual CPU and, under load, one per request of each disk.
 const THREADS_MAX: u64 = 1024;
-/// CPUs that a VMM may use besides the guest's, for its devices.
+/// CPUs that a VMM may use for device emulation, in addition to the guest's.
 const DEVICE_CPUS: u32 = 1;
 
-/// Who starts VMMs.
+/// The way to start VMM processes.
 #[derive(Debug, Clone, Default)]
 pub enum Starter {
-    /// The node agent, under its own user.
+    /// As children of the node agent, under its user.
     #[default]
     Own,
-    /// The node's helper, each under a user of its own.
+    /// Through the helper, each under its own user.
     Helper(Arc<Helper>),
 }
 
-/// A VMM to be started.
+/// The description of a VMM process to start.
 #[derive(Debug)]
 pub(super) struct Launch<'a> {
     pub(super) program: &'a Path,
     pub(super) vmm: Vmm,
     pub(super) args: Vec<String>,
-    /// Its directory, without links.
+    /// The VM's directory, as a canonical path.
     pub(super) dir: &'a Path,
     pub(super) cpus: u32,
-    /// What it may touch; its directory is among its own.
+    /// The files that the process may access. `own` includes its directory.
     pub(super) files: Files,
     pub(super) limits: Limits,
     pub(super) life: Lifetime,
-    /// Has this number in the program, too.
+    /// A descriptor that the process inherits under the same number.
     pub(super) inherited: Option<OwnedFd>,
 }
 
-/// How long a VMM lives.
+/// The lifetime of a VMM process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lifetime {
-    /// Beyond this process.
+    /// The process outlives the node agent.
     Detached,
-    /// As long as this process, at most.
+    /// The process dies with the node agent.
     Bound,
-    /// The same, and it has only the time that nobody else wants.
+    /// Like `Bound`, and at idle priority.
     Background,
 }
 
-/// Bounds for a VM's process that hold on any machine; a healthy one stays far below.
+/// Returns resource limits for a VMM that work on any host. A healthy VMM stays far below them.
 pub(super) fn limits(spec: &VmSpec, overhead_mib: u64) -> Limits {
     let disk = spec.upper.as_ref().and_then(|path| fs::metadata(path).ok());
     Limits {
@@ -73,13 +74,14 @@ pub(super) fn limits(spec: &VmSpec, overhead_mib: u64) -> Limits {
     }
 }
 
-/// Overhead that grows with the guest's memory: 32 bytes for each page of 4 KiB. The VMM's page tables and
-/// KVM's take 8 each and count against its cgroup, KVM's reverse map 8 more; QEMU's snapshots take 8.
+/// Returns the overhead that grows with the guest's memory: 32 bytes for each page of 4 KiB. The
+/// VMM's page tables and KVM's take 8 each and count against its cgroup, KVM's reverse map 8 more;
+/// QEMU's snapshots take 8.
 pub(super) fn per_page_overhead_mib(spec: &VmSpec) -> u64 {
     spec.memory_mib.div_ceil(128)
 }
 
-/// Says why a VMM could not be kept to its own files whole, given the kernel's version of landlock.
+/// Fails unless this landlock ABI can fully confine a VMM to its own files.
 pub(crate) fn require_landlock(abi: Option<u32>) -> Result<(), HypervisorError> {
     let what = match abi {
         Some(abi) if abi >= confine::ABI_WANTED => return Ok(()),
@@ -91,7 +93,8 @@ pub(crate) fn require_landlock(abi: Option<u32>) -> Result<(), HypervisorError> 
     Err(HypervisorError::NoLandlock(what))
 }
 
-/// Waits for the helper's answer, which has a bound, while the runtime goes on with its other tasks.
+/// Runs a blocking call to the helper, which has its own timeout, without stalling the runtime's
+/// other tasks.
 pub(super) fn blocking<T>(ask: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(ask),
@@ -100,12 +103,12 @@ pub(super) fn blocking<T>(ask: impl FnOnce() -> T) -> T {
 }
 
 impl Starter {
-    /// Whether a VMM has a user of its own.
+    /// Returns whether each VMM gets its own user.
     pub(crate) fn is_helper(&self) -> bool {
         matches!(self, Self::Helper(_))
     }
 
-    /// What a VM lacks that is started like this.
+    /// Returns the protections that VMs started this way lack.
     pub(super) fn missing(&self) -> Vec<String> {
         match self {
             Self::Own => vec![
@@ -118,7 +121,7 @@ impl Starter {
 
     pub(super) fn start(&self, launch: Launch<'_>) -> Result<Vm, HypervisorError> {
         let log_path = launch.dir.join(LOG_FILE);
-        // Made anew: what an earlier VMM left there may lead elsewhere.
+        // Recreate the log: an earlier VMM may have replaced it with a symlink.
         remove_stale(&log_path)?;
         let log = File::options().write(true).create_new(true).open(&log_path);
         let log = log.map_err(HypervisorError::io("create", &log_path))?;
@@ -128,14 +131,14 @@ impl Starter {
         }
     }
 
-    /// The VM that runs in this directory with this program.
+    /// Returns the VM that runs this program in this directory.
     pub(super) fn find(
         &self,
         dir: &Path,
         program: &Path,
         vmm: Vmm,
     ) -> Result<Option<Vm>, HypervisorError> {
-        // As it was started in: where it is confined, there is no other path to it.
+        // Use the canonical path, as at the start: it is the only path inside the VMM's jail.
         let dir = &fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
         if let Self::Helper(helper) = self {
             let name = Name::of(dir);
@@ -147,7 +150,7 @@ impl Starter {
                     program,
                     vmm,
                 );
-                // A node agent that died before it could note it is one of the reasons to look.
+                // The previous node agent may have died before it recorded the identity.
                 let _ = found.as_ref().map(Vm::record);
                 return Ok(found);
             }
@@ -155,14 +158,14 @@ impl Starter {
         Ok(Vm::find(dir, program, vmm))
     }
 
-    /// What the VMs in these directories run under, if some do.
+    /// Returns the VMM of the VMs in these directories, if any run.
     pub(crate) fn running_vmm(&self, dirs: &[PathBuf]) -> Result<Option<Vmm>, HypervisorError> {
         if let Self::Helper(helper) = self {
             let dirs = dirs.iter().filter_map(|dir| fs::canonicalize(dir).ok());
             let dirs: BTreeMap<Name, PathBuf> = dirs.map(|dir| (Name::of(&dir), dir)).collect();
             for running in blocking(|| helper.list())? {
                 let Some(dir) = dirs.get(&running.name) else { continue };
-                // An older helper does not say.
+                // An older helper does not report the program.
                 let program =
                     Some(PathBuf::from(&running.program)).filter(|it| *it != Path::new(""));
                 if let Some(program) = program.or_else(|| handle::recorded_program(dir, &running)) {
@@ -173,7 +176,7 @@ impl Starter {
         Ok(dirs.iter().find_map(|dir| Vm::vmm_in(dir)))
     }
 
-    /// The VMs of this program that run beneath this folder in a directory that was removed.
+    /// Returns this program's VMs whose directory under `folder` has been deleted.
     pub(super) fn strays(&self, folder: &Path, program: &Path, vmm: Vmm) -> Vec<Vm> {
         let mut strays = handle::strays(folder, program, vmm);
         let Self::Helper(helper) = self else { return strays };
@@ -256,14 +259,14 @@ fn start_with_helper(
     let running = match blocking(|| helper.spawn(spawn, &all)) {
         Ok(running) => running,
         Err(error) => {
-            // It may have been started all the same, and the answer lost.
+            // The process may have started even though the response was lost.
             if !matches!(error, towline_node_helper::client::HelperError::Refused(_)) {
                 let _ = blocking(|| helper.end(name, true));
             }
             return Err(error.into());
         }
     };
-    // The helper has the only other end.
+    // Leave the helper with the only write end.
     drop(status_writer);
     let helper_process = HelperProcess::new(helper, &running, Some(status));
     let ended = || HypervisorError::io("watch the process of the VM in", launch.dir);
@@ -275,7 +278,7 @@ fn start_with_helper(
     Ok(vm)
 }
 
-/// Opens what a VMM is given: the helper opens nothing by its name.
+/// Opens the files to pass to a VMM. The helper opens nothing by path.
 fn open_files(files: &Files) -> Result<(Vec<Given>, Vec<OwnedFd>), HypervisorError> {
     let of = |paths: &[PathBuf], access: Access| {
         paths.iter().map(|path| (path.clone(), access)).collect::<Vec<_>>()
@@ -298,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn landlock_that_is_required_is_refused_where_it_is_not() {
+    fn required_landlock_needs_abi_3() {
         for (abi, says) in [(None, "has none"), (Some(2), "ABI 2"), (Some(1), "ABI 1")] {
             let error = require_landlock(abi).unwrap_err().to_string();
             assert!(error.contains(says) && error.contains("landlock = \"auto\""), "{error}");

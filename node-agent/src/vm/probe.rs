@@ -1,7 +1,7 @@
-//! Whether KVM runs this very kernel here: a /dev/kvm that opens proves nothing, so a guest is booted
-//! until it answers on its link, once, within a bound; the verdict is kept.
+//! Probes whether KVM can run the guest kernel on this host. An accessible /dev/kvm proves nothing,
+//! so the probe boots a guest and waits, with a timeout, for its hello.
 //!
-//! A verdict counts for one kernel, one VMM and one boot of the machine.
+//! The result is cached per kernel, VMM and host boot.
 
 use std::fs;
 use std::io::Write;
@@ -17,10 +17,11 @@ use crate::host::boot_id;
 use crate::vm::guest_link::GuestLink;
 use crate::vm::kernel::Kernel;
 
-/// A guest under KVM answers within a second or two; longer where KVM itself is emulated.
+/// Timeout of the probe. A guest responds within a second or two, or later if KVM itself is
+/// emulated.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROBE_MEMORY_MIB: u64 = 256;
-/// So many verdicts are remembered, the newest: builds of Towline share a cache.
+/// Number of most recent results to cache: several builds of Towline may share a cache.
 const VERDICTS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,7 +30,7 @@ struct Verdict {
     initramfs: String,
     vmm: String,
     boot_id: String,
-    /// Why not; absent when KVM works.
+    /// The reason for the failure; `None` if KVM works.
     refused: Option<String>,
 }
 
@@ -56,7 +57,7 @@ pub(super) enum KvmError {
     Cached(String),
 }
 
-/// What a verdict is about.
+/// The combination that a probe tests.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Subject<'a> {
     pub(super) cache_dir: &'a Path,
@@ -67,7 +68,7 @@ pub(super) struct Subject<'a> {
     pub(super) starter: &'a Starter,
 }
 
-/// Says why KVM is not to be used, if it is not. `boot` starts a VM under it that ends with this process.
+/// Checks that KVM works. `boot` must start a VM under KVM that dies with this process.
 pub(super) async fn verdict(
     subject: Subject<'_>,
     boot: impl AsyncFnOnce(&VmSpec) -> Result<Vm, HypervisorError>,
@@ -86,12 +87,12 @@ pub(super) async fn verdict(
     }
     let result = probe(subject.cache_dir, boot).await;
     new.refused = result.as_ref().err().map(|error| chain(error));
-    // A verdict that cannot be kept is reached again next time.
+    // If the result cannot be cached, the probe runs again next time.
     let _ = remember(&path, new);
     result
 }
 
-/// Whether a VMM may use KVM at all: one that the helper starts may, wherever there is any.
+/// Checks that a VMM can open /dev/kvm. One started by the helper always can, if the device exists.
 fn opens(starter: &Starter) -> Result<(), KvmError> {
     let device = Path::new("/dev/kvm");
     if starter.is_helper() && device.exists() {
@@ -111,7 +112,7 @@ async fn probe(
     cache_dir: &Path,
     boot: impl AsyncFnOnce(&VmSpec) -> Result<Vm, HypervisorError>,
 ) -> Result<(), KvmError> {
-    // Where what a killed process has left is removed.
+    // Use the cache directory, where leftovers of a killed process are cleaned up.
     let dir = fs::create_dir_all(cache_dir).and_then(|()| tempfile::tempdir_in(cache_dir));
     let dir = dir.map_err(KvmError::WorkDir)?;
     let spec = VmSpec {
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_verdict_about_each_build_is_remembered() {
+    fn the_newest_verdict_per_build_is_cached() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cache/verdicts.json");
         assert!(read(&path).is_empty());
@@ -188,6 +189,6 @@ mod tests {
         }
         assert_eq!(read(&path).len(), VERDICTS_MAX);
         fs::write(&path, "{}").unwrap();
-        assert!(read(&path).is_empty(), "what an earlier build wrote is not one");
+        assert!(read(&path).is_empty(), "an older format is ignored");
     }
 }

@@ -1,9 +1,9 @@
-//! The `process` driver: a sandbox is processes of this machine's kernel in namespaces, cgroups and a
-//! system call filter, with the same guest agent as its first process, on a Unix socket.
+//! The `process` driver: a sandbox is a group of host processes in namespaces, cgroups and a
+//! seccomp filter. The same guest agent runs as its first process and listens on a Unix socket.
 //!
-//! Weaker than a VM, as the kernel is shared, and so only for those who ask for it on a node that
-//! allows it. The guest agent makes the sandbox from within (`node-agent/guest/src/process.rs`);
-//! here is what must be done from outside, before it may start and after it has ended.
+//! The kernel is shared, so this is weaker than a VM: the sandbox must request it and the node must
+//! allow it. The guest agent builds the sandbox from inside (`node-agent/guest/src/process.rs`).
+//! This module does the setup before it starts and the cleanup after it exits.
 
 mod connections;
 mod filter;
@@ -30,20 +30,20 @@ use super::procfs::of_program;
 use super::{Accel, Capabilities, Hypervisor, HypervisorError, LINK_SOCKET, Vm, VmSpec};
 use spawn::Stdio;
 
-/// What a process of a sandbox runs, as /proc shows it: the guest agent, from memory.
+/// The executable of a sandbox's first process as /proc shows it: the guest agent, from a memfd.
 pub(super) const PROGRAM: &str = "/memfd:towline-guest-agent";
-/// The guest agent's own processes and threads, beside the workload's.
+/// Allowance for the guest agent's own processes and threads, on top of the workload's.
 const AGENTS_PROCESSES: u64 = 64;
-/// Folder of all sandboxes' cgroups, in each hierarchy.
+/// Parent of all sandboxes' cgroups, in each hierarchy.
 const CGROUPS: &str = "towline";
-/// What the guest agent may say about its end.
+/// Maximum size of the guest agent's log.
 const LOG_MAX: u64 = 64 << 10;
-/// The ids that are for containers, by convention of systemd: the first of them, and how many
-/// sandboxes they are enough for.
+/// The user id range that systemd reserves for containers: its first id, and the number of
+/// sandboxes that it can hold.
 const IDS_FIRST: u32 = 0x0008_0000;
 const IDS_SANDBOXES: u32 = (0x7000_0000 - IDS_FIRST) / IDS;
 
-/// The driver.
+/// The `process` driver.
 #[derive(Debug)]
 pub struct Process {
     program: File,
@@ -53,7 +53,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Takes the static guest agent into memory, where no sandbox can change it.
+    /// Creates the driver. Copies the static guest agent into a sealed memfd, which no sandbox can
+    /// modify.
     pub fn new(guest_agent: &Path) -> Result<Self, HypervisorError> {
         let io = HypervisorError::io;
         if !rustix::process::geteuid().is_root() {
@@ -116,7 +117,7 @@ impl Process {
             cpus: spec.cpus,
         };
         remove(&cgroup).map_err(io("clean the cgroup of", &dir))?;
-        cgroup.make(&limits, first_id).map_err(io("make the cgroup of", &dir))?;
+        cgroup.make(&limits, first_id).map_err(io("create the cgroup of", &dir))?;
         let started = self.start(&setup, &dir, &cgroup);
         if started.is_err() {
             let _ = cgroup.remove();
@@ -124,7 +125,7 @@ impl Process {
         started
     }
 
-    /// Starts the first process, and lets it go on only when it can be found again.
+    /// Starts the first process, and releases it only after its identity is recorded.
     fn start(
         &self,
         setup: &ProcessSetup,
@@ -160,8 +161,8 @@ impl Process {
         runs.map_err(failed)?;
         cgroup.enter(spawned.pid).map_err(io("fill the cgroup of", dir))?;
         vm.record()?;
-        // Were the node agent to end before this, the pipe's end would end the sandbox.
-        (&opens).write_all(b"g").map_err(io("let go on", dir))?;
+        // If the node agent dies before this write, the closed pipe makes the sandbox exit.
+        (&opens).write_all(b"g").map_err(io("release the first process in", dir))?;
         Ok(vm)
     }
 }
@@ -176,7 +177,7 @@ impl Hypervisor for Process {
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
-        // A folder that is gone has no VM; its cgroup is named by what it was.
+        // A deleted directory has no VM, but may have left a cgroup named after its path.
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
         let cgroup = self.cgroups.of(&dir);
         match Vm::find_sandbox(&dir, cgroup.clone()) {
@@ -200,7 +201,8 @@ impl Hypervisor for Process {
 }
 
 impl Process {
-    /// The folder that a process is the first of a sandbox of, as its arguments name it.
+    /// Returns the sandbox directory from a process's arguments, if it is a sandbox's first
+    /// process.
     fn place_of(pid: i32) -> Option<PathBuf> {
         let arguments = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let mut arguments = arguments.split(|&byte| byte == 0);
@@ -209,22 +211,24 @@ impl Process {
     }
 }
 
-/// Kills all that is left of a sandbox, also what waits for an answer that nobody will give.
+/// Kills all remaining processes of a sandbox, including those blocked on an unanswered FUSE
+/// request.
 pub(super) fn kill(cgroup: &Cgroup) {
-    // What is not there cannot be killed.
+    // The cgroup may not exist.
     let _ = cgroup.kill();
     if let Err(error) = connections::abort(&cgroup.processes()) {
-        tracing::warn!(%error, "local image of a killed sandbox not ended");
+        tracing::warn!(%error, "could not abort the FUSE connections of a killed sandbox");
     }
 }
 
-/// Kills what is left in it and removes it.
+/// Kills the processes in a cgroup and removes it.
 fn remove(cgroup: &Cgroup) -> io::Result<()> {
     kill(cgroup);
     cgroup.remove()
 }
 
-/// The guest link's socket: listening before anybody could connect, by a path of any length.
+/// Binds the guest link's socket before the sandbox starts. The directory's path may have any
+/// length.
 fn listen(dir: &Path) -> io::Result<UnixListener> {
     match fs::remove_file(dir.join(LINK_SOCKET)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -237,8 +241,8 @@ fn listen(dir: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// The range of ids of the sandbox in this folder; two sandboxes rarely have the same, and are kept
-/// apart by more than that.
+/// Returns the first id of the sandbox's user id range. Collisions are rare, and ids are not the
+/// only isolation.
 fn first_id(dir: &Path) -> u32 {
     let digest = Sha256::digest(OsStr::as_bytes(dir.as_os_str()));
     let number = u32::from_le_bytes([digest[28], digest[29], digest[30], digest[31]]);
@@ -250,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandboxs_ids_are_no_users() {
+    fn sandbox_ids_are_in_the_container_range() {
         for dir in ["/a", "/b", "/home/ann/.local/share/towline/node/sandboxes/x/vm"] {
             let first = first_id(Path::new(dir));
             assert!(first >= 524_288 && first.is_multiple_of(IDS), "{first}");

@@ -1,19 +1,19 @@
-//! Facts about processes from /proc: what makes one the same as before.
+//! Reads process identities and statistics from /proc.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 pub(super) use towline_node_helper::process::start_time;
 
-/// The program that the process runs.
+/// Returns the process's executable.
 pub(super) fn executable(pid: i32) -> Option<PathBuf> {
     let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-    // A program that was upgraded under it is still the same process.
+    // The process is still the same after its executable has been upgraded.
     let text = path.to_str()?;
     Some(PathBuf::from(text.strip_suffix(" (deleted)").unwrap_or(text)))
 }
 
-/// The processes of this program that run beneath this folder in a directory that was removed.
+/// Returns this program's processes whose working directory under `folder` has been deleted.
 pub(super) fn running_in_removed(folder: &Path, program: &Path) -> Vec<(i32, PathBuf)> {
     let folder = fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
     of_program(program)
@@ -25,13 +25,13 @@ pub(super) fn running_in_removed(folder: &Path, program: &Path) -> Vec<(i32, Pat
         .collect()
 }
 
-/// The processes of this program that run in this directory.
+/// Returns this program's processes with this working directory.
 pub(super) fn running_in(dir: &Path, program: &Path) -> Vec<i32> {
     let Ok(dir) = fs::canonicalize(dir) else { return Vec::new() };
     of_program(program).filter(|&pid| directory(pid).as_ref() == Some(&dir)).collect()
 }
 
-/// Whether the process runs in this directory.
+/// Returns whether the process has this working directory.
 pub(super) fn runs_in(pid: i32, dir: &Path) -> bool {
     let dir = fs::canonicalize(dir).ok();
     dir.is_some() && directory(pid) == dir
@@ -41,7 +41,7 @@ fn directory(pid: i32) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/cwd")).ok()
 }
 
-/// The processes of this program.
+/// Returns the processes that run this program.
 pub(super) fn of_program(program: &Path) -> impl Iterator<Item = i32> + use<> {
     let program = fs::canonicalize(program).unwrap_or_else(|_| program.to_owned());
     fs::read_dir("/proc")
@@ -52,7 +52,7 @@ pub(super) fn of_program(program: &Path) -> impl Iterator<Item = i32> + use<> {
         .filter(move |&pid: &i32| executable(pid).as_deref() == Some(&program))
 }
 
-/// The memory of a process that is resident or swapped out.
+/// Returns the process's resident plus swapped memory.
 pub(super) fn touched_bytes(pid: i32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = |name: &str| {
@@ -68,7 +68,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_process_is_found_by_its_directory_also_when_that_is_gone() {
+    fn a_process_is_found_by_its_directory_even_after_deletion() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("one/vm");
         fs::create_dir_all(&dir).unwrap();

@@ -1,8 +1,8 @@
-//! The `qemu` driver: the microvm machine, by KVM where this very kernel was seen to run under it,
-//! else emulated.
+//! The `qemu` driver: the microvm machine type, with KVM if the probe succeeds and emulated
+//! otherwise.
 //!
-//! Each VM is confined by landlock and QEMU's own seccomp filter, has no network card, and talks to
-//! the node agent by one serial port only.
+//! Each VM is confined by landlock and QEMU's own seccomp filter. It has no network card and
+//! reaches the node agent only through one serial port.
 
 mod command;
 mod migrate;
@@ -35,41 +35,41 @@ use crate::vm::kernel::Kernel;
 const PROGRAM: &str = "qemu-system-x86_64";
 pub(crate) const INSTALL: &str = "install it (Debian: qemu-system-x86)";
 
-/// What QEMU itself may map besides the guest's memory and translated code. Much of it is never
-/// touched: under load it has 64 threads for disks with 8 MiB of stack each, and 1 MiB for each
-/// request under way; it aborts when it gets no more (seen with 768).
+/// Memory that QEMU may map in addition to the guest's memory and translated code. Much of it is
+/// never touched: under load QEMU has 64 disk threads with 8 MiB of stack each, and 1 MiB per
+/// request in flight. It aborts if an allocation fails, which happened with 768.
 const OVERHEAD_MIB: u64 = 2048;
 
-/// How `accel` is set in the node agent's configuration.
+/// The value of `accel` in the node agent's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum AccelChoice {
     /// KVM where it works, else emulation.
     #[default]
     Auto,
-    /// KVM or nothing.
+    /// KVM, without fallback.
     Kvm,
     /// Emulation.
     Tcg,
 }
 
-/// What the driver needs to know.
+/// The configuration of the QEMU driver.
 #[derive(Debug, Clone)]
 pub struct QemuConfig {
-    /// Where verdicts about KVM are remembered, and templates are kept.
+    /// Directory for the KVM probe's result and for templates.
     pub cache_dir: PathBuf,
     /// The guest kernel.
     pub kernel: Kernel,
-    /// Its initramfs.
+    /// The guest's initramfs.
     pub initramfs: PathBuf,
-    /// The configured choice.
+    /// The configured accelerator.
     pub accel: AccelChoice,
-    /// Who starts it.
+    /// The way to start VMM processes.
     pub starter: Starter,
-    /// What a VM's disks may move.
+    /// Rate limits for each VM's disks.
     pub disk_limits: DiskLimits,
 }
 
-/// The driver.
+/// The QEMU driver.
 #[derive(Debug)]
 pub struct Qemu {
     program: PathBuf,
@@ -82,28 +82,29 @@ pub struct Qemu {
     disk_limits: DiskLimits,
 }
 
-/// How the process of a VM begins.
+/// The way a VM starts.
 #[derive(Debug)]
 enum Start {
-    /// With the kernel.
+    /// A cold boot.
     Boot,
-    /// With the kernel, to see whether it does.
+    /// A cold boot that tests KVM.
     Probe,
-    /// With the kernel, to be saved later: in the background.
+    /// A cold boot at low priority, to be saved as a template.
     ToBeSaved,
-    /// With what was saved.
+    /// A restore of the snapshot in this file.
     Restore(OwnedFd),
 }
 
 impl Qemu {
-    /// Finds QEMU and decides on KVM: tried once, within a bound, per kernel, QEMU and boot.
+    /// Finds QEMU and probes KVM. The probe has a timeout and runs once per kernel, QEMU and host
+    /// boot.
     pub async fn new(config: QemuConfig) -> Result<Self, HypervisorError> {
         let program = find_program()?;
         let version = version(&program)?;
         let landlock = confine::is_available();
         let mut missing = config.starter.missing();
         if !landlock {
-            missing.push("landlock: this kernel cannot keep QEMU to its own files".to_owned());
+            missing.push("landlock: this kernel cannot confine QEMU to its own files".to_owned());
         }
         let mut qemu = Self {
             program,
@@ -142,7 +143,7 @@ impl Qemu {
             }
             Err(reason) => qemu.capabilities.accel_reason = chain(&reason),
         }
-        // A kernel that has the disks' driver built in has looked at them before it could be saved.
+        // A kernel with the block driver built in probes its disks before it can be saved.
         qemu.capabilities.snapshot = qemu.kernel.has_module("virtio_blk");
         let accel = qemu.capabilities.accel;
         let fits = CompatKey {
@@ -184,7 +185,7 @@ impl Qemu {
         let mut limits = limits(&spec, u64::from(command::TRANSLATIONS_MIB) + OVERHEAD_MIB);
         limits.file_bytes = match start {
             Start::ToBeSaved => migrate::SIZE_MAX,
-            // It may be saved, too, to make copies of it.
+            // Any VM may be saved for a fork.
             Start::Boot | Start::Probe | Start::Restore(_) => {
                 let overhead_mib = migrate::DEVICES_MIB + per_page_overhead_mib(&spec);
                 limits.file_bytes.max((spec.memory_mib + overhead_mib) << 20)
@@ -257,7 +258,7 @@ impl Hypervisor for Qemu {
     }
 
     fn snapshot_bytes(&self, vm: &Vm, memory_mib: u64) -> u64 {
-        // Each page has a header of 8 bytes, and a page of zeros nothing else.
+        // Each page has an 8-byte header, and a zero page has nothing else.
         let (memory, headers) = (memory_mib << 20, memory_mib << 11);
         (touched_bytes(vm.identity().pid).unwrap_or(memory) + headers).min(memory)
     }
@@ -328,7 +329,7 @@ async fn save(vm: &Vm, to: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// The version of the one that would be used.
+/// Returns the version of the QEMU that would be used.
 pub(crate) fn installed_version() -> Result<String, HypervisorError> {
     version(&find_program()?)
 }
@@ -360,6 +361,6 @@ fn version(program: &Path) -> Result<String, HypervisorError> {
     let text = String::from_utf8_lossy(&output.stdout);
     match text.lines().next().and_then(|line| line.strip_prefix("QEMU emulator version ")) {
         Some(version) => Ok(version.to_owned()),
-        None => Err(missing(format!("it does not say its version ({})", output.status))),
+        None => Err(missing(format!("it does not report its version ({})", output.status))),
     }
 }

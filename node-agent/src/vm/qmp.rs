@@ -1,6 +1,7 @@
-//! Orders to a QEMU over its control socket: JSON lines, one answer each, events between.
+//! A client for QEMU's machine protocol (QMP): JSON lines, one response per command, interleaved
+//! with events.
 //!
-//! The QEMU may have been taken over by its guest: lines are bounded, and the caller bounds the time.
+//! The guest may have compromised QEMU, so lines are limited in size. The caller limits the time.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -15,12 +16,12 @@ use tokio::net::UnixStream;
 use super::connect;
 use super::handle::QMP_SOCKET;
 
-/// Longest line that is taken: QEMU's own are a few hundred bytes.
+/// Maximum length of a line. QEMU's own are a few hundred bytes.
 const LINE_MAX: usize = 64 << 10;
-/// Lines that are passed over while an answer or an event is waited for.
+/// Maximum lines skipped while waiting for a response or event.
 const SKIPPED_MAX: usize = 1000;
 
-/// A session with a QEMU.
+/// A QMP session.
 #[derive(Debug)]
 pub(super) struct Qmp(BufReader<UnixStream>);
 
@@ -33,17 +34,17 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Gives an order and waits for its answer.
+    /// Executes a command and returns its response.
     pub(super) async fn execute(&mut self, command: &str, arguments: Value) -> io::Result<Value> {
         self.send(command, arguments, None).await
     }
 
-    /// Hands a descriptor over, under a name for later orders.
+    /// Passes a descriptor to QEMU, under a name that later commands can use.
     pub(super) async fn send_fd(&mut self, name: &str, fd: BorrowedFd<'_>) -> io::Result<()> {
         self.send("getfd", json!({ "fdname": name }), Some(fd)).await.map(drop)
     }
 
-    /// Waits for an event of this name.
+    /// Waits for an event with this name.
     pub(super) async fn event(&mut self, name: &str) -> io::Result<Value> {
         for _ in 0..SKIPPED_MAX {
             let mut line = self.line().await?;
@@ -51,7 +52,7 @@ impl Qmp {
                 return Ok(line["data"].take());
             }
         }
-        Err(io::Error::other(format!("it does not come to {name}")))
+        Err(io::Error::other(format!("QEMU sent no {name} event")))
     }
 
     async fn send(
@@ -65,7 +66,7 @@ impl Qmp {
         let socket = self.0.get_ref();
         let sent = socket.async_io(Interest::WRITABLE, || send_with(socket, &line, fd)).await?;
         if sent != line.len() {
-            // An order is far smaller than a socket's buffer.
+            // A command is far smaller than the socket's buffer.
             return Err(io::ErrorKind::WriteZero.into());
         }
         for _ in 0..SKIPPED_MAX {
@@ -125,7 +126,7 @@ mod tests {
 
     use super::*;
 
-    /// Plays a QEMU: answers each line with the next of these.
+    /// Acts as QEMU: answers each line with the next response.
     async fn play(listener: UnixListener, answers: Vec<String>) {
         let (mut socket, _) = listener.accept().await.unwrap();
         socket.write_all(b"{\"QMP\": {}}\n").await.unwrap();
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_are_told_from_events_and_errors() {
+    async fn responses_events_and_errors_are_distinguished() {
         let dir = tempfile::tempdir().unwrap();
         let answers = [
             "{\"return\": {}}\n",
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_without_an_end_is_an_error() {
+    async fn an_overlong_line_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let answers = vec!["{\"return\": {}}\n".to_owned(), "x".repeat(2 * LINE_MAX)];
         let listener = UnixListener::bind(dir.path().join(QMP_SOCKET)).unwrap();
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_descriptor_arrives() {
+    async fn a_descriptor_is_passed() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut file = tempfile::tempfile_in(dir.path()).unwrap();

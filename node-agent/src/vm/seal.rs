@@ -1,8 +1,8 @@
-//! Seals of files that were saved, so that what is restored is what was saved: authenticated with a key
-//! of the node, and void as soon as any of the files was written, swapped or cut short.
+//! Seals that detect changes to saved files before a restore. A seal is an HMAC under the node's
+//! key, and becomes invalid if any file is written, replaced or truncated.
 //!
-//! Content is not read again, it may be gigabytes: with every write a file's change time moves, and it
-//! cannot be set back but by root.
+//! The seal covers file metadata, not content, which may be gigabytes: every write updates a file's
+//! change time, and only root can set it back.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,14 +14,14 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
 const KEY_BYTES: usize = 32;
-/// How deep folders may be; a VMM's have none within.
+/// Maximum directory depth. A VMM's snapshot has no subdirectories.
 const DEPTH_MAX: u32 = 4;
 
-/// The node's key.
+/// The node's sealing key.
 #[derive(Debug, Clone)]
 pub struct Key(hmac::Key);
 
-/// What files were when they were sealed.
+/// The authenticated metadata of a set of files.
 #[derive(Clone, PartialEq, Message)]
 pub struct Seal {
     #[prost(message, repeated, tag = "1")]
@@ -45,7 +45,7 @@ struct FileStat {
 }
 
 impl Key {
-    /// The key in this file, which is made if there is none, for its owner only.
+    /// Loads the key from this file, and creates it with owner-only permissions if it is missing.
     pub fn open(path: &Path) -> io::Result<Self> {
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -61,16 +61,17 @@ impl Key {
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
     }
 
-    /// Seals these files and folders of a folder, together with what belongs to them.
+    /// Seals the named files and directories in `folder`, together with the associated data `with`.
     pub fn seal(&self, folder: &Path, names: &[&str], with: &[u8]) -> io::Result<Seal> {
         let files = stat_all(folder, names)?;
         let mac = hmac::sign(&self.0, &signed(&files, with)).as_ref().to_vec();
         Ok(Seal { files, mac })
     }
 
-    /// Says what is not as it was sealed.
+    /// Verifies a seal. The error names the part that has changed.
     pub fn check(&self, seal: &Seal, folder: &Path, names: &[&str], with: &[u8]) -> io::Result<()> {
-        let changed = |what: &str| Err(io::Error::other(format!("{what} was changed since")));
+        let changed =
+            |what: &str| Err(io::Error::other(format!("{what} was modified after it was saved")));
         if hmac::verify(&self.0, &signed(&seal.files, with), &seal.mac).is_err() {
             return changed("its seal");
         }
@@ -82,7 +83,7 @@ impl Key {
     }
 }
 
-/// Makes a key, unless another process does so just now.
+/// Creates a key file, unless another process creates it first.
 fn make(path: &Path) -> io::Result<()> {
     let mut key = [0; KEY_BYTES];
     SystemRandom::new().fill(&mut key).map_err(|_| io::Error::other("no random numbers"))?;
@@ -124,7 +125,7 @@ fn stat_into(folder: &Path, name: String, depth: u32, found: &mut Vec<FileStat>)
         return Ok(());
     }
     if !meta.is_file() {
-        return Err(io::Error::other(format!("`{name}` is no file")));
+        return Err(io::Error::other(format!("`{name}` is not a file")));
     }
     found.push(FileStat {
         name,
@@ -141,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_was_done_to_the_files_breaks_the_seal() {
+    fn any_modification_breaks_the_seal() {
         let dir = tempfile::tempdir().unwrap();
         let (key_path, folder) = (dir.path().join("key"), dir.path().join("it"));
         let key = Key::open(&key_path).unwrap();
@@ -156,7 +157,7 @@ mod tests {
             |it| fs::rename(it.join("saved/a"), it.join("saved/b")).unwrap(),
             |it| fs::write(it.join("saved/more"), "").unwrap(),
             |it| {
-                // Another file of the same content.
+                // Replace the file with an identical copy.
                 fs::rename(it.join("disk"), it.join("old")).unwrap();
                 fs::copy(it.join("old"), it.join("disk")).unwrap();
             },
@@ -173,7 +174,7 @@ mod tests {
             again.check(&seal, &folder, &names, b"of that").unwrap_err();
             let other = Key::open(&dir.path().join("other")).unwrap();
             other.check(&seal, &folder, &names, b"of this").unwrap_err();
-            // The clock of change times ticks every few milliseconds.
+            // Change times have a resolution of a few milliseconds.
             std::thread::sleep(std::time::Duration::from_millis(20));
             damage(&folder);
             key.check(&seal, &folder, &names, b"of this").expect_err(&number.to_string());

@@ -1,9 +1,10 @@
-//! Templates: guests that were saved right after their hello, one per shape, so that a start need not
-//! boot. They know nothing of a sandbox: no disk, no network, no secret; see `guest/src/boot.rs`.
+//! Templates: one snapshot per shape of a guest right after its hello, so that a start need not
+//! boot. A template holds nothing of a sandbox: no disk, network or secret (see
+//! `guest/src/boot.rs`).
 //!
-//! A template counts for one machine (kernel, initramfs, QEMU, processor) and one boot of the host,
-//! is tried before it is kept, sealed, and can always be thrown away. What lies under its name is
-//! complete; without its seal it is none.
+//! A template is valid for one combination of kernel, initramfs, VMM, processor and host boot. It
+//! is test-restored, renamed into place when complete, and sealed; without its seal it is ignored.
+//! It can be deleted at any time.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -27,18 +28,19 @@ use crate::vm::guest_link::{GuestLink, GuestLinkError};
 use crate::vm::kernel::{Kernel, digest};
 use crate::vm::seal::{Key, Seal};
 
-/// Larger guests are booted: what a kernel notes about each page makes their files large too.
+/// Largest guest that gets a template. The kernel's per-page metadata makes larger templates too
+/// big.
 const MEMORY_MAX_MIB: u64 = 16 << 10;
-/// Templates that are kept, of all machines that share the cache: the last used.
+/// Number of most recently used templates to retain, across all users of the cache.
 const TEMPLATES_MAX: usize = 4;
-/// How often a shape is tried again after its template did not work.
+/// Number of failed templates after which a shape gets no new one.
 const DROPS_MAX: u32 = 3;
-/// A boot at the lowest priority, on a machine that has other things to do.
+/// Timeout for a boot at the lowest priority on a busy host.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
-/// For what the guest's kernel still does after the hello.
+/// Delay for the guest kernel's remaining work after the hello.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
-/// Writing it: QEMU some 100 MB, Cloud Hypervisor all of the memory; at the lowest priority, on a busy
-/// disk.
+/// Base timeout and minimum rate for writing a template at the lowest priority to a busy disk. QEMU
+/// writes about 100 MB, Cloud Hypervisor all of the memory.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 const SAVE_MIB_S_MIN: u64 = 8;
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,18 +70,18 @@ enum TemplateError {
     AlreadyConfigured,
 }
 
-/// What makes templates of itself.
+/// The driver operations needed to build a template.
 pub(super) trait TemplateSource: Hypervisor {
-    /// Starts a guest that is to be saved, in the background.
+    /// Boots a guest at low priority, to be saved.
     fn boot_for_template<'a>(
         &'a self,
         spec: &'a VmSpec,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
 
-    /// Halts the guest and writes all of it to `to`, which is not there yet.
+    /// Pauses the guest and writes its state to the new path `to`.
     fn save_template<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Starts a guest from what was saved.
+    /// Starts a guest from a saved template.
     fn restore_template<'a>(
         &'a self,
         spec: &'a VmSpec,
@@ -87,25 +89,25 @@ pub(super) trait TemplateSource: Hypervisor {
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
 }
 
-/// The templates of one cache.
+/// One driver's templates in the cache directory.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
     /// False for a driver that cannot take snapshots: there are no templates then.
     enabled: bool,
     dir: PathBuf,
-    /// What they are templates of.
+    /// The snapshot compatibility key.
     key: String,
     drops: Mutex<BTreeMap<VmShape, u32>>,
 }
 
-/// Everything that a saved guest must find again, but its shape.
+/// Everything except the shape that must be unchanged to restore a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CompatKey<'a> {
     pub(super) program: &'a Path,
     pub(super) version: &'a str,
     pub(super) kernel: &'a Kernel,
     pub(super) initramfs: &'a Path,
-    /// What the driver makes of a shape.
+    /// The driver's machine layout.
     pub(super) machine: &'a [&'a str],
 }
 
@@ -143,12 +145,13 @@ impl Templates {
         }
     }
 
-    /// What they are templates of.
+    /// Returns the snapshot compatibility key, or `None` if templates are disabled.
     pub(super) fn key(&self) -> Option<&str> {
         self.enabled.then_some(&self.key)
     }
 
-    /// The template of a shape: its path, and what keeps it until it is read.
+    /// Returns the path of the template for a VM, and an open file that keeps it readable if it is
+    /// evicted.
     pub(super) fn open(&self, spec: &VmSpec) -> Option<(PathBuf, File)> {
         // A console is a device that the saved guest does not have.
         if !self.enabled || spec.console {
@@ -158,20 +161,20 @@ impl Templates {
         let file = File::open(&path).ok()?;
         let seal = seal_of(&path);
         if let Err(problem) = self.check(&path, &seal) {
-            // It may just be made.
+            // Another process may not have sealed it yet.
             if problem.kind() == io::ErrorKind::NotFound {
                 return None;
             }
-            tracing::warn!(path = %path.display(), %problem, "template is removed");
+            tracing::warn!(path = %path.display(), %problem, "removing an invalid template");
             remove(&path);
             return None;
         }
-        // The last used are kept.
+        // Mark the template as recently used.
         let _ = File::open(&seal).and_then(|file| file.set_modified(SystemTime::now()));
         Some((path, file))
     }
 
-    /// Notes what it was when it was made.
+    /// Writes the seal of a new template.
     fn seal(&self, path: &Path) -> io::Result<()> {
         let name = file_name(path);
         let seal = self.seals()?.seal(&self.dir, &[&name], name.as_bytes())?;
@@ -191,7 +194,7 @@ impl Templates {
         Key::open(&self.dir.join("key"))
     }
 
-    /// Forgets a template that did not work. After a few times there will be no other.
+    /// Deletes a template that failed. After [`DROPS_MAX`] failures the shape gets no new one.
     pub(super) fn drop(&self, shape: VmShape) {
         if !self.enabled {
             return;
@@ -201,7 +204,7 @@ impl Templates {
         remove(&self.path(shape));
     }
 
-    /// Makes the template of a shape, unless it is there or another process makes one now.
+    /// Builds the template of a shape, unless it exists or another process is building one.
     pub(super) async fn make(
         &self,
         vmm: &dyn TemplateSource,
@@ -243,7 +246,7 @@ impl Templates {
         self.dir.join(format!("{}-{cpus}x{memory_mib}.{SUFFIX}", self.key))
     }
 
-    /// Only one is made at a time; `None` while another process makes one.
+    /// Takes the build lock. Returns `None` if another process holds it.
     fn lock(&self) -> io::Result<Option<File>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
         let lock = OpenOptions::new()
@@ -259,7 +262,7 @@ impl Templates {
         }
     }
 
-    /// Ends and removes what a killed process has left; the lock is ours, so nobody is at it.
+    /// Kills the VMs and removes the files of an interrupted build. The caller holds the lock.
     fn clean(&self, vmm: &dyn TemplateSource) {
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX) {
@@ -273,7 +276,8 @@ impl Templates {
         }
     }
 
-    /// Removes all but the last used, whoever made them. VMs that were restored need none.
+    /// Deletes all but the most recently used templates, whichever process built them. Restored VMs
+    /// do not need theirs.
     fn evict(&self) {
         let mut templates: Vec<_> = fs::read_dir(&self.dir)
             .into_iter()
@@ -291,7 +295,7 @@ impl Templates {
     }
 }
 
-/// The file that seals a template.
+/// Returns the path of a template's seal.
 fn seal_of(path: &Path) -> PathBuf {
     path.with_extension("seal")
 }
@@ -300,7 +304,7 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// A template is a file or a folder.
+/// Deletes a template, which is a file or a directory, and its seal.
 fn remove(path: &Path) {
     let _ = fs::remove_file(seal_of(path));
     let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
@@ -309,7 +313,7 @@ fn remove(path: &Path) {
 const SAVE_DIR: &str = "save";
 const VERIFY_DIR: &str = "try";
 
-/// A VM that ends with its holder.
+/// A VM that is killed on drop.
 struct KillOnDrop(Vm);
 
 impl Drop for KillOnDrop {
@@ -347,7 +351,7 @@ async fn save(
     Ok(to)
 }
 
-/// Restores it once, as a start would: a template that does not answer is none.
+/// Restores a new template once, as a start would, and checks that its guest responds.
 async fn verify(
     vmm: &dyn TemplateSource,
     shape: VmShape,

@@ -1,7 +1,7 @@
-//! Has templates made in the background, one at a time: of the usual shape when the node agent
-//! starts, and of each shape that was just booted.
+//! Builds templates in the background, one at a time: for the default shape at start-up, and for
+//! each shape that has just been cold-booted.
 //!
-//! Nothing waits for it and nothing fails by it: where a template cannot be made, VMs are booted.
+//! No start waits for a template or fails without one: the VM is booted instead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,31 +14,32 @@ use crate::error::chain;
 use crate::host::machine_cpus;
 use crate::vm::{Hypervisor, VmShape};
 
-/// Shapes that wait; what does not fit is wished for again by the next start of its kind.
+/// Capacity of the queue. A dropped shape is requested again by its next cold boot.
 const QUEUE_CAPACITY: usize = 8;
-/// A start that is under way, and what follows it, go first.
+/// Delay before a build, which gives priority to the current start and its first commands.
 const BUILD_DELAY: Duration = Duration::from_secs(2);
-/// Tries per shape: what failed so often fails again.
+/// Maximum failed builds per shape.
 const TRIES_MAX: u32 = 3;
 
-/// Where wishes go.
+/// Queue of VM shapes that need a template.
 #[derive(Debug, Clone)]
 pub struct TemplateQueue(mpsc::Sender<VmShape>);
 
-/// A queue of wishes.
+/// Creates the queue and its receiver.
 pub(crate) fn channel() -> (TemplateQueue, mpsc::Receiver<VmShape>) {
     let (sender, wanted) = mpsc::channel(QUEUE_CAPACITY);
     (TemplateQueue(sender), wanted)
 }
 
 impl TemplateQueue {
-    /// Says that a template of this shape would have been of use.
+    /// Requests a template for this shape.
     pub fn request(&self, shape: VmShape) {
         let _ = self.0.try_send(shape);
     }
 }
 
-/// Makes what is wished for, and first of all the usual shape. Ends with the last `TemplateQueue`.
+/// Builds the default shape's template, then the requested ones. Returns when the last
+/// [`TemplateQueue`] is dropped.
 pub(crate) async fn run(hypervisor: &dyn Hypervisor, mut wanted: mpsc::Receiver<VmShape>) {
     let mut tries = BTreeMap::new();
     let mut next = default_shape();
@@ -50,7 +51,11 @@ pub(crate) async fn run(hypervisor: &dyn Hypervisor, mut wanted: mpsc::Receiver<
                 if let Err(error) = hypervisor.make_template(shape).await {
                     *tried += 1;
                     let (shape, reason) = (shape.to_string(), chain(&error));
-                    tracing::warn!(shape, reason, "no template, such vms are booted");
+                    tracing::warn!(
+                        shape,
+                        reason,
+                        "could not build a template, vms of this shape are cold-booted"
+                    );
                 }
             }
         }
@@ -61,7 +66,7 @@ pub(crate) async fn run(hypervisor: &dyn Hypervisor, mut wanted: mpsc::Receiver<
     }
 }
 
-/// What a sandbox has that asks for nothing.
+/// Returns the shape of a sandbox with default resources.
 fn default_shape() -> Option<VmShape> {
     let cpus = machine_cpus().ok()?.min(CPUS_DEFAULT);
     Some(VmShape { cpus, memory_mib: MEMORY_DEFAULT_MIB })

@@ -1,14 +1,16 @@
-//! The rate of the processor's time stamp counter. An emulated guest has no other timer to measure
-//! it by and hangs at boot unless it is told (`tsc_early_khz`).
+//! Measures the rate of the processor's time stamp counter. An emulated guest has no other timer to
+//! calibrate it against, and hangs at boot unless it is given the rate (`tsc_early_khz`).
 #![expect(unsafe_code, reason = "reading the counter is an intrinsic")]
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// Long enough that reading the clocks (well under 1 us) is less than 20 parts per million.
+/// Duration of the measurement: long enough that reading the clocks (well under 1 us) adds less
+/// than 20 parts per million.
 const MEASURE: Duration = Duration::from_millis(60);
 
-/// Kilohertz of the counter; measured once. `None` where there is no such counter.
+/// Returns the counter's rate in kHz, measured once, or `None` if the processor has no such
+/// counter.
 pub fn khz() -> Option<u64> {
     static KHZ: OnceLock<Option<u64>> = OnceLock::new();
     *KHZ.get_or_init(measure)
@@ -35,10 +37,10 @@ fn measure() -> Option<u64> {
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 mod tests {
     #[test]
-    fn the_rate_is_that_of_a_processor() {
+    fn the_rate_is_plausible() {
         match super::khz() {
             Some(khz) => assert!((500_000..10_000_000).contains(&khz), "{khz}"),
             None => eprintln!("SKIPPED: this processor has no time stamp counter"),

@@ -1,5 +1,5 @@
-//! Has copies made of running sandboxes: a moment is saved (`forks`), a VM is started from it, and its
-//! guest becomes another sandbox before anybody is let in.
+//! Starts clones of running sandboxes. A snapshot of the source is taken (`forks`), a VM is started
+//! from it, and its guest receives a new identity before any stream is admitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use crate::sandbox::guest_config::guest_become;
 use crate::vm::Hypervisor;
 use crate::vm::guest_link::GuestLink;
 
-/// Between two looks whether a guest was taken up.
+/// Interval for polling whether the source's guest has been adopted.
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Between two orders to a VMM that is writing a snapshot.
+/// Interval for polling a VMM that is writing a snapshot.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl EffectExecutor {
-    /// Has the moment saved that the sandbox is to be a copy of, if it is to be one.
+    /// Takes or opens the fork snapshot, if the sandbox is a clone.
     pub(super) async fn prepare_fork(
         &self,
         run: Run,
@@ -42,7 +42,7 @@ impl EffectExecutor {
         self.forks.open(fork.id, driver.as_ref()).map(Some)
     }
 
-    /// The guest of what a copy is made of; one whose VM lives may just be taken up again.
+    /// Returns the source's guest. Waits if its VM is alive but not yet adopted.
     async fn source_guest(&self, source: SandboxId) -> Option<Arc<Guest>> {
         let until = Instant::now() + ADOPT_TIMEOUT;
         loop {
@@ -58,8 +58,8 @@ impl EffectExecutor {
         }
     }
 
-    /// Waits for a copy's guest, has it become another sandbox, and has it attended to. On failure
-    /// nothing of the VM lives.
+    /// Connects to a clone's guest, gives it its new identity and starts its supervisor. Kills the
+    /// VM on failure.
     pub(super) async fn adopt_clone(
         &self,
         supervisor: GuestSupervisor,
@@ -72,7 +72,7 @@ impl EffectExecutor {
             let (vm, secret) = (&supervisor.vm, supervisor.secret);
             let link = GuestLink::connect_copy(vm, secret, snapshot.secret, HELLO_TIMEOUT).await;
             let mut link = link.map_err(|error| transient(&error))?;
-            // What has run before it knows who it is would share its secrets.
+            // A workload that ran before the identity change would share the source's secrets.
             if !link.hello.configured || !link.hello.frozen {
                 return Err(permanent(format!(
                     "the copy's workload was not frozen when it was saved: {RETRY_HINT}"
@@ -87,8 +87,8 @@ impl EffectExecutor {
         self.supervise_or_kill(supervisor, result).await
     }
 
-    /// Waits until a VMM has finished a snapshot that the previous node agent ordered. It may answer
-    /// nothing until then, and must not be killed for that.
+    /// Waits until a VMM has finished a snapshot that the previous node agent requested. It may not
+    /// respond until then, and must not be killed for that.
     pub(super) async fn wait_for_snapshot(&self, run: Run, sandbox: SandboxId) {
         let dir = self.store.sandbox(sandbox);
         if !dir.saving_marker().exists() {
@@ -106,7 +106,7 @@ impl EffectExecutor {
         let _ = std::fs::remove_file(dir.saving_marker());
     }
 
-    /// `Effect::KeepForks`.
+    /// Executes `Effect::KeepForks`.
     pub fn keep_forks(&self, kept: BTreeSet<ForkId>) {
         let forks = Arc::clone(&self.forks);
         tokio::task::spawn_blocking(move || forks.keep(kept));

@@ -1,4 +1,4 @@
-//! Halts VMs and lets them go on.
+//! Pauses and resumes VMs.
 
 use std::io;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use crate::error::{chain, permanent};
 use crate::guest::{Guest, exit_reason};
 use crate::sandbox::guest_config::unix_ns;
 
-/// Halting a VM or letting it go on: shorter than the core's bounds.
+/// Timeout for pausing or resuming a VM. It is shorter than the core's timeouts.
 pub(super) const VMM_COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// A fork of it that is just being saved is waited for: with the above, shorter than the core's bound.
+/// Time that a pause waits for a fork in progress. Together with [`VMM_COMMAND_TIMEOUT`] it is
+/// shorter than the core's timeout.
 const FORK_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a VM was not paused.
@@ -32,7 +33,7 @@ enum PauseError {
 }
 
 impl EffectExecutor {
-    /// `Effect::PauseVm`.
+    /// Executes `Effect::PauseVm`.
     pub async fn pause(self: Arc<Self>, sandbox: SandboxId, run: Run) {
         let paused = match self.guests.get(sandbox) {
             None => Err(PauseError::NoGuest),
@@ -49,7 +50,7 @@ impl EffectExecutor {
         self.notify(input).await;
     }
 
-    /// `Effect::ResumeVm`.
+    /// Executes `Effect::ResumeVm`.
     pub async fn resume(self: Arc<Self>, run: Run, assignment: Assignment) {
         let sandbox = assignment.sandbox;
         let resumed = match self.guests.get(sandbox) {
@@ -66,16 +67,18 @@ impl EffectExecutor {
         self.notify(input).await;
     }
 
-    /// `Effect::AdoptVm` of one that should be paused: it is halted, and only its end is seen.
+    /// Executes `Effect::AdoptVm` for a paused sandbox: pauses the VM and only watches for its
+    /// exit.
     pub(super) async fn adopt_paused(&self, run: Run, sandbox: SandboxId) {
         let found = self.hypervisors.adopt(&self.store.sandbox(sandbox).vm());
         let Ok(Some(vm)) = found else {
-            let reason = "the VM ended while the node agent was away".to_owned();
+            let reason = "the VM ended while the node agent was down".to_owned();
             return self.notify(Input::VmExited { sandbox, run, reason }).await;
         };
         let paused = timeout(VMM_COMMAND_TIMEOUT, vm.pause()).await;
         if !matches!(paused, Ok(Ok(()))) {
-            let failure = permanent(format!("the VM takes no orders: {}", failure_reason(paused)));
+            let failure =
+                permanent(format!("the VMM does not accept commands: {}", failure_reason(paused)));
             kill_and_wait(&vm).await;
             return self.notify(Input::VmFailed { sandbox, run, failure }).await;
         }
@@ -103,17 +106,17 @@ async fn resume_guest(guest: &Guest) -> Result<(), Failure> {
     let resumed = timeout(VMM_COMMAND_TIMEOUT, guest.vm.resume()).await;
     if !matches!(resumed, Ok(Ok(_))) {
         kill_and_wait(&guest.vm).await;
-        return Err(permanent(format!("the VM does not go on: {}", failure_reason(resumed))));
+        return Err(permanent(format!("could not resume the VM: {}", failure_reason(resumed))));
     }
     *paused = false;
     let clock = guest_command::Command::SetClock(SetClock { unix_ns: unix_ns() });
     if !guest.command(GuestCommand { command: Some(clock) }) {
-        tracing::warn!(sandbox = %guest.sandbox, "guest takes no commands, its clock is late");
+        tracing::warn!(sandbox = %guest.sandbox, "guest does not accept commands, its clock is behind");
     }
     Ok(())
 }
 
-/// Why an order with a bound failed.
+/// Describes the failure or timeout of a VMM command.
 pub(super) fn failure_reason<T>(
     result: Result<io::Result<T>, tokio::time::error::Elapsed>,
 ) -> String {

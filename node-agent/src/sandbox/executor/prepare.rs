@@ -12,12 +12,13 @@ use crate::error::{chain, permanent, transient};
 use crate::sandbox::forks::ForkSnapshot;
 use crate::vm::disks::{self, DiskError};
 
-/// Said of a sandbox that ran here and has no disk: an empty one would look like its own.
+/// The failure of a sandbox that has run here and lost its disk. An empty replacement would hide
+/// the loss.
 const LOST_DISK: &str = "its disk is not on this node any more; remove the sandbox (`tow rm`) and \
-                         create it anew";
+                         create it again";
 
 impl EffectExecutor {
-    /// `Effect::Prepare`.
+    /// Executes `Effect::Prepare`.
     pub async fn prepare(self: Arc<Self>, run: Run, assignment: Assignment) {
         let sandbox = assignment.sandbox;
         let step = Arc::new(self.traces.step("sandbox prepare", sandbox));
@@ -42,8 +43,8 @@ impl EffectExecutor {
         self.notify(input).await;
     }
 
-    /// Has the sandbox's image brought here, if it lies on another node only. Of one that a laptop
-    /// lends, that is its manifest.
+    /// Fetches the sandbox's image from another node if it is missing. For a remote image, fetches
+    /// the manifest from the client.
     async fn fetch_image(
         &self,
         run: Run,
@@ -79,11 +80,11 @@ impl EffectExecutor {
                 return Err(permanent(LOST_DISK.into()));
             }
             if let Some(snapshot) = &snapshot {
-                // Of an earlier try that has come to nothing.
+                // This replaces any disk left by a failed attempt.
                 snapshot.copy_disk_to(&dir)?;
             }
             let mut progress = |text: String| {
-                // Progress that does not fit is not worth waiting for.
+                // Drop the progress report if the queue is full.
                 let _ = executor.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
             };
             let part = step.part("image");
@@ -99,6 +100,7 @@ impl EffectExecutor {
             )?;
             Ok(image.digest)
         });
-        work.await.unwrap_or_else(|error| Err(permanent(format!("preparing it broke: {error}"))))
+        work.await
+            .unwrap_or_else(|error| Err(permanent(format!("the preparation task failed: {error}"))))
     }
 }

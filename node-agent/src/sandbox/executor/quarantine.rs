@@ -11,8 +11,8 @@ use crate::error::chain;
 
 /// Crashes after which a sandbox is quarantined.
 const CRASHES_MAX: u32 = 2;
-/// The same with `--on-node-loss replace`: during a second restart the node's lease could expire, and
-/// the sandbox would go on to crash the next node.
+/// The limit with `--on-node-loss replace`: during a second restart the node's lease could expire,
+/// and the sandbox would then crash the next node.
 const CRASHES_MAX_REPLACED: u32 = 1;
 
 impl EffectExecutor {
@@ -24,7 +24,7 @@ impl EffectExecutor {
             OnNodeLoss::Replace => CRASHES_MAX_REPLACED,
             OnNodeLoss::Unspecified | OnNodeLoss::Wait => CRASHES_MAX,
         };
-        // Without a count there would be no end to the crashes.
+        // If the count cannot be stored, quarantine at once to avoid a crash loop.
         let crashes = dir.count_crash().unwrap_or(limit);
         tracing::error!(%sandbox, crashes, "the node agent crashed while working for this sandbox");
         if crashes < limit {
@@ -40,7 +40,7 @@ impl EffectExecutor {
         record.rest = Some(Rest::Failed { reason: reason.into() });
         tracing::error!(%sandbox, owner = record.assignment.owner, "sandbox quarantined");
         if let Err(error) = dir.set_record(record) {
-            tracing::error!(%sandbox, reason = chain(&error), "record not written");
+            tracing::error!(%sandbox, reason = chain(&error), "could not write the record");
         }
     }
 }

@@ -29,31 +29,32 @@ use crate::store::State;
 use crate::vm::guest_link::GuestLink;
 use crate::vm::{Hypervisor, Vm, VmSpec};
 
-/// From spawn to hello: shorter than the core's bound, so that the reason is the exact one.
+/// Timeout from spawn to hello. It is shorter than the core's, so that the failure has a precise
+/// reason.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(150);
-/// From spawn to hello of a restored guest: it takes a fraction of a second, and where it does not,
-/// booting is better.
+/// Timeout from spawn to hello for a restored guest. That normally takes a fraction of a second;
+/// otherwise a boot is the better choice.
 const WARM_HELLO_TIMEOUT: Duration = Duration::from_secs(15);
-/// Disks and mounts inside the guest.
+/// Timeout for the guest to set up its disks and mounts.
 pub(super) const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A busy guest of a restarted node agent: shorter than the core's bound, as above.
+/// Timeout for reconnecting to a busy guest after a restart. It is shorter than the core's.
 pub(super) const ADOPT_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// How a VM came to run.
+/// The way a VM was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartedBy {
     Boot,
     Template,
-    /// It waited already.
+    /// Taken from the pool of ready guests.
     Ready,
-    /// As a copy of another one.
+    /// Cloned from a fork snapshot.
     Fork,
-    /// An earlier node agent started it, and nobody knows how.
+    /// Started by an earlier node agent, in an unknown way.
     Adopted,
 }
 
 impl StartedBy {
-    /// As `Observed.start` says it.
+    /// Returns the value for `Observed.start`.
     fn as_str(self) -> &'static str {
         match self {
             Self::Boot => "cold",
@@ -66,7 +67,7 @@ impl StartedBy {
 }
 
 impl EffectExecutor {
-    /// `Effect::StartVm`.
+    /// Executes `Effect::StartVm`.
     pub async fn start(self: Arc<Self>, run: Run, assignment: Assignment) {
         let began = Instant::now();
         let step = self.traces.step("sandbox start", assignment.sandbox);
@@ -83,7 +84,7 @@ impl EffectExecutor {
         self.started(run, &assignment, result).await;
     }
 
-    /// `Effect::AdoptVm`.
+    /// Executes `Effect::AdoptVm`.
     pub async fn adopt(self: Arc<Self>, run: Run, assignment: Assignment) {
         self.wait_for_snapshot(run, assignment.sandbox).await;
         if assignment.desired == Desired::Paused {
@@ -118,7 +119,8 @@ impl EffectExecutor {
         assignment: &Assignment,
     ) -> Result<StartedBy, Failure> {
         let secret = random::<32>().map_err(|error| transient(&error))?;
-        // Of one that was started before, its disk may hold something.
+        // A sandbox that has started before may have data on its disk, so it cannot take a ready
+        // guest.
         let first = !assignment.ran && self.store.sandbox(assignment.sandbox).state().is_none();
         let (image, spec) = self.spec(assignment, Some(secret)).await?;
         let driver = self.driver(assignment)?;
@@ -135,7 +137,7 @@ impl EffectExecutor {
             self.adopt_clone(supervisor, assignment, fork.id, &snapshot).await?;
             return Ok(StartedBy::Fork);
         }
-        // Before a VM is started: settings that are too large stay so on every try.
+        // Check the size before starting a VM: oversized settings would fail every attempt.
         guest_configure(assignment, &image, secret)
             .map_err(|error| permanent(error.to_string()))?;
         if driver.capabilities().snapshot && self.warm {
@@ -147,7 +149,7 @@ impl EffectExecutor {
                     Ok(()) => return Ok(StartedBy::Ready),
                     Err(Failure { reason, .. }) => {
                         let sandbox = assignment.sandbox;
-                        tracing::warn!(%sandbox, reason, "ready guest fails, another is started");
+                        tracing::warn!(%sandbox, reason, "ready guest failed, starting another");
                         self.persist_state(assignment, secret).await?;
                     }
                 }
@@ -164,7 +166,7 @@ impl EffectExecutor {
                 Ok(()) => return Ok(StartedBy::Template),
                 Err(Failure { reason, .. }) => {
                     let sandbox = assignment.sandbox;
-                    tracing::warn!(%sandbox, reason, "restored guest fails, it is booted instead");
+                    tracing::warn!(%sandbox, reason, "restored guest failed, booting instead");
                     not_warm = true;
                 }
             }
@@ -172,7 +174,7 @@ impl EffectExecutor {
         let part = Step::here("boot");
         let vm = driver.boot(&spec).await.map_err(|error| transient(&error))?;
         drop(part);
-        // What fails in both ways is the sandbox's own fault.
+        // If the cold boot fails too, the fault is the sandbox's and not the template's.
         adopt_guest(vm, HELLO_TIMEOUT).await?;
         if not_warm {
             driver.drop_template(spec.shape());
@@ -183,7 +185,7 @@ impl EffectExecutor {
         Ok(StartedBy::Boot)
     }
 
-    /// A VM from the template of its shape, if there is one that can be used.
+    /// Restores a VM from the template of its shape, if a usable one exists.
     async fn restore(&self, driver: &dyn Hypervisor, spec: &VmSpec) -> Option<Vm> {
         if !self.warm {
             return None;
@@ -195,7 +197,7 @@ impl EffectExecutor {
         })
     }
 
-    /// Gives a sandbox that has not run yet a guest that was ready. On failure nothing of it lives.
+    /// Assigns a ready guest to a sandbox that has never run. Kills the VM on failure.
     async fn take_ready(
         self: &Arc<Self>,
         run: Run,
@@ -204,7 +206,7 @@ impl EffectExecutor {
         ready: ReadyGuest,
     ) -> Result<(), Failure> {
         let (dir, secret) = (self.store.sandbox(assignment.sandbox), ready.secret);
-        // The secret first: a node agent that comes back needs it for whatever it finds.
+        // Persist the secret first: after a restart the node agent needs it to adopt the VM.
         self.persist_state(assignment, secret).await?;
         let taken = dir.take(&ready.folder);
         let (vm, link) = ready.take();
@@ -230,19 +232,19 @@ impl EffectExecutor {
         let dir = self.store.sandbox(assignment.sandbox);
         let found = self.hypervisors.adopt(&dir.vm()).map_err(|error| transient(&error))?;
         let Some(vm) = found.map(Arc::new) else {
-            return Err(permanent("the VM ended before it could be taken up again".into()));
+            return Err(permanent("the VM ended before it could be adopted".into()));
         };
-        // An earlier node agent may have died while it was halted, to be paused or saved.
+        // An earlier node agent may have died while the VM was halted for a pause or a snapshot.
         vm.open_link_ahead().await;
         match timeout(VMM_COMMAND_TIMEOUT, vm.resume()).await {
             Ok(Ok(was_halted)) if was_halted => {
-                tracing::info!(sandbox = %assignment.sandbox, "vm was halted, it goes on");
+                tracing::info!(sandbox = %assignment.sandbox, "resumed a halted vm");
             }
             Ok(Ok(_)) => {}
             failed => {
                 kill_and_wait(&vm).await;
                 return Err(permanent(format!(
-                    "the VM takes no orders: {}",
+                    "the VMM does not accept commands: {}",
                     failure_reason(failed)
                 )));
             }
@@ -250,15 +252,13 @@ impl EffectExecutor {
         let secret = dir.state().and_then(|state| state.resync_marker.try_into().ok());
         let Some(secret) = secret else {
             kill_and_wait(&vm).await;
-            return Err(permanent(
-                "the VM's secret was lost, so that nobody can talk to it".into(),
-            ));
+            return Err(permanent("the VM's secret was lost, so its guest is unreachable".into()));
         };
-        // A running guest has its image; only a local one is still served from here.
+        // A running guest already has its layer disks. Only a local image still needs serving.
         let image = match self.spec(assignment, None).await {
             Ok((image, _)) => Some(image),
             Err(Failure { reason, .. }) => {
-                tracing::error!(sandbox = %assignment.sandbox, reason, "image out of reach");
+                tracing::error!(sandbox = %assignment.sandbox, reason, "image unavailable");
                 None
             }
         };
@@ -297,7 +297,8 @@ impl EffectExecutor {
         }
     }
 
-    /// Looks the image up and, before a start, keeps the state that an adoption needs.
+    /// Returns the sandbox's image and VM spec. Before a start, also persists the state that an
+    /// adoption needs.
     async fn spec(
         self: &Arc<Self>,
         assignment: &Assignment,
@@ -323,10 +324,10 @@ impl EffectExecutor {
             };
             Ok((image, spec))
         });
-        work.await.unwrap_or_else(|error| Err(permanent(format!("starting it broke: {error}"))))
+        work.await.unwrap_or_else(|error| Err(permanent(format!("the start task failed: {error}"))))
     }
 
-    /// Keeps the state that an adoption needs.
+    /// Persists the state that an adoption needs.
     async fn persist_state(
         &self,
         assignment: &Assignment,
@@ -334,12 +335,14 @@ impl EffectExecutor {
     ) -> Result<(), Failure> {
         let (dir, state) = (self.store.sandbox(assignment.sandbox), state(assignment, secret));
         let kept = tokio::task::spawn_blocking(move || dir.set_state(&state)).await;
-        let kept = kept.map_err(|error| permanent(format!("keeping its state broke: {error}")))?;
+        let kept = kept.map_err(|error| {
+            permanent(format!("could not persist the sandbox's state: {error}"))
+        })?;
         kept.map_err(|error| transient(&error))
     }
 
-    /// Waits for the guest, unless it has been greeted, configures it if it was not, and has it attended
-    /// to. On failure nothing of the VM lives.
+    /// Connects to the guest unless `greeted` is set, configures it if necessary and starts its
+    /// supervisor. Kills the VM on failure.
     async fn adopt_guest(
         &self,
         supervisor: GuestSupervisor,
@@ -364,7 +367,7 @@ impl EffectExecutor {
             );
             let mut opened = JoinSet::new();
             if link.hello.configured {
-                // It may have been halted for long.
+                // The guest may have been paused for a long time, so set its clock.
                 let clock = guest_command::Command::SetClock(SetClock { unix_ns: unix_ns() });
                 let thaw = guest_command::Command::Thaw(Thaw {});
                 let thaw = link.hello.frozen.then_some(thaw);
@@ -386,7 +389,7 @@ impl EffectExecutor {
         self.supervise_or_kill(supervisor, result).await
     }
 
-    /// Has a guest attended to that was talked to; of one that was not, nothing lives afterwards.
+    /// Starts the supervisor if the handshake succeeded, and otherwise kills the VM.
     pub(super) async fn supervise_or_kill(
         &self,
         supervisor: GuestSupervisor,
@@ -405,7 +408,7 @@ impl EffectExecutor {
     }
 }
 
-/// What is kept of a start.
+/// Returns the state to persist for a start.
 fn state(assignment: &Assignment, secret: [u8; 32]) -> State {
     State {
         resync_marker: secret.to_vec(),
@@ -415,7 +418,7 @@ fn state(assignment: &Assignment, secret: [u8; 32]) -> State {
     }
 }
 
-/// What a guest must be ready for to become this sandbox's.
+/// Returns the kind of ready guest that this sandbox can use.
 fn ready_kind(assignment: &Assignment, spec: &VmSpec) -> ReadyKind {
     ReadyKind {
         layers: spec.layers.clone(),

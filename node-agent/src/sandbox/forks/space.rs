@@ -11,9 +11,9 @@ use towline_node_core::Failure;
 use super::{RETRY_HINT, save_failure};
 use crate::error::permanent;
 
-/// Most memory that a fork saves. The source is halted for as long as that takes.
+/// Maximum memory that a fork saves. The source is paused while it is written.
 const SNAPSHOT_GIB_MAX: u64 = 256;
-/// Left free for running sandboxes.
+/// Disk space left free for running sandboxes.
 const RESERVE_BYTES: u64 = 256 << 20;
 
 /// Checks that `snapshot_bytes` of memory and a copy of `disk` can be written to `folder`.
@@ -26,7 +26,7 @@ pub(super) fn check(folder: &Path, snapshot_bytes: u64, disk: &Path) -> Result<(
     refusal(snapshot_bytes, disk_bytes, free_bytes).map_or(Ok(()), |reason| Err(permanent(reason)))
 }
 
-/// The space that a copy of `disk` takes in `folder`: none with reflinks.
+/// Returns the space that a copy of `disk` takes in `folder`: none with reflinks.
 fn copy_bytes(disk: &Path, folder: &Path) -> io::Result<u64> {
     let used = fs::metadata(disk)?.blocks().saturating_mul(512);
     Ok(if crate::vm::disks::has_reflinks(folder) { 0 } else { used })

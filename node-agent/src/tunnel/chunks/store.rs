@@ -1,10 +1,10 @@
-//! Chunks on the disk: appended to numbered segments, of which the oldest goes when there is too much.
-//! `N.data` holds them, `N.index` says where each one is.
+//! On-disk chunk storage: an append-only log of numbered segments, evicted oldest first. `N.data`
+//! holds the chunks and `N.index` their offsets.
 //!
-//! A chunk is sealed with a key that is made of its digest (convergent encryption: Douceur et al., ICDCS
-//! 2002), and digests are not kept: what outlives a sandbox here can be read only by whoever has it already.
-//! The seal also tells a damaged chunk, which is then one that is not there. So nothing is ever synced, and
-//! any file may be removed at any time.
+//! Each chunk is encrypted with a key derived from its digest (convergent encryption: Douceur et
+//! al., ICDCS 2002), and digests are not stored. Data that outlives a sandbox can therefore be read
+//! only by a party that already has it. The authentication tag also detects corruption, which
+//! counts as a cache miss. So nothing is synced, and any file may be deleted at any time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -18,14 +18,16 @@ use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use towline_filesync::chunks::ChunkStore;
 
-/// What is forgotten at once is one of so many parts of the store, and at most so many bytes.
+/// The unit of eviction is one segment: `1 / SEGMENTS` of the store, and at most `SEGMENT_MAX`
+/// bytes.
 const SEGMENTS: u64 = 16;
 const SEGMENT_MAX: u64 = 256 << 20;
 
-/// Bytes that a chunk counts for at least. That bounds the index in memory: some 1 % of the store's size.
+/// Minimum accounted size of a chunk. It limits the in-memory index to about 1 % of the store's
+/// size.
 const WEIGHT_MIN: u64 = 4 << 10;
 
-/// A record of an index: a name, and an offset (u32, little endian).
+/// An index record is a name followed by an offset (u32, little endian).
 const NAME_LEN: usize = 16;
 const RECORD_LEN: usize = NAME_LEN + 4;
 
@@ -34,7 +36,7 @@ const INDEX: &str = "index";
 
 type Name = [u8; NAME_LEN];
 
-/// Everybody's sealed chunks.
+/// The encrypted chunks of all users.
 #[derive(Debug)]
 pub(super) struct Segments {
     folder: PathBuf,
@@ -45,7 +47,7 @@ pub(super) struct Segments {
 #[derive(Debug, Default)]
 struct Index {
     locations: HashMap<Name, Location>,
-    /// By number; the last one is appended to.
+    /// Segments by number. Appends go to the last one.
     segments: BTreeMap<u32, Segment>,
 }
 
@@ -68,7 +70,7 @@ impl Segment {
 }
 
 impl Segments {
-    /// What cannot be read is not there.
+    /// Loads the index from disk. Unreadable files count as empty.
     pub(super) fn open(folder: PathBuf, bytes_max: u64) -> Self {
         let files = fs::read_dir(&folder).into_iter().flatten().flatten();
         let number = |file: fs::DirEntry| file.path().file_stem()?.to_str()?.parse().ok();
@@ -103,7 +105,7 @@ impl Segments {
         (self.bytes_max / SEGMENTS).min(SEGMENT_MAX)
     }
 
-    /// Keeps sealed chunks, each of which begins at its offset in `data`.
+    /// Appends encrypted chunks. `names` gives the offset of each in `data`.
     fn append(&self, names: &[(Name, u64)], data: &[u8]) -> io::Result<()> {
         let mut index = self.lock();
         let Some((&segment, &before)) = index.segments.last_key_value() else { return Ok(()) };
@@ -117,7 +119,7 @@ impl Segments {
         let (bytes, chunks) =
             (before.bytes + data.len() as u64, before.chunks + names.len() as u64);
         let after = Segment { bytes, chunks };
-        // It counts even if it fails: some of it may be there.
+        // Account for the bytes before writing: a failed write may be partial.
         index.segments.insert(segment, after);
         let written = self.write(segment, before.bytes, data, &records);
         if written.is_ok() {
@@ -144,7 +146,7 @@ impl Segments {
         {
             index.locations.retain(|_, location| location.segment != oldest);
             for what in [DATA, INDEX] {
-                // Somebody may have done that.
+                // The file may already have been deleted.
                 let _ = fs::remove_file(self.path(oldest, what));
             }
         }
@@ -158,14 +160,15 @@ impl Index {
     }
 }
 
-/// The chunks of one person in one project.
+/// The chunks of one user in one project.
 #[derive(Debug)]
 pub(super) struct Scope {
     segments: Arc<Segments>,
     key: [u8; 32],
 }
 
-/// The same for one frame: a segment that stayed open would keep its room when it is removed.
+/// Access to a scope for the duration of one frame. It is short-lived because an open segment keeps
+/// its disk space after eviction.
 pub(super) struct Reader<'a> {
     scope: &'a Scope,
     open: Option<(u32, File)>,
@@ -181,7 +184,7 @@ impl Scope {
         Reader { scope: self, open: None }
     }
 
-    /// What a chunk is found by, and sealed with; neither follows from the other.
+    /// Derives a chunk's lookup name and encryption key. Neither reveals the other.
     fn secrets(&self, digest: &Hash) -> Option<(Name, LessSafeKey)> {
         let mut both =
             blake3::Hasher::new_keyed(&self.key).update(digest.as_bytes()).finalize_xof();
@@ -192,7 +195,8 @@ impl Scope {
     }
 }
 
-/// A key only ever seals the bytes of whose digest it is made.
+/// Returns a fixed nonce. This is safe because a key only ever encrypts the bytes that it is
+/// derived from.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
@@ -233,7 +237,7 @@ impl ChunkStore for Reader<'_> {
         if !names.is_empty()
             && let Err(error) = self.scope.segments.append(&names, &data)
         {
-            tracing::debug!(%error, "chunks not kept");
+            tracing::debug!(%error, "could not store chunks");
         }
     }
 }
@@ -265,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_outlives_the_node_agent_and_is_nobody_elses() {
+    fn chunks_survive_a_restart_and_stay_private_to_their_scope() {
         let (folder, secret) = (tempfile::tempdir().unwrap(), b"the recipe of the sauce");
         put(&scope(folder.path(), MIB), secret);
         let again = scope(folder.path(), MIB);
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_anywhere_is_not_there_and_can_be_kept_again() {
+    fn a_corrupt_chunk_is_a_miss_and_can_be_stored_again() {
         let damages: [fn(&mut Vec<u8>, usize); 2] = [Vec::truncate, |bytes, at| bytes[at] ^= 1];
         for (file, damage) in ["0.data", "0.index"].iter().flat_map(|it| damages.map(|d| (it, d))) {
             for at in 0..RECORD_LEN {
@@ -296,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_and_disk_and_memory_stay_bounded() {
+    fn eviction_bounds_disk_and_memory() {
         let folder = tempfile::tempdir().unwrap();
         let ours = scope(folder.path(), MIB);
         for times in [1, 2500] {
@@ -311,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_takes_nothing_is_a_store_that_has_nothing() {
+    fn a_failed_write_is_a_cache_miss() {
         let folder = tempfile::tempdir().unwrap();
         let ours = scope(folder.path(), MIB);
         std::os::unix::fs::symlink("/dev/full", folder.path().join("0.data")).unwrap();

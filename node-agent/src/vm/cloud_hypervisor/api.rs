@@ -1,8 +1,7 @@
-//! Orders to a Cloud Hypervisor over its API socket: HTTP, one connection and one bound per order.
+//! A client for Cloud Hypervisor's HTTP API. Each request has its own connection and timeout.
 //!
-//! Source: `vmm/src/api/openapi/cloud-hypervisor.yaml` of Cloud Hypervisor. Only the calls that are
-//! used, and of their answers only what is used. The process may have been taken over by its guest:
-//! answers are bounded.
+//! Based on Cloud Hypervisor's `vmm/src/api/openapi/cloud-hypervisor.yaml`, reduced to the calls
+//! and fields in use. The guest may have compromised the VMM, so responses are limited in size.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,17 +18,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::super::{HypervisorError, connect};
 use crate::error::chain;
 
-/// Where it listens.
+/// File name of the API socket.
 pub(super) const API_SOCKET: &str = "api.sock";
-/// Longest answer that is taken; what it says of a VM is a few KiB.
+/// Maximum size of a response. A VM's description takes a few KiB.
 const RESPONSE_MAX: usize = 256 << 10;
-/// How much of a refusal is shown.
+/// Maximum characters of an error response that are shown.
 const SHOWN_MAX: usize = 500;
-/// Until a process that was just started listens.
+/// Time allowed for a new process to start listening.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A Cloud Hypervisor that runs in a directory.
+/// The API of the Cloud Hypervisor that runs in a directory.
 #[derive(Debug)]
 pub(super) struct Api<'a>(pub(super) &'a Path);
 
@@ -50,7 +49,7 @@ enum RequestError {
     TimedOut(Duration),
 }
 
-/// What it says of itself.
+/// The response to `vmm.ping`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Ping {
     #[serde(default)]
@@ -59,14 +58,14 @@ pub(super) struct Ping {
     pub(super) version: String,
 }
 
-/// What it says of its VM.
+/// The response to `vm.info`.
 #[derive(Debug, Deserialize)]
 pub(super) struct VmInfo {
     pub(super) state: String,
 }
 
 impl Api<'_> {
-    /// Waits until it listens, and says who it is. Give this up when its process has ended.
+    /// Waits until the VMM listens and returns its version. Cancel this if the process exits.
     pub(super) async fn ping(&self) -> Result<Ping, HypervisorError> {
         const ORDER: &str = "vmm.ping";
         let until = Instant::now() + CONNECT_TIMEOUT;
@@ -82,7 +81,7 @@ impl Api<'_> {
         serde_json::from_slice(&answer).map_err(|error| self.refused(ORDER, error.to_string()))
     }
 
-    /// What it says of its VM.
+    /// Returns the state of the VM.
     pub(super) async fn info(&self) -> Result<VmInfo, HypervisorError> {
         const ORDER: &str = "vm.info";
         let call = async {
@@ -93,7 +92,7 @@ impl Api<'_> {
         serde_json::from_slice(&answer).map_err(|error| self.refused(ORDER, error.to_string()))
     }
 
-    /// Gives an order, with a bound for its answer.
+    /// Sends a PUT request and waits up to `bound` for the response.
     pub(super) async fn order<T: Serialize + Sync>(
         &self,
         order: &'static str,
@@ -129,7 +128,7 @@ impl Api<'_> {
     }
 }
 
-/// One request on a connection of its own.
+/// Performs one request on a new connection.
 async fn exchange(
     stream: UnixStream,
     method: Method,
@@ -152,7 +151,7 @@ async fn exchange(
     tokio::pin!(answer);
     let (status, body) = tokio::select! {
         answer = &mut answer => answer,
-        // It ends with an error, or before the answer that it has read is taken.
+        // The connection may fail, or finish before the response that it has read is consumed.
         ended = connection => {
             ended?;
             answer.await
@@ -175,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers each connection with the next of these, to whatever it asks; gives what was asked.
+    /// Answers each connection with the next response, and returns the requests received.
     fn serve(dir: &Path, answers: &'static [&'static str]) -> std::thread::JoinHandle<Vec<String>> {
         use std::io::{Read, Write};
         let listener = UnixListener::bind(dir.join(API_SOCKET)).unwrap();
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn orders_are_given_and_refusals_told() {
+    async fn requests_are_sent_and_errors_reported() {
         let dir = tempfile::tempdir().unwrap();
         let server = serve(
             dir.path(),
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_hangs_is_given_up() {
+    async fn a_hung_vmm_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let _listener = UnixListener::bind(dir.path().join(API_SOCKET)).unwrap();
         let api = Api(dir.path());

@@ -1,23 +1,23 @@
-//! What one VM is made of, as `vm.create` takes it. Paths of sockets are relative to the VM's
-//! directory, which is the process's working directory.
+//! The VM configuration for `vm.create`. Socket paths are relative to the VM's directory, which is
+//! the process's working directory.
 //!
-//! Every device has a place of its own on the bus, so that a guest that was saved before its disks
-//! were known sees them, when they are plugged in, as one that was booted with them.
+//! Every device has a fixed PCI slot, so a guest restored from a template sees its hot-plugged
+//! disks exactly as a guest that booted with them.
 
 use serde::Serialize;
 
 use super::CloudHypervisor;
 use crate::vm::{DiskLimits, HypervisorError, LINK_SOCKET, VmSpec, utf8};
 
-/// Changes when a machine saved by another version of this file would not fit any more.
+/// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
-/// Places on the bus. Disks follow, the sandbox's own after that which it can do without: a guest
-/// that sees its own has seen those before.
+/// PCI slots. The disks come last, with the writable disk after the optional modules disk: a guest
+/// that sees the writable disk has seen all earlier ones.
 const VSOCK_SLOT: u8 = 2;
 const RNG_SLOT: u8 = 3;
 const DISKS_SLOT: u8 = 4;
 const DISKS_GROUP: &str = "disks";
-/// Every guest's own number: each VMM has a vsock of its own, so they never meet.
+/// The vsock context id of every guest. Each VMM has its own vsock, so ids never collide.
 const CID: u64 = 3;
 
 #[derive(Debug, Serialize)]
@@ -38,7 +38,7 @@ pub(super) struct VmConfig {
 struct Cpus {
     boot_vcpus: u32,
     max_vcpus: u32,
-    /// Sandboxes start no VMs of their own.
+    /// Nested virtualisation; always off.
     nested: bool,
 }
 
@@ -55,7 +55,7 @@ struct Payload {
     cmdline: &'static str,
 }
 
-/// What all disks share.
+/// The rate limit shared by all disks.
 #[derive(Debug, Serialize)]
 struct RateLimitGroup {
     id: &'static str,
@@ -87,7 +87,7 @@ impl RateLimitGroup {
     }
 }
 
-/// Also what `vm.add-disk` takes.
+/// A disk, for `vm.create` and `vm.add-disk`.
 #[derive(Debug, Serialize)]
 pub(super) struct Disk {
     id: String,
@@ -101,12 +101,12 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// What it is called.
+    /// Returns the disk's id.
     pub(super) fn id(&self) -> &str {
         &self.id
     }
 
-    /// The file behind it.
+    /// Returns the path of the backing file.
     pub(super) fn path(&self) -> &str {
         &self.path
     }
@@ -140,14 +140,14 @@ struct Vsock {
     pci_device_id: u8,
 }
 
-/// Of a spec whose paths are absolute.
+/// Builds the configuration for a spec whose paths are absolute.
 pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, HypervisorError> {
     let (off, null) = (Console { mode: "Off", file: None }, Console { mode: "Null", file: None });
     let serial = match spec.console {
         true => Console { mode: "File", file: Some("console.log") },
         false => null,
     };
-    // Nothing secret, and nothing that is not the same for every guest of this machine.
+    // The command line holds no secrets and is the same for every guest on this host.
     let cmdline = match spec.console {
         true => "panic=-1 cryptomgr.notests random.trust_cpu=on console=ttyS0 loglevel=7",
         false => "panic=-1 cryptomgr.notests random.trust_cpu=on quiet",
@@ -169,7 +169,7 @@ pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, Hyper
     })
 }
 
-/// The disks of a VM. A machine that is to be saved has none yet.
+/// Returns the disks of a VM. A VM that becomes a template has none.
 pub(super) fn disks(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<Vec<Disk>, HypervisorError> {
     let Some(upper) = &spec.upper else { return Ok(Vec::new()) };
     let modules = vmm.kernel.modules_disk.iter().map(|path| ("modules".to_owned(), path, true));
@@ -187,7 +187,7 @@ pub(super) fn disks(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<Vec<Disk>, H
                 serial: name,
                 path: utf8(path)?,
                 readonly,
-                // Never guessed from what a guest wrote.
+                // Never auto-detect the format: the guest controls the content.
                 image_type: "Raw",
                 rate_limit_group,
             })
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_share_the_limits_that_there_are() {
+    fn disks_share_the_configured_limits() {
         let of = |mib_s, iops| {
             serde_json::to_value(RateLimitGroup::of(DiskLimits { mib_s, iops })).unwrap()
         };

@@ -1,7 +1,7 @@
-//! Saves a guest to a folder, and says how such a folder is restored.
+//! Writes Cloud Hypervisor snapshots and prepares them for a restore.
 //!
-//! A snapshot has the VM's configuration, its devices' state and its memory: all of it, so the zeros
-//! are given back to the file system.
+//! A snapshot is a directory with the VM's configuration, device state and entire memory. Zeroed
+//! memory is turned into holes to free the disk space.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -21,18 +21,19 @@ use crate::vm::handle::read_untrusted;
 use crate::vm::{HypervisorError, Vm, utf8};
 
 pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A snapshot cannot be cancelled, so there is little to gain from giving up early. Callers do so sooner.
+/// Timeout for `vm.snapshot`. It is long because a snapshot cannot be cancelled; callers time out
+/// sooner.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Part of the refusal to save a VM whose on-demand restore has not finished (`VmError::VmRestoring`).
 /// Only VMs that an older node agent started are restored that way.
 const STILL_RESTORING: &str = "memory restore is still in progress";
 const RESTORING_TIMEOUT: Duration = Duration::from_secs(120);
 const RESTORING_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The file of its configuration.
+/// File name of the VM's configuration.
 const CONFIG: &str = "config.json";
-/// The file of the guest's memory.
+/// File name of the guest's memory.
 const MEMORY: &str = "memory-ranges";
-/// What is looked at at once for being zero.
+/// Size of the blocks that are tested for zeros.
 const PIECE: usize = 64 << 10;
 
 #[derive(Debug, Serialize)]
@@ -40,7 +41,7 @@ struct Destination {
     destination_url: String,
 }
 
-/// What `vm.restore` takes.
+/// The body of `vm.restore`.
 #[derive(Debug, Serialize)]
 pub(super) struct Source {
     source_url: String,
@@ -48,14 +49,15 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Of a snapshot's folder. `Copy` skips the holes of the memory file; `OnDemand` would fill every page
-    /// in the background, so that the guest soon held all of its memory.
+    /// Creates the request for a snapshot directory. `Copy` skips the holes of the memory file;
+    /// `OnDemand` would fill every page in the background, so the guest would soon hold all of its
+    /// memory.
     pub(super) fn new(folder: &Path) -> Result<Self, HypervisorError> {
         Ok(Self { source_url: url(folder)?, memory_restore_mode: "Copy" })
     }
 }
 
-/// Halts the guest and writes it to a new folder. The VM is of no further use.
+/// Pauses the guest and writes it durably to a new directory. The VM is not used afterwards.
 pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
     let api = Api(vm.dir());
     api.order::<()>("vm.pause", None, PAUSE_TIMEOUT).await.map_err(io::Error::other)?;
@@ -71,7 +73,7 @@ pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
     settled.await?
 }
 
-/// Writes a halted guest to a new folder.
+/// Writes a paused guest to a new directory.
 pub(super) async fn write(vm: &Vm, to: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(to)?;
     let destination = Destination { destination_url: url(to).map_err(io::Error::other)? };
@@ -92,8 +94,8 @@ pub(super) async fn compact(saved: &Path) -> io::Result<()> {
     tokio::task::spawn_blocking(move || punch_holes(&memory)).await?
 }
 
-/// Makes the folder that a copy is restored from: what was saved, with the copy's own disks. It is
-/// needed only until the VM runs.
+/// Creates the directory from which a clone is restored: the snapshot, configured with the clone's
+/// own disks. It is needed only until the VM runs.
 pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<TempDir> {
     let own = tempfile::Builder::new().prefix(".new-").tempdir_in(dir)?;
     let saved = fs::canonicalize(saved)?;
@@ -109,7 +111,7 @@ pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<
     Ok(own)
 }
 
-/// Gives a saved configuration other files for its disks; it must have these and no others.
+/// Replaces the disk paths in a saved configuration, which must have exactly these disks.
 fn with_disks(config: &mut Value, disks: &[Disk]) -> io::Result<()> {
     let wrong = |what: String| Err(io::Error::other(format!("its configuration {what}")));
     let Some(saved) = config.get_mut("disks").and_then(Value::as_array_mut) else {
@@ -131,7 +133,7 @@ fn url(folder: &Path) -> Result<String, HypervisorError> {
     Ok(format!("file://{}", utf8(folder)?))
 }
 
-/// Gives pieces of a file that are zero back: a guest that has just booted used little.
+/// Punches holes where a file is zero. A freshly booted guest has used little of its memory.
 fn punch_holes(path: &Path) -> io::Result<()> {
     let file =
         OpenOptions::new().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
@@ -141,7 +143,7 @@ fn punch_holes(path: &Path) -> io::Result<()> {
         }
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         match rustix::fs::fallocate(&file, flags, from, to - from) {
-            // A file system without holes holds it whole.
+            // On a file system without holes the file stays fully allocated.
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(io::Error::from(error)),
         }
@@ -168,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_has_disks_of_its_own_and_no_others() {
+    fn a_clone_gets_exactly_its_own_disks() {
         let saved = || {
             serde_json::json!({"disks": [
                 {"id": "modules", "path": "/m"}, {"id": "upper", "path": "/theirs", "readonly": false}
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_take_no_room_and_all_else_stays() {
+    fn punching_holes_preserves_the_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(MEMORY);
         let mut bytes = vec![0u8; 3 * PIECE + 100];

@@ -1,17 +1,17 @@
-//! Takes the ELF kernel out of a compressed x86 boot image: emulated guests start half a second
-//! sooner without unpacking it themselves.
+//! Extracts the ELF kernel from a compressed x86 boot image. Emulated guests start half a second
+//! sooner if they need not decompress it.
 //!
-//! Only LZ4 (legacy frames) is known, which is what Debian's cloud kernel uses.
+//! Only LZ4 legacy frames are supported, as used by Debian's cloud kernel.
 
 use super::PackageError;
 
 const LZ4_LEGACY: [u8; 4] = 0x184c_2102_u32.to_le_bytes();
-/// Every block of a legacy frame but the last unpacks to this.
+/// Decompressed size of every block of a legacy frame but the last.
 const BLOCK_MAX: usize = 8 << 20;
-/// An ELF kernel larger than this is not one of ours.
+/// Maximum size of the decompressed kernel.
 const VMLINUX_MAX: usize = 512 << 20;
 
-/// The ELF image inside a bzImage.
+/// Returns the ELF image inside a bzImage.
 pub(super) fn vmlinux(image: &[u8]) -> Result<Vec<u8>, PackageError> {
     let payload = payload(image).ok_or(PackageError::NoBootHeader)?;
     let Some(mut blocks) = payload.strip_prefix(&LZ4_LEGACY) else {
@@ -21,7 +21,7 @@ pub(super) fn vmlinux(image: &[u8]) -> Result<Vec<u8>, PackageError> {
     let mut out = Vec::new();
     let mut block = vec![0; BLOCK_MAX];
     while let Some((len, rest)) = split_u32(blocks) {
-        // The payload ends with the unpacked size, which is no block.
+        // The payload ends with the decompressed size, which is not a block.
         if rest.is_empty() {
             break;
         }
@@ -60,7 +60,7 @@ fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 #[cfg(test)]
-#[expect(clippy::cast_possible_truncation, reason = "small numbers made here")]
+#[expect(clippy::cast_possible_truncation, reason = "the test's sizes are small")]
 mod tests {
     use super::*;
 
@@ -85,14 +85,14 @@ mod tests {
     }
 
     #[test]
-    fn an_elf_of_several_blocks_comes_out_whole() {
+    fn a_multi_block_image_is_extracted() {
         let mut elf = b"\x7fELF".to_vec();
         elf.extend((0..BLOCK_MAX + 1000).map(|at| (at % 255) as u8));
         assert!(vmlinux(&image(&packed(&elf))).unwrap() == elf);
     }
 
     #[test]
-    fn what_is_not_a_kernel_is_an_error_not_a_panic() {
+    fn a_malformed_image_is_an_error_not_a_panic() {
         let good = image(&packed(b"\x7fELF and more"));
         for len in 0..good.len() {
             assert!(vmlinux(&good[..len]).is_err(), "cut to {len} bytes");

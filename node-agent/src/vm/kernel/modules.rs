@@ -1,5 +1,5 @@
-//! Which kernel modules a guest needs and in what order they load, from each module's own `depends`:
-//! an unpacked package has no modules.dep, and nobody runs depmod here.
+//! Selects the kernel modules that a guest needs and sorts them into load order. Dependencies come
+//! from each module's `depends` field, because an unpacked package has no modules.dep.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::PackageError;
 
-/// What the guest agent needs, besides what these depend on. Built-in ones are passed over.
+/// The modules that the guest agent needs, without their dependencies. Built-in ones are skipped.
 const WANTED: [&str; 12] = [
     "virtio_mmio",
     "virtio_console",
@@ -22,11 +22,11 @@ const WANTED: [&str; 12] = [
     "tun",
     "tcp_diag",
 ];
-/// Longest chain of dependencies; more is a loop.
+/// Maximum depth of dependencies; a deeper chain is taken for a cycle.
 const DEPTH_MAX: usize = 16;
 
-/// Copies the wanted modules, and what they depend on, from a kernel's module tree to a flat
-/// directory; returns the file names in the order of loading.
+/// Copies the required modules and their dependencies from a kernel's module tree to a flat
+/// directory. Returns the file names in load order.
 pub(super) fn select(tree: &Path, into: &Path) -> Result<Vec<String>, PackageError> {
     let mut files = BTreeMap::new();
     find(tree, 0, &mut files);
@@ -93,7 +93,7 @@ fn find(dir: &Path, depth: usize, files: &mut BTreeMap<String, PathBuf>) {
     }
 }
 
-/// A module's name is its file's, with underscores.
+/// Returns a module's name: its file stem, with underscores for hyphens.
 fn module_name(path: &Path) -> String {
     path.file_stem().unwrap_or_default().to_string_lossy().replace('-', "_")
 }
@@ -104,7 +104,7 @@ fn depends(info: &[u8]) -> Vec<String> {
     names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// The `.modinfo` section of a 64-bit little-endian ELF file.
+/// Returns the `.modinfo` section of a 64-bit little-endian ELF file.
 fn modinfo(elf: &[u8]) -> Option<&[u8]> {
     if !elf.starts_with(b"\x7fELF\x02\x01") {
         return None;
@@ -139,7 +139,7 @@ fn read(bytes: &[u8], at: usize, len: usize) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// An ELF file with nothing but a .modinfo section.
+    /// Returns an ELF file with only a .modinfo section.
     fn module(info: &[u8]) -> Vec<u8> {
         let names = b"\0.modinfo\0.shstrtab\0";
         let mut elf = b"\x7fELF\x02\x01".to_vec();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_come_after_what_they_depend_on_and_once() {
+    fn modules_follow_their_dependencies_and_appear_once() {
         let tree = tempfile::tempdir().unwrap();
         let into = tempfile::tempdir().unwrap();
         let write = |name: &str, depends: &str| {

@@ -1,7 +1,8 @@
-//! All modules of the guest kernel as one read-only disk, which every guest finds at /lib/modules:
-//! with `modprobe` in its image, root in a sandbox can load what docker and others ask for.
+//! Builds a read-only disk with all modules of the guest kernel, which every guest mounts at
+//! /lib/modules. If its image has `modprobe`, root in a sandbox can load the modules that Docker
+//! and others need.
 //!
-//! Made once per kernel. What finds modules by name (`modules.dep` and its like) is made by depmod.
+//! The disk is built once per kernel. depmod generates the indexes (`modules.dep` and others).
 
 use std::fs;
 use std::path::Path;
@@ -13,11 +14,11 @@ use super::{KernelError, failed};
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Makes the disk of a module tree (`lib/modules/<release>`) at `path`.
+/// Builds the disk at `path` from a module tree (`lib/modules/<release>`).
 pub(super) fn make(tree: &Path, path: &Path) -> Result<(), KernelError> {
     let (Some(modules), Some(release)) = (tree.parent(), tree.file_name()) else { return Ok(()) };
     let work = path.with_extension("work");
-    // depmod looks for lib/modules beneath a base, wherever the package has it.
+    // depmod expects lib/modules under its base directory, wherever the package puts it.
     let base = work.join("lib");
     fs::create_dir_all(&base).map_err(failed("create", &base))?;
     let link = base.join("modules");
@@ -31,15 +32,15 @@ pub(super) fn make(tree: &Path, path: &Path) -> Result<(), KernelError> {
     let mut squash = tool("mksquashfs");
     squash.arg(modules).arg(path).args(["-noappend", "-quiet", "-no-progress", "-no-xattrs"]);
     squash.args(["-all-root", "-comp", "lz4", "-mkfs-time", "0"]);
-    let made = run("making the disk of the guest kernel's modules", squash, path, TOOL_TIMEOUT);
+    let made = run("building the disk of the guest kernel's modules", squash, path, TOOL_TIMEOUT);
     if made.is_err() {
-        // A part of it must not be taken for the whole.
+        // Do not leave a partial disk behind.
         let _ = fs::remove_file(path);
     }
     made.map(drop)
 }
 
-/// Debian keeps some where an ordinary user's PATH does not look.
+/// Returns a command for a tool that Debian may install outside an ordinary user's PATH.
 fn tool(program: &str) -> Command {
     let mut command = Command::new(program);
     command.env("PATH", std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin");

@@ -1,7 +1,7 @@
-//! Fetches and unpacks the Debian package of the guest kernel with the system's own tools, as any
-//! user: nothing is installed.
+//! Downloads and unpacks the guest kernel's Debian package with apt and dpkg. It needs no
+//! privileges and installs nothing.
 //!
-//! Where apt's lists are missing or too old, fresh ones are fetched to a directory of our own.
+//! If apt's package lists are missing or stale, fresh ones are fetched into a private directory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 
 use super::{KernelError, failed};
 
-/// Always depends on the current cloud kernel.
+/// The metapackage that depends on the current cloud kernel.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How much of a failed tool's output is shown.
+/// Bytes from the end of a failed tool's output that are shown.
 const OUTPUT_SHOWN: usize = 600;
 
-/// Downloads the package into `work`; returns its file.
+/// Downloads the package into `work` and returns its path.
 pub(super) fn download(work: &Path, progress: &dyn Fn(&str)) -> Result<PathBuf, KernelError> {
     progress("downloading the guest kernel (once per machine)");
     download_with(work, &[]).or_else(|_| {
@@ -83,7 +83,7 @@ fn private_lists(work: &Path) -> Result<Vec<String>, KernelError> {
     Ok(options)
 }
 
-/// Runs a tool to its end, within a bound; returns its standard output.
+/// Runs a tool with a timeout and returns its output.
 pub(super) fn run(
     doing: &'static str,
     mut command: Command,
@@ -107,10 +107,10 @@ pub(super) fn run(
             Ok(None) if start.elapsed() > bound => {
                 let _ = child.kill();
                 let _ = child.wait();
-                return Err(error(format!("did not end within {} s", bound.as_secs())));
+                return Err(error(format!("timed out after {} s", bound.as_secs())));
             }
             Ok(None) => std::thread::sleep(POLL_INTERVAL),
-            Err(cause) => return Err(error(format!("was lost: {cause}"))),
+            Err(cause) => return Err(error(format!("could not be waited for: {cause}"))),
         }
     };
     let text = fs::read(&output_path).map_err(failed("read", &output_path))?;

@@ -1,6 +1,8 @@
-//! Ends the FUSE connections of a sandbox that is being killed. A process that waits for an answer
-//! which was promised cannot be killed before the connection ends, and that ends by itself only when
-//! nobody holds its device any more; where a thread of the server itself waits, somebody always does.
+//! Aborts the FUSE connections of a sandbox that is being killed.
+//!
+//! A process waiting on a request that the server has accepted cannot be killed until the
+//! connection ends. A connection ends by itself only when its device is closed, which never happens
+//! if a thread of the server is one of the waiters.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,10 +12,10 @@ use std::os::fd::AsFd;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
-/// What the guest agent calls its mount: no other is touched.
+/// The mount source that the guest agent uses. No other mount is touched.
 const SOURCE: &str = "towline";
 
-/// Aborts the connections of the local images that these processes see.
+/// Aborts the connections of the local images mounted in these processes' namespaces.
 pub(super) fn abort(processes: &[i32]) -> io::Result<()> {
     let connections: BTreeSet<u32> = processes.iter().flat_map(|&pid| seen_by(pid)).collect();
     if connections.is_empty() {
@@ -27,7 +29,7 @@ pub(super) fn abort(processes: &[i32]) -> io::Result<()> {
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
         match openat(&control, format!("{connection}/abort"), flags, Mode::empty()) {
             Ok(abort) => drop(rustix::io::write(abort, b"1")?),
-            // It has ended meanwhile.
+            // The connection has ended in the meantime.
             Err(rustix::io::Errno::NOENT) => {}
             Err(error) => return Err(error.into()),
         }
@@ -35,7 +37,8 @@ pub(super) fn abort(processes: &[i32]) -> io::Result<()> {
     Ok(())
 }
 
-/// Of each thread: one that ends shows nothing any more, while others still wait.
+/// Returns the connections visible to any thread of a process. An exiting thread shows no mounts
+/// while others still wait.
 fn seen_by(pid: i32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let mounts =
@@ -43,7 +46,7 @@ fn seen_by(pid: i32) -> Vec<u32> {
     mounts.flat_map(|text| text.lines().filter_map(connection).collect::<Vec<_>>()).collect()
 }
 
-/// The number of the connection in a line of a mountinfo, if it is one of a local image.
+/// Returns the connection number in a mountinfo line, if the mount is a local image.
 fn connection(line: &str) -> Option<u32> {
     let (mount, file_system) = line.split_once(" - ")?;
     let mut file_system = file_system.split(' ');
@@ -54,7 +57,7 @@ fn connection(line: &str) -> Option<u32> {
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 mod tests {
     use std::fs::File;
     use std::os::fd::AsRawFd;
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_local_images_are_told_from_other_mounts() {
+    fn only_local_image_mounts_are_recognized() {
         let line = "45 44 0:39 / /lower ro,nodev - fuse towline ro,user_id=0,group_id=0";
         assert_eq!(connection(line), Some(39));
         for other in [
@@ -79,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_ever_is_let_go() {
+    fn abort_releases_a_blocked_reader() {
         if !rustix::process::geteuid().is_root() {
             eprintln!("SKIPPED: mounting needs root");
             return;
@@ -95,7 +98,7 @@ mod tests {
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0\0", device.as_raw_fd());
         let options = std::ffi::CStr::from_bytes_with_nul(options.as_bytes()).unwrap();
         mount(SOURCE, place.path(), "fuse", MountFlags::empty(), options).unwrap();
-        // Nobody answers, and the device stays open here.
+        // The device stays open and no server responds, so `cat` blocks.
         let mut waits = Command::new("cat")
             .arg(place.path().join("file"))
             .stderr(Stdio::null())

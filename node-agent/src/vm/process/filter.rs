@@ -1,8 +1,8 @@
-//! The system calls that no `process` sandbox may make: those that reach what the kernel does not
-//! keep apart by namespaces, or that few programs use and many exploits have.
+//! The seccomp filter of `process` sandboxes. It denies system calls that reach kernel state
+//! outside namespaces, or that few programs and many exploits use.
 //!
-//! It is a list of what is refused, because programs of any kind must run; refusals are EPERM, as
-//! programs meet them in containers. Programs of 32 bits are not run.
+//! It is a deny list because arbitrary programs must run. Denied calls fail with EPERM, as in
+//! containers. 32-bit programs are not supported.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
 use super::super::HypervisorError;
 
-/// The kernel's modules, clock, keys, tracing and logs; handles that pass by mounts; memory of
-/// others by faults; rings of calls that a filter does not see.
+/// Denied calls: kernel modules, clock, keyrings, tracing and logs; file handles, which bypass
+/// mounts; userfaultfd; and io_uring, whose operations bypass the filter.
 #[cfg(target_arch = "x86_64")]
 const REFUSED: &[i64] = &[
     libc::SYS_acct,
@@ -50,13 +50,13 @@ const REFUSED: &[i64] = &[
     libc::SYS__sysctl,
 ];
 
-/// Where the same calls are a second time, for programs of the x32 kind.
+/// The bit that selects the x32 variant of a system call.
 const X32: i64 = 0x4000_0000;
 
-/// The filter as the kernel reads it.
+/// Returns the filter as a BPF program.
 pub(super) fn program() -> Result<Vec<u8>, HypervisorError> {
     let failed = |error: &dyn std::fmt::Display| {
-        HypervisorError::Spec(format!("the system call filter could not be made: {error}"))
+        HypervisorError::Spec(format!("the system call filter could not be built: {error}"))
     };
     let calls = REFUSED.iter().flat_map(|&call| [call, call | X32]);
     let rules: BTreeMap<_, _> = calls.map(|call| (call, Vec::new())).collect();
@@ -68,7 +68,7 @@ pub(super) fn program() -> Result<Vec<u8>, HypervisorError> {
     Ok(program.iter().flat_map(bytes).collect())
 }
 
-/// A `struct sock_filter`.
+/// Encodes a `struct sock_filter`.
 fn bytes(instruction: &seccompiler::sock_filter) -> [u8; 8] {
     let [a, b] = instruction.code.to_ne_bytes();
     let [c, d, e, f] = instruction.k.to_ne_bytes();

@@ -1,5 +1,5 @@
-//! Clones the first process of a sandbox and lets it run the guest agent, with exactly the
-//! descriptors that it is to have and nothing else of the node agent's.
+//! Clones a sandbox's first process and executes the guest agent in it. The process inherits only
+//! the intended descriptors and nothing else from the node agent.
 //!
 //! Between clone3 and execveat the child is a copy of one thread and only makes system calls.
 #![expect(unsafe_code, reason = "between clone and exec only raw system calls are allowed")]
@@ -13,19 +13,19 @@ use std::ptr;
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::pipe::{PipeFlags, pipe_with};
 
-/// Above every descriptor that the child is given.
+/// A descriptor number above all that the child receives.
 const HIGH: RawFd = 16;
-/// Descriptors that a sandbox may have open: as in a VM.
+/// A sandbox's limit of open descriptors, the same as in a VM.
 const FILES_MAX: u64 = 1 << 20;
 
-/// A new process that runs the program, or is about to fail at it.
+/// A new process that is about to execute the program.
 pub(super) struct Spawned {
     pub(super) pid: i32,
-    /// Says what made it fail before its program ran.
+    /// A pipe that carries the errno if the process fails before exec.
     failure: File,
 }
 
-/// What the child is given: descriptors 0 to 5.
+/// The child's descriptors 0 to 5.
 pub(super) struct Stdio<'a> {
     pub(super) null: BorrowedFd<'a>,
     pub(super) log: BorrowedFd<'a>,
@@ -34,7 +34,7 @@ pub(super) struct Stdio<'a> {
     pub(super) gate: BorrowedFd<'a>,
 }
 
-/// Clones into new namespaces; `argv` says to people whose process it is.
+/// Clones a process into new namespaces. `argv` identifies the sandbox in process listings.
 pub(super) fn spawn(
     program: BorrowedFd<'_>,
     argv: [&CStr; 2],
@@ -52,7 +52,7 @@ pub(super) fn spawn(
     let mut args = [0u64; 8];
     args[0] = u64::from(namespaces.cast_unsigned());
     args[4] = u64::from(libc::SIGCHLD.cast_unsigned());
-    // SAFETY: without CLONE_VM this is fork(2); the child only makes system calls on what was made
+    // SAFETY: without CLONE_VM this is fork(2); the child only makes system calls on data prepared
     // before. All pointers are valid, the arrays end with NULL.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, args.as_mut_ptr(), size_of_val(&args)) };
     if pid == 0 {
@@ -77,7 +77,7 @@ pub(super) fn spawn(
 }
 
 impl Spawned {
-    /// Waits until its program runs.
+    /// Waits until the process has executed its program.
     pub(super) fn runs(&mut self) -> io::Result<()> {
         let mut errno = Vec::new();
         self.failure.read_to_end(&mut errno)?;
@@ -88,20 +88,21 @@ impl Spawned {
     }
 }
 
-/// In the child: a session of its own, no core dumps (they would be written outside), the
-/// descriptors that it is given, signals as they were.
+/// Sets up the child: a new session, no core dumps (they would be written outside the sandbox), its
+/// descriptors, and default signal handling.
 ///
 /// # Safety
-/// Only in the child.
+/// Call this only in the child.
 unsafe fn arrange(given: &[OwnedFd]) -> bool {
     const CLOEXEC_RANGE: u32 = 4;
-    // SAFETY: plain system calls on local values. All of `given` is above what it becomes.
+    // SAFETY: plain system calls on local values. Every descriptor in `given` is above its target
+    // number.
     unsafe {
         libc::setsid();
         libc::umask(0o022);
         let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
         libc::setrlimit(libc::RLIMIT_CORE, &raw const none);
-        // An ordinary user keeps the limit that it has.
+        // This fails for an ordinary user, who keeps the current limit.
         let files = libc::rlimit { rlim_cur: FILES_MAX, rlim_max: FILES_MAX };
         libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files);
         for signal in 1..=64 {
@@ -120,7 +121,7 @@ unsafe fn arrange(given: &[OwnedFd]) -> bool {
     }
 }
 
-/// A file in memory with this content, which nobody can change.
+/// Returns a sealed, immutable memfd with this content.
 pub(super) fn sealed(name: &CStr, content: &[u8], executable: bool) -> io::Result<File> {
     use std::io::Write;
     let mut file = memory_file(name, executable)?;
@@ -134,7 +135,7 @@ pub(super) fn sealed(name: &CStr, content: &[u8], executable: bool) -> io::Resul
     Ok(file)
 }
 
-/// A file in memory that takes so much and no more: whoever writes to it fills nobody's disk.
+/// Returns a memfd of fixed size, so that its writer cannot fill a disk.
 pub(super) fn bounded(name: &CStr, size: u64) -> io::Result<File> {
     let file = memory_file(name, false)?;
     file.set_len(size)?;
@@ -153,10 +154,10 @@ fn memory_file(name: &CStr, executable: bool) -> io::Result<File> {
         // SAFETY: a valid C string.
         let fd = unsafe { libc::memfd_create(name.as_ptr(), flags) };
         if fd >= 0 {
-            // SAFETY: a new descriptor, which nobody else owns.
+            // SAFETY: the descriptor is new and has no other owner.
             return Ok(File::from(unsafe { OwnedFd::from_raw_fd(fd) }));
         }
-        // Before Linux 6.3 neither kind was known.
+        // Linux before 6.3 knows neither flag.
         if io::Error::last_os_error().raw_os_error() != Some(libc::EINVAL) {
             break;
         }

@@ -1,6 +1,8 @@
-//! The command line of one VM. Every VM has the same devices, with a disk behind them or not, so that
-//! one that was saved before its disks were known fits every sandbox of its shape. Paths of sockets are relative to the VM's directory, which is the
-//! process's working directory: a socket's address has room for 107 bytes only.
+//! Builds QEMU's command line.
+//!
+//! Every VM has the same devices, whether or not a disk backs them, so a template saved without
+//! disks fits every sandbox of its shape. Socket paths are relative to the VM's directory, which is
+//! the process's working directory, because a socket address holds only 107 bytes.
 
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
@@ -11,17 +13,17 @@ use super::{Qemu, Start};
 use crate::vm::handle::QMP_SOCKET;
 use crate::vm::{Accel, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, VmSpec, utf8};
 
-/// All instructions that programs may want, but not what costs an emulated kernel dearly: with `erms`
-/// it copies byte by byte (measured: five times slower system calls that move data), with `smap` it
-/// leaves the translated block at each copy, `la57` adds a level to each page walk.
+/// The emulated CPU: all features except those that slow an emulated kernel. With `erms` it copies
+/// byte by byte (measured: system calls that move data are five times slower), with `smap` it
+/// leaves the translated block at each copy, and `la57` adds a level to each page walk.
 const TCG_CPU: &str = "max,-erms,-fsrm,-smap,-la57,-pku";
 /// Cache of translated code under emulation, per VM, in MiB.
 pub(super) const TRANSLATIONS_MIB: u32 = 256;
 
-/// Changes when a machine saved by another version of this file would not fit any more.
+/// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
 
-/// What decides which instructions a guest sees.
+/// Returns the CPU model, which determines the instructions that a guest sees.
 pub(super) fn cpu(accel: Accel) -> &'static str {
     match accel {
         Accel::Kvm => "host",
@@ -61,7 +63,7 @@ pub(super) fn arguments(
     args.pair("-chardev", format!("socket,id=link,path={LINK_SOCKET},server=on,wait=off"));
     args.pair("-device", format!("virtserialport,chardev=link,name={PORT_NAME}"));
     args.add(&["-object", "rng-builtin,id=rng", "-device", "virtio-rng-device,rng=rng"]);
-    // A guest takes its disks in this order, until it has what it needs.
+    // The guest probes its disks in this order until it has all that it needs.
     let throttled = throttled(qemu.disk_limits);
     let upper_options = format!("discard=unmap,cache=writeback{throttled}");
     args.disk("upper", spec.upper.as_deref(), &upper_options)?;
@@ -73,7 +75,7 @@ pub(super) fn arguments(
     }
     match start {
         Start::Boot | Start::Probe => {}
-        // It is saved while it is halted, and runs at once when it is restored.
+        // A template is saved while paused, but must run as soon as it is restored.
         Start::ToBeSaved => args.add(&["-global", "migration.store-global-state=off"]),
         Start::Restore(saved) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),
     }
@@ -83,7 +85,7 @@ pub(super) fn arguments(
     Ok(args.0)
 }
 
-/// The options of a disk that shares these limits with the other disks.
+/// Returns the drive options that make all disks share these limits.
 fn throttled(limits: DiskLimits) -> String {
     let options = [("bps", limits.bytes_s()), ("iops", limits.iops.map(u64::from))];
     let options: String = options
@@ -94,7 +96,8 @@ fn throttled(limits: DiskLimits) -> String {
     options + group
 }
 
-/// Nothing secret, and nothing that is not the same for every guest of this machine.
+/// Returns the kernel command line. It holds no secrets and is the same for every guest on this
+/// host.
 fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> String {
     let mut line = String::from("panic=-1 cryptomgr.notests random.trust_cpu=on");
     if spec.console {
@@ -105,9 +108,9 @@ fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> Str
     match accel {
         Accel::Kvm => {}
         Accel::Tcg | Accel::None => {
-            // Emulation is no boundary that these could guard, and they cost it much.
+            // Emulation is not a security boundary, and these mitigations slow it considerably.
             line += " nokaslr mitigations=off";
-            // Without it the kernel finds no timer and hangs, mostly on a busy host.
+            // Without the TSC rate the kernel finds no timer and hangs, mostly on a busy host.
             if let Some(khz) = tsc_khz {
                 line += &format!(" tsc_early_khz={khz}");
             }
@@ -128,7 +131,7 @@ impl Args {
         self.0.extend([option.to_owned(), value]);
     }
 
-    /// A disk, or the place for one.
+    /// Adds a disk, or an empty placeholder if `path` is `None`.
     fn disk(
         &mut self,
         serial: &str,
@@ -150,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_share_the_limits_that_there_are() {
+    fn disks_share_the_configured_limits() {
         let of = |mib_s, iops| throttled(DiskLimits { mib_s, iops });
         assert_eq!(of(None, None), "");
         assert_eq!(of(Some(2), None), ",throttling.bps-total=2097152,throttling.group=disks");

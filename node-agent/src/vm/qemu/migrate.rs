@@ -1,4 +1,4 @@
-//! Saves a guest to a file, and halts and resumes one.
+//! Saves a QEMU guest by migrating it to a file, and resumes paused or restored guests.
 
 use std::fs::File;
 use std::io;
@@ -12,17 +12,17 @@ use tokio::time::{sleep, timeout};
 use crate::vm::Vm;
 use crate::vm::qmp::Qmp;
 
-/// Largest file: a guest that has just booted holds about 100 MiB that are not zero.
+/// Maximum size of a template. A freshly booted guest has about 100 MiB of non-zero memory.
 pub(super) const SIZE_MAX: u64 = 1 << 30;
 
-/// The size of a saved guest's file besides its memory and a few bytes for each page.
+/// Allowance in a snapshot for device state, on top of the memory and a few bytes per page.
 pub(super) const DEVICES_MIB: u64 = 256;
-/// Reading all of a guest's memory back, on a busy disk.
+/// Timeout for reading all guest memory from a busy disk.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks at a QEMU that is just starting or reads memory: it tells of neither.
+/// Interval for polling a QEMU that is starting or loading memory. It sends no event for either.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Lets a guest go on that was saved while it was halted, as soon as all of it is read.
+/// Resumes a guest that was saved while paused, as soon as its snapshot is loaded.
 pub(super) async fn resume_restored(vm: &Vm) -> io::Result<()> {
     let work = async {
         let mut qmp = loop {
@@ -45,8 +45,8 @@ pub(super) async fn resume_restored(vm: &Vm) -> io::Result<()> {
     }
 }
 
-/// Resumes the VM in `dir`; returns whether it was halted. A save that is still under way is cancelled
-/// first: QEMU would finish it beside the running guest, and then halt the guest for good.
+/// Resumes the VM in `dir` and returns whether it was paused. A save in progress is cancelled
+/// first: QEMU would finish it beside the running guest and then pause the guest for good.
 pub(in crate::vm) async fn resume(dir: &Path) -> io::Result<bool> {
     let mut qmp = Qmp::connect(dir).await?;
     let before = loop {
@@ -68,13 +68,13 @@ pub(in crate::vm) async fn resume(dir: &Path) -> io::Result<bool> {
     Ok(before["running"] != true)
 }
 
-/// Halts the guest and writes memory and devices to the file.
+/// Pauses the guest and writes its memory and device state to the file.
 pub(super) async fn migrate(vm: &Vm, file: &File) -> io::Result<()> {
     const NAME: &str = "template";
     let mut qmp = Qmp::connect(vm.dir()).await?;
     let events = json!([{ "capability": "events", "state": true }]);
     qmp.execute("migrate-set-capabilities", json!({ "capabilities": events })).await?;
-    // Its default is made for networks.
+    // The default bandwidth limit is meant for networks.
     qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 })).await?;
     qmp.execute("stop", json!({})).await?;
     qmp.send_fd(NAME, file.as_fd()).await?;
@@ -85,13 +85,13 @@ pub(super) async fn migrate(vm: &Vm, file: &File) -> io::Result<()> {
             "completed" => break,
             "failed" | "cancelled" => {
                 let info = qmp.execute("query-migrate", json!({})).await?;
-                let reason = info["error-desc"].as_str().unwrap_or("QEMU does not say why");
+                let reason = info["error-desc"].as_str().unwrap_or("QEMU gave no reason");
                 return Err(io::Error::other(reason.to_owned()));
             }
             _ => {}
         }
     }
-    // It says so a moment before it can go on.
+    // QEMU reports completion shortly before it can be resumed.
     while qmp.execute("query-status", json!({})).await?["status"] == "finish-migrate" {
         sleep(POLL_INTERVAL).await;
     }
