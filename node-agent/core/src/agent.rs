@@ -1,9 +1,11 @@
-//! All sandboxes of one node: which records are taken, what is no longer wanted, what is told.
+//! The state machine for all sandboxes of a node: applies assignments, garbage-collects sandboxes
+//! and reports their status.
 //!
-//! Left to `lifecycle`: what one sandbox does next. Records are level-triggered: the newest by
-//! (epoch, generation) counts, an older or equal one changes nothing. After a session's first
-//! bookmark, a sandbox that the session did not name is destroyed, unless the control plane may have
-//! forgotten it: then it goes on, and the control plane is told. The first input is `Recovered`.
+//! The state machine of a single sandbox is in `lifecycle`. Assignments are level-triggered: the
+//! newest by (epoch, generation) wins, and an older or equal one is ignored. After a session's
+//! first bookmark, any sandbox that the session did not list is destroyed. The exception is a
+//! sandbox created in a data-loss window of the control plane: it is retained and offered to the
+//! control plane for adoption. The first input must be `Recovered`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,94 +15,96 @@ use towline_proto::limits::FENCE_BEFORE;
 use towline_proto::v1::{Capacity, Desired, Forgotten, Observed, Phase};
 
 use crate::capacity::Promised;
-use crate::figures::Figures;
 use crate::input::{Assignment, Effect, Found, FoundVm, Input, Record, Rest, Run, Session};
-use crate::lifecycle::bounds::PING_EVERY;
+use crate::lifecycle::bounds::PING_INTERVAL;
 use crate::lifecycle::{Context, Sandbox, Stage};
+use crate::metrics::Metrics;
 use crate::reports::Reports;
 
-/// Destroyed sandboxes whose late records are still refused. Old ones go first; an id is never
-/// used again, so forgetting one is harmless unless a member is thousands of changes behind.
-const GONE_MAX: usize = 4096;
+/// Maximum number of tombstones, which reject late assignments for destroyed sandboxes. The oldest
+/// are evicted first. Ids are never reused, so eviction is harmless unless a member is thousands of
+/// changes behind.
+const TOMBSTONES_MAX: usize = 4096;
 
-/// The node agent's core.
+/// The sans-IO state machine of a node agent.
 #[derive(Debug, Clone)]
 pub struct NodeAgent {
     capacity: Capacity,
     node: Option<NodeId>,
     sandboxes: BTreeMap<SandboxId, Sandbox>,
-    /// Folders without a record, until somebody wants them or the bookmark comes.
+    /// Sandbox directories without a record. Destroyed at the first bookmark unless assigned.
     leftovers: BTreeSet<SandboxId>,
-    /// Newest (epoch, generation) of what is gone.
-    gone: BTreeMap<SandboxId, (u64, u64)>,
-    /// Named by the present session; `None` after its first bookmark.
-    named: Option<BTreeSet<SandboxId>>,
-    /// Times of which the control plane may have forgotten what it created.
+    /// Last (epoch, generation) of each destroyed sandbox.
+    tombstones: BTreeMap<SandboxId, (u64, u64)>,
+    /// Sandboxes listed by the current session; `None` after its first bookmark.
+    listed: Option<BTreeSet<SandboxId>>,
+    /// Time ranges in which the control plane may have lost sandbox creations.
     forgotten: Vec<Forgotten>,
-    /// What this session did not name, and the control plane may have forgotten: until it says more.
-    kept: BTreeSet<SandboxId>,
-    /// Those of them that it was not told of yet.
+    /// Unlisted sandboxes created in a data-loss window, retained until the control plane decides.
+    orphans: BTreeSet<SandboxId>,
+    /// Orphans that have not been offered to the control plane yet.
     unoffered: BTreeSet<SandboxId>,
-    /// What was told last to keep; `None` before all that is wanted here was told once.
+    /// The last set sent in `KeepForks`; `None` until the first bookmark.
     forks: Option<BTreeSet<ForkId>>,
     reports: Reports,
-    numbers: u64,
-    /// When this node's right ends to run what may be placed anew elsewhere.
+    counter: u64,
+    /// Expiry of the node's lease, which replaceable sandboxes need in order to run.
     lease: Duration,
-    /// Between two pings of a guest.
-    ping_every: Duration,
+    /// Interval between pings of a guest.
+    ping_interval: Duration,
 }
 
 impl NodeAgent {
-    /// A node that offers `capacity` and knows nothing yet.
+    /// Creates the state machine for a node with `capacity` and no sandboxes.
     pub fn new(capacity: Capacity) -> Self {
         Self {
             capacity,
             node: None,
             sandboxes: BTreeMap::new(),
             leftovers: BTreeSet::new(),
-            gone: BTreeMap::new(),
-            named: None,
+            tombstones: BTreeMap::new(),
+            listed: None,
             forgotten: Vec::new(),
-            kept: BTreeSet::new(),
+            orphans: BTreeSet::new(),
             unoffered: BTreeSet::new(),
             forks: None,
             reports: Reports::default(),
-            numbers: 0,
+            counter: 0,
             lease: Duration::ZERO,
-            ping_every: PING_EVERY,
+            ping_interval: PING_INTERVAL,
         }
     }
 
-    /// The same, with another time between two pings of a guest than [`PING_EVERY`].
+    /// Overrides the default [`PING_INTERVAL`].
     #[must_use]
-    pub fn pinging_every(self, ping_every: Duration) -> Self {
-        Self { ping_every, ..self }
+    pub fn with_ping_interval(self, ping_interval: Duration) -> Self {
+        Self { ping_interval, ..self }
     }
 
-    /// Takes one input at time `now` and returns what should happen, in order.
+    /// Handles one input at time `now` and returns the resulting effects, in order.
     pub fn step(&mut self, now: Duration, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
-        self.take(now, input, &mut effects);
-        self.keep_forks(&mut effects);
-        self.offer_forgotten(&mut effects);
+        self.handle(now, input, &mut effects);
+        self.update_forks(&mut effects);
+        self.offer_orphans(&mut effects);
         let Self { reports, sandboxes, .. } = self;
         effects.extend(reports.next(|id| sandboxes.get(&id)?.observed()));
         effects
     }
 
-    /// Tells when some are not needed any more (or are newly wanted, which does no harm).
-    fn keep_forks(&mut self, effects: &mut Vec<Effect>) {
-        let Some(told) = &mut self.forks else { return };
-        let wanted: BTreeSet<_> = self.sandboxes.values().filter_map(Sandbox::wants_fork).collect();
-        if *told != wanted {
-            told.clone_from(&wanted);
+    /// Emits `KeepForks` when the set of needed fork snapshots has changed.
+    fn update_forks(&mut self, effects: &mut Vec<Effect>) {
+        let Some(reported) = &mut self.forks else { return };
+        let wanted: BTreeSet<_> =
+            self.sandboxes.values().filter_map(Sandbox::needed_fork).collect();
+        if *reported != wanted {
+            reported.clone_from(&wanted);
             effects.push(Effect::KeepForks { forks: wanted });
         }
     }
 
-    /// Tells the control plane what it has forgotten, each once that is settled.
-    fn offer_forgotten(&mut self, effects: &mut Vec<Effect>) {
+    /// Offers each orphan to the control plane once its status has settled.
+    fn offer_orphans(&mut self, effects: &mut Vec<Effect>) {
         let Some(session) = self.reports.session() else { return };
         let sandboxes = &self.sandboxes;
         self.unoffered.retain(|id| {
@@ -111,57 +115,57 @@ impl NodeAgent {
         });
     }
 
-    /// When the next `Tick` is wanted.
+    /// Returns the time at which the next `Tick` is due.
     pub fn next_deadline(&self) -> Option<Duration> {
         let leased = self.sandboxes.values().any(Sandbox::will_be_fenced);
         let fence = leased.then(|| self.lease.saturating_sub(FENCE_BEFORE));
         self.sandboxes.values().filter_map(Sandbox::deadline).chain(fence).min()
     }
 
-    /// Whether what a sandbox does may leave this node only under a lease.
+    /// Returns whether the sandbox's traffic may leave this node only while the node holds a lease.
     pub fn needs_lease(&self, sandbox: SandboxId) -> bool {
         self.sandboxes.get(&sandbox).is_some_and(Sandbox::needs_lease)
     }
 
-    /// This node's id, once it was registered.
+    /// Returns this node's id once it has registered.
     pub fn node(&self) -> Option<NodeId> {
         self.node
     }
 
-    /// What this node offers.
+    /// Returns this node's capacity.
     pub fn capacity(&self) -> Capacity {
         self.capacity
     }
 
-    /// What is promised to sandboxes now.
+    /// Returns the resources reserved for sandboxes.
     pub fn promised(&self) -> Promised {
         self.promised_without(None)
     }
 
-    /// The sandboxes of this node.
+    /// Returns the ids of this node's sandboxes.
     pub fn sandboxes(&self) -> impl Iterator<Item = SandboxId> + '_ {
         self.sandboxes.keys().copied()
     }
 
-    /// What this node would report of a sandbox now: `None` for one that it does not have, or that
-    /// is not settled.
+    /// Returns a sandbox's current status, or `None` if it is unknown or its status has not
+    /// settled.
     pub fn observed(&self, sandbox: SandboxId) -> Option<Observed> {
         self.sandboxes.get(&sandbox)?.observed()
     }
 
-    /// The newest run of a sandbox.
+    /// Returns a sandbox's latest run.
     pub fn run(&self, sandbox: SandboxId) -> Option<Run> {
         self.sandboxes.get(&sandbox).map(|sandbox| sandbox.run)
     }
 
-    /// What an operator watches.
-    pub fn figures(&self) -> Figures {
+    /// Returns the node's current metrics.
+    pub fn metrics(&self) -> Metrics {
         let (mut sandboxes, mut unanswered) = (BTreeMap::new(), 0);
         for sandbox in self.sandboxes.values() {
             *sandboxes.entry(sandbox.phase()).or_default() += 1;
-            unanswered += u64::from(sandbox.is_silent());
+            unanswered += u64::from(sandbox.is_unresponsive());
         }
-        Figures {
+        Metrics {
             has_session: self.reports.session().is_some(),
             lease: self.lease,
             offered: self.capacity,
@@ -171,7 +175,7 @@ impl NodeAgent {
         }
     }
 
-    fn take(&mut self, now: Duration, input: Input, effects: &mut Vec<Effect>) {
+    fn handle(&mut self, now: Duration, input: Input, effects: &mut Vec<Effect>) {
         match input {
             Input::Recovered(found) => {
                 found.into_iter().for_each(|found| self.recover(found, now, effects));
@@ -181,20 +185,20 @@ impl NodeAgent {
             Input::Registered { session, node, forgotten } => {
                 self.node = Some(node);
                 self.forgotten = forgotten;
-                self.kept.clear();
+                self.orphans.clear();
                 self.unoffered.clear();
-                self.named = Some(BTreeSet::new());
+                self.listed = Some(BTreeSet::new());
                 self.reports.begin(session, self.sandboxes.keys().copied());
             }
             Input::Disconnected { session } if self.is_session(session) => {
-                self.named = None;
+                self.listed = None;
                 self.reports.end();
             }
             Input::Desired { session, assignment } if self.is_session(session) => {
                 self.assign(*assignment, now, effects);
             }
             Input::Bookmark { session, .. } if self.is_session(session) => {
-                self.destroy_unnamed(now, effects);
+                self.destroy_unlisted(now, effects);
             }
             Input::Lease { session, until } if self.is_session(session) && until > self.lease => {
                 self.lease = until;
@@ -204,13 +208,13 @@ impl NodeAgent {
             Input::Acknowledged { session, sequence } if self.is_session(session) => {
                 self.acknowledged(sequence);
             }
-            // Told by a session that is over: the present one tells all of it again.
+            // Stale session. The current session resends all of its state.
             Input::Disconnected { .. }
             | Input::Desired { .. }
             | Input::Bookmark { .. }
             | Input::Lease { .. }
             | Input::Acknowledged { .. } => {}
-            input => self.happened(now, input, effects),
+            input => self.route(now, input, effects),
         }
     }
 
@@ -218,19 +222,19 @@ impl NodeAgent {
         self.reports.session() == Some(session)
     }
 
-    /// Hands what happened to a sandbox to it, unless it is about an older run.
-    fn happened(&mut self, now: Duration, input: Input, effects: &mut Vec<Effect>) {
-        let Some((id, run)) = about(&input) else { return };
-        let numbers = &mut self.numbers;
+    /// Routes an input to its sandbox, unless it refers to an older run.
+    fn route(&mut self, now: Duration, input: Input, effects: &mut Vec<Effect>) {
+        let Some((id, run)) = target(&input) else { return };
+        let counter = &mut self.counter;
         let Some(sandbox) = self.sandboxes.get_mut(&id) else { return };
         if run.is_some_and(|run| run != sandbox.run) {
             return;
         }
-        tell(sandbox, input, &mut Context { now, numbers, effects });
+        dispatch(sandbox, input, &mut Context { now, counter, effects });
         self.after_change(id);
     }
 
-    // ---- restart ----
+    // ---- recovery ----
 
     fn recover(&mut self, found: Found, now: Duration, effects: &mut Vec<Effect>) {
         let (record, vm) = match found {
@@ -241,29 +245,29 @@ impl NodeAgent {
             }
         };
         let id = record.assignment.sandbox;
-        let mut sandbox = Sandbox::new(record, self.ping_every);
+        let mut sandbox = Sandbox::new(record, self.ping_interval);
         sandbox.fenced = sandbox.needs_lease();
-        let cx = &mut Context { now, numbers: &mut self.numbers, effects };
+        let cx = &mut Context { now, counter: &mut self.counter, effects };
         recover_one(&mut sandbox, vm, cx);
         self.sandboxes.insert(id, sandbox);
     }
 
-    // ---- what is wanted ----
+    // ---- desired state ----
 
     fn assign(&mut self, assignment: Assignment, now: Duration, effects: &mut Vec<Effect>) {
         let id = assignment.sandbox;
-        if let Some(named) = &mut self.named {
-            named.insert(id);
+        if let Some(listed) = &mut self.listed {
+            listed.insert(id);
         }
         self.leftovers.remove(&id);
-        self.kept.remove(&id);
+        self.orphans.remove(&id);
         self.unoffered.remove(&id);
         if self.is_stale(&assignment) {
             return;
         }
         let (refusal, has_lease) = (self.refusal(&assignment), self.has_lease(now));
-        let ping_every = self.ping_every;
-        let cx = &mut Context { now, numbers: &mut self.numbers, effects };
+        let ping_interval = self.ping_interval;
+        let cx = &mut Context { now, counter: &mut self.counter, effects };
         let sandbox = self.sandboxes.entry(id).or_insert_with(|| {
             let record = Record {
                 assignment: assignment.clone(),
@@ -272,7 +276,7 @@ impl NodeAgent {
                 main_exit: None,
                 image_digest: assignment.image_digest.clone(),
             };
-            let mut sandbox = Sandbox::new(record, ping_every);
+            let mut sandbox = Sandbox::new(record, ping_interval);
             sandbox.fenced = sandbox.needs_lease() && !has_lease;
             sandbox
         });
@@ -281,19 +285,19 @@ impl NodeAgent {
         self.reports.changed(id);
     }
 
-    /// Whether it is no newer than what is known. One that is named again after the node had been
-    /// told that it is not wanted counts as news, so that its end is reported.
+    /// Returns whether an assignment is no newer than the known one. An equal assignment for a
+    /// sandbox marked unwanted is not stale, so that the sandbox's removal is reported.
     fn is_stale(&self, assignment: &Assignment) -> bool {
-        let newness = (assignment.epoch, assignment.generation);
+        let version = (assignment.epoch, assignment.generation);
         if let Some(sandbox) = self.sandboxes.get(&assignment.sandbox) {
             let known = &sandbox.record.assignment;
             let known = (known.epoch, known.generation);
-            return newness < known || newness == known && !sandbox.unwanted;
+            return version < known || version == known && !sandbox.unwanted;
         }
-        // To be told to remove it once more is harmless: its end is told once more.
+        // A repeated deletion is harmless: it is reported as gone again.
         let removal = assignment.desired == Desired::Deleted;
-        let gone = self.gone.get(&assignment.sandbox);
-        gone.is_some_and(|gone| newness < *gone || newness == *gone && !removal)
+        let gone = self.tombstones.get(&assignment.sandbox);
+        gone.is_some_and(|gone| version < *gone || version == *gone && !removal)
     }
 
     fn refusal(&self, assignment: &Assignment) -> Option<String> {
@@ -309,25 +313,25 @@ impl NodeAgent {
         promised
     }
 
-    fn destroy_unnamed(&mut self, now: Duration, effects: &mut Vec<Effect>) {
-        let Some(named) = self.named.take() else { return };
+    fn destroy_unlisted(&mut self, now: Duration, effects: &mut Vec<Effect>) {
+        let Some(listed) = self.listed.take() else { return };
         for (id, sandbox) in &mut self.sandboxes {
-            if named.contains(id) {
+            if listed.contains(id) {
                 continue;
             }
-            if is_forgotten(&self.forgotten, *id) && !sandbox.is_deleted() {
-                self.kept.insert(*id);
+            if in_data_loss_window(&self.forgotten, *id) && !sandbox.is_deleted() {
+                self.orphans.insert(*id);
                 self.unoffered.insert(*id);
                 continue;
             }
             sandbox.unwanted = true;
-            sandbox.destroy(&mut Context { now, numbers: &mut self.numbers, effects });
+            sandbox.destroy(&mut Context { now, counter: &mut self.counter, effects });
         }
         self.fence(now, effects);
         if self.forks.is_none() {
-            // Others may have been left by an earlier node agent.
+            // An earlier node agent may have left other snapshots behind.
             let forks: BTreeSet<_> =
-                self.sandboxes.values().filter_map(Sandbox::wants_fork).collect();
+                self.sandboxes.values().filter_map(Sandbox::needed_fork).collect();
             effects.push(Effect::KeepForks { forks: forks.clone() });
             self.forks = Some(forks);
         }
@@ -341,14 +345,14 @@ impl NodeAgent {
         now + FENCE_BEFORE < self.lease
     }
 
-    /// Halts what needs a lease while there is none, and lets it go on when there is one and it is known to
-    /// be wanted here.
+    /// Pauses sandboxes that need a lease while the node has none. Resumes them once it has one and
+    /// the control plane has confirmed their placement.
     fn fence(&mut self, now: Duration, effects: &mut Vec<Effect>) {
         let has_lease = self.has_lease(now);
         for (id, sandbox) in &mut self.sandboxes {
-            let fenced = !has_lease || self.kept.contains(id);
+            let fenced = !has_lease || self.orphans.contains(id);
             if sandbox.needs_lease() && sandbox.fenced != fenced {
-                sandbox.fence(fenced, &mut Context { now, numbers: &mut self.numbers, effects });
+                sandbox.fence(fenced, &mut Context { now, counter: &mut self.counter, effects });
                 self.reports.changed(*id);
             }
         }
@@ -357,22 +361,22 @@ impl NodeAgent {
     fn tick(&mut self, now: Duration, effects: &mut Vec<Effect>) {
         self.fence(now, effects);
         for (id, sandbox) in &mut self.sandboxes {
-            sandbox.tick(&mut Context { now, numbers: &mut self.numbers, effects });
+            sandbox.tick(&mut Context { now, counter: &mut self.counter, effects });
             self.reports.changed(*id);
         }
     }
 
-    // ---- what is told ----
+    // ---- reporting ----
 
     fn acknowledged(&mut self, sequence: u64) {
-        for (id, fact) in self.reports.acknowledged(sequence) {
-            if fact.phase() == Phase::Gone && self.observed(id) == Some(fact) {
+        for (id, status) in self.reports.acknowledged(sequence) {
+            if status.phase() == Phase::Gone && self.observed(id) == Some(status) {
                 self.forget(id);
             }
         }
     }
 
-    /// Marks a sandbox as changed; forgets one that is gone and that nobody waits for.
+    /// Marks a sandbox for reporting, and drops it if it is gone and needs no report.
     fn after_change(&mut self, id: SandboxId) {
         self.reports.changed(id);
         let Some(sandbox) = self.sandboxes.get(&id) else { return };
@@ -385,34 +389,34 @@ impl NodeAgent {
         self.reports.forget(id);
         let Some(sandbox) = self.sandboxes.remove(&id) else { return };
         let last = &sandbox.record.assignment;
-        self.gone.insert(id, (last.epoch, last.generation));
-        if self.gone.len() > GONE_MAX {
-            self.gone.pop_first();
+        self.tombstones.insert(id, (last.epoch, last.generation));
+        if self.tombstones.len() > TOMBSTONES_MAX {
+            self.tombstones.pop_first();
         }
     }
 }
 
-fn is_forgotten(forgotten: &[Forgotten], id: SandboxId) -> bool {
+fn in_data_loss_window(forgotten: &[Forgotten], id: SandboxId) -> bool {
     forgotten.iter().any(|time| (time.from_ms..=time.until_ms).contains(&id.unix_ms()))
 }
 
-/// What a restarted node agent does about one sandbox.
+/// Reconciles one sandbox with the VM found after a restart.
 fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
     let came_up = sandbox.record.came_up;
     match (sandbox.record.assignment.desired, vm) {
         (Desired::Deleted, _) => sandbox.destroy(cx),
-        (_, FoundVm::Alive) if !came_up && sandbox.record.assignment.copies().is_some() => {
-            sandbox.end_unfinished_copy(cx);
+        (_, FoundVm::Alive) if !came_up && sandbox.record.assignment.pending_fork().is_some() => {
+            sandbox.kill_unfinished_clone(cx);
         }
         (_, FoundVm::Alive) => {
             sandbox.record.rest = None;
             sandbox.adopt(cx);
         }
-        // What was to be stopped has not failed, however it ended.
+        // A sandbox that was meant to stop has not failed, however its VM exited.
         (Desired::Stopped, FoundVm::Ended { reason }) => sandbox.rest(Rest::Stopped { reason }, cx),
         (_, FoundVm::Ended { reason }) if came_up => sandbox.rest(Rest::Stopped { reason }, cx),
         (_, FoundVm::Ended { reason }) => sandbox.rest(Rest::Failed { reason }, cx),
-        // It rests already; its stage says so from the start.
+        // Already at rest, which is the initial stage.
         (_, FoundVm::None) if sandbox.record.rest.is_some() => {}
         (Desired::Running | Desired::Paused, FoundVm::None) => sandbox.resume_start(cx),
         (Desired::Stopped | Desired::Unspecified, FoundVm::None) => {
@@ -421,8 +425,8 @@ fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
     }
 }
 
-/// Which sandbox, and which run of it, an input is about.
-fn about(input: &Input) -> Option<(SandboxId, Option<Run>)> {
+/// Returns the sandbox and run that an input refers to.
+fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
     match input {
         Input::Persisted { sandbox, .. }
         | Input::PersistFailed { sandbox, .. }
@@ -455,11 +459,11 @@ fn about(input: &Input) -> Option<(SandboxId, Option<Run>)> {
     }
 }
 
-fn tell(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
+fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
     match input {
         Input::Persisted { version, .. } => sandbox.persisted(version, cx),
         Input::PersistFailed { version, reason, .. } => sandbox.persist_failed(version, &reason),
-        Input::PrepareProgress { text, .. } => sandbox.progressed(text),
+        Input::PrepareProgress { text, .. } => sandbox.set_progress(text),
         Input::Prepared { image_digest, .. } => sandbox.prepared(image_digest, cx),
         Input::PrepareFailed { failure, .. } | Input::VmFailed { failure, .. } => {
             sandbox.failed(failure, cx);
@@ -476,7 +480,7 @@ fn tell(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::GuestLost { reason, .. } => sandbox.guest_lost(reason, cx),
         Input::VmExited { reason, .. } => sandbox.ended(reason, cx),
         Input::MainExited { status, .. } => sandbox.main_exited(status, cx),
-        Input::GuestNotice { text, .. } => sandbox.noticed(text),
+        Input::GuestNotice { text, .. } => sandbox.set_notice(text),
         Input::Destroyed { freed_bytes, .. } => sandbox.destroyed(freed_bytes, cx),
         Input::DestroyFailed { reason, .. } => sandbox.destroy_failed(&reason, cx),
         Input::Recovered(_)

@@ -1,11 +1,11 @@
-//! What is promised of this node, and whether one sandbox more fits.
+//! Resource accounting and admission for one node.
 //!
-//! The control plane reserves before it places, so a refusal here is the second line: it speaks
-//! when the node's capacity shrank since. What already runs is never refused.
+//! The control plane reserves resources before it places a sandbox, so this check is a backstop for
+//! when the node's capacity has shrunk since. Running sandboxes are never rejected.
 
 use towline_proto::v1::{Capacity, Shape};
 
-/// The sum of what this node's sandboxes were promised.
+/// Total resources reserved for this node's sandboxes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Promised {
     /// CPUs of sandboxes that are not at rest.
@@ -27,7 +27,8 @@ impl Promised {
         }
     }
 
-    /// Says why a sandbox of this shape does not fit beside what is promised.
+    /// Returns the reason why a sandbox of this shape does not fit in the remaining capacity, if
+    /// any.
     pub(crate) fn refusal(&self, shape: &Shape, capacity: &Capacity) -> Option<String> {
         if shape.cpus == 0 || shape.memory_mib == 0 || shape.disk_mib == 0 {
             return Some("the control plane sent a sandbox without CPUs, memory or disk".into());

@@ -1,8 +1,8 @@
-//! All that can enter and leave the core: `Input` is what happened, `Effect` is what should happen.
+//! The core's interface: an `Input` is an event, an `Effect` is an action for the driver.
 //!
-//! No IO type appears here, so the simulator and the real driver feed the same core. Times are
-//! CLOCK_BOOTTIME as a `Duration`. The invariant: each VM start has a `run` number of its own, and
-//! what is told about another run than the newest is ignored.
+//! No IO types appear here, so the simulator and the real driver use the same core. Times are
+//! CLOCK_BOOTTIME as a `Duration`. Each VM start has a unique `run` number, and inputs for any run
+//! but the latest are ignored.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,80 +13,83 @@ use towline_proto::v1::{
     GpuPart, Observed, SandboxSpec,
 };
 
-/// One start of a sandbox's VM, numbered through the life of the core.
+/// Identifies one start of a sandbox's VM. Unique for the lifetime of the core.
 pub type Run = u64;
 
-/// One session with the control plane, numbered by the driver; a later one has a higher number.
+/// Identifies one session with the control plane. The driver assigns increasing numbers.
 pub type Session = u64;
 
-/// A checked desired record: what the control plane wants of one sandbox, in full.
+/// A validated desired record: the complete desired state of one sandbox.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Assignment {
-    /// Which sandbox.
+    /// The sandbox.
     pub sandbox: SandboxId,
     /// Fencing number of its placement.
     pub epoch: u64,
     /// Version of this record.
     pub generation: u64,
-    /// What it should be.
+    /// The desired state.
     pub desired: Desired,
-    /// Why, when nobody asked for it: "timeout 2h".
+    /// The cause of a change that no user requested, such as "timeout 2h".
     pub reason: String,
-    /// It has had a VM on this node, and so has a disk here.
+    /// Whether the sandbox has run on this node before, and so has a disk on it.
     pub ran: bool,
-    /// How it was asked for.
+    /// The sandbox's specification.
     pub spec: SandboxSpec,
-    /// Manifest digest of its image; empty for a local image.
+    /// Manifest digest of the image; empty for a local image.
     pub image_digest: String,
-    /// Revision of the control plane's state that this record is of.
+    /// Control plane revision at which this record was read.
     pub revision: u64,
-    /// What it begins as a copy of.
+    /// The fork that the sandbox is cloned from.
     pub fork: Option<Fork>,
-    /// Whose it is, for a control plane that forgets it. Empty in records of older members.
+    /// The owning project, stored to restore it after control plane data loss. Empty in records
+    /// from older members.
     pub project: String,
-    /// Likewise.
+    /// The owning user; see `project`.
     pub owner: String,
-    /// What it gets of this node's GPUs.
+    /// GPUs allocated to the sandbox on this node.
     pub gpus: Vec<GpuPart>,
 }
 
-/// What a sandbox begins as a copy of.
+/// The origin of a cloned sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fork {
-    /// Whose memory and disk.
+    /// The sandbox whose memory and disk are cloned.
     pub source: SandboxId,
-    /// At which moment: all copies of one fork are of the same.
+    /// The fork snapshot, shared by all clones of one fork.
     pub id: ForkId,
 }
 
 impl Assignment {
-    /// What its next start makes a copy of; only its first start does.
-    pub fn copies(&self) -> Option<Fork> {
+    /// Returns the fork that the next start clones. Only the first start is a clone.
+    pub fn pending_fork(&self) -> Option<Fork> {
         self.fork.filter(|_| !self.ran)
     }
 }
 
-/// Says why a desired record of the control plane makes no sense.
+/// An invalid desired record from the control plane.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignmentError {
-    /// The id is not one.
-    #[error("a desired record names no sandbox")]
+    /// The sandbox id is malformed.
+    #[error("desired record has an invalid sandbox id")]
     Id(#[source] IdError),
-    /// What it should be a copy of is no sandbox, or at no moment.
-    #[error("the desired record of {sandbox} makes it a copy of something that is none")]
+    /// The fork's source id or fork id is malformed.
+    #[error("the desired record of {sandbox} has an invalid fork origin")]
     Fork {
-        /// Which sandbox.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Why.
+        /// The parse error.
         #[source]
         source: IdError,
     },
-    /// Nothing known is wanted of it.
-    #[error("the desired record of {sandbox} wants {desired}, which this node agent does not know")]
+    /// The desired state is unknown.
+    #[error(
+        "the desired record of {sandbox} has state {desired}, which this node agent does not support"
+    )]
     Desired {
-        /// Which sandbox.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// The number that came.
+        /// The raw enum value.
         desired: i32,
     },
 }
@@ -153,417 +156,421 @@ impl TryFrom<&ForkOrigin> for Fork {
     }
 }
 
-/// What is kept on disk of one sandbox, whole, so that a restarted node agent knows it again.
+/// The persisted state of one sandbox, from which a restarted node agent recovers it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
-    /// The newest desired record.
+    /// The latest assignment.
     pub assignment: Assignment,
-    /// It has been `Running` since it was last started.
+    /// Whether the sandbox has reached `Running` since its last start.
     pub came_up: bool,
-    /// How it rests, if it rests.
+    /// The terminal state, if the sandbox is at rest.
     pub rest: Option<Rest>,
-    /// How the newest main command ended.
+    /// Exit status of the latest main command.
     pub main_exit: Option<ExitStatus>,
     /// Manifest digest of the image in use, once that is known.
     pub image_digest: String,
 }
 
-/// Why a sandbox without a VM has none.
+/// The terminal state of a sandbox that is at rest, that is, has no VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rest {
-    /// It ran and was stopped, or its VM ended; `reason` is for people.
+    /// The sandbox was stopped or its VM exited.
     Stopped {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// It could not be brought up.
+    /// The sandbox failed to start.
     Failed {
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
-/// What a restarted node agent finds of one sandbox.
+/// The state of one sandbox as found by a restarted node agent.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Found {
-    /// Its record could be read.
+    /// The record is readable.
     Known {
         /// The record, as last persisted.
         record: Box<Record>,
-        /// Its VM.
+        /// The state of the VM.
         vm: FoundVm,
     },
-    /// There is a folder, and no record that can be read. No VM of it lives.
+    /// A directory with no readable record and no running VM.
     Leftover(SandboxId),
 }
 
-/// What a restarted node agent finds of a sandbox's VM.
+/// The state of a sandbox's VM as found by a restarted node agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FoundVm {
-    /// None was ever started since the record's last rest.
+    /// No VM was started since the sandbox was last at rest.
     None,
-    /// It lives and can be taken up again.
+    /// The VM is running and can be adopted.
     Alive,
-    /// One was started and lives no more: "the VM ended while …", "host restarted".
+    /// A VM was started and has exited, for example because the host restarted.
     Ended {
-        /// Why, for people.
+        /// Human-readable cause.
         reason: String,
     },
 }
 
-/// How an effect failed.
+/// The failure of an effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// What was wrong and what to do, for people.
+    /// Human-readable cause and next step.
     pub reason: String,
-    /// Trying again may help.
+    /// Whether a retry may succeed.
     pub transient: bool,
 }
 
-/// What happened.
+/// An event for the core.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
-    /// The first input: what an earlier node agent left behind.
+    /// The state left by an earlier node agent. Always the first input.
     Recovered(Vec<Found>),
-    /// Time passed; wanted at [`crate::NodeAgent::next_deadline`].
+    /// A timer fired; due at [`crate::NodeAgent::next_deadline`].
     Tick,
-    /// What may be promised changed (or is known now).
+    /// The node's capacity was determined or has changed.
     CapacityChanged(Capacity),
 
     /// The control plane registered this node: a session begins.
     Registered {
         /// The session's number.
         session: Session,
-        /// This node.
+        /// This node's id.
         node: NodeId,
-        /// Times of which the control plane may have forgotten what it had acknowledged.
+        /// Data-loss windows: time ranges in which the control plane may have lost acknowledged
+        /// writes.
         forgotten: Vec<Forgotten>,
     },
-    /// A session was cut.
+    /// A session was disconnected.
     Disconnected {
         /// The session's number.
         session: Session,
     },
-    /// The control plane wants this.
+    /// The control plane sent an assignment.
     Desired {
-        /// The session it came by.
+        /// The session that delivered the message.
         session: Session,
         /// The record.
         assignment: Box<Assignment>,
     },
-    /// All that is wanted here has been told in this session.
+    /// The session has delivered all of this node's assignments.
     Bookmark {
-        /// The session it came by.
+        /// The session that delivered the message.
         session: Session,
-        /// Everything up to this revision was told.
+        /// All changes up to this revision have been delivered.
         revision: u64,
     },
     /// The control plane answered a heartbeat.
     Lease {
-        /// The session it came by.
+        /// The session that delivered the message.
         session: Session,
-        /// This node's right ends then, on its own clock: counted from when the heartbeat was sent.
+        /// Lease expiry on this node's clock, measured from when the heartbeat was sent.
         until: Duration,
     },
     /// The reports up to `sequence` are committed.
     Acknowledged {
-        /// The session it came by.
+        /// The session that delivered the message.
         session: Session,
-        /// Of the newest committed report.
+        /// Sequence number of the latest committed report.
         sequence: u64,
     },
 
     /// A record is on disk.
     Persisted {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// That of the effect.
+        /// The version from `Effect::Persist`.
         version: u64,
     },
     /// A record could not be written.
     PersistFailed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// That of the effect.
+        /// The version from `Effect::Persist`.
         version: u64,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// How far the preparation is, for people.
+    /// Preparation made progress.
     PrepareProgress {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Of which run.
+        /// The run number.
         run: Run,
-        /// For people.
+        /// Human-readable message.
         text: String,
     },
     /// Image and disks are ready.
     Prepared {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Of which run.
+        /// The run number.
         run: Run,
         /// Manifest digest of the image in use.
         image_digest: String,
     },
-    /// They are not.
+    /// The image or disks could not be prepared.
     PrepareFailed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Of which run.
+        /// The run number.
         run: Run,
-        /// Why.
+        /// The cause.
         failure: Failure,
     },
-    /// The VM lives, and its guest agent is configured (or was before).
+    /// The VM is running and its guest agent is configured.
     VmStarted {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// `qemu`, ….
+        /// The driver's name, such as `qemu`.
         driver: String,
-        /// `vm (kvm)`, ….
+        /// The isolation level, such as `vm (kvm)`.
         isolation: String,
-        /// `warm` or `cold`; empty when nobody knows.
+        /// `warm` or `cold`; empty if unknown.
         start: String,
     },
-    /// The VM could not be started or taken up. No process of this run lives.
+    /// The VM could not be started or adopted. No process of this run remains.
     VmFailed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// Why.
+        /// The cause.
         failure: Failure,
     },
     /// The VM cannot be adopted yet: its VMM is still writing the snapshot for a fork.
     VmSaving {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// The VM is halted, and keeps all that it has.
+    /// The VM is paused with its memory intact.
     VmPaused {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// It could not be halted, and goes on.
+    /// The VM could not be paused and is still running.
     PauseFailed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// A halted VM goes on, and its guest can be reached. (`VmFailed` where it could not.)
+    /// A paused VM has resumed and its guest is reachable. Failure is reported as `VmFailed`.
     VmResumed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// The probe through the path that users use answered, or the guest is halted so that copies can be
-    /// made of it, and cannot.
+    /// The guest answered a probe on the data path, or cannot answer because it is paused for a
+    /// fork.
     ProbeAnswered {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// It did not; nothing more comes of it.
+    /// The probe failed and will not be answered.
     ProbeFailed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// A VM that runs no longer talks to the node agent, for good: it is useless.
+    /// The connection to the guest of a running VM is permanently lost.
     GuestLost {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// No process of this run lives any more.
+    /// All processes of this run have exited.
     VmExited {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// Why, for people.
+        /// Human-readable cause.
         reason: String,
     },
-    /// The guest says that a main command ended.
+    /// The guest reported the exit of a main command.
     MainExited {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// How.
+        /// The exit status.
         status: ExitStatus,
     },
-    /// Something that people should know: the guest says it (out of memory), or who serves its
-    /// local image (a file changed since the start).
+    /// A notice for the user, from the guest (out of memory) or from the server of its local image
+    /// (a file changed since the start).
     GuestNotice {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// For people.
+        /// Human-readable message.
         text: String,
     },
-    /// Nothing of the sandbox is left on this node.
+    /// The sandbox has been completely removed from this node.
     Destroyed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// What that freed on the disk.
+        /// Disk space reclaimed.
         freed_bytes: u64,
     },
-    /// Something of it is.
+    /// The sandbox could not be completely removed.
     DestroyFailed {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// What and why.
+        /// Human-readable cause.
         reason: String,
     },
 }
 
-/// Who may open streams to a sandbox.
+/// Admission state for streams to a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Gate {
-    /// Whoever holds a ticket of this epoch.
+    /// Accepts streams with a ticket for this epoch.
     Open {
-        /// Of the placement.
+        /// The placement epoch.
         epoch: u64,
     },
-    /// Nobody; the streams that are open stay (their commands are being ended).
+    /// Rejects new streams. Open streams stay, for example while their commands are terminated.
     Closing {
-        /// For people.
+        /// Human-readable message.
         reason: String,
     },
-    /// Nobody, and the open streams end with this reason.
+    /// Rejects new streams and closes open ones with this reason.
     Shut {
-        /// For people.
+        /// Human-readable message.
         reason: String,
     },
 }
 
-/// What should happen. The driver begins them in order; those of different sandboxes may overlap.
+/// An action for the driver. Effects are started in order; those of different sandboxes may
+/// overlap.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// Write a record durably, then `Persisted` or `PersistFailed`. A later one replaces it.
+    /// Write a record durably, replacing any earlier one. Result: `Persisted` or `PersistFailed`.
     Persist {
-        /// Returned by the answer.
+        /// Echoed in the result.
         version: u64,
-        /// What to write.
+        /// The record to write.
         record: Box<Record>,
     },
-    /// Make image and disks ready, then `Prepared` or `PrepareFailed`.
+    /// Prepare the image and disks. Result: `Prepared` or `PrepareFailed`.
     Prepare {
-        /// Of which run.
+        /// The run number.
         run: Run,
-        /// For what.
+        /// The sandbox's assignment.
         assignment: Box<Assignment>,
     },
-    /// Start the VM and configure its guest, then `VmStarted` or `VmFailed`.
+    /// Start the VM and configure its guest. Result: `VmStarted` or `VmFailed`.
     StartVm {
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// For what.
+        /// The sandbox's assignment.
         assignment: Box<Assignment>,
     },
-    /// Take up the VM that an earlier node agent left, then `VmStarted` or `VmFailed`. One that should
-    /// be paused is halted, and its guest left alone: `VmPaused`.
+    /// Adopt a VM left by an earlier node agent. Result: `VmStarted` or `VmFailed`. If the desired
+    /// state is paused, pause the VM without contacting its guest. Result: `VmPaused`.
     AdoptVm {
-        /// Its number from now on.
+        /// The VM's new run number.
         run: Run,
-        /// For what.
+        /// The sandbox's assignment.
         assignment: Box<Assignment>,
     },
-    /// Ping the guest by the way that users' streams go, then `ProbeAnswered` or `ProbeFailed`.
+    /// Ping the guest over the path that user streams take. Result: `ProbeAnswered` or
+    /// `ProbeFailed`.
     Probe {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// Halt the VM, then `VmPaused` or `PauseFailed`.
+    /// Pause the VM. Result: `VmPaused` or `PauseFailed`.
     PauseVm {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// Let a halted VM go on, reach its guest if nobody has yet, then `VmResumed` or `VmFailed`. One
-    /// that was not halted just goes on.
+    /// Resume the VM if it is paused, and connect to its guest if not yet connected. Result:
+    /// `VmResumed` or `VmFailed`.
     ResumeVm {
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// For what.
+        /// The sandbox's assignment.
         assignment: Box<Assignment>,
     },
-    /// Ask the guest to end its workload and power off; `VmExited` says that it did.
+    /// Request that the guest terminate its workload and power off. Result: `VmExited`.
     StopVm {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
-        /// Between TERM and KILL of the workload.
+        /// Time between SIGTERM and SIGKILL for the workload.
         grace: Duration,
     },
-    /// Give up a preparation or start, kill what lives of this run, then `VmExited`.
+    /// Cancel any preparation or start and kill the processes of this run. Result: `VmExited`.
     KillVm {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// Which run.
+        /// The run number.
         run: Run,
     },
-    /// Kill whatever lives of the sandbox, remove all of it, then `Destroyed` or `DestroyFailed`.
+    /// Kill the sandbox's processes and delete its data. Result: `Destroyed` or `DestroyFailed`.
     Destroy {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
     },
-    /// Keep what was saved for these forks, and remove that of all others.
+    /// Retain the snapshots of these forks and delete all others.
     KeepForks {
-        /// Of which copies are still to be made.
+        /// Forks that have clones pending.
         forks: BTreeSet<ForkId>,
     },
-    /// Let out until then, and no longer, what sandboxes do that may be placed anew elsewhere.
+    /// Extend the lease. Traffic of replaceable sandboxes may leave the node only until it expires.
     Renew {
-        /// The lease's end.
+        /// Lease expiry.
         until: Duration,
     },
-    /// Open or shut the sandbox to streams.
+    /// Change a sandbox's stream admission.
     Gate {
-        /// Whose.
+        /// The sandbox.
         sandbox: SandboxId,
-        /// How.
+        /// The new admission state.
         gate: Gate,
     },
-    /// Tell the control plane; `Acknowledged` says that it is committed.
+    /// Report status to the control plane. Result: `Acknowledged`, once it is committed.
     Report {
-        /// By this session only.
+        /// The session to send on; dropped if that has ended.
         session: Session,
         /// Increases within a session.
         sequence: u64,
-        /// The facts, in full for each sandbox.
+        /// The complete status of each changed sandbox.
         observed: Vec<Observed>,
     },
-    /// Tell the control plane of a sandbox that it has forgotten; it says what becomes of it.
+    /// Offer the control plane a sandbox whose record it has lost. It adopts or deletes the
+    /// sandbox.
     Offer {
-        /// By this session only.
+        /// The session to send on; dropped if that has ended.
         session: Session,
-        /// All that is known of it.
+        /// The sandbox's desired and observed state.
         sandbox: Box<ForgottenSandbox>,
     },
 }

@@ -1,7 +1,7 @@
-//! What must always hold of a node agent's core: one checker over its state, one over its dealings.
+//! Invariant checks for the core: one over its state, one over its inputs and effects.
 //!
-//! Shared by the core's tests, the simulator and the driver (which logs a violation instead of
-//! going on silently). The checkers know the contract of `input`, not how the core keeps it.
+//! Used by the core's tests, the simulator and the driver, which logs violations. The checks depend
+//! only on the contract in `input`, not on the core's implementation.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use towline_proto::v1::Observed;
 use crate::agent::NodeAgent;
 use crate::input::{Effect, Found, Gate, Input, Run, Session};
 
-/// Checks the state: what is reported is about sandboxes that are here, one run each.
+/// Checks that each sandbox's status is reported under its own id.
 pub fn check(agent: &NodeAgent) -> Result<(), String> {
     for id in agent.sandboxes() {
         if let Some(observed) = agent.observed(id)
@@ -23,42 +23,42 @@ pub fn check(agent: &NodeAgent) -> Result<(), String> {
     Ok(())
 }
 
-/// What the watcher knows of one sandbox.
+/// The checker's model of one sandbox.
 #[derive(Debug, Clone, Default)]
-struct Seen {
-    /// Newest version that was handed out, and newest that is on disk.
+struct SandboxModel {
+    /// Latest record version requested, and latest on disk.
     persisting: u64,
     persisted: u64,
-    /// An earlier node agent had written it.
+    /// Whether an earlier node agent wrote the record.
     recovered: bool,
-    /// A run of which something may live.
+    /// The run that may still have processes.
     live: Option<Run>,
     prepared: Option<Run>,
-    /// The run that answered its probe, or was taken up.
+    /// The run that answered its probe or was adopted.
     answered: Option<Run>,
-    /// The run that is halted, or may be.
-    halted: Option<Run>,
-    /// Its removal has begun.
+    /// The run that is, or may be, paused.
+    paused: Option<Run>,
+    /// Whether removal has begun.
     destroying: bool,
-    told: Option<(Session, Observed)>,
+    reported: Option<(Session, Observed)>,
 }
 
-/// Follows inputs and effects, and says when a rule is broken.
+/// Checks the invariants over a sequence of inputs and effects.
 #[derive(Debug, Clone, Default)]
-pub struct Watcher {
-    seen: BTreeMap<SandboxId, Seen>,
+pub struct InvariantChecker {
+    seen: BTreeMap<SandboxId, SandboxModel>,
     newest_run: Run,
     session: Option<Session>,
     sequence: u64,
 }
 
-impl Watcher {
-    /// One that has seen nothing: for a core that was just made.
+impl InvariantChecker {
+    /// Creates a checker for a newly created core.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Looks at one step.
+    /// Checks one step of the core.
     pub fn observe(&mut self, input: &Input, effects: &[Effect]) -> Result<(), String> {
         self.input(input);
         effects.iter().try_for_each(|effect| self.effect(effect))
@@ -85,14 +85,14 @@ impl Watcher {
                 self.seen.entry(*sandbox).or_default().answered = Some(*run);
             }
             Input::VmPaused { sandbox, run } => {
-                self.seen.entry(*sandbox).or_default().halted = Some(*run);
+                self.seen.entry(*sandbox).or_default().paused = Some(*run);
             }
             Input::VmResumed { sandbox, run } => {
                 let seen = self.seen.entry(*sandbox).or_default();
-                (seen.halted, seen.answered) = (None, Some(*run));
+                (seen.paused, seen.answered) = (None, Some(*run));
             }
             Input::PauseFailed { sandbox, .. } => {
-                self.seen.entry(*sandbox).or_default().halted = None;
+                self.seen.entry(*sandbox).or_default().paused = None;
             }
             Input::PrepareFailed { sandbox, run, .. }
             | Input::VmFailed { sandbox, run, .. }
@@ -120,7 +120,7 @@ impl Watcher {
             Effect::Persist { version, record } => {
                 let id = record.assignment.sandbox;
                 let seen = self.seen.entry(id).or_default();
-                rule(*version > seen.persisting, id, "a record's version went back")?;
+                rule(*version > seen.persisting, id, "record version did not increase")?;
                 seen.persisting = *version;
                 Ok(())
             }
@@ -130,30 +130,30 @@ impl Watcher {
                 let seen = &self.seen[&id];
                 let known = seen.persisted > 0 || seen.recovered;
                 let on_disk = known && seen.persisted == seen.persisting;
-                rule(on_disk, id, "began before its record was on disk")
+                rule(on_disk, id, "preparation began before the record was persisted")
             }
             Effect::AdoptVm { run, assignment } => self.new_run(assignment.sandbox, *run),
             Effect::StartVm { run, assignment } => {
                 let id = assignment.sandbox;
                 let seen = self.seen.entry(id).or_default();
-                rule(seen.prepared == Some(*run), id, "a VM is started unprepared")?;
-                rule(seen.live == Some(*run), id, "a VM is started for a run that is over")
+                rule(seen.prepared == Some(*run), id, "VM started without preparation")?;
+                rule(seen.live == Some(*run), id, "VM started for a finished run")
             }
             Effect::ResumeVm { run, assignment } => {
                 let live = self.seen.entry(assignment.sandbox).or_default().live;
-                rule(live == Some(*run), assignment.sandbox, "a run that is over is resumed")
+                rule(live == Some(*run), assignment.sandbox, "finished run resumed")
             }
             Effect::PauseVm { sandbox, run } => {
                 let seen = self.seen.entry(*sandbox).or_default();
-                rule(seen.live == Some(*run), *sandbox, "a run that is over is paused")?;
-                seen.halted = Some(*run);
+                rule(seen.live == Some(*run), *sandbox, "finished run paused")?;
+                seen.paused = Some(*run);
                 Ok(())
             }
             Effect::Probe { sandbox, run }
             | Effect::StopVm { sandbox, run, .. }
             | Effect::KillVm { sandbox, run } => {
                 let live = self.seen.entry(*sandbox).or_default().live;
-                rule(live == Some(*run), *sandbox, "something is done to a run that is over")
+                rule(live == Some(*run), *sandbox, "effect targets a finished run")
             }
             Effect::Destroy { sandbox } => {
                 self.seen.entry(*sandbox).or_default().destroying = true;
@@ -162,14 +162,14 @@ impl Watcher {
             Effect::Gate { sandbox, gate: Gate::Open { .. } } => {
                 let seen = self.seen.entry(*sandbox).or_default();
                 let answered = seen.answered.is_some() && seen.answered == seen.live;
-                rule(answered && !seen.destroying, *sandbox, "streams are let in too early")?;
-                let halted = seen.halted.is_some() && seen.halted == seen.live;
-                rule(!halted, *sandbox, "streams are let in to what is halted")
+                rule(answered && !seen.destroying, *sandbox, "streams admitted too early")?;
+                let paused = seen.paused.is_some() && seen.paused == seen.live;
+                rule(!paused, *sandbox, "streams admitted to a paused VM")
             }
             Effect::KeepForks { .. } | Effect::Renew { .. } => Ok(()),
             Effect::Offer { session, .. } if self.session == Some(*session) => Ok(()),
             Effect::Offer { session, .. } => {
-                Err(format!("a sandbox is offered by session {session}, which is over"))
+                Err(format!("sandbox offered on closed session {session}"))
             }
             Effect::Gate { gate: Gate::Closing { .. } | Gate::Shut { .. }, .. } => Ok(()),
             Effect::Report { session, sequence, observed } => {
@@ -180,9 +180,9 @@ impl Watcher {
 
     fn new_run(&mut self, id: SandboxId, run: Run) -> Result<(), String> {
         let seen = self.seen.entry(id).or_default();
-        rule(run > self.newest_run, id, "a run's number was used before")?;
-        rule(!seen.destroying, id, "a run begins while everything is being removed")?;
-        rule(seen.live.is_none(), id, "a run begins while another may live")?;
+        rule(run > self.newest_run, id, "run number reused")?;
+        rule(!seen.destroying, id, "run started during removal")?;
+        rule(seen.live.is_none(), id, "run started while another may be alive")?;
         seen.live = Some(run);
         self.newest_run = run;
         Ok(())
@@ -198,15 +198,20 @@ impl Watcher {
             return Err(format!("report {sequence} of session {session} is out of order"));
         }
         self.sequence = sequence;
-        for fact in observed {
-            let id = SandboxId::try_from(&fact.sandbox_id[..]).map_err(|e| e.to_string())?;
+        for status in observed {
+            let id = SandboxId::try_from(&status.sandbox_id[..]).map_err(|e| e.to_string())?;
             let seen = self.seen.entry(id).or_default();
-            if let Some((when, told)) = &seen.told {
-                rule(*when != session || told != fact, id, "a fact is told twice in a row")?;
-                let newer = (fact.epoch, fact.generation) >= (told.epoch, told.generation);
-                rule(newer, id, "a fact of an older record is told")?;
+            if let Some((when, reported)) = &seen.reported {
+                rule(
+                    *when != session || reported != status,
+                    id,
+                    "same status reported twice in a row",
+                )?;
+                let newer =
+                    (status.epoch, status.generation) >= (reported.epoch, reported.generation);
+                rule(newer, id, "status reported for an older assignment")?;
             }
-            seen.told = Some((session, fact.clone()));
+            seen.reported = Some((session, status.clone()));
         }
         Ok(())
     }

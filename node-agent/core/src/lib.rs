@@ -1,30 +1,34 @@
-//! The node agent's decisions, sans-IO: which VM lives, what is reported, what is promised.
+//! The node agent's sans-IO state machine: VM lifecycle, status reports and resource accounting.
 //!
 //! ```text
 //!   control plane ──▶ Input ─┐                       ┌─▶ Effect ──▶ disks, VMs, guests
 //!   disks, VMs, guests ──────┼─▶ NodeAgent::step ────┤
 //!   time ────────────────────┘                       └─▶ Effect ──▶ reports
 //! ```
-//! It does no IO, reads no clock and draws no random number. Reading order: `input`, `lifecycle`
-//! (one sandbox), `agent` (all of them), `reports`, `capacity`, `figures`, `invariants`; `ready` stands
-//! alone.
+//! The core does no IO, reads no clock and uses no randomness. Suggested reading order: `input`,
+//! `lifecycle` (one sandbox), `agent` (all sandboxes), `reports`, `capacity`, `metrics`,
+//! `invariants`. The pool of ready guests in `ready` is independent.
 
 mod agent;
 mod capacity;
-mod figures;
+#[doc(hidden)]
+mod compat;
 mod input;
 mod invariants;
 mod lifecycle;
+mod metrics;
 mod ready;
 mod reports;
 
 pub use agent::NodeAgent;
 pub use capacity::Promised;
-pub use figures::Figures;
+#[doc(hidden)]
+pub use compat::*;
 pub use input::{
     Assignment, AssignmentError, Effect, Failure, Fork, Found, FoundVm, Gate, Input, Record, Rest,
     Run, Session,
 };
-pub use invariants::{Watcher, check};
+pub use invariants::{InvariantChecker, check};
 pub use lifecycle::bounds;
+pub use metrics::Metrics;
 pub use ready::{Ready, ReadyEffect, ReadyId, ReadyKind};

@@ -1,4 +1,4 @@
-//! One sandbox: what is wanted of it, where it stands, what happens next.
+//! The state machine of one sandbox.
 //!
 //! ```text
 //!  Placed ─▶ Preparing ─▶ Booting ─▶ Probing ─▶ Running ─▶ Stopping ─▶ Resting (stopped)
@@ -11,9 +11,11 @@
 //!  after a restart of the node agent: Adopting ─▶ Running, or Paused, or Probing, or Stopping
 //!  any ─▶ Destroying ─▶ Gone
 //! ```
-//! One that may be placed anew elsewhere is paused while this node has no lease (`fenced`).
-//! Left to `agent`: which records are refused, what is reported when, what fits. The invariant: a
-//! VM is started only when no VM of the sandbox can live, and only on a record that is on disk.
+//! A replaceable sandbox is paused (`fenced`) while the node has no lease. Stale assignments,
+//! reporting and admission are handled in `agent`.
+//!
+//! Invariant: a VM is started only when no other VM of the sandbox can be alive and the sandbox's
+//! record is on disk.
 
 mod pausing;
 mod pings;
@@ -24,83 +26,90 @@ use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{Desired, DesiredSandbox, ForgottenSandbox, Observed, Phase, Shape};
 
 use crate::input::{Assignment, Effect, Failure, Gate, Record, Rest, Run, Session};
-use pings::{Pings, SILENT};
+use pings::{Pings, UNRESPONSIVE_REASON};
 
-/// Bounds of the waits and retries of a sandbox's life.
+/// Timeouts and retry limits of the sandbox lifecycle.
 pub mod bounds {
     use std::time::Duration;
 
-    /// One preparation: disks are quick, the first look at a local image may take a minute.
-    pub const PREPARE_MAX: Duration = Duration::from_secs(600);
-    /// From spawn to a configured guest: 20 s is slow even for an emulated guest on a busy machine.
-    pub const BOOT_MAX: Duration = Duration::from_secs(180);
-    /// The first ping of a guest that has just said hello.
-    pub const PROBE_MAX: Duration = Duration::from_secs(60);
-    /// Between two pings of a guest that runs. Each wakes it, and a node has hundreds.
-    pub const PING_EVERY: Duration = Duration::from_secs(30);
-    /// A guest that was not heard for so many of these times after a ping is not called running any
-    /// more. An emulated one on a busy machine may take seconds to answer, not a minute.
+    #[doc(hidden)]
+    pub use crate::compat::bounds::*;
+
+    /// Timeout for one preparation. Disks are quick, but the first scan of a local image may take a
+    /// minute.
+    pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(600);
+    /// Timeout from spawning the VMM to a configured guest. 20 s is slow even under emulation on a
+    /// busy machine.
+    pub const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+    /// Timeout for the first ping after the guest's hello.
+    pub const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+    /// Interval between pings of a running guest. Each ping wakes the guest, and a node has
+    /// hundreds.
+    pub const PING_INTERVAL: Duration = Duration::from_secs(30);
+    /// Ping intervals without an answer after which a guest is no longer reported as running. An
+    /// emulated guest on a busy machine may take seconds to answer, but not a minute.
     pub const PINGS_MISSED_MAX: u32 = 2;
-    /// Taking up a VM that ran before: generous, because giving up kills somebody's work.
-    pub const ADOPT_MAX: Duration = Duration::from_secs(300);
-    /// Halting a VM, which finishes what its disks were doing.
-    pub const PAUSE_MAX: Duration = Duration::from_secs(60);
-    /// Letting one go on; a guest that was not reached since a restart is taken up, too.
-    pub const RESUME_MAX: Duration = ADOPT_MAX;
-    /// Between TERM and KILL of a workload that is stopped.
+    /// Timeout for adopting a running VM. Generous, because expiry kills the user's workload.
+    pub const ADOPT_TIMEOUT: Duration = Duration::from_secs(300);
+    /// Timeout for pausing a VM, which includes completing its pending disk IO.
+    pub const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
+    /// Timeout for resuming a VM, which includes adopting a guest not reached since a restart.
+    pub const RESUME_TIMEOUT: Duration = ADOPT_TIMEOUT;
+    /// Time between SIGTERM and SIGKILL when a workload is stopped.
     pub const STOP_GRACE: Duration = Duration::from_secs(10);
-    /// From asking a guest to power off to killing its VM.
-    pub const STOP_MAX: Duration = Duration::from_secs(30);
-    /// Between attempts to kill a VM that does not end.
-    pub const KILL_RETRY: Duration = Duration::from_secs(10);
-    /// Tries of a preparation whose failure may pass.
+    /// Time from the power-off request until the VM is killed.
+    pub const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+    /// Interval between attempts to kill a VM that does not exit.
+    pub const KILL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+    /// Maximum preparation attempts after transient failures.
     pub const PREPARE_TRIES_MAX: u32 = 3;
-    /// Tries of a boot whose failure may pass.
+    /// Maximum boot attempts after transient failures.
     pub const BOOT_TRIES_MAX: u32 = 2;
-    /// Pause before the second try; the third waits four times as long.
-    pub const RETRY_PAUSE: Duration = Duration::from_secs(1);
-    /// One attempt to destroy, and the longest pause between two.
-    pub const DESTROY_MAX: Duration = Duration::from_secs(60);
+    /// Delay before the second attempt; the third waits four times as long.
+    pub const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+    /// Timeout for one attempt to destroy a sandbox, and the maximum backoff between attempts.
+    pub const DESTROY_TIMEOUT: Duration = Duration::from_secs(60);
 }
 use bounds::{
-    ADOPT_MAX, BOOT_MAX, BOOT_TRIES_MAX, DESTROY_MAX, KILL_RETRY, PAUSE_MAX, PREPARE_MAX,
-    PREPARE_TRIES_MAX, PROBE_MAX, RESUME_MAX, RETRY_PAUSE, STOP_GRACE, STOP_MAX,
+    ADOPT_TIMEOUT, BOOT_TIMEOUT, BOOT_TRIES_MAX, DESTROY_TIMEOUT, INITIAL_BACKOFF,
+    KILL_RETRY_INTERVAL, PAUSE_TIMEOUT, PREPARE_TIMEOUT, PREPARE_TRIES_MAX, PROBE_TIMEOUT,
+    RESUME_TIMEOUT, STOP_GRACE, STOP_TIMEOUT,
 };
 
 /// Longest reported reason. One may quote an image or a guest, and a report that the control plane
 /// refuses for its size would end every session of this node.
 const REASON_CHARS_MAX: usize = 1024;
 
-/// What a step may use: the time, fresh numbers, and where effects go.
+/// The environment of one step: the time, a counter for runs and versions, and the effect queue.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Duration,
-    pub(crate) numbers: &'a mut u64,
+    pub(crate) counter: &'a mut u64,
     pub(crate) effects: &'a mut Vec<Effect>,
 }
 
 impl Context<'_> {
-    fn number(&mut self) -> u64 {
-        *self.numbers += 1;
-        *self.numbers
+    fn next_number(&mut self) -> u64 {
+        *self.counter += 1;
+        *self.counter
     }
 }
 
-/// Where a sandbox stands.
+/// The lifecycle stage of a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The record is being written; nothing was begun.
+    /// The record is being persisted; nothing has started yet.
     Placed {
         version: u64,
     },
     Preparing {
         deadline: Duration,
     },
-    /// Between two tries.
+    /// Backing off between two attempts.
     Waiting {
         until: Duration,
     },
-    /// A VM of an earlier node agent is being taken up.
+    /// A VM left by an earlier node agent is being adopted.
     Adopting {
         deadline: Duration,
     },
@@ -111,39 +120,39 @@ pub(crate) enum Stage {
         deadline: Duration,
     },
     Running,
-    /// It is being halted; nothing is said of it meanwhile.
+    /// The VM is being paused. No status is reported in this stage.
     Pausing {
         deadline: Duration,
     },
-    /// Its VM is halted.
+    /// The VM is paused.
     Paused,
-    /// It is being let go on, to run or to be stopped.
+    /// The VM is being resumed, either to run or to be stopped.
     Resuming {
         deadline: Duration,
     },
-    /// What may live of the run is being ended; `cause` says what then.
+    /// The run's processes are being terminated. `cause` determines the next stage.
     Stopping {
         cause: Cause,
         deadline: Duration,
     },
-    /// No VM. `Record::rest` says why.
+    /// No VM exists. `Record::rest` holds the reason.
     Resting,
-    /// Everything is being removed; `again` is when to try once more.
+    /// The sandbox is being removed. `retry_at` is the time of the next attempt.
     Destroying {
-        again: Duration,
+        retry_at: Duration,
         tries: u32,
     },
     Gone,
 }
 
-/// Why a run is being ended.
+/// The reason for terminating a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The control plane wants it stopped, or started anew at a higher epoch.
+    /// The control plane requested a stop, or a restart at a higher epoch.
     Wanted,
-    /// It did not come up.
+    /// The VM failed to start.
     Failing(Failure),
-    /// It ran, and cannot go on.
+    /// The VM was running and cannot continue.
     Broken { reason: String },
 }
 
@@ -152,22 +161,22 @@ pub(crate) enum Cause {
 pub(crate) struct Sandbox {
     pub(crate) record: Record,
     pub(crate) stage: Stage,
-    /// The control plane's full set did not name it.
+    /// Whether the control plane's full listing omitted this sandbox.
     pub(crate) unwanted: bool,
-    /// This node has no lease, and it needs one: it does not run, whatever is desired.
+    /// Whether the sandbox needs a lease that the node lacks. Overrides a desired state of running.
     pub(crate) fenced: bool,
-    /// It was placed here anew while what it had here before is being removed.
-    anew: bool,
-    /// Whether its guest answers.
+    /// Whether the sandbox was placed on this node again while its old data is being removed.
+    replaced: bool,
+    /// Liveness of the guest.
     pings: Pings,
     pub(crate) run: Run,
-    /// The newest persist, the newest that was answered, and the newest that is on disk.
+    /// Latest record version requested, completed (with any result), and on disk.
     version: u64,
     version_answered: u64,
     version_on_disk: u64,
     prepare_tries: u32,
     boot_tries: u32,
-    /// Progress or notice for people.
+    /// Progress message or notice for the user.
     note: String,
     driver: String,
     isolation: String,
@@ -176,14 +185,14 @@ pub(crate) struct Sandbox {
 }
 
 impl Sandbox {
-    pub(crate) fn new(record: Record, ping_every: Duration) -> Self {
+    pub(crate) fn new(record: Record, ping_interval: Duration) -> Self {
         Self {
             record,
             stage: Stage::Resting,
             unwanted: false,
             fenced: false,
-            anew: false,
-            pings: Pings::new(ping_every),
+            replaced: false,
+            pings: Pings::new(ping_interval),
             run: 0,
             version: 0,
             version_answered: 0,
@@ -206,17 +215,17 @@ impl Sandbox {
         self.record.assignment.spec.shape.unwrap_or_default()
     }
 
-    /// Whether CPU and memory are promised to it.
+    /// Returns whether CPU and memory are reserved for the sandbox.
     pub(crate) fn holds_memory(&self) -> bool {
         !matches!(self.stage, Stage::Resting | Stage::Destroying { .. } | Stage::Gone)
     }
 
-    /// Whether its disk exists or is about to.
+    /// Returns whether the sandbox's disk exists or is about to.
     pub(crate) fn holds_disk(&self) -> bool {
         !matches!(self.stage, Stage::Destroying { .. } | Stage::Gone)
     }
 
-    /// When it wants to be told the time.
+    /// Returns the time at which the sandbox needs its next tick.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         match &self.stage {
             Stage::Preparing { deadline }
@@ -226,16 +235,16 @@ impl Sandbox {
             | Stage::Resuming { deadline }
             | Stage::Stopping { deadline, .. } => Some(*deadline),
             Stage::Waiting { until } => Some(*until),
-            Stage::Destroying { again, .. } => Some(*again),
+            Stage::Destroying { retry_at, .. } => Some(*retry_at),
             Stage::Adopting { deadline } => Some(self.pings.next.min(*deadline)),
             Stage::Running => Some(self.pings.next),
             Stage::Placed { .. } | Stage::Paused | Stage::Resting | Stage::Gone => None,
         }
     }
 
-    /// The moment that a copy is still to be made of for it.
-    pub(crate) fn wants_fork(&self) -> Option<ForkId> {
-        let fork = self.record.assignment.copies()?;
+    /// Returns the fork whose snapshot this sandbox still needs in order to start.
+    pub(crate) fn needed_fork(&self) -> Option<ForkId> {
+        let fork = self.record.assignment.pending_fork()?;
         let begins = match &self.stage {
             Stage::Placed { .. }
             | Stage::Preparing { .. }
@@ -256,7 +265,7 @@ impl Sandbox {
         (begins && !self.record.came_up).then_some(fork.id)
     }
 
-    /// What it is doing. One that is being halted runs, and one that is being let go on is paused.
+    /// Returns the reported phase. A pausing sandbox counts as running, a resuming one as paused.
     pub(crate) fn phase(&self) -> Phase {
         match &self.stage {
             Stage::Placed { .. } | Stage::Preparing { .. } | Stage::Waiting { .. } => {
@@ -264,7 +273,7 @@ impl Sandbox {
             }
             Stage::Booting { .. } | Stage::Probing { .. } => Phase::Booting,
             Stage::Adopting { .. } => Phase::Unknown,
-            Stage::Running if self.pings.is_silent() => Phase::Unknown,
+            Stage::Running if self.pings.is_unresponsive() => Phase::Unknown,
             Stage::Running | Stage::Pausing { .. } => Phase::Running,
             Stage::Paused | Stage::Resuming { .. } => Phase::Paused,
             Stage::Stopping { .. } => Phase::Stopping,
@@ -277,17 +286,18 @@ impl Sandbox {
         }
     }
 
-    /// Whether its guest was up and does not answer, or is not reached after a restart.
-    pub(crate) fn is_silent(&self) -> bool {
+    /// Returns whether a previously running guest has stopped answering or is unreachable after a
+    /// restart.
+    pub(crate) fn is_unresponsive(&self) -> bool {
         let was_up = match self.stage {
             Stage::Running => true,
             Stage::Adopting { .. } => self.record.came_up,
             _ => false,
         };
-        was_up && self.pings.is_silent()
+        was_up && self.pings.is_unresponsive()
     }
 
-    /// What the control plane should know; nothing while that is not settled or not on disk.
+    /// Returns the status to report, or `None` while it is in transition or not yet persisted.
     pub(crate) fn observed(&self) -> Option<Observed> {
         let settled = self.version == self.version_answered
             || matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
@@ -295,7 +305,7 @@ impl Sandbox {
             return None;
         }
         let reason = match &self.stage {
-            _ if self.is_silent() => SILENT,
+            _ if self.is_unresponsive() => UNRESPONSIVE_REASON,
             Stage::Adopting { .. } | Stage::Pausing { .. } | Stage::Resuming { .. } => return None,
             Stage::Placed { .. }
             | Stage::Preparing { .. }
@@ -327,7 +337,8 @@ impl Sandbox {
         })
     }
 
-    /// Tells a control plane of it that has forgotten it; not while that is not settled.
+    /// Returns an offer for a control plane that lost this sandbox, or `None` until its status
+    /// settles.
     pub(crate) fn offer(&self, session: Session) -> Option<Effect> {
         let observed = Some(self.observed()?);
         let mut desired = DesiredSandbox::from(&self.record.assignment);
@@ -340,9 +351,10 @@ impl Sandbox {
         self.record.assignment.desired == Desired::Deleted
     }
 
-    // ---- what is wanted ----
+    // ---- desired state ----
 
-    /// Takes a newer record; `refusal` says why a start would not fit.
+    /// Applies a newer assignment. `refusal` is the reason why a start would exceed capacity, if
+    /// any.
     pub(crate) fn assign(
         &mut self,
         assignment: Assignment,
@@ -351,8 +363,8 @@ impl Sandbox {
     ) {
         let new_epoch = assignment.epoch > self.record.assignment.epoch;
         let removed = matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
-        self.anew |= new_epoch && removed;
-        let ran = match self.anew {
+        self.replaced |= new_epoch && removed;
+        let ran = match self.replaced {
             true => assignment.ran,
             false => assignment.ran || self.record.assignment.ran || self.record.came_up,
         };
@@ -368,12 +380,13 @@ impl Sandbox {
 
     fn want_running(&mut self, new_epoch: bool, refusal: Option<String>, cx: &mut Context<'_>) {
         match self.stage {
-            // The moment is forgotten with the failure.
+            // The fork snapshot was released when the clone failed.
             Stage::Resting
-                if self.record.assignment.copies().is_some() && self.record.rest.is_some() =>
+                if self.record.assignment.pending_fork().is_some()
+                    && self.record.rest.is_some() =>
             {
-                let reason = "it never came to be the copy that it should be, and what it should be \
-                              a copy of was not kept: remove it (`tow rm`) and fork again";
+                let reason = "the clone never started and its fork snapshot has been deleted; \
+                              remove it (`tow rm`) and fork again";
                 self.rest(Rest::Failed { reason: reason.into() }, cx);
             }
             Stage::Resting | Stage::Placed { .. } | Stage::Waiting { .. } => match refusal {
@@ -387,7 +400,7 @@ impl Sandbox {
             | Stage::Adopting { .. }
                 if new_epoch =>
             {
-                self.gate_shut("the sandbox was placed anew", cx);
+                self.gate_shut("the sandbox was rescheduled", cx);
                 self.kill(Cause::Wanted, cx);
             }
             Stage::Paused if self.fenced => self.persist(cx),
@@ -395,14 +408,14 @@ impl Sandbox {
                 self.resume(cx);
                 self.persist(cx);
             }
-            // It goes on as soon as it is halted.
+            // The VM resumes as soon as the pause completes.
             Stage::Pausing { .. } | Stage::Resuming { .. } => self.persist(cx),
-            // Whatever it is being ended for, the new record wants it started after that.
+            // Whatever caused the stop, the new assignment requires a restart afterwards.
             Stage::Stopping { deadline, .. } => {
                 self.stage = Stage::Stopping { cause: Cause::Wanted, deadline };
                 self.persist(cx);
             }
-            // What is being brought up is the new record's too, which has all its tries.
+            // The start in progress serves the new assignment, with a fresh retry budget.
             Stage::Preparing { .. }
             | Stage::Adopting { .. }
             | Stage::Booting { .. }
@@ -411,8 +424,8 @@ impl Sandbox {
                 (self.prepare_tries, self.boot_tries) = (0, 0);
                 self.persist(cx);
             }
-            Stage::Gone if self.anew => self.begin_anew(cx),
-            Stage::Gone => self.lost_its_disk(cx),
+            Stage::Gone if self.replaced => self.start_from_scratch(cx),
+            Stage::Gone => self.fail_without_disk(cx),
             Stage::Destroying { .. } => {}
         }
     }
@@ -420,7 +433,7 @@ impl Sandbox {
     fn want_stopped(&mut self, cx: &mut Context<'_>) {
         match self.stage {
             Stage::Placed { .. } | Stage::Waiting { .. } => {
-                self.rest(Rest::Stopped { reason: "stopped before it had started".into() }, cx);
+                self.rest(Rest::Stopped { reason: "stopped before it started".into() }, cx);
             }
             Stage::Preparing { .. } | Stage::Booting { .. } | Stage::Probing { .. } => {
                 self.kill(Cause::Wanted, cx);
@@ -430,7 +443,7 @@ impl Sandbox {
                 self.stop(cx);
                 self.persist(cx);
             }
-            // Its workload ends in order, so it goes on first.
+            // Resume first so that the workload can shut down gracefully.
             Stage::Paused => {
                 self.resume(cx);
                 self.persist(cx);
@@ -442,18 +455,18 @@ impl Sandbox {
                 };
                 self.rest(Rest::Stopped { reason }, cx);
             }
-            // An adopted VM is stopped once its guest can be told.
+            // An adopted VM is stopped once its guest is reachable.
             Stage::Adopting { .. }
             | Stage::Pausing { .. }
             | Stage::Resuming { .. }
             | Stage::Stopping { .. } => self.persist(cx),
-            Stage::Gone if self.anew => self.begin_anew(cx),
-            Stage::Gone => self.lost_its_disk(cx),
+            Stage::Gone if self.replaced => self.start_from_scratch(cx),
+            Stage::Gone => self.fail_without_disk(cx),
             Stage::Destroying { .. } => {}
         }
     }
 
-    /// Begins to remove everything, whatever it was doing.
+    /// Starts removing the sandbox, from any stage.
     pub(crate) fn destroy(&mut self, cx: &mut Context<'_>) {
         match self.stage {
             Stage::Destroying { .. } | Stage::Gone => {}
@@ -471,7 +484,7 @@ impl Sandbox {
             | Stage::Resting => {
                 self.note.clear();
                 self.gate_shut("the sandbox was removed", cx);
-                self.stage = Stage::Destroying { again: cx.now + DESTROY_MAX, tries: 1 };
+                self.stage = Stage::Destroying { retry_at: cx.now + DESTROY_TIMEOUT, tries: 1 };
                 cx.effects.push(Effect::Destroy { sandbox: self.id() });
             }
         }
@@ -479,7 +492,7 @@ impl Sandbox {
 
     // ---- starting ----
 
-    /// Writes the record; the rest follows once it is on disk.
+    /// Persists the record. The start continues once it is on disk.
     fn start(&mut self, cx: &mut Context<'_>) {
         self.record.rest = None;
         self.record.came_up = false;
@@ -491,15 +504,15 @@ impl Sandbox {
         self.stage = Stage::Placed { version: self.version };
     }
 
-    /// Goes on with a start that an earlier node agent had begun.
+    /// Continues a start that an earlier node agent began.
     pub(crate) fn resume_start(&mut self, cx: &mut Context<'_>) {
         self.start(cx);
     }
 
-    /// Takes up a VM of an earlier node agent.
+    /// Adopts a VM left by an earlier node agent.
     pub(crate) fn adopt(&mut self, cx: &mut Context<'_>) {
-        self.run = cx.number();
-        self.stage = Stage::Adopting { deadline: cx.now + ADOPT_MAX };
+        self.run = cx.next_number();
+        self.stage = Stage::Adopting { deadline: cx.now + ADOPT_TIMEOUT };
         self.pings.begin(cx.now);
         let assignment = Box::new(self.record.assignment.clone());
         cx.effects.push(Effect::AdoptVm { run: self.run, assignment });
@@ -510,27 +523,28 @@ impl Sandbox {
         if let Stage::Adopting { deadline } = &mut self.stage
             && self.record.assignment.desired.is_up()
         {
-            *deadline = cx.now + ADOPT_MAX;
+            *deadline = cx.now + ADOPT_TIMEOUT;
         }
     }
 
-    /// Ends a copy that an earlier node agent had started and that may not know yet that it is one.
-    pub(crate) fn end_unfinished_copy(&mut self, cx: &mut Context<'_>) {
+    /// Kills a clone that an earlier node agent started and that may still have its source's
+    /// identity.
+    pub(crate) fn kill_unfinished_clone(&mut self, cx: &mut Context<'_>) {
         self.adopt(cx);
-        let reason = "the node agent was restarted while the copy was made".to_owned();
+        let reason = "the node agent restarted while the clone was being created".to_owned();
         self.kill(Cause::Failing(Failure { reason, transient: true }), cx);
     }
 
     fn prepare(&mut self, cx: &mut Context<'_>) {
-        self.run = cx.number();
+        self.run = cx.next_number();
         self.prepare_tries += 1;
-        self.stage = Stage::Preparing { deadline: cx.now + PREPARE_MAX };
+        self.stage = Stage::Preparing { deadline: cx.now + PREPARE_TIMEOUT };
         let assignment = Box::new(self.record.assignment.clone());
         cx.effects.push(Effect::Prepare { run: self.run, assignment });
     }
 
-    /// A newer record may have come meanwhile, and may not be on disk.
-    fn try_again(&mut self, cx: &mut Context<'_>) {
+    /// Retries the start, first persisting any newer assignment that is not on disk.
+    fn retry(&mut self, cx: &mut Context<'_>) {
         if self.version_on_disk == self.version {
             self.prepare(cx);
         } else {
@@ -539,7 +553,7 @@ impl Sandbox {
         }
     }
 
-    /// The record of `version` is on disk.
+    /// Handles a successful write of record `version`.
     pub(crate) fn persisted(&mut self, version: u64, cx: &mut Context<'_>) {
         self.version_answered = self.version_answered.max(version);
         self.version_on_disk = self.version_on_disk.max(version);
@@ -548,7 +562,7 @@ impl Sandbox {
         }
     }
 
-    /// The record of `version` is not on disk: nothing may be started on it.
+    /// Handles a failed write of record `version`, which fails a start that waits for it.
     pub(crate) fn persist_failed(&mut self, version: u64, reason: &str) {
         self.version_answered = self.version_answered.max(version);
         if self.stage == (Stage::Placed { version }) {
@@ -558,7 +572,7 @@ impl Sandbox {
         }
     }
 
-    pub(crate) fn progressed(&mut self, text: String) {
+    pub(crate) fn set_progress(&mut self, text: String) {
         if matches!(self.stage, Stage::Preparing { .. }) {
             self.note = text;
         }
@@ -569,7 +583,7 @@ impl Sandbox {
             self.record.image_digest = image_digest;
             self.note.clear();
             self.boot_tries += 1;
-            self.stage = Stage::Booting { deadline: cx.now + BOOT_MAX };
+            self.stage = Stage::Booting { deadline: cx.now + BOOT_TIMEOUT };
             let assignment = Box::new(self.record.assignment.clone());
             cx.effects.push(Effect::StartVm { run: self.run, assignment });
         }
@@ -592,9 +606,9 @@ impl Sandbox {
         if adopted && self.record.assignment.desired == Desired::Stopped {
             self.stop(cx);
         } else if adopted && self.record.came_up {
-            self.as_wanted(cx);
+            self.enter_desired_state(cx);
         } else {
-            self.stage = Stage::Probing { deadline: cx.now + PROBE_MAX };
+            self.stage = Stage::Probing { deadline: cx.now + PROBE_TIMEOUT };
             cx.effects.push(Effect::Probe { sandbox: self.id(), run: self.run });
         }
     }
@@ -604,12 +618,12 @@ impl Sandbox {
         if matches!(self.stage, Stage::Probing { .. }) {
             self.record.came_up = true;
             self.persist(cx);
-            self.as_wanted(cx);
+            self.enter_desired_state(cx);
         }
     }
 
-    /// It is up: it runs, or is paused or stopped at once.
-    fn as_wanted(&mut self, cx: &mut Context<'_>) {
+    /// Moves a started VM to its desired state: running, paused or stopped.
+    fn enter_desired_state(&mut self, cx: &mut Context<'_>) {
         match self.wanted() {
             Desired::Stopped => self.stop(cx),
             Desired::Paused => self.pause(cx),
@@ -632,23 +646,23 @@ impl Sandbox {
         cx.effects.push(Effect::Gate { sandbox: self.id(), gate });
     }
 
-    // ---- ending ----
+    // ---- stopping ----
 
     fn stop(&mut self, cx: &mut Context<'_>) {
         self.note.clear();
-        self.stage = Stage::Stopping { cause: Cause::Wanted, deadline: cx.now + STOP_MAX };
+        self.stage = Stage::Stopping { cause: Cause::Wanted, deadline: cx.now + STOP_TIMEOUT };
         let (sandbox, run) = (self.id(), self.run);
-        let gate = Gate::Closing { reason: self.because("the sandbox is being stopped") };
+        let gate = Gate::Closing { reason: self.with_reason("the sandbox is being stopped") };
         cx.effects.push(Effect::Gate { sandbox, gate });
         cx.effects.push(Effect::StopVm { sandbox, run, grace: STOP_GRACE });
     }
 
     fn kill(&mut self, cause: Cause, cx: &mut Context<'_>) {
-        self.stage = Stage::Stopping { cause, deadline: cx.now + KILL_RETRY };
+        self.stage = Stage::Stopping { cause, deadline: cx.now + KILL_RETRY_INTERVAL };
         cx.effects.push(Effect::KillVm { sandbox: self.id(), run: self.run });
     }
 
-    /// The guest of a VM that lives is out of reach for good.
+    /// Handles the permanent loss of the guest of a running VM.
     pub(crate) fn guest_lost(&mut self, reason: String, cx: &mut Context<'_>) {
         match self.stage {
             Stage::Running | Stage::Pausing { .. } | Stage::Paused | Stage::Resuming { .. } => {
@@ -665,7 +679,7 @@ impl Sandbox {
         }
     }
 
-    /// A preparation or start ended without a VM; nothing of the run lives.
+    /// Handles a failed preparation or start. No process of the run remains.
     pub(crate) fn failed(&mut self, failure: Failure, cx: &mut Context<'_>) {
         match self.stage {
             Stage::Preparing { .. } | Stage::Booting { .. } => self.retry_or_fail(failure, cx),
@@ -680,7 +694,7 @@ impl Sandbox {
         }
     }
 
-    /// Nothing of the run lives any more.
+    /// Handles the exit of the run's last process.
     pub(crate) fn ended(&mut self, reason: String, cx: &mut Context<'_>) {
         match std::mem::replace(&mut self.stage, Stage::Resting) {
             Stage::Stopping { cause, .. } => self.after_stopping(cause, cx),
@@ -709,7 +723,7 @@ impl Sandbox {
         let stopped = self.record.assignment.desired == Desired::Stopped;
         match cause {
             Cause::Wanted if stopped => {
-                self.gate_shut(&self.because("the sandbox was stopped"), cx);
+                self.gate_shut(&self.with_reason("the sandbox was stopped"), cx);
                 let reason = match self.record.assignment.reason.as_str() {
                     "" => "stopped",
                     reason => reason,
@@ -717,7 +731,7 @@ impl Sandbox {
                 self.rest(Rest::Stopped { reason: reason.to_owned() }, cx);
             }
             Cause::Wanted => {
-                self.gate_shut("the sandbox is started anew", cx);
+                self.gate_shut("the sandbox is restarting", cx);
                 self.start(cx);
             }
             Cause::Failing(Failure { reason, .. }) if stopped => {
@@ -728,8 +742,8 @@ impl Sandbox {
         }
     }
 
-    /// What happened, and why if nobody asked for it.
-    fn because(&self, what: &str) -> String {
+    /// Appends the assignment's reason, if any, to a message.
+    fn with_reason(&self, what: &str) -> String {
         match self.record.assignment.reason.as_str() {
             "" => what.to_owned(),
             reason => format!("{what} ({reason})"),
@@ -739,15 +753,15 @@ impl Sandbox {
     fn retry_or_fail(&mut self, failure: Failure, cx: &mut Context<'_>) {
         let tries_left = self.prepare_tries < PREPARE_TRIES_MAX && self.boot_tries < BOOT_TRIES_MAX;
         if failure.transient && tries_left {
-            self.note = format!("{}; trying again", failure.reason);
-            let pause = RETRY_PAUSE * 4u32.pow(self.prepare_tries.saturating_sub(1));
+            self.note = format!("{}; retrying", failure.reason);
+            let pause = INITIAL_BACKOFF * 4u32.pow(self.prepare_tries.saturating_sub(1));
             self.stage = Stage::Waiting { until: cx.now + pause };
         } else {
             self.rest(Rest::Failed { reason: failure.reason }, cx);
         }
     }
 
-    /// Comes to rest and keeps that.
+    /// Enters a terminal state and persists it.
     pub(crate) fn rest(&mut self, rest: Rest, cx: &mut Context<'_>) {
         self.note.clear();
         self.record.rest = Some(rest);
@@ -756,7 +770,7 @@ impl Sandbox {
     }
 
     pub(crate) fn destroyed(&mut self, freed_bytes: u64, cx: &mut Context<'_>) {
-        // A removal that was cut off and begun again has freed in parts.
+        // An interrupted and retried removal reclaims space in several parts.
         self.freed_bytes += freed_bytes;
         if !matches!(self.stage, Stage::Destroying { .. }) {
             return;
@@ -765,41 +779,41 @@ impl Sandbox {
             self.stage = Stage::Gone;
             return;
         }
-        if self.anew {
-            self.begin_anew(cx);
+        if self.replaced {
+            self.start_from_scratch(cx);
         } else {
-            self.lost_its_disk(cx);
+            self.fail_without_disk(cx);
         }
     }
 
-    /// Nothing is left of what it was here before another node had it.
-    fn begin_anew(&mut self, cx: &mut Context<'_>) {
-        self.anew = false;
+    /// Starts from scratch once the data of an earlier placement on this node has been removed.
+    fn start_from_scratch(&mut self, cx: &mut Context<'_>) {
+        self.replaced = false;
         self.freed_bytes = 0;
         (self.record.came_up, self.record.main_exit) = (false, None);
         match self.record.assignment.desired {
             Desired::Running => self.start(cx),
-            _ => self.rest(Rest::Stopped { reason: "stopped before it had started".into() }, cx),
+            _ => self.rest(Rest::Stopped { reason: "stopped before it started".into() }, cx),
         }
     }
 
-    /// It is wanted again after it was removed.
-    fn lost_its_disk(&mut self, cx: &mut Context<'_>) {
-        let reason = "its disk was removed here, because the control plane had said that it was \
-                      not wanted on this node; remove the sandbox and create it anew";
+    /// Fails a sandbox that was assigned again after its disk was removed.
+    fn fail_without_disk(&mut self, cx: &mut Context<'_>) {
+        let reason = "its disk was removed because the control plane no longer assigned it to \
+                      this node; remove the sandbox and create it again";
         self.record.came_up = false;
         self.rest(Rest::Failed { reason: reason.into() }, cx);
     }
 
     pub(crate) fn destroy_failed(&mut self, reason: &str, cx: &mut Context<'_>) {
         if let Stage::Destroying { tries, .. } = self.stage {
-            self.note = format!("removing it failed and is tried again: {reason}");
-            let pause = RETRY_PAUSE * 2u32.pow(tries.min(6));
-            self.stage = Stage::Destroying { again: cx.now + pause.min(DESTROY_MAX), tries };
+            self.note = format!("removal failed and will be retried: {reason}");
+            let pause = INITIAL_BACKOFF * 2u32.pow(tries.min(6));
+            self.stage = Stage::Destroying { retry_at: cx.now + pause.min(DESTROY_TIMEOUT), tries };
         }
     }
 
-    // ---- the rest ----
+    // ---- guest events and timers ----
 
     pub(crate) fn main_exited(
         &mut self,
@@ -821,8 +835,8 @@ impl Sandbox {
         }
     }
 
-    pub(crate) fn noticed(&mut self, text: String) {
-        // A guest reads its image while it comes up, and what was said of that is said once.
+    pub(crate) fn set_notice(&mut self, text: String) {
+        // A guest reads its image while booting, and notices about the image are sent only once.
         let lives = matches!(
             self.stage,
             Stage::Adopting { .. } | Stage::Booting { .. } | Stage::Probing { .. } | Stage::Running
@@ -832,54 +846,55 @@ impl Sandbox {
         }
     }
 
-    /// Looks at its deadline.
+    /// Handles the expiry of the current stage's deadline.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         if self.deadline().is_none_or(|deadline| deadline > cx.now) {
             return;
         }
         match self.stage.clone() {
             Stage::Preparing { .. } => {
-                let reason = took_too_long("preparing image and disks", PREPARE_MAX);
+                let reason = timeout_message("preparing image and disks", PREPARE_TIMEOUT);
                 self.kill(Cause::Failing(Failure { reason, transient: false }), cx);
             }
             Stage::Booting { .. } => {
-                let reason = took_too_long("booting the VM", BOOT_MAX);
+                let reason = timeout_message("booting the VM", BOOT_TIMEOUT);
                 self.kill(Cause::Failing(Failure { reason, transient: true }), cx);
             }
             Stage::Probing { .. } => {
-                let reason = took_too_long("the guest's answer to its first ping", PROBE_MAX);
+                let reason = timeout_message("the first ping of the guest", PROBE_TIMEOUT);
                 self.kill(Cause::Failing(Failure { reason, transient: true }), cx);
             }
             Stage::Adopting { deadline } if deadline > cx.now => {
-                // There is no way to ask it yet.
-                self.pings.pass(cx.now);
+                // There is no connection to ping the guest on yet.
+                self.pings.advance(cx.now);
             }
             Stage::Adopting { .. } => {
-                let reason = took_too_long("reaching the guest after a restart", ADOPT_MAX);
+                let reason = timeout_message("reaching the guest after a restart", ADOPT_TIMEOUT);
                 self.guest_lost(reason, cx);
             }
-            Stage::Pausing { .. } if self.fenced => self.not_fenced(cx),
+            Stage::Pausing { .. } if self.fenced => self.kill_unfenced(cx),
             Stage::Pausing { .. } => {
-                // Whether it is halted by now or not, it goes on.
-                self.note = took_too_long("pausing the VM", PAUSE_MAX);
+                // Resume whether or not the pause has taken effect.
+                self.note = timeout_message("pausing the VM", PAUSE_TIMEOUT);
                 self.resume(cx);
             }
             Stage::Resuming { .. } => {
-                let reason = took_too_long("resuming the VM", RESUME_MAX);
+                let reason = timeout_message("resuming the VM", RESUME_TIMEOUT);
                 self.guest_lost(reason, cx);
             }
             Stage::Stopping { cause, .. } => {
-                self.note = "its VM has not ended yet and is killed".into();
+                self.note = "its VM has not exited yet and is being killed".into();
                 self.kill(cause, cx);
             }
-            Stage::Waiting { .. } => self.try_again(cx),
+            Stage::Waiting { .. } => self.retry(cx),
             Stage::Running => {
-                if self.pings.pass(cx.now) {
+                if self.pings.advance(cx.now) {
                     cx.effects.push(Effect::Probe { sandbox: self.id(), run: self.run });
                 }
             }
             Stage::Destroying { tries, .. } => {
-                self.stage = Stage::Destroying { again: cx.now + DESTROY_MAX, tries: tries + 1 };
+                self.stage =
+                    Stage::Destroying { retry_at: cx.now + DESTROY_TIMEOUT, tries: tries + 1 };
                 cx.effects.push(Effect::Destroy { sandbox: self.id() });
             }
             Stage::Placed { .. } | Stage::Paused | Stage::Resting | Stage::Gone => {}
@@ -892,16 +907,16 @@ impl Sandbox {
     }
 
     pub(crate) fn persist(&mut self, cx: &mut Context<'_>) {
-        self.version = cx.number();
+        self.version = cx.next_number();
         let record = Box::new(self.record.clone());
         cx.effects.push(Effect::Persist { version: self.version, record });
-        // A start waits for the newest record.
+        // A pending start waits for the latest record.
         if let Stage::Placed { version } = &mut self.stage {
             *version = self.version;
         }
     }
 }
 
-fn took_too_long(what: &str, bound: Duration) -> String {
-    format!("{what} took longer than {} s and was given up", bound.as_secs())
+fn timeout_message(what: &str, bound: Duration) -> String {
+    format!("{what} took longer than {} s and was aborted", bound.as_secs())
 }

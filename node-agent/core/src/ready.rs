@@ -1,26 +1,27 @@
-//! Which ready guests a node keeps: guests that wait, with an image's disks and an empty one of their
-//! own, for a sandbox that asks for just that.
+//! The pool of ready guests: VMs restored in advance, with an image's disks and an empty writable
+//! disk, that a matching sandbox can claim.
 //!
-//! What is promised to sandboxes goes first: ready guests have only memory that is promised to nobody,
-//! and one is made only where a claim leaves room for it, so that the sandbox that claims it does not
-//! push it out. One is made at a time. Kinds are learned from the starts of this node.
+//! Sandboxes take priority. Ready guests use only unreserved memory, and one is created only if
+//! there is also room for the reservation of the sandbox that will claim it, which would otherwise
+//! evict it. Guests are created one at a time. The kinds to pool are learned from this node's
+//! recent starts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Kinds that are remembered: those that were started last.
+/// Number of most recently started kinds to track.
 const KINDS_MAX: usize = 4;
-/// How long after its last start a kind is still kept ready.
-const KIND_LIFE: Duration = Duration::from_secs(24 * 3600);
-/// Failures in a row after which a kind is left alone until it is started again.
+/// Time after its last start for which a kind stays in the pool.
+const KIND_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Consecutive failures after which a kind is skipped until its next start.
 const FAILURES_MAX: u32 = 3;
-/// After a start, until a guest is made for the next: what was just started goes first.
-const PAUSE: Duration = Duration::from_secs(2);
-/// Until a kind of which none could be made is tried again.
-const RETRY: Duration = Duration::from_secs(20);
+/// Delay between a start and refilling the pool, so that the new sandbox gets the CPU first.
+const REFILL_DELAY: Duration = Duration::from_secs(2);
+/// Delay before retrying a kind whose guest could not be created.
+const RETRY_DELAY: Duration = Duration::from_secs(20);
 
-/// What a ready guest is ready for.
+/// The image and shape of a ready guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadyKind {
     /// The image's layer disks; none for a local image.
@@ -33,23 +34,23 @@ pub struct ReadyKind {
     pub disk_mib: u64,
 }
 
-/// A ready guest's number, never used twice by one node agent.
+/// Identifies a ready guest. Unique for the lifetime of the node agent.
 pub type ReadyId = u64;
 
-/// What should be done.
+/// An action on the pool for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadyEffect {
-    /// Make a guest; the answer is `made`, `failed` or `absent`.
+    /// Create a guest. Result: `made`, `failed` or `absent`.
     Make(ReadyId, ReadyKind),
-    /// End a guest; the answer is `ended`.
+    /// Terminate a guest. Result: `ended`.
     End(ReadyId),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    Making,
-    Waiting,
-    Ending,
+    Creating,
+    Idle,
+    Terminating,
 }
 
 #[derive(Debug, Clone)]
@@ -59,61 +60,61 @@ struct Guest {
 }
 
 #[derive(Debug, Clone)]
-struct Used {
+struct RecentKind {
     kind: ReadyKind,
     last: Duration,
     failures: u32,
     not_before: Duration,
 }
 
-/// The ready guests of a node.
+/// A node's pool of ready guests.
 #[derive(Debug, Clone)]
 pub struct Ready {
     wanted: usize,
     free_mib: u64,
-    /// The one that was started last comes first.
-    kinds: Vec<Used>,
+    /// Ordered by last start, most recent first.
+    kinds: Vec<RecentKind>,
     guests: BTreeMap<ReadyId, Guest>,
     ids: ReadyId,
 }
 
 impl Ready {
-    /// Keeps `wanted` guests of each kind, once something is known to be free.
+    /// Creates a pool of `wanted` guests per kind. It stays empty until free memory is set.
     pub fn new(wanted: usize) -> Self {
         Self { wanted, free_mib: 0, kinds: Vec::new(), guests: BTreeMap::new(), ids: 0 }
     }
 
-    /// So much memory of what this node offers is promised to nobody. Returns whether that is news.
+    /// Sets the node's unreserved memory. Returns whether the value changed.
     pub fn free(&mut self, free_mib: u64) -> bool {
         std::mem::replace(&mut self.free_mib, free_mib) != free_mib
     }
 
-    /// A sandbox of this kind was started.
+    /// Records the start of a sandbox of this kind.
     pub fn started(&mut self, now: Duration, kind: ReadyKind) {
         let before = self.kinds.iter().position(|used| used.kind == kind);
         let before = before.map(|at| self.kinds.remove(at));
-        // Many starts in a row do not put it off for ever.
+        // A burst of starts must not postpone the refill indefinitely.
         let not_before = match before {
             Some(used) if used.failures == 0 && used.not_before > now => used.not_before,
-            _ => now + PAUSE,
+            _ => now + REFILL_DELAY,
         };
-        self.kinds.insert(0, Used { kind, last: now, failures: 0, not_before });
+        self.kinds.insert(0, RecentKind { kind, last: now, failures: 0, not_before });
         self.kinds.truncate(KINDS_MAX);
     }
 
-    /// Takes a guest out for a sandbox, the one that waits longest.
+    /// Removes and returns the oldest idle guest of this kind.
     pub fn claim(&mut self, kind: &ReadyKind) -> Option<ReadyId> {
-        let waits = |guest: &Guest| guest.state == State::Waiting && guest.kind == *kind;
+        let waits = |guest: &Guest| guest.state == State::Idle && guest.kind == *kind;
         let id = *self.guests.iter().find(|(_, guest)| waits(guest))?.0;
         self.guests.remove(&id);
         Some(id)
     }
 
-    /// A guest that was made waits now.
+    /// Records that a guest was created and is idle.
     pub fn made(&mut self, id: ReadyId) {
         let Some(guest) = self.guests.get_mut(&id) else { return };
-        if guest.state == State::Making {
-            guest.state = State::Waiting;
+        if guest.state == State::Creating {
+            guest.state = State::Idle;
         }
         let kind = guest.kind.clone();
         if let Some(used) = self.used(&kind) {
@@ -121,52 +122,52 @@ impl Ready {
         }
     }
 
-    /// A guest could not be made, or ended while it waited; nothing of it is left.
+    /// Records that a guest could not be created or exited while idle. It has been cleaned up.
     pub fn failed(&mut self, now: Duration, id: ReadyId) {
         self.gone(now, id, 1);
     }
 
-    /// There is nothing yet that one could be made from.
+    /// Records that a guest could not be created because its template does not exist yet.
     pub fn absent(&mut self, now: Duration, id: ReadyId) {
         self.gone(now, id, 0);
     }
 
-    /// Nothing of the guest is left.
+    /// Records that a guest has been terminated and cleaned up.
     pub fn ended(&mut self, id: ReadyId) {
         self.guests.remove(&id);
     }
 
-    /// Whether all that runs, and all that is promised, has room.
+    /// Returns whether the pool fits in unreserved memory.
     pub fn fits(&self) -> bool {
         self.memory_mib() <= self.free_mib
     }
 
-    /// What should be done now, in order.
+    /// Returns the actions that are due, in order.
     pub fn next(&mut self, now: Duration) -> Vec<ReadyEffect> {
-        self.kinds.retain(|used| now.saturating_sub(used.last) < KIND_LIFE);
+        self.kinds.retain(|used| now.saturating_sub(used.last) < KIND_TTL);
         let mut effects = Vec::new();
         while let Some(id) = self.excess() {
-            let guest = self.guests.get_mut(&id).expect("one of them");
-            guest.state = State::Ending;
+            let guest = self.guests.get_mut(&id).expect("`excess` returns an existing guest");
+            guest.state = State::Terminating;
             effects.push(ReadyEffect::End(id));
         }
         effects.extend(self.make(now));
         effects
     }
 
-    /// When `next` should be asked again, if nothing happens before.
+    /// Returns the time at which `next` must be called again if no event occurs first.
     pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
-        let ends = self.kinds.iter().map(|used| used.last + KIND_LIFE);
+        let ends = self.kinds.iter().map(|used| used.last + KIND_TTL);
         let retries = self.kinds.iter().map(|used| used.not_before);
         ends.chain(retries).filter(|&at| at > now).min()
     }
 
-    /// Memory of all guests, those that are being ended too.
+    /// Returns the memory of all guests, including those being terminated.
     fn memory_mib(&self) -> u64 {
         self.guests.values().map(|guest| guest.kind.memory_mib).sum()
     }
 
-    fn used(&mut self, kind: &ReadyKind) -> Option<&mut Used> {
+    fn used(&mut self, kind: &ReadyKind) -> Option<&mut RecentKind> {
         self.kinds.iter_mut().find(|used| used.kind == *kind)
     }
 
@@ -174,14 +175,15 @@ impl Ready {
         let Some(guest) = self.guests.remove(&id) else { return };
         if let Some(used) = self.used(&guest.kind) {
             used.failures += failures;
-            used.not_before = now + RETRY;
+            used.not_before = now + RETRY_DELAY;
         }
     }
 
-    /// A guest that should not be: of a kind that is not kept, or one for which there is no room. The
-    /// kind that was started longest ago goes first, and of a kind the newest.
+    /// Returns a guest to evict because its kind is no longer tracked or memory is short. Picks the
+    /// newest guest of the least recently started kind.
     fn excess(&self) -> Option<ReadyId> {
-        let lives = || self.guests.iter().rev().filter(|(_, guest)| guest.state != State::Ending);
+        let lives =
+            || self.guests.iter().rev().filter(|(_, guest)| guest.state != State::Terminating);
         let rank = |kind: &ReadyKind| self.kinds.iter().position(|used| used.kind == *kind);
         if let Some((&id, _)) = lives().find(|(_, guest)| rank(&guest.kind).is_none()) {
             return Some(id);
@@ -195,12 +197,12 @@ impl Ready {
     }
 
     fn make(&mut self, now: Duration) -> Option<ReadyEffect> {
-        if self.guests.values().any(|guest| guest.state == State::Making) {
+        if self.guests.values().any(|guest| guest.state == State::Creating) {
             return None;
         }
         let used = self.kinds.iter().find(|used| {
             let have = self.guests.values().filter(|guest| guest.kind == used.kind).count();
-            // With it and the sandbox that claims it.
+            // Room for the guest and for the sandbox that will claim it.
             let with_it = self.memory_mib().saturating_add(used.kind.memory_mib.saturating_mul(2));
             have < self.wanted
                 && used.failures < FAILURES_MAX
@@ -209,7 +211,7 @@ impl Ready {
         })?;
         let kind = used.kind.clone();
         self.ids += 1;
-        self.guests.insert(self.ids, Guest { kind: kind.clone(), state: State::Making });
+        self.guests.insert(self.ids, Guest { kind: kind.clone(), state: State::Creating });
         Some(ReadyEffect::Make(self.ids, kind))
     }
 }
@@ -218,9 +220,9 @@ impl Ready {
 mod tests {
     use super::*;
 
-    /// When kinds are started, and when guests can be made for them.
+    /// The time at which kinds are started, and the earliest time at which the pool is refilled.
     const START: Duration = Duration::from_secs(1000);
-    const NOW: Duration = START.saturating_add(PAUSE);
+    const NOW: Duration = START.saturating_add(REFILL_DELAY);
 
     fn kind(image: &str, memory_mib: u64) -> ReadyKind {
         ReadyKind { layers: vec![image.into()], cpus: 1, memory_mib, disk_mib: 64 }
@@ -238,25 +240,25 @@ mod tests {
     }
 
     #[test]
-    fn what_was_started_last_is_kept_ready_as_far_as_there_is_room() {
+    fn pools_recent_kinds_within_free_memory() {
         let (a, b) = (kind("a", 1000), kind("b", 500));
         let mut ready = Ready::new(2);
         ready.started(START, b.clone());
         ready.started(START, a.clone());
         assert_eq!(made(&mut ready, NOW), None, "nothing is known to be free");
-        // Two of `a` with one claim to come, or one less and those of `b`.
+        // Room for two of `a` plus one claim, or for one fewer plus those of `b`.
         ready.free(3000);
         assert_eq!(made(&mut ready, NOW), Some((1, a.clone())));
         assert_eq!(made(&mut ready, NOW), Some((2, a.clone())));
         assert_eq!(made(&mut ready, NOW), Some((3, b.clone())), "2000 and twice 500");
         assert_eq!(made(&mut ready, NOW), None);
-        // A sandbox is promised what it needs, then claims its guest, and none was ended for it.
+        // A sandbox reserves its memory and then claims its guest without causing an eviction.
         ready.free(2500);
         assert_eq!(ready.next(NOW), []);
         assert!(ready.fits());
         assert_eq!(ready.claim(&b), Some(3));
         assert_eq!(ready.claim(&b), None);
-        // The node fills: the newest of what is left goes, and counts until it is gone.
+        // The node fills up: the newest guest is evicted, and counts until it has exited.
         ready.free(1999);
         assert_eq!(ready.next(NOW), [ReadyEffect::End(2)]);
         assert!(!ready.fits());
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_is_being_ended_is_never_claimed() {
+    fn terminating_guest_is_never_claimed() {
         let a = kind("a", 100);
         let mut ready = Ready::new(1);
         ready.started(START, a.clone());
@@ -276,7 +278,7 @@ mod tests {
         assert_eq!(ready.next(NOW), [ReadyEffect::End(id)]);
         assert_eq!(ready.claim(&a), None);
         assert_eq!(ready.next(NOW), [], "once");
-        // One that was being made then is not claimed either, when it is told to have been made.
+        // A guest evicted during creation cannot be claimed when its creation completes.
         ready.free(1000);
         ready.ended(id);
         let [ReadyEffect::Make(id, _)] = ready.next(NOW)[..] else { panic!("not made") };
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_is_tried_a_few_times_and_what_is_old_is_forgotten() {
+    fn retries_are_bounded_and_old_kinds_expire() {
         let a = kind("a", 100);
         let mut ready = Ready::new(1);
         ready.free(1000);
@@ -297,29 +299,29 @@ mod tests {
             let [ReadyEffect::Make(id, _)] = ready.next(now)[..] else { panic!("not tried") };
             ready.failed(now, id);
             assert_eq!(ready.next(now), [], "not at once");
-            assert_eq!(ready.next_deadline(now), Some(now + RETRY));
-            now += RETRY;
+            assert_eq!(ready.next_deadline(now), Some(now + RETRY_DELAY));
+            now += RETRY_DELAY;
         }
         assert_eq!(ready.next(now), []);
-        // A start of it is a new beginning; that there is no template yet is no failure.
+        // A start resets the failure count. A missing template is not a failure.
         ready.started(now, a.clone());
-        assert_eq!(ready.next(now), [], "what was started goes first");
+        assert_eq!(ready.next(now), [], "the refill is delayed after a start");
         now += Duration::from_secs(1);
         ready.started(now, a.clone());
-        now += PAUSE - Duration::from_secs(1);
+        now += REFILL_DELAY - Duration::from_secs(1);
         for _ in 0..2 * FAILURES_MAX {
             let [ReadyEffect::Make(id, _)] = ready.next(now)[..] else { panic!("not tried") };
             ready.absent(now, id);
-            now += RETRY;
+            now += RETRY_DELAY;
         }
         let (id, _) = made(&mut ready, now).unwrap();
-        now += KIND_LIFE;
+        now += KIND_TTL;
         assert_eq!(ready.next(now), [ReadyEffect::End(id)]);
         assert_eq!(ready.next_deadline(now), None);
     }
 
     #[test]
-    fn only_the_last_kinds_are_kept() {
+    fn tracks_only_recent_kinds() {
         let mut ready = Ready::new(1);
         ready.free(1 << 20);
         for number in 0..=KINDS_MAX {
@@ -327,17 +329,14 @@ mod tests {
             assert!(ready.next(NOW).iter().any(|effect| matches!(effect, ReadyEffect::Make(..))));
             ready.made(ready.ids);
         }
-        assert_eq!(
-            ready.guests.values().filter(|it| it.state == State::Waiting).count(),
-            KINDS_MAX
-        );
+        assert_eq!(ready.guests.values().filter(|it| it.state == State::Idle).count(), KINDS_MAX);
         assert_eq!(ready.claim(&kind("0", 100)), None);
     }
 
-    /// Whatever happens: what waits or is made fits beside what is promised, at most `wanted` of each
-    /// kind, and what is claimed waited.
+    /// In any history the pool fits in unreserved memory, holds at most `wanted` guests of each
+    /// kind and creates one at a time.
     #[test]
-    fn many_histories_keep_to_the_room() {
+    fn random_histories_stay_within_free_memory() {
         for seed in 0..500u64 {
             let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
             let mut random = move |below: u64| {
@@ -377,7 +376,8 @@ mod tests {
                         }
                     }
                 }
-                let lives = || ready.guests.values().filter(|guest| guest.state != State::Ending);
+                let lives =
+                    || ready.guests.values().filter(|guest| guest.state != State::Terminating);
                 assert!(lives().map(|guest| guest.kind.memory_mib).sum::<u64>() <= ready.free_mib);
                 assert!(making.len() <= 1, "seed {seed}");
                 for used in &ready.kinds {

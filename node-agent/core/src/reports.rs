@@ -1,8 +1,8 @@
-//! What the control plane was told, what it has committed, and what to tell it next.
+//! Tracks status reports to the control plane: pending, in flight and committed.
 //!
-//! One report is under way at a time; changes meanwhile coalesce into the next. A new session
-//! starts from nothing told, so what was not acknowledged is told again. The invariant: within a
-//! session no fact is told twice in a row, and a sandbox's facts are told in order.
+//! One report is in flight at a time, and later changes coalesce into the next. A new session
+//! reports every sandbox again, which covers unacknowledged reports. Within a session, a sandbox's
+//! statuses are reported in order and never twice in a row.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use towline_proto::v1::Observed;
 
 use crate::input::{Effect, Session};
 
-/// Sandboxes in one report: a few hundred records stay far below a gRPC message's bound.
+/// Maximum sandboxes per report. A few hundred stay far below the gRPC message size limit.
 const REPORT_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default)]
@@ -19,9 +19,9 @@ pub(crate) struct Reports {
     session: Option<Session>,
     sequence: u64,
     dirty: BTreeSet<SandboxId>,
-    /// The newest that this session carried of each sandbox.
-    told: BTreeMap<SandboxId, Observed>,
-    under_way: Option<Vec<SandboxId>>,
+    /// The last status sent for each sandbox in this session.
+    reported: BTreeMap<SandboxId, Observed>,
+    in_flight: Option<Vec<SandboxId>>,
 }
 
 impl Reports {
@@ -45,42 +45,42 @@ impl Reports {
 
     pub(crate) fn forget(&mut self, sandbox: SandboxId) {
         self.dirty.remove(&sandbox);
-        self.told.remove(&sandbox);
+        self.reported.remove(&sandbox);
     }
 
-    /// Takes an acknowledgement; returns what it settles.
+    /// Handles an acknowledgement and returns the statuses that it commits.
     pub(crate) fn acknowledged(&mut self, sequence: u64) -> Vec<(SandboxId, Observed)> {
         if sequence != self.sequence {
             return Vec::new();
         }
-        let settled = self.under_way.take().unwrap_or_default();
-        settled.into_iter().filter_map(|id| Some((id, self.told.get(&id)?.clone()))).collect()
+        let settled = self.in_flight.take().unwrap_or_default();
+        settled.into_iter().filter_map(|id| Some((id, self.reported.get(&id)?.clone()))).collect()
     }
 
-    /// The next report, if none is under way and there is news.
+    /// Returns the next report, if none is in flight and a status has changed.
     pub(crate) fn next(
         &mut self,
         observed: impl Fn(SandboxId) -> Option<Observed>,
     ) -> Option<Effect> {
         let session = self.session?;
-        if self.under_way.is_some() {
+        if self.in_flight.is_some() {
             return None;
         }
-        let mut news = Vec::new();
-        while news.len() < REPORT_MAX {
+        let mut changes = Vec::new();
+        while changes.len() < REPORT_MAX {
             let Some(id) = self.dirty.pop_first() else { break };
-            let Some(fact) = observed(id) else { continue };
-            if self.told.get(&id) != Some(&fact) {
-                self.told.insert(id, fact.clone());
-                news.push((id, fact));
+            let Some(status) = observed(id) else { continue };
+            if self.reported.get(&id) != Some(&status) {
+                self.reported.insert(id, status.clone());
+                changes.push((id, status));
             }
         }
-        if news.is_empty() {
+        if changes.is_empty() {
             return None;
         }
         self.sequence += 1;
-        let (ids, observed) = news.into_iter().unzip();
-        self.under_way = Some(ids);
+        let (ids, observed) = changes.into_iter().unzip();
+        self.in_flight = Some(ids);
         Some(Effect::Report { session, sequence: self.sequence, observed })
     }
 }

@@ -1,27 +1,29 @@
-//! Running ─▶ Pausing ─▶ Paused ─▶ Resuming ─▶ Running, or what is wanted by then. A sandbox is paused
-//! because that is desired, or because it needs a lease and this node has none.
+//! Pausing and resuming: Running ─▶ Pausing ─▶ Paused ─▶ Resuming ─▶ the desired state at that
+//! time.
+//!
+//! A sandbox is paused on request, or because it needs a lease and the node has none.
 
 use towline_proto::v1::{Desired, OnNodeLoss};
 
-use super::bounds::{PAUSE_MAX, RESUME_MAX};
+use super::bounds::{PAUSE_TIMEOUT, RESUME_TIMEOUT};
 use super::{Cause, Context, Sandbox, Stage};
 use crate::input::{Effect, Gate};
 
-/// Said of what is halted without a lease.
-const WAITS: &str = "its node has lost touch with the control plane: it goes on when that is back";
+/// The reason reported for a fenced sandbox.
+const FENCED_REASON: &str = "its node lost contact with the control plane; it resumes on reconnect";
 
 impl Sandbox {
-    /// Whether it may be placed anew elsewhere, and so runs here only under a lease.
+    /// Returns whether the sandbox is replaceable on another node, and so runs only under a lease.
     pub(crate) fn needs_lease(&self) -> bool {
         self.record.assignment.spec.on_node_loss() == OnNodeLoss::Replace
     }
 
-    /// Whether it is to be halted when the lease is about to end.
+    /// Returns whether the sandbox must be paused when the lease is about to expire.
     pub(crate) fn will_be_fenced(&self) -> bool {
         self.needs_lease() && !self.fenced
     }
 
-    /// What it should be now: what runs only under a lease waits for one.
+    /// Returns the effective desired state: a fenced sandbox is paused instead of running.
     pub(super) fn wanted(&self) -> Desired {
         match self.record.assignment.desired {
             Desired::Running if self.fenced => Desired::Paused,
@@ -29,7 +31,7 @@ impl Sandbox {
         }
     }
 
-    /// The lease is about to end, or is there again.
+    /// Fences the sandbox before the lease expires, or unfences it after renewal.
     pub(crate) fn fence(&mut self, fenced: bool, cx: &mut Context<'_>) {
         self.fenced = fenced;
         match self.stage {
@@ -37,13 +39,13 @@ impl Sandbox {
             Stage::Pausing { .. } | Stage::Paused if self.wanted() == Desired::Running => {
                 self.resume(cx);
             }
-            // Whatever is under way ends as it is wanted then.
+            // A transition in progress checks the effective desired state when it completes.
             _ => {}
         }
     }
 
-    /// It could not be halted, and this node still has no lease: it ends.
-    pub(super) fn not_fenced(&mut self, cx: &mut Context<'_>) {
+    /// Kills a VM that could not be paused while the node still has no lease.
+    pub(super) fn kill_unfenced(&mut self, cx: &mut Context<'_>) {
         let reason = "its node had no lease, and could not pause it".to_owned();
         self.gate_shut(&reason, cx);
         self.kill(Cause::Broken { reason }, cx);
@@ -56,13 +58,13 @@ impl Sandbox {
         cx: &mut Context<'_>,
     ) {
         match self.stage {
-            // Only what is up can be paused.
+            // A sandbox at rest cannot be paused.
             Stage::Resting if self.record.rest.is_some() => self.persist(cx),
             Stage::Running if !new_epoch => {
                 self.pause(cx);
                 self.persist(cx);
             }
-            // It is paused already, or will be when what is under way has ended.
+            // Already paused, or will be once the transition in progress completes.
             Stage::Pausing { .. } | Stage::Paused | Stage::Resuming { .. } if !new_epoch => {
                 self.persist(cx);
             }
@@ -72,25 +74,25 @@ impl Sandbox {
 
     pub(super) fn pause(&mut self, cx: &mut Context<'_>) {
         self.note.clear();
-        self.stage = Stage::Pausing { deadline: cx.now + PAUSE_MAX };
+        self.stage = Stage::Pausing { deadline: cx.now + PAUSE_TIMEOUT };
         self.gate_paused(cx);
         cx.effects.push(Effect::PauseVm { sandbox: self.id(), run: self.run });
     }
 
-    /// Nobody new is let in; who is in stays.
+    /// Rejects new streams and leaves open ones alone.
     fn gate_paused(&self, cx: &mut Context<'_>) {
         let reason = match self.fenced {
-            true => WAITS.to_owned(),
-            false => "it is paused; `tow resume` lets it go on".to_owned(),
+            true => FENCED_REASON.to_owned(),
+            false => "it is paused; resume it with `tow resume`".to_owned(),
         };
         cx.effects.push(Effect::Gate { sandbox: self.id(), gate: Gate::Closing { reason } });
     }
 
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
-        if self.note == WAITS {
+        if self.note == FENCED_REASON {
             self.note.clear();
         }
-        self.stage = Stage::Resuming { deadline: cx.now + RESUME_MAX };
+        self.stage = Stage::Resuming { deadline: cx.now + RESUME_TIMEOUT };
         let assignment = Box::new(self.record.assignment.clone());
         cx.effects.push(Effect::ResumeVm { run: self.run, assignment });
     }
@@ -102,7 +104,7 @@ impl Sandbox {
         self.stage = Stage::Paused;
         self.gate_paused(cx);
         if self.fenced {
-            WAITS.clone_into(&mut self.note);
+            FENCED_REASON.clone_into(&mut self.note);
         }
         if self.wanted() != Desired::Paused {
             self.resume(cx);
@@ -114,7 +116,7 @@ impl Sandbox {
             self.note = format!("it could not be paused: {reason}");
             match self.record.assignment.desired {
                 Desired::Stopped => self.stop(cx),
-                // Nothing that it does leaves this node. The bound of the pause ends it.
+                // Its traffic is already blocked. The VM is killed when the pause times out.
                 Desired::Running if self.fenced => {}
                 _ => self.open(cx),
             }
@@ -124,9 +126,9 @@ impl Sandbox {
     pub(crate) fn vm_resumed(&mut self, cx: &mut Context<'_>) {
         if matches!(self.stage, Stage::Resuming { .. }) {
             match self.record.assignment.desired {
-                // It took too long to be paused, and the control plane is told so.
+                // The pause timed out, which the note reports to the control plane.
                 Desired::Paused if !self.note.is_empty() && !self.fenced => self.open(cx),
-                _ => self.as_wanted(cx),
+                _ => self.enter_desired_state(cx),
             }
         }
     }

@@ -1,63 +1,65 @@
-//! Whether the guest of a sandbox that runs still answers. It is pinged again and again; one that has
-//! left that unanswered for some time is not called running until it is heard again.
+//! Liveness of a running guest. The guest is pinged periodically. After too many missed pings it is
+//! not reported as running until it answers again.
 //!
-//! Nothing is done to it: it may be hung, or only busy. Times that are over are counted, however long
-//! they were: a laptop that slept, or a node agent that stood still, says nothing against a guest.
+//! An unresponsive guest is left alone, as it may only be busy. Missed intervals are counted
+//! instead of elapsed time, so a suspended host or a stalled node agent does not count against the
+//! guest.
 
 use std::time::Duration;
 
 use super::bounds::PINGS_MISSED_MAX;
 
-/// Said of a guest that is silent.
-pub(super) const SILENT: &str = "its guest does not answer";
+/// The reason reported for an unresponsive guest.
+pub(super) const UNRESPONSIVE_REASON: &str = "its guest does not answer";
 
-/// Pings of one guest.
+/// Ping state of one guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pings {
-    every: Duration,
-    /// When the next is due.
+    interval: Duration,
+    /// Time at which the next ping is due.
     pub(super) next: Duration,
-    /// One is under way.
-    asked: bool,
-    /// How many were due since the guest was heard.
+    /// Whether a ping is in flight.
+    in_flight: bool,
+    /// Intervals elapsed since the last answer.
     due: u32,
 }
 
 impl Pings {
-    pub(super) fn new(every: Duration) -> Self {
-        Self { every, next: Duration::ZERO, asked: false, due: 0 }
+    pub(super) fn new(interval: Duration) -> Self {
+        Self { interval, next: Duration::ZERO, in_flight: false, due: 0 }
     }
 
-    /// It runs from now on, or should. One that was silent before it was halted is asked at once, and
-    /// is so until it answers.
+    /// Starts pinging. A guest that was unresponsive before a pause is pinged immediately and stays
+    /// unresponsive until it answers.
     pub(super) fn begin(&mut self, now: Duration) {
-        self.asked = false;
-        if self.is_silent() {
+        self.in_flight = false;
+        if self.is_unresponsive() {
             self.next = now;
         } else {
-            (self.due, self.next) = (0, now + self.every);
+            (self.due, self.next) = (0, now + self.interval);
         }
     }
 
-    /// The next one is due. Returns whether to send it: not while another is under way.
-    pub(super) fn pass(&mut self, now: Duration) -> bool {
-        self.next = now + self.every;
+    /// Advances by one interval. Returns whether to send a ping: at most one is in flight.
+    pub(super) fn advance(&mut self, now: Duration) -> bool {
+        self.next = now + self.interval;
         self.due = self.due.saturating_add(1);
-        !std::mem::replace(&mut self.asked, true)
+        !std::mem::replace(&mut self.in_flight, true)
     }
 
-    /// The guest was heard.
+    /// Records an answer.
     pub(super) fn answered(&mut self) {
-        (self.asked, self.due) = (false, 0);
+        (self.in_flight, self.due) = (false, 0);
     }
 
-    /// A ping came to nothing. That may be the link's fault, so another one is waited for.
+    /// Records a failed ping. The link may be at fault, so this only permits the next ping.
     pub(super) fn failed(&mut self) {
-        self.asked = false;
+        self.in_flight = false;
     }
 
-    /// Whether it has not answered for too long. The ping that was due last has had no time yet.
-    pub(super) fn is_silent(&self) -> bool {
+    /// Returns whether the guest has missed too many pings, not counting the one that has just
+    /// become due.
+    pub(super) fn is_unresponsive(&self) -> bool {
         self.due > PINGS_MISSED_MAX
     }
 }

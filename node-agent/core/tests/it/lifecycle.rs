@@ -1,8 +1,8 @@
-//! What the core does in the plain and the awkward cases, one sentence each.
+//! Scenario tests of the sandbox lifecycle.
 
 use std::collections::BTreeSet;
 
-use crate::common::{World, assignment, capacity, copy, id, leased};
+use crate::common::{World, assignment, capacity, cloned, id, leased};
 use towline_node_core::{
     Assignment, Effect, Failure, Found, FoundVm, Gate, Input, NodeAgent, bounds,
 };
@@ -11,7 +11,7 @@ use towline_proto::v1::{Desired, Forgotten, Phase, exit_status};
 fn running() -> World {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.bookmark();
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running));
@@ -19,11 +19,11 @@ fn running() -> World {
 }
 
 #[test]
-fn nothing_is_begun_before_the_record_is_on_disk() {
+fn start_waits_for_persisted_record() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    assert!(matches!(world.waiting[..], [Effect::Persist { .. }]), "{:?}", world.waiting);
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    assert!(matches!(world.pending[..], [Effect::Persist { .. }]), "{:?}", world.pending);
     assert_eq!(world.core.observed(id(1)), None);
     world.answer(0, false);
     world.settle();
@@ -32,52 +32,52 @@ fn nothing_is_begun_before_the_record_is_on_disk() {
 }
 
 #[test]
-fn streams_are_let_in_only_between_the_probe_and_the_stop() {
+fn streams_are_admitted_only_between_probe_and_stop() {
     let mut world = running();
     assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 1 });
-    world.want(assignment(1, 1, 2, Desired::Stopped));
+    world.assign(assignment(1, 1, 2, Desired::Stopped));
     assert!(matches!(world.gates[&id(1)], Gate::Closing { .. }));
     world.settle();
     assert!(matches!(world.gates[&id(1)], Gate::Shut { .. }));
     assert_eq!(world.phase(1), Some(Phase::Stopped));
     assert!(world.disk.contains_key(&id(1)));
-    world.want(assignment(1, 1, 3, Desired::Running));
+    world.assign(assignment(1, 1, 3, Desired::Running));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running));
     assert_eq!(world.committed[&id(1)].generation, 3);
 }
 
 #[test]
-fn a_deleted_sandbox_is_gone_and_forgotten_once_that_is_committed() {
+fn deleted_sandbox_is_dropped_after_commit() {
     let mut world = running();
-    world.want(assignment(1, 1, 2, Desired::Deleted));
+    world.assign(assignment(1, 1, 2, Desired::Deleted));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Gone));
     assert_eq!(world.core.sandboxes().count(), 0);
-    // A member that is behind cannot bring it back.
-    world.want(assignment(1, 1, 1, Desired::Running));
-    assert!(world.waiting.is_empty(), "{:?}", world.waiting);
+    // A lagging member cannot resurrect the sandbox.
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    assert!(world.pending.is_empty(), "{:?}", world.pending);
 }
 
 #[test]
-fn a_sandbox_that_never_was_here_is_reported_gone_when_it_should_go() {
+fn deleting_unknown_sandbox_reports_gone() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 2, Desired::Deleted));
+    world.assign(assignment(1, 1, 2, Desired::Deleted));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Gone));
 }
 
 #[test]
-fn older_records_and_older_sessions_change_nothing() {
+fn stale_assignments_and_sessions_are_ignored() {
     let mut world = running();
     let old = world.session;
     let before = world.core.observed(id(1));
-    world.want(assignment(1, 0, 9, Desired::Deleted));
-    world.want(assignment(1, 1, 0, Desired::Deleted));
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 0, 9, Desired::Deleted));
+    world.assign(assignment(1, 1, 0, Desired::Deleted));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     assert_eq!(world.core.observed(id(1)), before);
-    world.cut();
+    world.disconnect();
     world.connect();
     let late = Box::new(assignment(1, 1, 2, Desired::Deleted));
     world.input(Input::Desired { session: old, assignment: late });
@@ -86,29 +86,29 @@ fn older_records_and_older_sessions_change_nothing() {
 }
 
 #[test]
-fn what_the_full_set_does_not_name_is_destroyed_and_not_reported() {
+fn unlisted_sandbox_is_destroyed_without_report() {
     let mut world = running();
-    world.want(assignment(2, 1, 1, Desired::Running));
+    world.assign(assignment(2, 1, 1, Desired::Running));
     world.settle();
-    world.cut();
+    world.disconnect();
     world.connect();
-    world.want(assignment(2, 1, 1, Desired::Running));
+    world.assign(assignment(2, 1, 1, Desired::Running));
     world.settle();
     assert_eq!(world.core.sandboxes().count(), 2);
     world.bookmark();
     world.settle();
     assert_eq!(world.core.sandboxes().collect::<Vec<_>>(), [id(2)]);
-    assert_eq!(world.phase(1), Some(Phase::Running), "its record is not ours to change");
+    assert_eq!(world.phase(1), Some(Phase::Running), "the removal is not reported");
     assert!(!world.disk.contains_key(&id(1)));
 }
 
 #[test]
-fn what_a_recovered_control_plane_has_forgotten_goes_on_and_is_told_to_it() {
+fn sandbox_in_data_loss_window_is_retained_and_offered() {
     let mut world = running();
-    world.want(assignment(2, 1, 1, Desired::Deleted));
+    world.assign(assignment(2, 1, 1, Desired::Deleted));
     let made = id(1).unix_ms();
     let time = |from_ms, until_ms| vec![Forgotten { from_ms, until_ms }];
-    world.cut();
+    world.disconnect();
     world.connect_to(time(made, id(2).unix_ms()));
     world.bookmark();
     world.settle();
@@ -116,14 +116,14 @@ fn what_a_recovered_control_plane_has_forgotten_goes_on_and_is_told_to_it() {
     let desired = offered.desired.clone().unwrap();
     assert_eq!((&desired.project[..], &desired.owner[..], desired.ran), ("default", "ada", true));
     assert_eq!(offered.observed.as_ref().unwrap().phase(), Phase::Running);
-    assert_eq!(world.core.sandboxes().collect::<Vec<_>>(), [id(1)], "what was to go has gone");
-    // It is taken in by a newer record, and nothing happens to its VM.
+    assert_eq!(world.core.sandboxes().collect::<Vec<_>>(), [id(1)], "the deleted sandbox is gone");
+    // A newer assignment adopts the sandbox without touching its VM.
     let run = world.core.run(id(1));
-    world.want(assignment(1, 1, 2, Desired::Running));
+    world.assign(assignment(1, 1, 2, Desired::Running));
     world.settle();
     assert_eq!((world.phase(1), world.core.run(id(1))), (Some(Phase::Running), run));
-    // What was made at another time is not wanted any more, as ever.
-    world.cut();
+    // A sandbox created outside the window is garbage-collected as usual.
+    world.disconnect();
     world.connect_to(time(made + 1, u64::MAX));
     world.bookmark();
     world.settle();
@@ -131,10 +131,10 @@ fn what_a_recovered_control_plane_has_forgotten_goes_on_and_is_told_to_it() {
 }
 
 #[test]
-fn what_was_not_acknowledged_is_told_again_after_a_cut() {
+fn unacknowledged_report_is_resent_after_reconnect() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.answer(0, true);
     let report = world.find(|effect| matches!(effect, Effect::Report { .. }));
     world.answer(report, false);
@@ -146,21 +146,21 @@ fn what_was_not_acknowledged_is_told_again_after_a_cut() {
 }
 
 #[test]
-fn one_report_is_under_way_and_the_rest_coalesce() {
+fn reports_coalesce_while_one_is_in_flight() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    while world.waiting.iter().any(|effect| !matches!(effect, Effect::Report { .. })) {
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    while world.pending.iter().any(|effect| !matches!(effect, Effect::Report { .. })) {
         let next = world.find(|effect| !matches!(effect, Effect::Report { .. }));
         world.answer(next, true);
     }
-    assert_eq!(world.waiting.len(), 1, "{:?}", world.waiting);
+    assert_eq!(world.pending.len(), 1, "{:?}", world.pending);
     world.settle();
-    assert_eq!(world.reports, 2, "preparing, then running with all between left out");
+    assert_eq!(world.reports, 2, "preparing, then running with no intermediate phases");
 }
 
 #[test]
-fn a_vm_that_ends_by_itself_is_stopped_and_only_a_newer_record_starts_it() {
+fn exited_vm_restarts_only_on_newer_assignment() {
     let mut world = running();
     let run = world.core.run(id(1)).unwrap();
     world.alive.clear();
@@ -169,27 +169,27 @@ fn a_vm_that_ends_by_itself_is_stopped_and_only_a_newer_record_starts_it() {
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Stopped));
     assert!(world.reason(1).contains("signal 9"));
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Stopped));
-    world.want(assignment(1, 1, 2, Desired::Running));
+    world.assign(assignment(1, 1, 2, Desired::Running));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running));
 }
 
 #[test]
-fn passing_failures_are_tried_again_a_bounded_number_of_times() {
+fn transient_failures_have_bounded_retries() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     let mut prepared = 0;
     for _ in 0..40 {
-        match world.waiting.iter().position(|effect| matches!(effect, Effect::Prepare { .. })) {
+        match world.pending.iter().position(|effect| matches!(effect, Effect::Prepare { .. })) {
             Some(index) => {
                 prepared += 1;
                 world.answer(index, false);
             }
-            None if !world.waiting.is_empty() => world.answer(0, true),
+            None if !world.pending.is_empty() => world.answer(0, true),
             None => {
                 let Some(deadline) = world.core.next_deadline() else { break };
                 world.now = deadline;
@@ -203,27 +203,27 @@ fn passing_failures_are_tried_again_a_bounded_number_of_times() {
 }
 
 #[test]
-fn a_lasting_failure_is_not_tried_again() {
+fn permanent_failure_is_not_retried() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.answer(0, true);
     let run = world.core.run(id(1)).unwrap();
     let failure = Failure { reason: "unknown image `nope`".into(), transient: false };
-    world.waiting.retain(|effect| !matches!(effect, Effect::Prepare { .. }));
+    world.pending.retain(|effect| !matches!(effect, Effect::Prepare { .. }));
     world.input(Input::PrepareFailed { sandbox: id(1), run, failure });
     world.settle();
     assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Failed), "unknown image `nope`"));
 }
 
 #[test]
-fn a_boot_without_an_end_is_killed_at_its_deadline() {
+fn hung_boot_is_killed_at_timeout() {
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     for try_ in 0..2 {
-        while !world.waiting.iter().any(|effect| matches!(effect, Effect::StartVm { .. })) {
-            if world.waiting.is_empty() {
+        while !world.pending.iter().any(|effect| matches!(effect, Effect::StartVm { .. })) {
+            if world.pending.is_empty() {
                 world.now = world.core.next_deadline().unwrap();
                 world.input(Input::Tick);
             }
@@ -243,8 +243,8 @@ fn a_boot_without_an_end_is_killed_at_its_deadline() {
 #[test]
 fn a_guest_that_does_not_stop_is_killed() {
     let mut world = running();
-    world.want(assignment(1, 1, 2, Desired::Stopped));
-    world.waiting.retain(|effect| !matches!(effect, Effect::StopVm { .. }));
+    world.assign(assignment(1, 1, 2, Desired::Stopped));
+    world.pending.retain(|effect| !matches!(effect, Effect::StopVm { .. }));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Stopping));
     world.settle_with_time();
@@ -252,18 +252,18 @@ fn a_guest_that_does_not_stop_is_killed() {
 }
 
 #[test]
-fn a_restart_takes_up_what_lives_and_tells_what_ended() {
+fn restart_adopts_live_vms_and_reports_exited_ones() {
     let mut world = running();
-    world.want(assignment(2, 1, 1, Desired::Running));
+    world.assign(assignment(2, 1, 1, Desired::Running));
     world.settle();
     world.alive.remove(&id(2));
     world.restart();
-    assert_eq!(world.core.observed(id(1)), None, "nothing is said before it is known");
+    assert_eq!(world.core.observed(id(1)), None, "no status before adoption");
     world.settle();
     assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 1 });
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    world.want(assignment(2, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(2, 1, 1, Desired::Running));
     world.bookmark();
     world.settle();
     assert_eq!((world.phase(1), world.phase(2)), (Some(Phase::Running), Some(Phase::Stopped)));
@@ -271,20 +271,20 @@ fn a_restart_takes_up_what_lives_and_tells_what_ended() {
 }
 
 #[test]
-fn a_stop_that_came_while_adopting_is_done_after_it() {
+fn stop_during_adoption_is_applied_afterwards() {
     let mut world = running();
     world.restart();
     world.connect();
-    world.want(assignment(1, 1, 2, Desired::Stopped));
+    world.assign(assignment(1, 1, 2, Desired::Stopped));
     world.bookmark();
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Stopped));
 }
 
 #[test]
-fn a_higher_epoch_ends_the_streams_and_starts_anew_on_the_same_disk() {
+fn higher_epoch_closes_streams_and_restarts_on_same_disk() {
     let mut world = running();
-    world.want(assignment(1, 2, 2, Desired::Running));
+    world.assign(assignment(1, 2, 2, Desired::Running));
     assert!(matches!(world.gates[&id(1)], Gate::Shut { .. }));
     world.settle();
     assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 2 });
@@ -292,28 +292,28 @@ fn a_higher_epoch_ends_the_streams_and_starts_anew_on_the_same_disk() {
 }
 
 #[test]
-fn more_than_the_node_has_is_refused_with_the_numbers() {
+fn over_capacity_is_rejected_with_amounts() {
     let mut world = World::new();
     world.connect();
     for n in 1..=5 {
-        world.want(assignment(n, 1, 1, Desired::Running));
+        world.assign(assignment(n, 1, 1, Desired::Running));
     }
     world.settle();
     assert_eq!(world.phase(4), Some(Phase::Running));
     assert_eq!(world.phase(5), Some(Phase::Failed));
     assert!(world.reason(5).contains("0 CPUs left of 8"), "{}", world.reason(5));
     assert_eq!(world.core.promised().memory_mib, 8192);
-    world.want(assignment(1, 1, 2, Desired::Stopped));
+    world.assign(assignment(1, 1, 2, Desired::Stopped));
     world.settle();
-    world.want(assignment(5, 1, 2, Desired::Running));
+    world.assign(assignment(5, 1, 2, Desired::Running));
     world.settle();
     assert_eq!(world.phase(5), Some(Phase::Running));
 }
 
 #[test]
-fn a_removal_that_fails_is_tried_until_it_is_done() {
+fn failed_removal_is_retried() {
     let mut world = running();
-    world.want(assignment(1, 1, 2, Desired::Deleted));
+    world.assign(assignment(1, 1, 2, Desired::Deleted));
     for _ in 0..5 {
         let destroy = world.find(|effect| matches!(effect, Effect::Destroy { .. }));
         world.answer(destroy, false);
@@ -325,7 +325,7 @@ fn a_removal_that_fails_is_tried_until_it_is_done() {
 }
 
 #[test]
-fn a_notice_is_told_while_it_runs_and_changes_nothing_else() {
+fn notice_is_reported_only_while_running() {
     let mut world = running();
     let run = world.core.run(id(1)).unwrap();
     let before = world.committed[&id(1)].clone();
@@ -334,16 +334,16 @@ fn a_notice_is_told_while_it_runs_and_changes_nothing_else() {
     world.input(notice(run, "/lib/b changed"));
     world.input(notice(run, "/lib/c changed"));
     world.settle();
-    let told = world.committed[&id(1)].clone();
-    assert_eq!(told.reason, "/lib/c changed", "the newest");
-    assert_eq!(towline_proto::v1::Observed { reason: String::new(), ..told }, before);
-    // Said of what was stopped since, and of an older run: history.
-    world.want(assignment(1, 1, 2, Desired::Stopped));
+    let reported = world.committed[&id(1)].clone();
+    assert_eq!(reported.reason, "/lib/c changed", "the newest");
+    assert_eq!(towline_proto::v1::Observed { reason: String::new(), ..reported }, before);
+    // Notices for a stopped sandbox or an older run are ignored.
+    world.assign(assignment(1, 1, 2, Desired::Stopped));
     world.settle();
     world.input(notice(run, "/lib/d changed"));
     world.settle();
     assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Stopped), "stopped"));
-    world.want(assignment(1, 1, 3, Desired::Running));
+    world.assign(assignment(1, 1, 3, Desired::Running));
     world.settle();
     world.input(notice(run, "/lib/d changed"));
     world.settle();
@@ -351,19 +351,19 @@ fn a_notice_is_told_while_it_runs_and_changes_nothing_else() {
 }
 
 #[test]
-fn a_notice_that_comes_before_it_runs_is_not_lost() {
+fn notice_before_running_is_not_lost() {
     let mut world = running();
     world.restart();
     world.connect();
     let run = world.core.run(id(1)).unwrap();
     world.input(Input::GuestNotice { sandbox: id(1), run, text: "/lib/a changed".into() });
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.settle();
     assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Running), "/lib/a changed"));
 }
 
 #[test]
-fn the_end_of_the_main_command_is_kept_over_a_restart() {
+fn main_exit_status_survives_restart() {
     let mut world = running();
     let run = world.core.run(id(1)).unwrap();
     let status = towline_proto::v1::ExitStatus {
@@ -375,61 +375,61 @@ fn the_end_of_the_main_command_is_kept_over_a_restart() {
     world.restart();
     world.committed.clear();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.settle();
     assert_eq!(world.committed[&id(1)].main_exit, Some(status));
 }
 
-/// Takes the first waiting effect that this likes, and answers it well.
-fn answer(world: &mut World, likes: impl Fn(&Effect) -> bool) {
-    let index = world.find(likes);
+/// Successfully completes the first pending effect that matches.
+fn answer(world: &mut World, predicate: impl Fn(&Effect) -> bool) {
+    let index = world.find(predicate);
     world.answer(index, true);
 }
 
 #[test]
-fn a_pause_keeps_streams_lets_no_new_ones_in_and_a_resume_goes_on() {
+fn pause_rejects_new_streams_until_resume() {
     let mut world = running();
     let run = world.core.run(id(1));
-    world.want(assignment(1, 1, 2, Desired::Paused));
+    world.assign(assignment(1, 1, 2, Desired::Paused));
     assert!(matches!(&world.gates[&id(1)], Gate::Closing { reason } if reason.contains("paused")));
-    // Nothing is said before it is so.
+    // No status is reported until the pause completes.
     assert_eq!(world.core.observed(id(1)), None);
     world.settle();
-    assert_eq!((world.phase(1), world.halted.contains(&id(1))), (Some(Phase::Paused), true));
-    world.want(assignment(1, 1, 3, Desired::Running));
-    assert!(matches!(world.gates[&id(1)], Gate::Closing { .. }), "not while it is halted");
+    assert_eq!((world.phase(1), world.paused.contains(&id(1))), (Some(Phase::Paused), true));
+    world.assign(assignment(1, 1, 3, Desired::Running));
+    assert!(matches!(world.gates[&id(1)], Gate::Closing { .. }), "closed while paused");
     world.settle();
-    assert_eq!((world.phase(1), world.halted.contains(&id(1))), (Some(Phase::Running), false));
+    assert_eq!((world.phase(1), world.paused.contains(&id(1))), (Some(Phase::Running), false));
     assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 1 });
-    assert_eq!(world.core.run(id(1)), run, "it is still the first start");
+    assert_eq!(world.core.run(id(1)), run, "the VM was not restarted");
 }
 
 #[test]
-fn what_is_wanted_while_it_is_being_paused_is_done_after_it() {
+fn assignment_during_pause_is_applied_afterwards() {
     for (desired, phase) in [(Desired::Running, Phase::Running), (Desired::Stopped, Phase::Stopped)]
     {
         let mut world = running();
-        world.want(assignment(1, 1, 2, Desired::Paused));
-        world.want(assignment(1, 1, 3, desired));
+        world.assign(assignment(1, 1, 2, Desired::Paused));
+        world.assign(assignment(1, 1, 3, desired));
         world.settle();
         assert_eq!(world.phase(1), Some(phase));
-        assert!(world.halted.is_empty());
+        assert!(world.paused.is_empty());
     }
-    // A pause that comes before it is up.
+    // A pause requested before the VM has started.
     let mut world = World::new();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    world.want(assignment(1, 1, 2, Desired::Paused));
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 2, Desired::Paused));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Paused));
 }
 
 #[test]
-fn a_paused_sandbox_is_stopped_by_letting_it_end_in_order() {
+fn paused_sandbox_resumes_to_stop_gracefully() {
     let mut world = running();
-    world.want(assignment(1, 1, 2, Desired::Paused));
+    world.assign(assignment(1, 1, 2, Desired::Paused));
     world.settle();
-    world.want(assignment(1, 1, 3, Desired::Stopped));
+    world.assign(assignment(1, 1, 3, Desired::Stopped));
     answer(&mut world, |effect| matches!(effect, Effect::ResumeVm { .. }));
     world.find(|effect| matches!(effect, Effect::StopVm { .. }));
     world.settle();
@@ -437,9 +437,9 @@ fn a_paused_sandbox_is_stopped_by_letting_it_end_in_order() {
 }
 
 #[test]
-fn a_pause_that_fails_or_takes_too_long_leaves_it_running_and_says_why() {
+fn failed_or_slow_pause_keeps_running_with_reason() {
     let mut world = running();
-    world.want(assignment(1, 1, 2, Desired::Paused));
+    world.assign(assignment(1, 1, 2, Desired::Paused));
     let pause = world.find(|effect| matches!(effect, Effect::PauseVm { .. }));
     world.answer(pause, false);
     world.settle();
@@ -447,23 +447,23 @@ fn a_pause_that_fails_or_takes_too_long_leaves_it_running_and_says_why() {
     assert!(world.reason(1).contains("could not be paused: busy"), "{}", world.reason(1));
     assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 1 });
 
-    world.want(assignment(1, 1, 3, Desired::Running));
-    world.want(assignment(1, 1, 4, Desired::Paused));
-    world.waiting.retain(|effect| !matches!(effect, Effect::PauseVm { .. }));
+    world.assign(assignment(1, 1, 3, Desired::Running));
+    world.assign(assignment(1, 1, 4, Desired::Paused));
+    world.pending.retain(|effect| !matches!(effect, Effect::PauseVm { .. }));
     world.settle_with_time();
     assert_eq!(world.phase(1), Some(Phase::Running));
     assert!(world.reason(1).contains("took longer than 60 s"), "{}", world.reason(1));
 }
 
 #[test]
-fn a_paused_sandbox_is_found_paused_after_a_restart_and_its_end_is_seen() {
+fn paused_sandbox_is_adopted_and_its_exit_reported() {
     let mut world = running();
-    world.want(assignment(1, 1, 2, Desired::Paused));
+    world.assign(assignment(1, 1, 2, Desired::Paused));
     world.settle();
     world.restart();
     world.connect();
     world.settle();
-    assert_eq!((world.phase(1), world.halted.contains(&id(1))), (Some(Phase::Paused), true));
+    assert_eq!((world.phase(1), world.paused.contains(&id(1))), (Some(Phase::Paused), true));
     let run = world.core.run(id(1)).unwrap();
     world.alive.clear();
     world.input(Input::VmExited { sandbox: id(1), run, reason: "killed".into() });
@@ -472,53 +472,53 @@ fn a_paused_sandbox_is_found_paused_after_a_restart_and_its_end_is_seen() {
 }
 
 #[test]
-fn what_was_saved_for_copies_is_kept_until_the_last_one_is_up() {
+fn fork_snapshot_is_retained_until_last_clone_runs() {
     let mut world = World::new();
     world.connect();
     world.bookmark();
-    assert_eq!(world.forks, Some(BTreeSet::new()), "what an earlier one left goes");
-    world.want(copy(1, 1, 1, Desired::Running));
-    world.want(Assignment {
-        fork: copy(1, 1, 1, Desired::Running).fork,
+    assert_eq!(world.forks, Some(BTreeSet::new()), "leftover snapshots are deleted");
+    world.assign(cloned(1, 1, 1, Desired::Running));
+    world.assign(Assignment {
+        fork: cloned(1, 1, 1, Desired::Running).fork,
         ..assignment(2, 1, 1, Desired::Running)
     });
-    let fork = copy(1, 1, 1, Desired::Running).fork.unwrap().id;
+    let fork = cloned(1, 1, 1, Desired::Running).fork.unwrap().id;
     assert_eq!(world.forks, Some(BTreeSet::from([fork])));
-    // The second one does not come up at first.
-    while let Some(index) = world.waiting.iter().position(|effect| {
+    // The second clone's first start fails.
+    while let Some(index) = world.pending.iter().position(|effect| {
         !matches!(effect, Effect::StartVm { assignment, .. } if assignment.sandbox == id(2))
     }) {
         world.answer(index, true);
     }
     assert_eq!((world.phase(1), world.forks.clone()), (Some(Phase::Running), Some([fork].into())));
     world.answer(0, false);
-    assert_eq!(world.forks, Some([fork].into()), "it is tried again");
+    assert_eq!(world.forks, Some([fork].into()), "retained for the retry");
     world.settle_with_time();
     assert_eq!((world.phase(2), world.forks.clone()), (Some(Phase::Running), Some([].into())));
-    // A later start is a usual one.
-    world.want(assignment(1, 1, 2, Desired::Stopped));
+    // A later start is not a clone.
+    world.assign(assignment(1, 1, 2, Desired::Stopped));
     world.settle();
-    world.want(copy(1, 1, 3, Desired::Running));
+    world.assign(cloned(1, 1, 3, Desired::Running));
     let Effect::Persist { record, .. } =
-        &world.waiting[world.find(|effect| matches!(effect, Effect::Persist { .. }))]
+        &world.pending[world.find(|effect| matches!(effect, Effect::Persist { .. }))]
     else {
         unreachable!()
     };
-    assert_eq!(record.assignment.copies(), None);
+    assert_eq!(record.assignment.pending_fork(), None);
 }
 
 #[test]
-fn a_copy_that_may_not_know_that_it_is_one_is_ended_and_made_again() {
+fn unfinished_clone_is_killed_and_recreated_after_restart() {
     let mut world = World::new();
     world.connect();
-    world.want(copy(1, 1, 1, Desired::Running));
+    world.assign(cloned(1, 1, 1, Desired::Running));
     answer(&mut world, |effect| matches!(effect, Effect::Persist { .. }));
     answer(&mut world, |effect| matches!(effect, Effect::Prepare { .. }));
-    // Its VM lives, and the node agent dies before it has heard so.
+    // The VM starts, and the node agent crashes before it sees the result.
     world.alive.insert(id(1));
     world.restart();
     world.find(|effect| matches!(effect, Effect::KillVm { .. }));
-    assert!(!world.gates.contains_key(&id(1)), "nobody is let in");
+    assert!(!world.gates.contains_key(&id(1)), "no streams are admitted");
     world.connect();
     world.settle_with_time();
     assert_eq!(world.phase(1), Some(Phase::Running));
@@ -527,14 +527,14 @@ fn a_copy_that_may_not_know_that_it_is_one_is_ended_and_made_again() {
 }
 
 #[test]
-fn a_copy_that_failed_for_good_is_not_made_of_another_moment() {
+fn failed_clone_is_not_recreated_from_another_snapshot() {
     let mut world = World::new();
     world.connect();
     world.bookmark();
-    world.want(copy(1, 1, 1, Desired::Running));
+    world.assign(cloned(1, 1, 1, Desired::Running));
     answer(&mut world, |effect| matches!(effect, Effect::Persist { .. }));
     let Effect::Prepare { run, .. } =
-        world.waiting.remove(world.find(|effect| matches!(effect, Effect::Prepare { .. })))
+        world.pending.remove(world.find(|effect| matches!(effect, Effect::Prepare { .. })))
     else {
         unreachable!()
     };
@@ -542,19 +542,19 @@ fn a_copy_that_failed_for_good_is_not_made_of_another_moment() {
     world.input(Input::PrepareFailed { sandbox: id(1), run, failure });
     world.settle();
     assert_eq!((world.phase(1), world.forks.clone()), (Some(Phase::Failed), Some([].into())));
-    world.want(copy(1, 1, 2, Desired::Running));
+    world.assign(cloned(1, 1, 2, Desired::Running));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Failed));
     assert!(world.reason(1).contains("fork again"), "{}", world.reason(1));
 }
 
-/// A sandbox that waits for its node, and one that does not.
+/// Starts sandbox 1, which needs no lease, and sandbox 2, which does.
 fn with_and_without_lease() -> World {
     let mut world = World::new();
     world.connect();
-    world.beat();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    world.want(leased(2, 1, 1, Desired::Running));
+    world.heartbeat();
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.assign(leased(2, 1, 1, Desired::Running));
     world.bookmark();
     world.settle();
     assert_eq!((world.phase(1), world.phase(2)), (Some(Phase::Running), Some(Phase::Running)));
@@ -562,30 +562,30 @@ fn with_and_without_lease() -> World {
 }
 
 #[test]
-fn without_a_lease_only_what_may_be_placed_elsewhere_is_halted_and_it_goes_on_with_one() {
+fn lease_expiry_pauses_only_replaceable_sandboxes() {
     let mut world = with_and_without_lease();
-    let fence = world.core.next_deadline().expect("the end of the lease is near some time");
+    let fence = world.core.next_deadline().expect("a deadline before lease expiry");
     assert!(fence < world.lease);
-    world.cut();
+    world.disconnect();
     world.now = fence;
     world.input(Input::Tick);
     assert!(matches!(world.gates[&id(2)], Gate::Closing { .. }));
     world.settle();
-    assert_eq!(world.halted, BTreeSet::from([id(2)]));
+    assert_eq!(world.paused, BTreeSet::from([id(2)]));
     assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 1 });
-    assert!(world.core.next_deadline() > Some(world.lease), "nothing is left to be halted");
+    assert!(world.core.next_deadline() > Some(world.lease), "nothing is left to fence");
 
     world.now += std::time::Duration::from_secs(60);
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    world.want(leased(2, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.assign(leased(2, 1, 1, Desired::Running));
     world.bookmark();
     world.settle();
-    assert_eq!(world.phase(2), Some(Phase::Paused), "it is told as it is");
-    assert!(world.reason(2).contains("lost touch"), "{}", world.reason(2));
-    world.beat();
+    assert_eq!(world.phase(2), Some(Phase::Paused), "fencing is reported as paused");
+    assert!(world.reason(2).contains("lost contact"), "{}", world.reason(2));
+    world.heartbeat();
     world.settle();
-    assert!(world.halted.is_empty());
+    assert!(world.paused.is_empty());
     assert_eq!((world.phase(2), world.reason(2)), (Some(Phase::Running), ""));
     assert_eq!(world.gates[&id(2)], Gate::Open { epoch: 1 });
 }
@@ -595,55 +595,55 @@ fn a_restarted_node_agent_has_no_lease_yet() {
     let mut world = with_and_without_lease();
     world.restart();
     world.settle();
-    assert_eq!(world.halted, BTreeSet::from([id(2)]));
+    assert_eq!(world.paused, BTreeSet::from([id(2)]));
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
-    world.want(leased(2, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.assign(leased(2, 1, 1, Desired::Running));
     world.bookmark();
-    world.beat();
+    world.heartbeat();
     world.settle();
-    assert!(world.halted.is_empty());
+    assert!(world.paused.is_empty());
     assert_eq!(world.gates[&id(2)], Gate::Open { epoch: 1 });
 }
 
 #[test]
-fn what_was_placed_elsewhere_meanwhile_ends_without_going_on() {
+fn rescheduled_sandbox_is_destroyed_without_resuming() {
     let mut world = with_and_without_lease();
     world.now = world.lease;
     world.input(Input::Tick);
     world.settle();
-    world.cut();
+    world.disconnect();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.bookmark();
-    world.beat();
-    assert!(!world.waiting.iter().any(|effect| matches!(effect, Effect::ResumeVm { .. })));
+    world.heartbeat();
+    assert!(!world.pending.iter().any(|effect| matches!(effect, Effect::ResumeVm { .. })));
     world.settle();
     assert_eq!(world.alive, BTreeSet::from([id(1)]));
 }
 
 #[test]
-fn what_may_be_elsewhere_stands_still_until_a_forgetful_control_plane_says_more() {
+fn replaceable_orphan_stays_fenced_until_assigned() {
     let mut world = with_and_without_lease();
-    world.cut();
+    world.disconnect();
     world.connect_to(vec![Forgotten { from_ms: 0, until_ms: u64::MAX }]);
     world.bookmark();
     world.settle();
-    world.beat();
+    world.heartbeat();
     world.settle();
-    assert_eq!(world.halted, BTreeSet::from([id(2)]));
+    assert_eq!(world.paused, BTreeSet::from([id(2)]));
     assert_eq!(world.offered.len(), 2);
-    world.want(assignment(1, 1, 2, Desired::Running));
-    world.want(leased(2, 1, 2, Desired::Running));
+    world.assign(assignment(1, 1, 2, Desired::Running));
+    world.assign(leased(2, 1, 2, Desired::Running));
     world.now += std::time::Duration::from_secs(1);
-    world.beat();
+    world.heartbeat();
     world.settle();
-    assert!(world.halted.is_empty());
+    assert!(world.paused.is_empty());
     assert_eq!((world.phase(1), world.phase(2)), (Some(Phase::Running), Some(Phase::Running)));
 }
 
 #[test]
-fn one_that_cannot_be_halted_without_a_lease_ends() {
+fn sandbox_that_cannot_be_fenced_is_killed() {
     let mut world = with_and_without_lease();
     world.now = world.lease;
     world.input(Input::Tick);
@@ -656,7 +656,7 @@ fn one_that_cannot_be_halted_without_a_lease_ends() {
 }
 
 #[test]
-fn what_was_to_be_stopped_is_stopped_though_its_vm_ended_before_it_was_up() {
+fn vm_exit_before_startup_is_stopped_if_stop_was_desired() {
     let mut world = running();
     let mut record = world.disk[&id(1)].clone();
     record.came_up = false;
@@ -672,21 +672,21 @@ fn what_was_to_be_stopped_is_stopped_though_its_vm_ended_before_it_was_up() {
 }
 
 #[test]
-fn one_that_comes_back_while_what_it_had_is_removed_begins_anew() {
+fn reassignment_during_removal_starts_from_scratch() {
     let mut world = running();
-    // It left for another node.
-    world.want(assignment(1, 1, 2, Desired::Deleted));
-    // And that was lost.
-    world.want(assignment(1, 3, 5, Desired::Running));
+    // The sandbox moved to another node.
+    world.assign(assignment(1, 1, 2, Desired::Deleted));
+    // That node was lost, so the sandbox moves back.
+    world.assign(assignment(1, 3, 5, Desired::Running));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running), "{}", world.reason(1));
     assert_eq!(world.committed[&id(1)].epoch, 3);
 }
 
-/// The next ping is due, or so many are.
+/// Advances time by `count` ping intervals.
 fn pings_are_due(world: &mut World, count: u32) {
     for _ in 0..count {
-        world.now += bounds::PING_EVERY;
+        world.now += bounds::PING_INTERVAL;
         world.input(Input::Tick);
     }
 }
@@ -696,10 +696,10 @@ fn is_ping(effect: &Effect) -> bool {
 }
 
 #[test]
-fn a_guest_that_answers_no_ping_is_not_called_running_until_it_does() {
+fn unresponsive_guest_is_unknown_until_it_answers() {
     let mut world = running();
     pings_are_due(&mut world, bounds::PINGS_MISSED_MAX);
-    let Effect::Probe { sandbox, run } = world.waiting.remove(world.find(is_ping)) else {
+    let Effect::Probe { sandbox, run } = world.pending.remove(world.find(is_ping)) else {
         unreachable!()
     };
     assert_eq!(world.core.observed(id(1)).unwrap().phase(), Phase::Running, "it may be busy");
@@ -707,48 +707,48 @@ fn a_guest_that_answers_no_ping_is_not_called_running_until_it_does() {
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Unknown));
     assert!(world.reason(1).contains("does not answer"), "{}", world.reason(1));
-    assert_eq!(world.core.figures().unanswered, 1);
-    // However long that lasts, nothing is done to it.
+    assert_eq!(world.core.metrics().unanswered, 1);
+    // An unresponsive guest is never killed.
     pings_are_due(&mut world, 1000);
-    assert!(world.waiting.is_empty(), "{:?}", world.waiting);
-    // That ping has come to nothing, and so another one is sent.
+    assert!(world.pending.is_empty(), "{:?}", world.pending);
+    // The ping fails, so another is sent.
     world.input(Input::ProbeFailed { sandbox, run, reason: "no answer in time".into() });
     pings_are_due(&mut world, 1);
     assert_eq!(world.phase(1), Some(Phase::Unknown));
     world.settle();
     assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Running), ""));
-    assert_eq!(world.core.run(id(1)), Some(run), "it is the same one");
+    assert_eq!(world.core.run(id(1)), Some(run), "the VM was not restarted");
 }
 
 #[test]
-fn a_guest_is_not_silent_because_a_ping_was_lost_or_nobody_listened() {
+fn lost_ping_or_host_suspend_is_not_unresponsiveness() {
     let mut world = running();
     let reports = world.reports;
-    // Its link was cut with a ping on it.
+    // The link drops with a ping in flight.
     pings_are_due(&mut world, 1);
     world.answer(world.find(is_ping), false);
     pings_are_due(&mut world, 1);
     world.settle();
-    // The laptop slept with one under way.
+    // The host is suspended with a ping in flight.
     pings_are_due(&mut world, 1);
     world.now += std::time::Duration::from_secs(24 * 3600);
     world.input(Input::Tick);
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running));
-    assert_eq!(world.reports, reports, "nothing was said of it");
+    assert_eq!(world.reports, reports, "nothing was reported");
 }
 
 #[test]
-fn a_paused_guest_is_not_pinged_and_a_silent_one_is_at_once_when_it_goes_on() {
+fn pings_stop_during_pause_and_restart_on_resume() {
     let mut world = running();
-    // It was halted with a ping on its way.
+    // The guest is paused with a ping in flight.
     pings_are_due(&mut world, bounds::PINGS_MISSED_MAX);
-    world.waiting.retain(|effect| !is_ping(effect));
-    world.want(assignment(1, 1, 2, Desired::Paused));
+    world.pending.retain(|effect| !is_ping(effect));
+    world.assign(assignment(1, 1, 2, Desired::Paused));
     world.settle();
     pings_are_due(&mut world, 10);
-    assert!(world.waiting.is_empty(), "{:?}", world.waiting);
-    world.want(assignment(1, 1, 3, Desired::Running));
+    assert!(world.pending.is_empty(), "{:?}", world.pending);
+    world.assign(assignment(1, 1, 3, Desired::Running));
     world.settle();
     pings_are_due(&mut world, 1);
     world.find(is_ping);
@@ -757,46 +757,46 @@ fn a_paused_guest_is_not_pinged_and_a_silent_one_is_at_once_when_it_goes_on() {
     assert_eq!(world.phase(1), Some(Phase::Running));
 
     pings_are_due(&mut world, bounds::PINGS_MISSED_MAX + 1);
-    world.waiting.retain(|effect| !is_ping(effect));
-    world.want(assignment(1, 1, 4, Desired::Paused));
+    world.pending.retain(|effect| !is_ping(effect));
+    world.assign(assignment(1, 1, 4, Desired::Paused));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Paused));
-    world.want(assignment(1, 1, 5, Desired::Running));
+    world.assign(assignment(1, 1, 5, Desired::Running));
     world.settle();
-    assert_eq!(world.phase(1), Some(Phase::Unknown), "nobody has heard it yet");
+    assert_eq!(world.phase(1), Some(Phase::Unknown), "the guest has not answered yet");
     world.input(Input::Tick);
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running));
 }
 
 #[test]
-fn a_guest_that_a_restarted_node_agent_does_not_reach_is_not_called_running() {
+fn guest_unreachable_after_restart_is_unknown() {
     let mut world = running();
     world.restart();
     world.connect();
-    world.want(assignment(1, 1, 1, Desired::Running));
+    world.assign(assignment(1, 1, 1, Desired::Running));
     world.bookmark();
     let adopt = world.find(|effect| matches!(effect, Effect::AdoptVm { .. }));
-    let adopt = world.waiting.remove(adopt);
+    let adopt = world.pending.remove(adopt);
     pings_are_due(&mut world, bounds::PINGS_MISSED_MAX + 1);
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Unknown));
-    world.waiting.push(adopt);
+    world.pending.push(adopt);
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Running));
 }
 
 #[test]
-fn an_operator_sees_what_the_node_has() {
+fn metrics_reflect_node_state() {
     let mut world = running();
-    world.want(assignment(2, 1, 1, Desired::Stopped));
+    world.assign(assignment(2, 1, 1, Desired::Stopped));
     world.settle();
-    let figures = world.core.figures();
-    assert!(figures.has_session && figures.offered == capacity());
-    assert_eq!((figures.promised.cpus, figures.promised.disk_mib), (2, 40_000));
+    let metrics = world.core.metrics();
+    assert!(metrics.has_session && metrics.offered == capacity());
+    assert_eq!((metrics.promised.cpus, metrics.promised.disk_mib), (2, 40_000));
     let phases = [(Phase::Running, 1), (Phase::Stopped, 1)];
-    assert_eq!(figures.sandboxes, phases.into_iter().collect());
-    assert_eq!(figures.unanswered, 0);
+    assert_eq!(metrics.sandboxes, phases.into_iter().collect());
+    assert_eq!(metrics.unanswered, 0);
 }
 
 #[test]
@@ -814,14 +814,14 @@ fn adoption_waits_for_a_snapshot_however_long_it_takes() {
     world.restart();
     let run = world.core.run(id(1)).unwrap();
     let is_killed =
-        |world: &World| world.waiting.iter().any(|it| matches!(it, Effect::KillVm { .. }));
+        |world: &World| world.pending.iter().any(|it| matches!(it, Effect::KillVm { .. }));
     for _ in 0..5 {
         world.input(Input::VmSaving { sandbox: id(1), run });
-        world.now += bounds::ADOPT_MAX / 2;
+        world.now += bounds::ADOPT_TIMEOUT / 2;
         world.input(Input::Tick);
     }
     assert!(!is_killed(&world));
-    world.now += bounds::ADOPT_MAX;
+    world.now += bounds::ADOPT_TIMEOUT;
     world.input(Input::Tick);
     assert!(is_killed(&world), "the deadline applies again once the snapshot is written");
 }

@@ -1,7 +1,7 @@
-//! Whatever happens in whatever order, the shared rules hold; and once the world behaves again,
-//! what is wanted is what is.
+//! Property test: the invariants hold for any sequence of events, and the node converges on the
+//! desired state once faults stop.
 
-use crate::common::{World, assignment, copy, id, leased};
+use crate::common::{World, assignment, cloned, id, leased};
 use proptest::prelude::*;
 use towline_node_core::{Assignment, Gate, Input};
 use towline_proto::v1::{Desired, Phase};
@@ -9,18 +9,18 @@ use towline_proto::v1::{Desired, Phase};
 const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone)]
-enum Act {
-    Want { n: u8, epoch: u64, generation: u64, desired: Desired },
-    Answer { index: usize, well: bool },
+enum Action {
+    Assign { n: u8, epoch: u64, generation: u64, desired: Desired },
+    Answer { index: usize, succeed: bool },
     Die(u8),
     Tick(u64),
-    Cut,
+    Disconnect,
     Connect,
     Restart,
-    Beat,
+    Heartbeat,
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn acts() -> impl Strategy<Value = Vec<Action>> {
     let desired = prop_oneof![
         4 => Just(Desired::Running),
         2 => Just(Desired::Stopped),
@@ -29,40 +29,40 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
     ];
     let act = prop_oneof![
         4 => (1..5u8, 1..3u64, 1..8u64, desired).prop_map(|(n, epoch, generation, desired)| {
-            Act::Want { n, epoch, generation, desired }
+            Action::Assign { n, epoch, generation, desired }
         }),
         12 => (0..8usize, prop::bool::weighted(0.8))
-            .prop_map(|(index, well)| Act::Answer { index, well }),
-        1 => (1..5u8).prop_map(Act::Die),
-        2 => (0..200u64).prop_map(Act::Tick),
-        1 => Just(Act::Cut),
-        1 => Just(Act::Connect),
-        1 => Just(Act::Restart),
-        3 => Just(Act::Beat),
+            .prop_map(|(index, succeed)| Action::Answer { index, succeed }),
+        1 => (1..5u8).prop_map(Action::Die),
+        2 => (0..200u64).prop_map(Action::Tick),
+        1 => Just(Action::Disconnect),
+        1 => Just(Action::Connect),
+        1 => Just(Action::Restart),
+        3 => Just(Action::Heartbeat),
     ];
     prop::collection::vec(act, 0..120)
 }
 
-/// The third is a copy, the fourth needs a lease.
+/// Sandbox 3 is a clone and sandbox 4 needs a lease.
 fn kind(n: u8) -> fn(u8, u64, u64, Desired) -> Assignment {
     match n {
-        3 => copy,
+        3 => cloned,
         4 => leased,
         _ => assignment,
     }
 }
 
-fn act(world: &mut World, act: Act) {
+fn act(world: &mut World, act: Action) {
     match act {
-        Act::Want { n, epoch, generation, desired } => {
-            world.want(kind(n)(n, epoch, generation, desired));
+        Action::Assign { n, epoch, generation, desired } => {
+            world.assign(kind(n)(n, epoch, generation, desired));
         }
-        Act::Answer { index, well } if !world.waiting.is_empty() => {
-            world.answer(index % world.waiting.len(), well);
+        Action::Answer { index, succeed } if !world.pending.is_empty() => {
+            world.answer(index % world.pending.len(), succeed);
         }
-        Act::Answer { .. } => {}
-        Act::Die(n) => {
-            world.halted.remove(&id(n));
+        Action::Answer { .. } => {}
+        Action::Die(n) => {
+            world.paused.remove(&id(n));
             if world.alive.remove(&id(n))
                 && let Some(run) = world.core.run(id(n))
             {
@@ -70,14 +70,14 @@ fn act(world: &mut World, act: Act) {
                 world.input(Input::VmExited { sandbox: id(n), run, reason });
             }
         }
-        Act::Tick(seconds) => {
+        Action::Tick(seconds) => {
             world.now += std::time::Duration::from_secs(seconds);
             world.input(Input::Tick);
         }
-        Act::Cut => world.cut(),
-        Act::Connect => world.connect(),
-        Act::Restart => world.restart(),
-        Act::Beat => world.beat(),
+        Action::Disconnect => world.disconnect(),
+        Action::Connect => world.connect(),
+        Action::Restart => world.restart(),
+        Action::Heartbeat => world.heartbeat(),
     }
 }
 
@@ -85,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn rules_hold_and_the_world_converges(acts in acts(), last in prop::sample::subsequence(vec![1u8, 2, 3, 4], 0..=4)) {
+    fn invariants_hold_and_node_converges(acts in acts(), last in prop::sample::subsequence(vec![1u8, 2, 3, 4], 0..=4)) {
         let mut world = World::new();
         world.connect();
         acts.into_iter().for_each(|one| act(&mut world, one));
@@ -93,32 +93,32 @@ proptest! {
         world.committed.clear();
         world.connect();
         for &n in &last {
-            world.want(kind(n)(n, 9, 9, if n == 2 { Desired::Paused } else { Desired::Running }));
+            world.assign(kind(n)(n, 9, 9, if n == 2 { Desired::Paused } else { Desired::Running }));
         }
         world.bookmark();
-        world.beat();
-        // Longer than anything that is under way: no lease ends before that.
+        world.heartbeat();
+        // The lease outlasts every operation in progress.
         world.input(Input::Lease { session: world.session, until: world.now * 2 + DAY });
         world.settle_with_time();
         let here: Vec<_> = world.core.sandboxes().collect();
         let wanted: Vec<_> = last.iter().map(|&n| id(n)).collect();
         prop_assert_eq!(&here, &wanted);
         for &n in &last {
-            prop_assert_eq!(world.phase(n), world.core.observed(id(n)).map(|fact| fact.phase()));
+            prop_assert_eq!(world.phase(n), world.core.observed(id(n)).map(|status| status.phase()));
             let phase = world.phase(n).unwrap();
-            // One that was being removed when it was wanted again has lost its disk, and says so.
+            // A sandbox assigned again during its removal has lost its disk and reports that.
             let wanted = if n == 2 { Phase::Paused } else { Phase::Running };
             let lost = phase == Phase::Failed && world.reason(n).contains("removed")
                 || n == 3 && phase == Phase::Failed && world.reason(n).contains("fork again")
-                // What has ended cannot be paused.
+                // An exited sandbox cannot be paused.
                 || n == 2 && matches!(phase, Phase::Stopped | Phase::Failed);
             prop_assert!(phase == wanted || lost, "{phase:?} {}", world.reason(n));
             prop_assert_eq!(world.alive.contains(&id(n)), phase == wanted);
-            prop_assert_eq!(world.halted.contains(&id(n)), phase == Phase::Paused);
+            prop_assert_eq!(world.paused.contains(&id(n)), phase == Phase::Paused);
             let open = world.gates.get(&id(n)) == Some(&Gate::Open { epoch: 9 });
             prop_assert_eq!(open, phase == Phase::Running);
         }
-        // Nothing is kept that no copy waits for.
+        // No fork snapshot outlives its pending clones.
         prop_assert_eq!(world.forks.as_ref().map(|forks| forks.len()), Some(0));
         prop_assert!(world.disk.keys().all(|id| wanted.contains(id)));
     }

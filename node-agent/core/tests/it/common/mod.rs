@@ -1,15 +1,15 @@
-//! A driver made of nothing: keeps the effects that the core asked for until a test answers them,
-//! checks every step with the shared watcher, and plays the control plane's end of the reports.
+//! A fake driver. It queues the core's effects until a test completes them, checks the invariants
+//! at every step, and acts as the control plane for reports.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use towline_node_core::bounds::PREPARE_MAX;
+use towline_node_core::bounds::PREPARE_TIMEOUT;
 use towline_node_core::{
     Assignment, Effect, Failure, Fork, Found, FoundVm, Gate, Input, NodeAgent,
 };
-use towline_node_core::{Record, Watcher};
+use towline_node_core::{InvariantChecker, Record};
 use towline_proto::ids::{ForkId, NodeId, SandboxId};
 use towline_proto::v1::{
     Capacity, Desired, Forgotten, ForgottenSandbox, Observed, OnNodeLoss, Phase, SandboxSpec, Shape,
@@ -42,44 +42,44 @@ pub(crate) fn assignment(n: u8, epoch: u64, generation: u64, desired: Desired) -
     }
 }
 
-/// One that begins as a copy of sandbox 9.
-pub(crate) fn copy(n: u8, epoch: u64, generation: u64, desired: Desired) -> Assignment {
+/// Returns an assignment for a clone of sandbox 9.
+pub(crate) fn cloned(n: u8, epoch: u64, generation: u64, desired: Desired) -> Assignment {
     let fork = Fork { source: id(9), id: ForkId::from_bytes([n; 16]) };
     Assignment { fork: Some(fork), ..assignment(n, epoch, generation, desired) }
 }
 
-/// One that may be placed anew elsewhere.
+/// Returns an assignment for a replaceable sandbox, which needs a lease.
 pub(crate) fn leased(n: u8, epoch: u64, generation: u64, desired: Desired) -> Assignment {
     let mut assignment = assignment(n, epoch, generation, desired);
     assignment.spec.set_on_node_loss(OnNodeLoss::Replace);
     assignment
 }
 
-/// Nothing that is under way takes so long.
+/// Longer than any operation's timeout.
 const FAR: Duration = Duration::from_secs(3600);
 
-/// The world around one core, which outlives the core.
+/// The core's environment, which survives restarts of the core.
 pub(crate) struct World {
     pub(crate) core: NodeAgent,
     pub(crate) now: Duration,
     pub(crate) session: u64,
-    watcher: Watcher,
-    /// Effects that wait for an answer.
-    pub(crate) waiting: Vec<Effect>,
-    /// What would be found after a restart.
+    checker: InvariantChecker,
+    /// Effects that have not been completed.
+    pub(crate) pending: Vec<Effect>,
+    /// Persisted records.
     pub(crate) disk: BTreeMap<SandboxId, Record>,
     pub(crate) alive: BTreeSet<SandboxId>,
-    /// Those of them that are halted.
-    pub(crate) halted: BTreeSet<SandboxId>,
-    /// What was said last to be kept.
+    /// The live VMs that are paused.
+    pub(crate) paused: BTreeSet<SandboxId>,
+    /// The last set received in `KeepForks`.
     pub(crate) forks: Option<BTreeSet<ForkId>>,
     pub(crate) gates: BTreeMap<SandboxId, Gate>,
-    /// What the control plane has committed.
+    /// Statuses committed by the control plane.
     pub(crate) committed: BTreeMap<SandboxId, Observed>,
     pub(crate) reports: usize,
-    /// What may need a lease is let out until then.
+    /// Lease expiry from the last `Renew`.
     pub(crate) lease: Duration,
-    /// Sandboxes that the control plane was told it has forgotten.
+    /// Sandboxes offered to the control plane.
     pub(crate) offered: Vec<ForgottenSandbox>,
 }
 
@@ -89,11 +89,11 @@ impl World {
             core: NodeAgent::new(capacity()),
             now: Duration::from_secs(1),
             session: 0,
-            watcher: Watcher::new(),
-            waiting: Vec::new(),
+            checker: InvariantChecker::new(),
+            pending: Vec::new(),
             disk: BTreeMap::new(),
             alive: BTreeSet::new(),
-            halted: BTreeSet::new(),
+            paused: BTreeSet::new(),
             forks: None,
             gates: BTreeMap::new(),
             committed: BTreeMap::new(),
@@ -107,8 +107,8 @@ impl World {
 
     pub(crate) fn input(&mut self, input: Input) {
         let effects = self.core.step(self.now, input.clone());
-        self.watcher.observe(&input, &effects).unwrap_or_else(|broken| {
-            panic!("{broken}\n after {input:?}\n came {effects:?}");
+        self.checker.observe(&input, &effects).unwrap_or_else(|broken| {
+            panic!("{broken}\n after {input:?}\n with effects {effects:?}");
         });
         towline_node_core::check(&self.core).expect("the state is sound");
         for effect in effects {
@@ -120,11 +120,11 @@ impl World {
                 Effect::Renew { until } => self.lease = until,
                 Effect::Offer { sandbox, .. } => self.offered.push(*sandbox),
                 Effect::ResumeVm { run, .. } => {
-                    // It takes the place of a pause that is still under way.
-                    self.waiting.retain(|other| !pauses(other, run));
-                    self.waiting.push(effect);
+                    // A resume supersedes a pending pause.
+                    self.pending.retain(|other| !pauses(other, run));
+                    self.pending.push(effect);
                 }
-                effect => self.waiting.push(effect),
+                effect => self.pending.push(effect),
             }
         }
     }
@@ -133,14 +133,14 @@ impl World {
         self.connect_to(Vec::new());
     }
 
-    /// The control plane may have forgotten what it created in these times.
+    /// Connects to a control plane with these data-loss windows.
     pub(crate) fn connect_to(&mut self, forgotten: Vec<Forgotten>) {
         self.session += 1;
         let node = NodeId::from_bytes([9; 16]);
         self.input(Input::Registered { session: self.session, node, forgotten });
     }
 
-    pub(crate) fn want(&mut self, assignment: Assignment) {
+    pub(crate) fn assign(&mut self, assignment: Assignment) {
         self.input(Input::Desired { session: self.session, assignment: Box::new(assignment) });
     }
 
@@ -148,19 +148,21 @@ impl World {
         self.input(Input::Bookmark { session: self.session, revision: 1 });
     }
 
-    /// Takes the effect at `index` and answers it, well or badly.
-    pub(crate) fn answer(&mut self, index: usize, well: bool) {
-        let effect = self.waiting.remove(index);
-        // What has ended cannot be taken up.
-        let well = match &effect {
-            Effect::AdoptVm { assignment, .. } => well && self.alive.contains(&assignment.sandbox),
-            _ => well,
+    /// Completes the effect at `index` with success or failure.
+    pub(crate) fn answer(&mut self, index: usize, succeed: bool) {
+        let effect = self.pending.remove(index);
+        // An exited VM cannot be adopted.
+        let succeed = match &effect {
+            Effect::AdoptVm { assignment, .. } => {
+                succeed && self.alive.contains(&assignment.sandbox)
+            }
+            _ => succeed,
         };
         let failure = || Failure { reason: "broken".into(), transient: true };
         match effect {
             Effect::Persist { version, record } => {
                 let sandbox = record.assignment.sandbox;
-                if well {
+                if succeed {
                     self.disk.insert(sandbox, *record);
                     self.input(Input::Persisted { sandbox, version });
                 } else {
@@ -170,25 +172,25 @@ impl World {
             }
             Effect::Prepare { run, assignment } => {
                 let sandbox = assignment.sandbox;
-                self.input(match well {
+                self.input(match succeed {
                     true => Input::Prepared { sandbox, run, image_digest: "sha256:1".into() },
                     false => Input::PrepareFailed { sandbox, run, failure: failure() },
                 });
             }
             Effect::AdoptVm { run, assignment }
-                if well && assignment.desired == Desired::Paused =>
+                if succeed && assignment.desired == Desired::Paused =>
             {
                 let sandbox = assignment.sandbox;
                 if self.core.run(sandbox) == Some(run) {
-                    self.halted.insert(sandbox);
+                    self.paused.insert(sandbox);
                     self.input(Input::VmPaused { sandbox, run });
                 }
             }
             Effect::StartVm { run, assignment } | Effect::AdoptVm { run, assignment } => {
                 let sandbox = assignment.sandbox;
-                // A start that was given up meanwhile answers late, and starts nothing.
-                self.halted.remove(&sandbox);
-                if well && self.core.run(sandbox) == Some(run) {
+                // A cancelled start completes late and starts nothing.
+                self.paused.remove(&sandbox);
+                if succeed && self.core.run(sandbox) == Some(run) {
                     self.alive.insert(sandbox);
                     let (driver, isolation) = ("qemu".into(), "vm".into());
                     let start = "cold".into();
@@ -198,10 +200,10 @@ impl World {
                     self.input(Input::VmFailed { sandbox, run, failure: failure() });
                 }
             }
-            // What has ended since cannot be halted.
+            // An exited VM cannot be paused.
             Effect::PauseVm { sandbox, .. } if !self.alive.contains(&sandbox) => {}
-            Effect::PauseVm { sandbox, run } if well => {
-                self.halted.insert(sandbox);
+            Effect::PauseVm { sandbox, run } if succeed => {
+                self.paused.insert(sandbox);
                 self.input(Input::VmPaused { sandbox, run });
             }
             Effect::PauseVm { sandbox, run } => {
@@ -209,46 +211,46 @@ impl World {
             }
             Effect::ResumeVm { run, assignment } => {
                 let sandbox = assignment.sandbox;
-                self.halted.remove(&sandbox);
-                if well {
+                self.paused.remove(&sandbox);
+                if succeed {
                     self.input(Input::VmResumed { sandbox, run });
                 } else {
                     self.alive.remove(&sandbox);
                     self.input(Input::VmFailed { sandbox, run, failure: failure() });
                 }
             }
-            Effect::Probe { sandbox, run } => self.input(match well {
+            Effect::Probe { sandbox, run } => self.input(match succeed {
                 true => Input::ProbeAnswered { sandbox, run },
                 false => Input::ProbeFailed { sandbox, run, reason: "silence".into() },
             }),
             Effect::StopVm { sandbox, run, .. } | Effect::KillVm { sandbox, run } => {
                 self.alive.remove(&sandbox);
-                self.halted.remove(&sandbox);
-                // What was being done for the run is given up with it.
-                self.waiting.retain(|other| !begins(other, run));
+                self.paused.remove(&sandbox);
+                // Cancel the run's pending effects.
+                self.pending.retain(|other| !begins(other, run));
                 self.input(Input::VmExited { sandbox, run, reason: "it ended".into() });
             }
             Effect::Destroy { sandbox } => {
-                if well {
+                if succeed {
                     self.alive.remove(&sandbox);
-                    self.halted.remove(&sandbox);
+                    self.paused.remove(&sandbox);
                     self.disk.remove(&sandbox);
-                    self.waiting.retain(|other| !is_about(other, sandbox));
+                    self.pending.retain(|other| !is_about(other, sandbox));
                     self.input(Input::Destroyed { sandbox, freed_bytes: 1 });
                 } else {
                     self.input(Input::DestroyFailed { sandbox, reason: "busy".into() });
                 }
             }
             Effect::Report { session, sequence, observed } => {
-                if session == self.session && well {
+                if session == self.session && succeed {
                     self.reports += 1;
-                    for fact in observed {
-                        let id = SandboxId::try_from(&fact.sandbox_id[..]).expect("an id");
-                        self.committed.insert(id, fact);
+                    for status in observed {
+                        let id = SandboxId::try_from(&status.sandbox_id[..]).expect("an id");
+                        self.committed.insert(id, status);
                     }
                     self.input(Input::Acknowledged { session, sequence });
                 } else if session == self.session {
-                    self.cut();
+                    self.disconnect();
                 }
             }
             Effect::Gate { .. }
@@ -260,50 +262,50 @@ impl World {
         }
     }
 
-    /// The control plane answers a heartbeat that was just sent.
-    pub(crate) fn beat(&mut self) {
+    /// Renews the lease, as an answered heartbeat does.
+    pub(crate) fn heartbeat(&mut self) {
         let until = self.now + towline_proto::limits::NODE_LEASE;
         self.input(Input::Lease { session: self.session, until });
     }
 
-    pub(crate) fn cut(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.input(Input::Disconnected { session: self.session });
     }
 
-    /// Answers everything well, oldest first, until nothing is asked for any more.
+    /// Completes all effects successfully, oldest first, until none remain.
     pub(crate) fn settle(&mut self) {
         for _ in 0..1000 {
-            if self.waiting.is_empty() {
+            if self.pending.is_empty() {
                 return;
             }
             self.answer(0, true);
         }
-        panic!("the core asks for more and more: {:?}", self.waiting);
+        panic!("the core does not stop emitting effects: {:?}", self.pending);
     }
 
-    /// Lets time pass to the next deadline, as often as there is one but for pings of guests that run.
+    /// Settles and advances time from deadline to deadline until only periodic pings remain.
     pub(crate) fn settle_with_time(&mut self) {
-        // When something else than a ping was last asked for.
+        // Time of the last effect other than a ping.
         let mut busy = self.now;
         for _ in 0..1000 {
             self.settle();
-            if self.now > busy + PREPARE_MAX {
+            if self.now > busy + PREPARE_TIMEOUT {
                 return;
             }
             let Some(deadline) = self.core.next_deadline() else { return };
             if deadline > self.now + FAR {
-                return; // the end of a lease
+                return; // lease expiry
             }
             self.now = self.now.max(deadline);
             self.input(Input::Tick);
-            if self.waiting.iter().any(|asked| !matches!(asked, Effect::Probe { .. })) {
+            if self.pending.iter().any(|asked| !matches!(asked, Effect::Probe { .. })) {
                 busy = self.now;
             }
         }
         panic!("there is always another deadline");
     }
 
-    /// kill -9 of the node agent, and a new one on what it left.
+    /// Simulates a crash and restart of the node agent.
     pub(crate) fn restart(&mut self) {
         let found = self.disk.values().map(|record| {
             let vm = match (self.alive.contains(&record.assignment.sandbox), &record.rest) {
@@ -316,8 +318,8 @@ impl World {
         });
         let found = found.collect();
         self.core = NodeAgent::new(capacity());
-        self.watcher = Watcher::new();
-        self.waiting.clear();
+        self.checker = InvariantChecker::new();
+        self.pending.clear();
         self.gates.clear();
         self.lease = Duration::ZERO;
         self.forks = None;
@@ -329,13 +331,13 @@ impl World {
     }
 
     pub(crate) fn reason(&self, n: u8) -> &str {
-        self.committed.get(&id(n)).map_or("", |fact| fact.reason.as_str())
+        self.committed.get(&id(n)).map_or("", |status| status.reason.as_str())
     }
 
-    /// The index of the first waiting effect that this likes.
-    pub(crate) fn find(&self, likes: impl Fn(&Effect) -> bool) -> usize {
-        let found = self.waiting.iter().position(likes);
-        found.unwrap_or_else(|| panic!("not among {:?}", self.waiting))
+    /// Returns the index of the first pending effect that matches.
+    pub(crate) fn find(&self, predicate: impl Fn(&Effect) -> bool) -> usize {
+        let found = self.pending.iter().position(predicate);
+        found.unwrap_or_else(|| panic!("not among {:?}", self.pending))
     }
 }
 
