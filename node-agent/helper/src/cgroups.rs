@@ -1,8 +1,9 @@
-//! Cgroups of sandboxes and of VMMs: one each, named by its folder, in every hierarchy that this
-//! machine has. Version 2 where its controllers are; on machines that bind them to version 1, limits
-//! are set there and version 2 is still what a sandbox's own tree is made in.
+//! Cgroups for sandboxes and VMMs. Each gets one cgroup per mounted hierarchy, named after its
+//! directory.
 //!
-//! Everything is idempotent and knows no state: a name is all that cleaning needs.
+//! Limits are set in cgroup v2 where its controllers are available. On hosts that bind the
+//! controllers to v1, limits are set there, and v2 still provides the subtree delegated to a
+//! sandbox. All operations are idempotent and stateless: cleanup needs only the name.
 
 use std::fmt;
 use std::fs;
@@ -15,51 +16,52 @@ use crate::protocol::Name;
 
 /// The period of CPU quotas.
 const PERIOD_US: u64 = 100_000;
-/// How long killed processes may take to leave a cgroup.
-const LEAVE_MAX: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(5);
-/// How long processes may take to halt: one that waits for a disk does not before that has answered.
-const FREEZE_MAX: Duration = Duration::from_secs(20);
+/// Time allowed for killed processes to leave a cgroup.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Time allowed for freezing. A process blocked on disk IO freezes only once the IO completes.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the processes of a cgroup may use together.
+/// Resource limits shared by all processes of a cgroup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Memory.
+    /// Memory limit.
     pub memory_bytes: u64,
-    /// Processes and threads.
+    /// Maximum number of processes and threads.
     pub processes: u64,
-    /// CPUs at a time.
+    /// CPU quota, in whole CPUs.
     pub cpus: u32,
 }
 
 /// One hierarchy of cgroups.
 trait Hierarchy: fmt::Debug + Send + Sync {
-    /// Makes the cgroup and sets what it limits. It belongs to `owner` where it may have a tree.
+    /// Creates the cgroup and sets its limits. Delegates it to `owner` if the hierarchy supports
+    /// that.
     fn make(&self, name: &str, limits: &Limits, owner: u32) -> io::Result<()>;
-    /// Where all of them are.
+    /// Returns the parent directory of all our cgroups.
     fn base(&self) -> &Path;
-    /// Where a cgroup is.
+    /// Returns the directory of a cgroup.
     fn path(&self, name: &str) -> PathBuf {
         self.base().join(name)
     }
-    /// What is limited here.
+    /// Returns the controllers enabled in this hierarchy.
     fn limits(&self) -> Vec<&str>;
-    /// Whether a sandbox can limit its own commands here.
-    fn is_the_sandboxs(&self) -> bool;
-    /// Whether its processes can be halted here.
+    /// Returns whether cgroups are delegated, so that a sandbox can limit its own commands.
+    fn is_delegated(&self) -> bool;
+    /// Returns whether this hierarchy supports freezing.
     fn freezes(&self) -> bool {
         false
     }
 }
 
-/// Version 2.
+/// The unified (cgroup v2) hierarchy.
 #[derive(Debug)]
 struct Unified {
     base: PathBuf,
     controllers: Vec<&'static str>,
 }
 
-/// One controller of version 1.
+/// The hierarchy of one cgroup v1 controller.
 #[derive(Debug)]
 struct Controller {
     base: PathBuf,
@@ -72,7 +74,7 @@ pub struct Tree {
     hierarchies: Vec<Box<dyn Hierarchy>>,
 }
 
-/// One's cgroups: the same in each hierarchy.
+/// A cgroup with the same name in every hierarchy.
 #[derive(Debug, Clone)]
 pub struct Cgroup {
     tree: Arc<Tree>,
@@ -82,33 +84,35 @@ pub struct Cgroup {
 const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 
 impl Tree {
-    /// Looks at what is mounted, and makes the folder of all cgroups in each hierarchy. An error of
-    /// kind `Unsupported` says that this machine has no cgroups to use.
+    /// Discovers the mounted hierarchies and creates the parent cgroup `folder` in each. Fails with
+    /// `Unsupported` if cgroup v2 is not mounted.
     pub fn find(folder: &str) -> io::Result<Self> {
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let mut hierarchies: Vec<Box<dyn Hierarchy>> = Vec::new();
         let mut unified = None;
         for line in mounts.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
-            let [_, place, kind, options, ..] = fields[..] else { continue };
+            let [_, mount_point, kind, options, ..] = fields[..] else { continue };
             match kind {
                 "cgroup2" if unified.is_none() => {
-                    let base = Path::new(place).join(folder);
-                    make_folder(&base)?;
-                    unified = Some(Unified { controllers: enable(Path::new(place), &base), base });
+                    let base = Path::new(mount_point).join(folder);
+                    ensure_dir(&base)?;
+                    unified =
+                        Some(Unified { controllers: enable(Path::new(mount_point), &base), base });
                 }
                 "cgroup" => {
-                    let here = CONTROLLERS.iter().find(|c| options.split(',').any(|o| o == **c));
-                    let Some(kind) = here else { continue };
-                    let base = Path::new(place).join(folder);
-                    make_folder(&base)?;
+                    let available =
+                        CONTROLLERS.iter().find(|c| options.split(',').any(|o| o == **c));
+                    let Some(kind) = available else { continue };
+                    let base = Path::new(mount_point).join(folder);
+                    ensure_dir(&base)?;
                     hierarchies.push(Box::new(Controller { base, kind }));
                 }
                 _ => {}
             }
         }
         let Some(unified) = unified else {
-            let problem = "no cgroup2 file system is mounted here (mount -t cgroup2 cgroup2 \
+            let problem = "no cgroup2 file system is mounted (mount -t cgroup2 cgroup2 \
                            /sys/fs/cgroup/unified)";
             return Err(io::Error::new(io::ErrorKind::Unsupported, problem));
         };
@@ -120,7 +124,7 @@ impl Tree {
         self.hierarchies.iter().map(|hierarchy| &**hierarchy)
     }
 
-    /// Removes cgroups in which nothing runs: those of sandboxes whose folders have been removed.
+    /// Removes empty cgroups, which belong to sandboxes whose directories were removed.
     pub fn sweep(&self) {
         let bases = self.iter().map(|hierarchy| hierarchy.base().to_owned());
         for group in bases.flat_map(|base| fs::read_dir(base).into_iter().flatten().flatten()) {
@@ -131,35 +135,39 @@ impl Tree {
         }
     }
 
-    /// Whether this is limited somewhere.
+    /// Returns whether any hierarchy has this controller enabled.
     pub fn limits(&self, what: &str) -> bool {
         self.iter().any(|hierarchy| hierarchy.limits().contains(&what))
     }
 
-    /// Whether a sandbox can limit the memory of each of its commands.
-    pub fn limits_within(&self) -> bool {
-        self.iter().any(|h| h.is_the_sandboxs() && h.limits().contains(&"memory"))
+    /// Returns whether a sandbox can limit the memory of each of its commands.
+    pub fn can_limit_commands(&self) -> bool {
+        self.iter().any(|h| h.is_delegated() && h.limits().contains(&"memory"))
     }
 
-    /// The limits that no hierarchy sets.
+    /// Returns a warning for each controller that no hierarchy provides.
     pub fn missing(&self) -> Vec<String> {
         let missing = CONTROLLERS.iter().filter(|what| !self.limits(what));
         missing
-            .map(|what| format!("cgroups: the `{what}` controller is not here: no such limit"))
+            .map(|what| {
+                format!(
+                    "cgroups: the `{what}` controller is unavailable; its limit is not enforced"
+                )
+            })
             .collect()
     }
 
-    /// The cgroups of what runs in this folder.
+    /// Returns the cgroup of the sandbox or VMM in this directory.
     pub fn of(self: &Arc<Self>, dir: &Path) -> Cgroup {
         self.named(Name::of(dir))
     }
 
-    /// The cgroups of this name.
+    /// Returns the cgroup with this name.
     pub fn named(self: &Arc<Self>, name: Name) -> Cgroup {
         Cgroup { tree: Arc::clone(self), name }
     }
 
-    /// The names of all cgroups here.
+    /// Returns the names of all our cgroups.
     pub fn names(&self) -> Vec<Name> {
         let unified = self.iter().find(|hierarchy| hierarchy.freezes());
         let base = unified.map(|hierarchy| hierarchy.base().to_owned());
@@ -171,7 +179,7 @@ impl Tree {
 }
 
 impl Cgroup {
-    /// Makes it, within these limits; where it may have a tree of its own, it is this user's.
+    /// Creates the cgroup with these limits and delegates its v2 subtree to the user `owner`.
     pub fn make(&self, limits: &Limits, owner: u32) -> io::Result<()> {
         let make = |hierarchy: &dyn Hierarchy| {
             hierarchy.make(self.name.as_str(), limits, owner).map_err(|error| {
@@ -182,7 +190,7 @@ impl Cgroup {
         self.tree.iter().try_for_each(make)
     }
 
-    /// Puts a process into it.
+    /// Moves a process into the cgroup.
     pub fn enter(&self, pid: i32) -> io::Result<()> {
         let enter = |h: &dyn Hierarchy| {
             fs::write(h.path(self.name.as_str()).join("cgroup.procs"), pid.to_string())
@@ -190,28 +198,28 @@ impl Cgroup {
         self.tree.iter().try_for_each(enter)
     }
 
-    /// Halts all of its processes, or lets them go on; blocks until they are.
+    /// Freezes or thaws all processes, and blocks until that has taken effect.
     pub fn freeze(&self, frozen: bool) -> io::Result<()> {
         let hierarchy = self.tree.iter().find(|hierarchy| hierarchy.freezes());
         let path = hierarchy.map(|hierarchy| hierarchy.path(self.name.as_str()));
-        let path = path.ok_or_else(|| io::Error::other("no cgroup here can be frozen"))?;
+        let path = path.ok_or_else(|| io::Error::other("freezing requires cgroup v2"))?;
         let wanted = i32::from(frozen).to_string();
         fs::write(path.join("cgroup.freeze"), &wanted)?;
-        let until = Instant::now() + FREEZE_MAX;
+        let until = Instant::now() + FREEZE_TIMEOUT;
         let state = format!("frozen {wanted}");
         while !fs::read_to_string(path.join("cgroup.events"))?.lines().any(|line| line == state) {
             if Instant::now() >= until {
                 let _ = fs::write(path.join("cgroup.freeze"), "0");
-                let bound = FREEZE_MAX.as_secs();
-                let what = format!("a process of it did not halt within {bound} s");
+                let bound = FREEZE_TIMEOUT.as_secs();
+                let what = format!("a process did not freeze within {bound} s");
                 return Err(io::Error::other(what));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// The processes in it.
+    /// Returns the pids in the cgroup.
     pub fn processes(&self) -> Vec<i32> {
         let unified = self.tree.iter().find(|hierarchy| hierarchy.freezes());
         let path = unified.map(|h| h.path(self.name.as_str()).join("cgroup.procs"));
@@ -219,28 +227,28 @@ impl Cgroup {
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
-    /// Kills all that is in it, at once.
+    /// Sends SIGKILL to all processes in the cgroup.
     pub fn kill(&self) -> io::Result<()> {
         let unified = self.tree.iter().find(|hierarchy| hierarchy.freezes());
         let path = unified.map(|hierarchy| hierarchy.path(self.name.as_str()));
-        let path = path.ok_or_else(|| io::Error::other("no cgroup here can be killed"))?;
+        let path = path.ok_or_else(|| io::Error::other("killing a cgroup requires cgroup v2"))?;
         fs::write(path.join("cgroup.kill"), "1")
     }
 
-    /// Kills what is left in it and removes it. That there is nothing is fine.
+    /// Kills any remaining processes and removes the cgroup. Succeeds if it does not exist.
     pub fn remove(&self) -> io::Result<()> {
-        // First: older hierarchies cannot, and none of them goes while something runs in it.
+        // Kill through v2 first: v1 cannot kill, and a populated cgroup cannot be removed.
         let _ = self.kill();
-        let until = Instant::now() + LEAVE_MAX;
+        let until = Instant::now() + EXIT_TIMEOUT;
         for hierarchy in self.tree.iter() {
             let path = hierarchy.path(self.name.as_str());
             loop {
                 match remove_tree(&path) {
-                    // Processes that were killed have not all gone yet.
+                    // Killed processes are still exiting.
                     Err(error)
                         if error.raw_os_error() == Some(libc::EBUSY) && Instant::now() < until =>
                     {
-                        std::thread::sleep(LOOK);
+                        std::thread::sleep(POLL_INTERVAL);
                     }
                     result => break result?,
                 }
@@ -253,12 +261,12 @@ impl Cgroup {
 impl Hierarchy for Unified {
     fn make(&self, name: &str, limits: &Limits, owner: u32) -> io::Result<()> {
         let path = self.path(name);
-        make_folder(&path)?;
+        ensure_dir(&path)?;
         for controller in &self.controllers {
             match *controller {
                 "memory" => {
                     fs::write(path.join("memory.max"), limits.memory_bytes.to_string())?;
-                    // Not there on a machine without swap.
+                    // Absent on hosts without swap.
                     let _ = fs::write(path.join("memory.swap.max"), "0");
                 }
                 "pids" => fs::write(path.join("pids.max"), limits.processes.to_string())?,
@@ -268,7 +276,7 @@ impl Hierarchy for Unified {
                 }
             }
         }
-        // The sandbox makes a tree of its own in it; its limits stay ours.
+        // Delegate the subtree, but not the files that hold the limits.
         for file in ["", "cgroup.procs", "cgroup.threads", "cgroup.subtree_control"] {
             std::os::unix::fs::chown(path.join(file), Some(owner), Some(owner))?;
         }
@@ -283,7 +291,7 @@ impl Hierarchy for Unified {
         self.controllers.clone()
     }
 
-    fn is_the_sandboxs(&self) -> bool {
+    fn is_delegated(&self) -> bool {
         true
     }
 
@@ -295,12 +303,12 @@ impl Hierarchy for Unified {
 impl Hierarchy for Controller {
     fn make(&self, name: &str, limits: &Limits, _: u32) -> io::Result<()> {
         let path = self.path(name);
-        make_folder(&path)?;
+        ensure_dir(&path)?;
         match self.kind {
             "memory" => {
                 let bytes = limits.memory_bytes.to_string();
                 fs::write(path.join("memory.limit_in_bytes"), &bytes)?;
-                // Not there where swap is not accounted for.
+                // Absent without swap accounting.
                 let _ = fs::write(path.join("memory.memsw.limit_in_bytes"), &bytes);
                 Ok(())
             }
@@ -321,30 +329,30 @@ impl Hierarchy for Controller {
         vec![self.kind]
     }
 
-    fn is_the_sandboxs(&self) -> bool {
+    fn is_delegated(&self) -> bool {
         false
     }
 }
 
-/// Lets cgroups beneath ours have the controllers that are here; returns which.
+/// Enables the available controllers for the children of `base` and returns them.
 fn enable(root: &Path, base: &Path) -> Vec<&'static str> {
-    let here = |what: &&&str| {
-        let let_have = |path: &&Path| {
+    let available = |what: &&&str| {
+        let enable_in = |path: &&Path| {
             fs::write(path.join("cgroup.subtree_control"), format!("+{what}")).is_ok()
         };
-        [root, base].iter().all(let_have)
+        [root, base].iter().all(enable_in)
     };
-    CONTROLLERS.iter().filter(here).copied().collect()
+    CONTROLLERS.iter().filter(available).copied().collect()
 }
 
-fn make_folder(path: &Path) -> io::Result<()> {
+fn ensure_dir(path: &Path) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Whether no process is in it, or beneath it where there may be anything beneath.
+/// Returns whether the cgroup has no processes. In v2 this includes its descendants.
 fn is_empty(path: &Path) -> bool {
     match fs::read_to_string(path.join("cgroup.events")) {
         Ok(events) => events.lines().any(|line| line == "populated 0"),
@@ -352,7 +360,7 @@ fn is_empty(path: &Path) -> bool {
     }
 }
 
-/// Removes a cgroup and those beneath it: a cgroup's files go with it.
+/// Removes a cgroup and its descendants. Interface files disappear with their directory.
 fn remove_tree(path: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

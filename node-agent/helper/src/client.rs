@@ -1,4 +1,4 @@
-//! The node agent's side: asks, and waits for the answer within a bound.
+//! The node agent's blocking client for the helper.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -13,30 +13,30 @@ use rustix::net::{
 use crate::packet;
 use crate::protocol::{Answer, Name, Request, Running, Spawn};
 
-/// Longest wait for an answer: a start makes a root and waits for its program.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// Timeout for one request. A spawn builds a root file system and waits for exec.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Says why the helper did not do it.
+/// A failed request to the helper.
 #[derive(Debug, thiserror::Error)]
 pub enum HelperError {
-    /// It cannot be talked to.
+    /// The helper is unreachable.
     #[error(
-        "the node's helper at `{socket}` is out of reach; is towline-node-helper running, with this \
-         user as its `agent_uid`?"
+        "cannot reach the node helper at `{socket}`; check that towline-node-helper is running with \
+         this user as its `agent_uid`"
     )]
     Unreachable {
-        /// Where it should listen.
+        /// The helper's socket.
         socket: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// It refused.
-    #[error("the node's helper, which keeps a log, refused: {0}")]
+    /// The helper rejected the request.
+    #[error("the node helper refused the request (see its log): {0}")]
     Refused(String),
 }
 
-/// A helper. Requests are asked one after the other.
+/// A client for the helper. Requests are serialised on one connection.
 #[derive(Debug)]
 pub struct Helper {
     socket: PathBuf,
@@ -44,35 +44,35 @@ pub struct Helper {
 }
 
 impl Helper {
-    /// The one that listens there. Nothing is asked yet.
+    /// Creates a client for this socket. It connects on the first request.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: socket.into(), connection: Mutex::default() }
     }
 
-    /// Where it listens.
+    /// Returns the socket path.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Starts a VMM; `fds` are what [`Request::Spawn`] says.
+    /// Starts a VMM. [`Request::Spawn`] specifies `fds`.
     pub fn spawn(&self, spawn: Spawn, fds: &[BorrowedFd<'_>]) -> Result<Running, HelperError> {
-        match self.ask(&Request::Spawn(spawn), fds)? {
+        match self.request(&Request::Spawn(spawn), fds)? {
             Answer::Started(running) => Ok(running),
-            other => Err(odd(&other)),
+            other => Err(unexpected(&other)),
         }
     }
 
-    /// Ends a VMM: by `SIGTERM`, or at once with all of its cgroup.
+    /// Sends `SIGTERM` to a VMM or, with `kill`, `SIGKILL` to its whole cgroup.
     pub fn end(&self, name: Name, kill: bool) -> Result<(), HelperError> {
-        self.done(&Request::End { name, kill })
+        self.request_done(&Request::End { name, kill })
     }
 
-    /// The VMMs that run.
+    /// Lists the running VMMs.
     pub fn list(&self) -> Result<Vec<Running>, HelperError> {
         let mut all: Vec<Running> = Vec::new();
         loop {
             let after = all.last().map(|last| last.name.clone());
-            match self.ask(&Request::List { after }, &[])? {
+            match self.request(&Request::List { after }, &[])? {
                 Answer::Vmms { running, more } => {
                     let ends = !more || running.is_empty();
                     all.extend(running);
@@ -80,30 +80,30 @@ impl Helper {
                         return Ok(all);
                     }
                 }
-                other => return Err(odd(&other)),
+                other => return Err(unexpected(&other)),
             }
         }
     }
 
-    /// Moves the deadline at which all VMMs are killed.
+    /// Sets the deadline at which all VMMs are killed.
     pub fn lease(&self, until_ns: Option<u64>) -> Result<(), HelperError> {
-        self.done(&Request::Lease { until_ns })
+        self.request_done(&Request::Lease { until_ns })
     }
 
-    fn done(&self, request: &Request) -> Result<(), HelperError> {
-        match self.ask(request, &[])? {
+    fn request_done(&self, request: &Request) -> Result<(), HelperError> {
+        match self.request(request, &[])? {
             Answer::Done => Ok(()),
-            other => Err(odd(&other)),
+            other => Err(unexpected(&other)),
         }
     }
 
-    fn ask(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<Answer, HelperError> {
+    fn request(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<Answer, HelperError> {
         let unreachable = |source| HelperError::Unreachable { socket: self.socket.clone(), source };
         let request = serde_json::to_vec(request).map_err(io::Error::other).map_err(unreachable)?;
         let mut connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         let answer = self.exchange(&mut connection, &request, fds);
         if answer.is_err() {
-            // What may still come on it answers nothing else.
+            // A late response must not be matched with the next request.
             *connection = None;
         }
         answer.map_err(unreachable)
@@ -115,11 +115,11 @@ impl Helper {
         request: &[u8],
         fds: &[BorrowedFd<'_>],
     ) -> io::Result<Answer> {
-        if let Some(known) = connection {
-            match packet::send(&*known, request, fds) {
-                Ok(()) => return receive(known),
-                // Another helper listens by now; this one has read nothing.
-                Err(error) if is_gone(&error) => *connection = None,
+        if let Some(open) = connection {
+            match packet::send(&*open, request, fds) {
+                Ok(()) => return receive(open),
+                // The helper has restarted. The request was not delivered, so it is safe to resend.
+                Err(error) if is_disconnected(&error) => *connection = None,
                 Err(error) => return Err(error),
             }
         }
@@ -131,8 +131,8 @@ impl Helper {
     fn connect(&self) -> io::Result<OwnedFd> {
         let flags = SocketFlags::CLOEXEC;
         let connection = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-        sockopt::set_socket_timeout(&connection, sockopt::Timeout::Recv, Some(ANSWER_MAX))?;
-        sockopt::set_socket_timeout(&connection, sockopt::Timeout::Send, Some(ANSWER_MAX))?;
+        sockopt::set_socket_timeout(&connection, sockopt::Timeout::Recv, Some(REQUEST_TIMEOUT))?;
+        sockopt::set_socket_timeout(&connection, sockopt::Timeout::Send, Some(REQUEST_TIMEOUT))?;
         connect(&connection, &SocketAddrUnix::new(&self.socket)?)?;
         Ok(connection)
     }
@@ -145,13 +145,13 @@ fn receive(connection: &OwnedFd) -> io::Result<Answer> {
     serde_json::from_slice(&answer).map_err(io::Error::other)
 }
 
-fn is_gone(error: &io::Error) -> bool {
+fn is_disconnected(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
 }
 
-fn odd(answer: &Answer) -> HelperError {
+fn unexpected(answer: &Answer) -> HelperError {
     match answer {
         Answer::Refused { problem } => HelperError::Refused(problem.clone()),
-        other => HelperError::Refused(format!("it answers {other:?}")),
+        other => HelperError::Refused(format!("unexpected response {other:?}")),
     }
 }

@@ -1,5 +1,5 @@
-//! The helper's configuration: one TOML file that root writes. It is checked whole, an unknown key is
-//! an error, and what it lists is all that is ever started.
+//! The helper's configuration: one TOML file owned by root. It is validated in full and unknown
+//! keys are errors. Only the programs that it lists can be started.
 
 use std::fs;
 use std::io::{self, Read};
@@ -8,55 +8,55 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-/// Where the helper listens unless told otherwise.
+/// Default path of the helper's socket.
 pub const SOCKET: &str = "/run/towline/helper.sock";
-/// Folder of the VMMs' cgroups unless told otherwise.
+/// Default parent cgroup of VMMs.
 const CGROUP: &str = "towline-vmm";
-/// The user ids of VMMs unless told otherwise: beyond those of people, services and containers
-/// (systemd's `UIDS-GIDS`, "unused" from 0x70000000 on).
+/// Default first user id of VMMs, above the ranges of users, services and containers (systemd's
+/// `UIDS-GIDS` lists 0x70000000 and up as unused).
 const UIDS_FIRST: u32 = 0x7000_0000;
 const UIDS_COUNT: u32 = 4096;
-/// What people and system services have.
+/// Ids below this belong to regular users and system services.
 const UIDS_MIN: u32 = 100_000;
 /// Size limit of the file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// An error may quote a line of any length.
+/// Length limit of an error message, which may quote an arbitrarily long line.
 const ERROR_CHARS_MAX: usize = 1000;
 
-/// Says why a configuration cannot be used.
+/// An unreadable or invalid configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("could not read `{path}`")]
     Read {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// It does not say what it must.
-    #[error("`{path}` cannot be used: {reason}")]
+    /// The file's content is invalid.
+    #[error("invalid configuration in `{path}`: {reason}")]
     Value {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The validation error.
         reason: String,
     },
 }
 
-/// What the file says.
+/// The validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The node agent's user and group.
     pub agent: (u32, u32),
-    /// Where to listen.
+    /// The socket to listen on.
     pub socket: PathBuf,
-    /// What may be started, without links.
+    /// Canonical paths of the programs that may be started.
     pub programs: Vec<PathBuf>,
-    /// The first user id of VMMs, and how many there are.
+    /// The first user id for VMMs, and the number of ids.
     pub uids: (u32, u32),
-    /// Folder of the VMMs' cgroups, in each hierarchy.
+    /// The parent cgroup of VMMs in each hierarchy.
     pub cgroup: String,
 }
 
@@ -88,22 +88,22 @@ impl Config {
         let end = uids.0.checked_add(uids.1).filter(|_| uids.0 >= UIDS_MIN && uids.1 > 0);
         let Some(end) = end else {
             return Err(format!(
-                "`uids_first` and `uids_count` are {} and {}; ids from {UIDS_MIN} on are expected",
+                "`uids_first` and `uids_count` are {} and {}; expected ids from {UIDS_MIN} upwards",
                 uids.0, uids.1
             ));
         };
         if (uids.0..end).contains(&file.agent_uid) {
-            return Err("`agent_uid` is among the ids of VMMs".into());
+            return Err("`agent_uid` is within the range of VMM user ids".into());
         }
         if file.programs.is_empty() {
-            return Err("`programs` lists none, so that nothing could be started".into());
+            return Err("`programs` is empty; list at least one VMM".into());
         }
         let programs = file.programs.iter().map(|path| program(path)).collect::<Result<_, _>>()?;
         let socket = file.socket.unwrap_or_else(|| SOCKET.into());
         let cgroup = file.cgroup.unwrap_or_else(|| CGROUP.to_owned());
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
         if cgroup.is_empty() || !cgroup.bytes().all(is_plain) {
-            return Err(format!("`cgroup` is `{cgroup}`; letters, digits and - are expected"));
+            return Err(format!("`cgroup` is `{cgroup}`; expected letters, digits and -"));
         }
         Ok(Self { agent: (file.agent_uid, file.agent_gid), socket, programs, uids, cgroup })
     }
@@ -120,24 +120,24 @@ fn read(path: &Path) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8 text"))
 }
 
-/// A program that only root can change.
+/// Canonicalises a program's path and checks that only root can modify it.
 fn program(path: &Path) -> Result<PathBuf, String> {
     let failed = |problem: &str| format!("`programs` lists `{}`, {problem}", path.display());
     if !path.is_absolute() {
         return Err(failed("which is not absolute"));
     }
-    let path =
-        fs::canonicalize(path).map_err(|error| failed(&format!("which is not there: {error}")))?;
+    let path = fs::canonicalize(path)
+        .map_err(|error| failed(&format!("which cannot be resolved: {error}")))?;
     for part in path.ancestors() {
         let meta = fs::metadata(part).map_err(|error| failed(&error.to_string()))?;
         let is_sticky = meta.is_dir() && meta.mode() & 0o1000 != 0;
         if meta.uid() != 0 || (meta.mode() & 0o022 != 0 && !is_sticky) {
             let part = part.display();
-            return Err(failed(&format!("but others than root can change `{part}`")));
+            return Err(failed(&format!("but users other than root can modify `{part}`")));
         }
     }
     if !path.is_file() {
-        return Err(failed("which is no file"));
+        return Err(failed("which is not a regular file"));
     }
     Ok(path)
 }
@@ -149,7 +149,7 @@ mod tests {
     const GOOD: &str = "agent_uid = 990\nagent_gid = 991\nprograms = ['/bin/true']\n";
 
     #[test]
-    fn what_is_left_out_has_a_default() {
+    fn omitted_keys_have_defaults() {
         let config = Config::parse(GOOD).unwrap();
         assert_eq!(config.agent, (990, 991));
         assert_eq!((config.socket.as_path(), config.uids), (Path::new(SOCKET), (UIDS_FIRST, 4096)));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         let error = |more: &str| Config::parse(&format!("{GOOD}{more}")).unwrap_err();
         assert!(error("program = 1").contains("program"));
         assert!(error("uids_first = 1000").contains("100000"));
@@ -165,16 +165,16 @@ mod tests {
         assert!(error("cgroup = '../x'").contains("cgroup"));
         assert!(error("uids_count = 0").contains("uids_count"));
         let error = |text: &str| Config::parse(text).unwrap_err();
-        assert!(error("agent_uid = 1\nagent_gid = 1\nprograms = []").contains("lists none"));
+        assert!(error("agent_uid = 1\nagent_gid = 1\nprograms = []").contains("is empty"));
         assert!(error("agent_uid = 1\nagent_gid = 1\nprograms = ['true']").contains("absolute"));
         let among = "agent_uid = 0x70000001\nagent_gid = 1\nprograms = ['/bin/true']";
-        assert!(error(among).contains("among"));
+        assert!(error(among).contains("within the range"));
         let others = tempfile::Builder::new().tempdir().unwrap();
         let program = others.path().join("vmm");
         fs::write(&program, "").unwrap();
         fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
         let text = format!("agent_uid = 1\nagent_gid = 1\nprograms = ['{}']", program.display());
-        assert!(error(&text).contains("others than root"), "{}", error(&text));
+        assert!(error(&text).contains("other than root"), "{}", error(&text));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Keeps a VMM to its own files by landlock, as far as the kernel can, before it starts, and bounds
-//! what it may use. Both who may start one do so: the helper, and a node agent without one.
+//! Confines a VMM with Landlock (best effort) and resource limits before it starts. Used by the
+//! helper, and by a node agent that runs without one.
 //!
-//! Everything is prepared by the parent; between fork and exec only system calls remain.
+//! The parent prepares everything, so that only system calls run between fork and exec.
 #![expect(unsafe_code, reason = "a child confines itself between fork and exec")]
 
 use std::io;
@@ -17,19 +17,22 @@ use landlock::{
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, setrlimit, setsid, umask};
 
-/// The newest rules that are asked for; older kernels enforce what they know.
+#[doc(hidden)]
+pub use crate::compat::confine_names::*;
+
+/// The newest Landlock ABI requested. Older kernels enforce the subset they support.
 const NEWEST: ABI = ABI::V6;
 
-/// The first that keeps it from truncating what it may only read.
+/// The first Landlock ABI that prevents truncation of read-only files.
 pub const ABI_WANTED: u32 = 3;
 
-/// Descriptors that it may have open: disks, sockets and what its threads wake each other by.
+/// A VMM's descriptor limit, which covers its disks, sockets and eventfds.
 const FILES_MAX: u64 = 1024;
 
-/// Libraries and modules that a VMM may need, wherever this machine has them.
+/// Directories with libraries and modules that a VMM may need. Missing ones are skipped.
 const SYSTEM_EXECUTE: [&str; 6] =
     ["/usr/lib", "/lib", "/lib64", "/usr/lib64", "/usr/libexec", "/usr/local/lib"];
-/// What else of the system it may read.
+/// Other system paths that a VMM may read.
 const SYSTEM_READ: [&str; 7] = [
     "/usr/share/qemu",
     "/usr/share/seabios",
@@ -42,45 +45,45 @@ const SYSTEM_READ: [&str; 7] = [
 /// Devices that any VMM may use.
 const DEVICES: [&str; 1] = ["/dev/null"];
 
-/// What a process may touch, besides the system's programs and libraries.
+/// The paths that a process may access, besides the system's programs and libraries.
 #[derive(Debug, Clone, Default)]
 pub struct Files {
-    /// Its program.
+    /// The executable.
     pub program: PathBuf,
-    /// Trees and files to read.
+    /// Read-only directories and files.
     pub read: Vec<PathBuf>,
-    /// Files to read and write.
+    /// Writable files.
     pub write: Vec<PathBuf>,
-    /// Directories in which it may make and remove files and sockets.
+    /// Directories in which the process may create and remove files and sockets.
     pub own: Vec<PathBuf>,
-    /// Devices to use, besides those of all.
+    /// Devices in addition to the default ones.
     pub devices: Vec<PathBuf>,
 }
 
-/// Bounds of a process.
+/// Resource limits of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Private writable memory.
+    /// Private writable memory (`RLIMIT_DATA`).
     pub data_bytes: u64,
-    /// Size of any file that it writes.
+    /// Maximum size of a written file (`RLIMIT_FSIZE`).
     pub file_bytes: u64,
 }
 
-/// Whether this kernel has landlock.
+/// Returns whether this kernel supports Landlock.
 pub fn is_available() -> bool {
     abi().is_some()
 }
 
-/// The version of landlock's interface that this kernel has.
+/// Returns this kernel's Landlock ABI version.
 pub fn abi() -> Option<u32> {
     const VERSION: u32 = 1;
     let none = std::ptr::null::<libc::c_void>();
-    // SAFETY: asked for its version, the system call reads nothing.
+    // SAFETY: with the version flag, the system call does not read its pointer argument.
     let abi = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, none, 0_usize, VERSION) };
     u32::try_from(abi).ok().filter(|&abi| abi > 0)
 }
 
-/// Prepares the rules; what does not exist is left out, as it could not be touched anyway.
+/// Builds the Landlock ruleset. Paths that do not exist are skipped.
 pub fn prepare(files: &Files) -> io::Result<RulesetCreated> {
     rules(files).map_err(|error| io::Error::other(format!("landlock: {error}")))
 }
@@ -116,27 +119,26 @@ fn paths(list: &[PathBuf]) -> impl Iterator<Item = &Path> {
     list.iter().map(PathBuf::as_path)
 }
 
-/// Gives the command's process a session of its own, its limits, and only the files that the rules
-/// allow.
+/// Configures the command to run in a new session, with these limits and Landlock rules.
 pub fn apply(command: &mut Command, rules: Option<RulesetCreated>, limits: Limits) {
     let mut rules = rules;
     let confine = move || {
         setsid()?;
         confine_self(rules.take(), limits)
     };
-    // SAFETY: after fork the closure makes system calls on what was prepared before; what else it
-    // may use is the heap, which glibc makes usable in a forked child.
+    // SAFETY: after fork the closure only makes system calls on prepared data and may use the heap,
+    // which glibc keeps usable in a forked child.
     unsafe {
         command.pre_exec(confine);
     }
 }
 
-/// Gives this process its limits, no core dumps (they would hold the guest's memory), files and
-/// sockets that are its owner's only, no descriptor that lives through exec but the standard ones, and
-/// only the files that the rules allow.
+/// Confines the calling process: applies the limits and Landlock rules, disables core dumps (they
+/// would contain guest memory), sets the umask to 077, and marks all descriptors except stdio
+/// close-on-exec.
 pub fn confine_self(rules: Option<RulesetCreated>, limits: Limits) -> io::Result<()> {
     umask(Mode::RWXG | Mode::RWXO);
-    close_the_rest()?;
+    cloexec_all()?;
     limit(Resource::Core, 0)?;
     limit(Resource::Nofile, FILES_MAX)?;
     limit(Resource::Data, limits.data_bytes)?;
@@ -146,37 +148,37 @@ pub fn confine_self(rules: Option<RulesetCreated>, limits: Limits) -> io::Result
     Ok(())
 }
 
-/// Lets the command's process have one descriptor besides the standard ones, under its number here.
-/// After [`apply`], which takes all others away.
+/// Lets the child inherit `fd` under its current number. Call this after [`apply`], which marks all
+/// descriptors close-on-exec.
 pub fn inherit(command: &mut Command, fd: OwnedFd) {
-    // SAFETY: after fork the closure makes one system call on what it owns.
+    // SAFETY: after fork the closure makes one system call on a descriptor that it owns.
     unsafe {
         command.pre_exec(move || Ok(rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::empty())?));
     }
 }
 
-/// Lets the command's process have only the time that nobody else wants, and ends it with the thread
-/// that starts it.
+/// Runs the command at idle CPU and IO priority, and kills it when the spawning thread exits.
 pub fn in_background(command: &mut Command) {
-    end_with_starter(command);
+    kill_with_parent(command);
     // SAFETY: after fork the closure makes system calls only.
     unsafe {
         command.pre_exec(background_self);
     }
 }
 
-/// Lets this process have only the time that nobody else wants.
+/// Gives the calling process idle CPU and IO priority.
 pub fn background_self() -> io::Result<()> {
-    /// Linux' `IOPRIO_CLASS_IDLE`, for this process.
+    /// Linux's `IOPRIO_CLASS_IDLE`.
     const IDLE_IO: libc::c_int = 3 << 13;
     rustix::process::nice(19)?;
-    // SAFETY: plain numbers. Where it is not possible, the process is a little less polite.
+    // SAFETY: the arguments are plain integers. Failure only leaves the IO priority unchanged.
     unsafe { libc::syscall(libc::SYS_ioprio_set, 1, 0, IDLE_IO) };
     Ok(())
 }
 
-/// Ends the command's process with the thread that starts it: nobody looks for it later.
-pub fn end_with_starter(command: &mut Command) {
+/// Kills the child when the spawning thread exits. For processes that are never adopted after a
+/// restart.
+pub fn kill_with_parent(command: &mut Command) {
     let bind = || {
         let signal = rustix::process::Signal::KILL;
         Ok(rustix::process::set_parent_process_death_signal(Some(signal))?)
@@ -187,19 +189,19 @@ pub fn end_with_starter(command: &mut Command) {
     }
 }
 
-/// Has every descriptor but the standard three end with exec: also those that whoever started the
-/// node agent left open, by mistake, for all its children.
-fn close_the_rest() -> io::Result<()> {
+/// Marks all descriptors except stdio close-on-exec, including any that the node agent's parent
+/// leaked to it.
+fn cloexec_all() -> io::Result<()> {
     const CLOEXEC: u32 = 4;
-    // SAFETY: a plain system call; it closes nothing now.
+    // SAFETY: the arguments are plain integers, and no descriptor is closed before exec.
     match unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, CLOEXEC) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-fn limit(resource: Resource, most: u64) -> io::Result<()> {
-    Ok(setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) })?)
+fn limit(resource: Resource, value: u64) -> io::Result<()> {
+    Ok(setrlimit(resource, Rlimit { current: Some(value), maximum: Some(value) })?)
 }
 
 fn add(
@@ -208,18 +210,18 @@ fn add(
     access: landlock::BitFlags<AccessFs>,
 ) -> Result<RulesetCreated, RulesetError> {
     let Ok(fd) = PathFd::new(path) else { return Ok(rules) };
-    // Rights of directories do not apply to files; the library would complain.
+    // The library rejects directory rights on a file.
     let access = if path.is_dir() { access } else { access & AccessFs::from_file(NEWEST) };
     rules.add_rule(PathBeneath::new(fd, access))
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 mod tests {
     use super::*;
     use std::fs;
 
-    /// Runs a shell line under the rules; whether it succeeded.
+    /// Runs a shell command under the rules and returns whether it succeeded.
     fn run(files: &Files, line: &str, limits: Limits) -> bool {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", line]).stderr(std::process::Stdio::null());
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confined_process_reaches_its_own_files_and_no_others() {
+    fn confined_process_accesses_only_allowed_files() {
         if !is_available() {
             eprintln!("SKIPPED: this kernel has no landlock");
             return;
@@ -240,7 +242,7 @@ mod tests {
         fs::write(other.join("secret"), "s").unwrap();
         fs::write(other.join("layer"), "l").unwrap();
         let allowed = Files {
-            // The shell, and what it runs here.
+            // The shell and the commands that it runs.
             program: "/usr/bin".into(),
             read: vec![other.join("layer")],
             own: vec![own.clone()],
@@ -263,10 +265,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_bound_to_its_starter_ends_with_it() {
+    fn child_dies_with_spawning_thread() {
         let starter = std::thread::spawn(|| {
             let mut command = Command::new("sleep");
-            end_with_starter(command.arg("1000"));
+            kill_with_parent(command.arg("1000"));
             command.spawn().unwrap()
         });
         let status = starter.join().unwrap().wait().unwrap();

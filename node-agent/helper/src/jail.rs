@@ -1,10 +1,10 @@
-//! A VMM's own root: an empty file system in memory with the system's programs and libraries, the
-//! devices that a VMM uses, and the files that it was given, each under the path that it has outside.
+//! A VMM's private root: a tmpfs with the system's programs and libraries, the devices that a VMM
+//! needs, and the files passed by the node agent, each at its host path.
 //!
-//! What was given is mounted with the node agent's user mapped to the VMM's (idmapped mounts,
-//! `mount_setattr(2)`, Linux 5.12): what the node agent owns is the VMM's own there, and what the VMM
-//! makes is the node agent's on the disk. Everybody else's files are nobody's, so a descriptor of one
-//! gives the VMM no more than strangers have.
+//! Passed files are idmapped mounts (`mount_setattr(2)`, Linux 5.12) that map the node agent's user
+//! to the VMM's. The node agent's files appear to belong to the VMM, and files that the VMM creates
+//! belong to the node agent on disk. All other owners are unmapped, so a descriptor for another
+//! user's file grants only that file's world permissions.
 #![expect(unsafe_code, reason = "mount_setattr and unshare have no safe wrapper")]
 
 use std::fs::{self, File};
@@ -20,23 +20,24 @@ use rustix::mount::{
 };
 use rustix::process::{Gid, Pid, Uid, chdir, pivot_root};
 
-use crate::protocol::{Access, Given};
+use crate::protocol::{Access, Mount};
 
-/// Devices that a VMM has, where this machine has them. What not everybody may use is its own.
+/// Device nodes created in the jail if the host has them. Those with mode 0600 are owned by the
+/// VMM.
 const DEVICES: [(&str, Mode); 4] = [
     ("/dev/null", Mode::from_bits_retain(0o666)),
     ("/dev/urandom", Mode::from_bits_retain(0o444)),
     ("/dev/kvm", Mode::from_bits_retain(0o600)),
     ("/dev/userfaultfd", Mode::from_bits_retain(0o600)),
 ];
-/// What it has of the system: programs with their libraries and data, and what says of its own process
-/// and of memory how they are.
+/// Host paths mounted read-only: programs, libraries and their data, and process and memory
+/// information.
 const SYSTEM: [&str; 7] =
     ["/usr", "/lib", "/lib64", "/lib32", "/etc/ld.so.cache", "/proc", "/sys/kernel/mm"];
-/// Enough for the folders, links and places to mount on that it holds.
+/// Size of the tmpfs, which holds only directories, symlinks and mount points.
 const ROOT_SIZE: &str = "1m";
 
-/// What will be in the root, taken hold of before it is made.
+/// The contents of a jail, collected before its root is created.
 #[derive(Debug)]
 pub(crate) struct Contents {
     mounts: Vec<(PathBuf, OwnedFd)>,
@@ -44,10 +45,10 @@ pub(crate) struct Contents {
     devices: Vec<(PathBuf, u64, Mode)>,
 }
 
-/// Takes hold of what was given and of the system's files. Descriptors name what was opened in this
-/// mount namespace: a node agent in one of its own has nothing to give.
-pub(crate) fn take(
-    given: &[Given],
+/// Clones mounts of the passed files and the system paths. The descriptors must have been opened in
+/// the helper's mount namespace, so the node agent cannot run in a separate one.
+pub(crate) fn collect(
+    mounts: &[Mount],
     fds: &[OwnedFd],
     program: &Path,
     users: BorrowedFd<'_>,
@@ -59,12 +60,12 @@ pub(crate) fn take(
     if !SYSTEM.iter().any(|tree| program.starts_with(tree)) {
         contents.add_system(program)?;
     }
-    for (given, fd) in given.iter().zip(fds) {
-        let tree = clone_tree(fd, "", true).map_err(|error| not_taken(&given.path, &error))?;
-        let read_only = given.access == Access::Read;
+    for (mount, fd) in mounts.iter().zip(fds) {
+        let tree = clone_tree(fd, "", true).map_err(|error| bind_error(&mount.path, &error))?;
+        let read_only = mount.access == Access::Read;
         set_attributes(&tree, read_only, Some(users))
-            .map_err(|error| not_mapped(&given.path, &error))?;
-        contents.mounts.push((given.path.clone().into(), tree));
+            .map_err(|error| idmap_error(&mount.path, &error))?;
+        contents.mounts.push((mount.path.clone().into(), tree));
     }
     for (path, mode) in DEVICES {
         if let Ok(stat) = rustix::fs::stat(path) {
@@ -75,7 +76,7 @@ pub(crate) fn take(
 }
 
 impl Contents {
-    /// A part of the system to read: what is a link outside is one inside.
+    /// Adds a read-only system path. Symlinks are recreated as symlinks.
     fn add_system(&mut self, path: &Path) -> io::Result<()> {
         let Ok(meta) = fs::symlink_metadata(path) else { return Ok(()) };
         if meta.is_symlink() {
@@ -88,8 +89,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Makes the root in namespaces of its own (mounts, network, IPC, names) and goes there.
-    pub(crate) fn enter(self, place: &Path, owner: (Uid, Gid)) -> io::Result<()> {
+    /// Unshares the mount, network, IPC and UTS namespaces, builds the root and pivots into it.
+    pub(crate) fn enter(self, mount_point: &Path, owner: (Uid, Gid)) -> io::Result<()> {
         let spaces =
             libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
         // SAFETY: a plain system call; this process has one thread.
@@ -98,8 +99,8 @@ impl Contents {
         }
         mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
         let root = new_root()?;
-        attach(&root, place)?;
-        chdir(place)?;
+        attach(&root, mount_point)?;
+        chdir(mount_point)?;
         pivot_root(".", ".")?;
         unmount(".", UnmountFlags::DETACH)?;
         chdir("/")?;
@@ -111,7 +112,7 @@ impl Contents {
         fs::create_dir("/dev")?;
         for (path, number, mode) in &self.devices {
             rustix::fs::mknodat(CWD, path, FileType::CharacterDevice, *mode, *number)?;
-            // Whatever the umask is.
+            // Override the umask.
             rustix::fs::chmodat(CWD, path, *mode, rustix::fs::AtFlags::empty())?;
             if mode.contains(Mode::WUSR) && !mode.contains(Mode::WOTH) {
                 rustix::fs::chown(path, Some(uid), Some(gid))?;
@@ -120,16 +121,16 @@ impl Contents {
         for (path, target) in &self.links {
             std::os::unix::fs::symlink(target, path)?;
         }
-        // What holds others comes before them.
+        // Mount parents before their children.
         let mut mounts: Vec<_> = self.mounts.iter().collect();
         mounts.sort_by_key(|(path, _)| path.components().count());
         let mut done: Vec<&Path> = Vec::new();
         for (path, tree) in mounts {
-            // It is there already, in the same or with more rights; or asked for twice.
+            // Skip duplicates and paths covered by a parent mount with the same or more rights.
             if done.iter().any(|above| path.starts_with(above)) {
                 continue;
             }
-            make_place(path, tree)?;
+            create_mount_point(path, tree)?;
             attach(tree, path)?;
             done.push(path);
         }
@@ -137,8 +138,9 @@ impl Contents {
     }
 }
 
-/// A file or folder to mount on. Nothing was mounted above it, and nobody else writes here.
-fn make_place(path: &Path, tree: &OwnedFd) -> io::Result<()> {
+/// Creates a file or directory to mount on. No ancestor is a mount yet, and no other process can
+/// write to this tmpfs.
+fn create_mount_point(path: &Path, tree: &OwnedFd) -> io::Result<()> {
     let kind = FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode);
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
@@ -179,7 +181,7 @@ struct MountAttributes {
     users: u64,
 }
 
-/// Takes rights from a mount; with `users`, has it show the users of that namespace's map.
+/// Restricts a mount and, with `users`, idmaps it through that user namespace.
 fn set_attributes(
     tree: &OwnedFd,
     read_only: bool,
@@ -190,7 +192,7 @@ fn set_attributes(
     const NODEV: u64 = 0x4;
     const NOEXEC: u64 = 0x8;
     const IDMAP: u64 = 0x0010_0000;
-    // What is mounted outside later is none of its business.
+    // Do not propagate later host mounts into the jail.
     const PRIVATE: u64 = 1 << 18;
     let mut attributes = MountAttributes { set: NOSUID, clear: 0, propagation: PRIVATE, users: 0 };
     if read_only {
@@ -200,8 +202,8 @@ fn set_attributes(
         attributes.set |= IDMAP | NODEV | NOEXEC;
         attributes.users = u64::try_from(users.as_raw_fd()).map_err(io::Error::other)?;
     }
-    // SAFETY: the descriptor is open, the path is an empty C string, and the structure is as long as
-    // is said.
+    // SAFETY: the descriptor is open, the path is an empty C string, and the size argument matches
+    // the structure.
     let set = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -215,25 +217,25 @@ fn set_attributes(
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A user namespace whose map says: what is `from`'s on the disk is `to`'s in a mount with it.
+/// Creates a user namespace for idmapped mounts in which files owned by `from` on disk appear owned
+/// by `to`.
 pub(crate) fn map_users(from: (u32, u32), to: (u32, u32)) -> io::Result<File> {
-    // SAFETY: this process has one thread, so the child may go on as it likes; it makes system calls
-    // only.
+    // SAFETY: this process is single-threaded, and the child only makes system calls.
     let pid = unsafe { libc::fork() };
     if pid == 0 {
-        // SAFETY: plain system calls, then the end.
+        // SAFETY: plain system calls followed by `_exit`.
         unsafe {
             let made = libc::unshare(libc::CLONE_NEWUSER) == 0;
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             if made {
-                // Until the parent has taken hold of the namespace, and kills this.
+                // Wait until the parent has opened the namespace and kills this process.
                 libc::raise(libc::SIGSTOP);
             }
             libc::_exit(i32::from(!made));
         }
     }
     let child = Pid::from_raw(pid).filter(|_| pid > 0).ok_or_else(io::Error::last_os_error)?;
-    let namespace = stopped(child).and_then(|()| {
+    let namespace = wait_for_stop(child).and_then(|()| {
         let write =
             |map: &str, from, to| fs::write(format!("/proc/{pid}/{map}"), format!("{from} {to} 1"));
         write("uid_map", from.0, to.0)?;
@@ -245,18 +247,18 @@ pub(crate) fn map_users(from: (u32, u32), to: (u32, u32)) -> io::Result<File> {
     namespace
 }
 
-/// Waits until the child has made its namespace.
-fn stopped(child: Pid) -> io::Result<()> {
+/// Waits until the child has created its namespace.
+fn wait_for_stop(child: Pid) -> io::Result<()> {
     let options = rustix::process::WaitOptions::UNTRACED;
     match rustix::process::waitpid(Some(child), options)? {
         Some((_, status)) if status.stopped() => Ok(()),
-        _ => {
-            Err(io::Error::other("this kernel gives no user namespace (user.max_user_namespaces)"))
-        }
+        _ => Err(io::Error::other(
+            "could not create a user namespace; check user.max_user_namespaces",
+        )),
     }
 }
 
-fn not_taken(path: &str, error: &io::Error) -> io::Error {
+fn bind_error(path: &str, error: &io::Error) -> io::Error {
     let hint = match error.raw_os_error() {
         Some(libc::EINVAL) => {
             "; the node agent and its helper must see the same mounts (no PrivateTmp=, \
@@ -264,10 +266,10 @@ fn not_taken(path: &str, error: &io::Error) -> io::Error {
         }
         _ => "",
     };
-    io::Error::new(error.kind(), format!("could not take `{path}`: {error}{hint}"))
+    io::Error::new(error.kind(), format!("could not bind-mount `{path}`: {error}{hint}"))
 }
 
-fn not_mapped(path: &str, error: &io::Error) -> io::Error {
+fn idmap_error(path: &str, error: &io::Error) -> io::Error {
     let hint = match error.raw_os_error() {
         Some(libc::EINVAL) => {
             "; its file system has no idmapped mounts: put data_dir and cache_dir on ext4, XFS or \

@@ -1,4 +1,4 @@
-//! `towline-node-helper --config F`: arguments and exit code. All else is in the library.
+//! The `towline-node-helper` binary: argument parsing and exit code.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,11 +9,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use towline_node_helper::config::Config;
 use towline_node_helper::server::Server;
 
-/// Starts each VMM of a node under a user, in a cgroup and in a root of its own
+/// Start each VMM of a node with its own user, cgroup and root directory
 #[derive(Debug, Parser)]
 #[command(name = "towline-node-helper", version)]
 struct Arguments {
-    /// Configuration file (TOML), which only root can write
+    /// Configuration file (TOML); must be writable only by root
     #[arg(long, value_name = "FILE", default_value = "/etc/towline/node-helper.toml")]
     config: PathBuf,
 }
@@ -29,24 +29,24 @@ fn main() -> ExitCode {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the one place that says why the process ends")]
+#[expect(clippy::print_stderr, reason = "prints the fatal error")]
 fn report(error: &anyhow::Error) {
     eprintln!("error: {error:#}");
 }
 
-/// Each VMM takes two descriptors: as many are allowed as may be.
-fn allow_descriptors() {
+/// Raises the descriptor limit to its maximum. Each VMM takes two descriptors.
+fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let all = Rlimit { current: limit.maximum, ..limit };
     let _ = setrlimit(Resource::Nofile, all);
 }
 
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "the helper must be root: it gives ids away");
+    ensure!(rustix::process::geteuid().is_root(), "the helper must run as root to assign user ids");
     let config = Config::load(&arguments.config)?;
-    allow_descriptors();
+    raise_descriptor_limit();
     let socket = config.socket.clone();
-    let mut server = Server::new(config).context("taking up the node's VMMs")?;
-    tracing::info!(socket = %socket.display(), "listens");
+    let mut server = Server::new(config).context("adopting the node's VMMs")?;
+    tracing::info!(socket = %socket.display(), "listening");
     server.run().context("serving")
 }

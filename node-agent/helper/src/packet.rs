@@ -11,10 +11,10 @@ use rustix::net::{
 
 use crate::protocol::{DESCRIPTORS_MAX, PACKET_MAX};
 
-/// Sends a packet whole.
+/// Sends one packet with its descriptors.
 pub(crate) fn send(socket: impl AsFd, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     if packet.len() > PACKET_MAX || fds.len() > DESCRIPTORS_MAX {
-        return Err(io::Error::other("it does not fit into a packet"));
+        return Err(io::Error::other("message too large for a packet"));
     }
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -25,7 +25,8 @@ pub(crate) fn send(socket: impl AsFd, packet: &[u8], fds: &[BorrowedFd<'_>]) -> 
     if sent == packet.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// Receives a packet; `None` at the end. One that is too long, in bytes or descriptors, is an error.
+/// Receives one packet, or `None` at end of stream. Fails if its data or descriptors were
+/// truncated.
 pub(crate) fn receive(socket: impl AsFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
     let mut packet = vec![0; PACKET_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -39,7 +40,7 @@ pub(crate) fn receive(socket: impl AsFd) -> io::Result<Option<(Vec<u8>, Vec<Owne
         }
     }
     if got.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
-        return Err(io::Error::other("a packet was too long"));
+        return Err(io::Error::other("packet too long"));
     }
     packet.truncate(got.bytes);
     Ok((got.bytes > 0).then_some((packet, fds)))

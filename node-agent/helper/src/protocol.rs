@@ -1,5 +1,7 @@
-//! What the node agent and its helper say to each other: one packet each way per request, over a
-//! `SOCK_SEQPACKET` socket, JSON with descriptors beside it.
+//! The protocol between the node agent and the helper: one JSON request and one JSON response per
+//! exchange over a `SOCK_SEQPACKET` socket, with descriptors as ancillary data.
+//!
+//! Field and variant names are part of the wire format.
 
 use std::fmt;
 use std::path::Path;
@@ -7,25 +9,28 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Longest packet: the arguments of a VM with all of its disks are some 8 KiB.
+#[doc(hidden)]
+pub use crate::compat::protocol_names::*;
+
+/// Maximum packet size. The arguments of a VM with all of its disks take about 8 KiB.
 pub const PACKET_MAX: usize = 64 << 10;
-/// Most descriptors that come with a request: each disk, and what else a VM is made of.
+/// Maximum descriptors per request: one for each disk and each other file of a VM.
 pub const DESCRIPTORS_MAX: usize = 64;
-/// Most arguments of a VMM.
+/// Maximum number of VMM arguments.
 const ARGUMENTS_MAX: usize = 512;
-/// Longest path: as Linux has it.
+/// Maximum path length, as in Linux.
 const PATH_MAX: usize = 4096;
-/// Descriptors that a VMM may have open; those that it is given are below.
+/// A VMM's descriptor limit. An inherited descriptor's number must be below it.
 const DESCRIPTOR_NUMBER_MAX: i32 = 1024;
-/// Most CPUs and processes of a VMM, and its largest memory: beyond any machine.
+/// Sanity limits on a VMM's CPUs, processes and memory, beyond any real machine.
 const CPUS_MAX: u32 = 4096;
 const PROCESSES_MAX: u64 = 16 << 10;
 const BYTES_MAX: u64 = 1 << 50;
 const PROCESSES_MIN: u64 = 16;
-/// Farthest deadline: a node agent that wants to live longer says so again.
+/// Maximum lease duration. The node agent must renew within this time.
 pub const LEASE_MAX_NS: u64 = 3600 * 1_000_000_000;
 
-/// Which VM: made of its directory, the same after any restart.
+/// A VM's name: a hash of its directory, and so stable across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
@@ -33,13 +38,13 @@ pub struct Name(String);
 const NAME_BYTES: usize = 10;
 
 impl Name {
-    /// The name of the VM in this directory, given without links.
+    /// Returns the name of the VM in this canonical directory.
     pub fn of(dir: &Path) -> Self {
         let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
         Self(digest[..NAME_BYTES].iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
-    /// As it is a cgroup's name.
+    /// Returns the name as a string, which is also the cgroup's name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -67,164 +72,164 @@ impl From<Name> for String {
     }
 }
 
-/// The verbs. There are no others.
+/// A request to the helper.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// Starts a VMM. With it come, in this order: a descriptor for each of `files` (`O_PATH` is
-    /// enough), its log, the end of a pipe that is told how it ends, and, where `inherit` is set,
-    /// what it inherits.
+    /// Starts a VMM. The descriptors are, in order: one for each of `files` (`O_PATH` suffices),
+    /// the log, the write end of a pipe that receives the exit status, and, if `inherit` is set,
+    /// the descriptor to inherit.
     Spawn(Spawn),
-    /// Ends a VMM.
+    /// Stops a VMM.
     End {
-        /// Which.
+        /// The VM's name.
         name: Name,
-        /// At once, with all of its cgroup; or else by `SIGTERM`, in order.
+        /// Whether to kill the whole cgroup instead of sending `SIGTERM`.
         kill: bool,
     },
-    /// Lists the VMMs that run, as many as fit into an answer.
+    /// Lists one page of running VMMs.
     List {
-        /// Only those whose names come after this one.
+        /// Start after this name.
         #[serde(default)]
         after: Option<Name>,
     },
-    /// Has every VMM killed when this time of `CLOCK_BOOTTIME` has come, unless it is moved before.
+    /// Sets the `CLOCK_BOOTTIME` deadline at which all VMMs are killed.
     Lease {
-        /// In nanoseconds; none: they may run for ever.
+        /// The deadline in nanoseconds; `None` clears it.
         until_ns: Option<u64>,
     },
 }
 
-/// How to start a VMM.
+/// Parameters for starting a VMM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Spawn {
-    /// Of which VM.
+    /// The VM's name.
     pub name: Name,
-    /// One of the programs that the helper's configuration lists.
+    /// The executable, which must be listed in the helper's configuration.
     pub program: String,
-    /// Its arguments, without its name.
+    /// Arguments, excluding the program name.
     pub args: Vec<String>,
-    /// The files that there are for it, besides the system's.
-    pub files: Vec<Given>,
-    /// Which of them it runs in.
+    /// Files to mount in the VMM's root, in addition to the system's.
+    pub files: Vec<Mount>,
+    /// The working directory: one of `files` with [`Access::Own`].
     pub dir: String,
-    /// What it may use.
+    /// Resource limits.
     pub bounds: Bounds,
-    /// It has only the time that nobody else wants.
+    /// Whether to run at idle CPU and IO priority.
     #[serde(default)]
     pub background: bool,
-    /// It ends with the connection that it was asked for on.
+    /// Whether to kill the VMM when the requesting connection closes.
     #[serde(default)]
     pub bound: bool,
-    /// Under which number it has the last descriptor.
+    /// The number under which the VMM inherits the last descriptor.
     #[serde(default)]
     pub inherit: Option<i32>,
 }
 
-/// A file or folder that a VMM has.
+/// A file or directory to mount in a VMM's root.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Given {
-    /// Where it sees it.
+pub struct Mount {
+    /// The path inside the VMM's root.
     pub path: String,
-    /// What it may do with it.
+    /// The VMM's access rights.
     pub access: Access,
 }
 
-/// What a VMM may do with what it was given.
+/// A VMM's access rights to a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Access {
-    /// Read it.
+    /// Read only.
     Read,
     /// Read and write the file.
     Write,
-    /// Make and remove files and sockets in the folder.
+    /// Create and remove files and sockets in the directory.
     Own,
 }
 
-/// What a VMM may use.
+/// Resource limits of a VMM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bounds {
-    /// Memory, all of it.
+    /// Total memory.
     pub memory_bytes: u64,
-    /// Private writable memory of its address space.
+    /// Private writable memory (`RLIMIT_DATA`).
     pub data_bytes: u64,
-    /// Size of any file that it writes.
+    /// Maximum size of a written file (`RLIMIT_FSIZE`).
     pub file_bytes: u64,
-    /// Threads.
+    /// Maximum number of processes and threads.
     pub processes: u64,
-    /// CPUs at a time.
+    /// CPU quota, in whole CPUs.
     pub cpus: u32,
 }
 
-/// What is answered.
+/// A response from the helper.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
 pub enum Answer {
-    /// The VMM runs.
+    /// The VMM has started.
     Started(Running),
-    /// All that run.
+    /// One page of running VMMs.
     Vmms {
-        /// In the order of their names.
+        /// The VMMs, ordered by name.
         running: Vec<Running>,
-        /// There are others after them.
+        /// Whether more pages follow.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         more: bool,
     },
-    /// It was done.
+    /// The request succeeded.
     Done,
-    /// Nothing was done.
+    /// The request was rejected or failed.
     Refused {
-        /// Why.
+        /// The error message.
         problem: String,
     },
 }
 
-/// A VMM that runs.
+/// A running VMM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// Of which VM.
+    /// The VM's name.
     pub name: Name,
-    /// Its process.
+    /// The process id.
     pub pid: i32,
-    /// The start of that in clock ticks since boot, as in /proc.
+    /// The process's start time in clock ticks since boot, as in /proc.
     pub start_time: u64,
-    /// Its user.
+    /// The user id.
     pub uid: u32,
-    /// The directory that it runs in, as it sees it; empty where that is not known.
+    /// The working directory inside the VMM's root; empty if unknown.
     pub dir: String,
-    /// Its program, likewise.
+    /// The executable inside the VMM's root; empty if unknown.
     #[serde(default)]
     pub program: String,
 }
 
-/// Says what is wrong with a request.
+/// An invalid request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// It is no request.
-    #[error("not a request: {0}")]
+    /// The packet does not parse as a request.
+    #[error("malformed request: {0}")]
     Syntax(String),
-    /// It asks for what is never given.
+    /// A field has an invalid value.
     #[error("{0}")]
     Value(String),
-    /// The descriptors are not those that the request speaks of.
-    #[error("{given} descriptors came, and {wanted} are spoken of")]
+    /// The number of descriptors does not match the request.
+    #[error("received {given} descriptors; expected {wanted}")]
     Descriptors {
-        /// So many came.
+        /// Number received.
         given: usize,
-        /// So many should have.
+        /// Number expected.
         wanted: usize,
     },
 }
 
 impl Request {
-    /// Reads and checks a request that came with so many descriptors.
+    /// Parses and validates a request that arrived with this many descriptors.
     pub fn parse(packet: &[u8], descriptors: usize) -> Result<Self, Malformed> {
         let request: Self = serde_json::from_slice(packet)
-            .map_err(|error| Malformed::Syntax(shown(&error.to_string())))?;
+            .map_err(|error| Malformed::Syntax(sanitize(&error.to_string())))?;
         let wanted = match &request {
             Self::Spawn(spawn) => {
                 spawn.check()?;
@@ -246,17 +251,20 @@ impl Spawn {
             return refuse(format!("more than {ARGUMENTS_MAX} arguments"));
         }
         if self.args.iter().any(|arg| arg.contains('\0')) {
-            return refuse("an argument holds a NUL".into());
+            return refuse("an argument contains a NUL byte".into());
         }
         for given in &self.files {
             check_path(&given.path)?;
         }
-        let is_own = |given: &&Given| given.access == Access::Own && given.path == self.dir;
+        let is_own = |given: &&Mount| given.access == Access::Own && given.path == self.dir;
         if !self.files.iter().any(|given| is_own(&given)) {
-            return refuse(format!("`{}` is not among its own folders", shown(&self.dir)));
+            return refuse(format!(
+                "working directory `{}` is not mounted as `own`",
+                sanitize(&self.dir)
+            ));
         }
         if self.inherit.is_some_and(|number| !(3..DESCRIPTOR_NUMBER_MAX).contains(&number)) {
-            return refuse(format!("a descriptor is inherited as 3 to {DESCRIPTOR_NUMBER_MAX}"));
+            return refuse(format!("inherited descriptor must be in 3..{DESCRIPTOR_NUMBER_MAX}"));
         }
         self.bounds.check()
     }
@@ -268,33 +276,37 @@ impl Bounds {
         let possible = bytes.iter().all(|&bytes| bytes > 0 && bytes <= BYTES_MAX)
             && (PROCESSES_MIN..=PROCESSES_MAX).contains(&self.processes)
             && (1..=CPUS_MAX).contains(&self.cpus);
-        if possible { Ok(()) } else { Err(Malformed::Value(format!("no VM has {self:?}"))) }
+        if possible {
+            Ok(())
+        } else {
+            Err(Malformed::Value(format!("limits out of range: {self:?}")))
+        }
     }
 }
 
-/// Folders of a VMM's root that are made by the helper, and by it alone.
+/// Top-level directories of a VMM's root that only the helper may populate.
 const RESERVED: [&str; 3] = ["dev", "proc", "sys"];
 
-/// Refuses what is not a plain absolute path.
+/// Checks that a path is absolute, normalised and not reserved.
 fn check_path(path: &str) -> Result<(), Malformed> {
-    let refuse = |problem: &str| Err(Malformed::Value(format!("`{}` {problem}", shown(path))));
+    let refuse = |problem: &str| Err(Malformed::Value(format!("`{}` {problem}", sanitize(path))));
     if path.len() > PATH_MAX || path.contains('\0') {
-        return refuse("is no path");
+        return refuse("is not a valid path");
     }
     let Some(names) = path.strip_prefix('/') else { return refuse("is not absolute") };
     let mut names = names.split('/');
     let first = names.clone().next().unwrap_or_default();
     if names.any(|name| matches!(name, "" | "." | "..")) {
-        return refuse("is not in its plain form");
+        return refuse("is not normalised");
     }
     if RESERVED.contains(&first) {
-        return refuse("is where the helper's own files are");
+        return refuse("is in a reserved directory");
     }
     Ok(())
 }
 
-/// A text of the node agent's in a message: bounded, on one line.
-fn shown(text: &str) -> String {
+/// Truncates untrusted text and strips control characters for use in a message.
+fn sanitize(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(200).collect()
 }
 
@@ -322,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_what_it_was() {
+    fn requests_round_trip() {
         let request = parse(&spawn(), 3).unwrap();
         let again = serde_json::to_value(&request).unwrap();
         assert_eq!(parse(&again, 3).unwrap(), request);
@@ -338,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_the_list_is_refused() {
+    fn unknown_verbs_fields_and_names_are_rejected() {
         let name = Name::of(Path::new("/a"));
         for verb in ["exec", "", "Spawn", "chown", "mount"] {
             parse(&json!({"verb": verb, "name": name}), 0).unwrap_err();
@@ -351,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_vm_has_is_refused() {
+    fn invalid_spawn_parameters_are_rejected() {
         let with = |change: fn(&mut serde_json::Value)| {
             let mut request = spawn();
             change(&mut request);
@@ -364,13 +376,13 @@ mod tests {
             request["dir"] = json!(path);
             parse(&request, 3).unwrap_err();
         }
-        assert!(with(|it| it["dir"] = json!("/other")).contains("own folders"));
-        assert!(with(|it| it["files"][0]["access"] = json!("read")).contains("own folders"));
-        assert!(with(|it| it["bounds"]["cpus"] = json!(0)).contains("no VM has"));
-        assert!(with(|it| it["bounds"]["memory_bytes"] = json!(0)).contains("no VM has"));
+        assert!(with(|it| it["dir"] = json!("/other")).contains("working directory"));
+        assert!(with(|it| it["files"][0]["access"] = json!("read")).contains("working directory"));
+        assert!(with(|it| it["bounds"]["cpus"] = json!(0)).contains("out of range"));
+        assert!(with(|it| it["bounds"]["memory_bytes"] = json!(0)).contains("out of range"));
         assert!(with(|it| it["args"] = json!(["a\0b"])).contains("NUL"));
         assert!(with(|it| it["inherit"] = json!(1)).contains("inherited"));
-        assert!(parse(&spawn(), 2).unwrap_err().contains("2 descriptors came, and 3"));
+        assert!(parse(&spawn(), 2).unwrap_err().contains("received 2 descriptors; expected 3"));
         assert!(parse(&json!({"verb": "list"}), 1).is_err());
     }
 }

@@ -1,5 +1,7 @@
-//! Serves the node agent: one thread, one request at a time. It is crash-only: what runs is found in
-//! the cgroups, and the deadline in a file, by the next one.
+//! The helper's single-threaded server, which handles one request at a time.
+//!
+//! The server is crash-only: after a restart it recovers running VMMs from their cgroups and the
+//! lease deadline from a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,18 +25,18 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cgroups::{Cgroup, Limits, Tree};
 use crate::config::Config;
-use crate::decide::{Connection, Table, Vmm};
 use crate::packet;
+use crate::policy::{Connection, Table, Vmm};
 use crate::process;
 use crate::protocol::{Answer, Name, PACKET_MAX, Request, Running, Spawn};
-use crate::spawn::{self, Order};
+use crate::spawn::{self, Launch};
 
-/// Connections at a time: a node agent has one, and one more while it is replaced.
+/// Maximum concurrent connections. A node agent uses one, and a second while it is being replaced.
 const CONNECTIONS_MAX: usize = 16;
-/// Between two looks at VMMs that were killed.
-const LOOK: Duration = Duration::from_millis(50);
+/// Polling interval while killed VMMs are exiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The helper.
+/// The helper's server.
 #[derive(Debug)]
 pub struct Server {
     config: Config,
@@ -44,106 +46,111 @@ pub struct Server {
     listener: OwnedFd,
     connections: BTreeMap<Connection, OwnedFd>,
     next: Connection,
-    /// Of the deadline, and the place where roots are made.
-    folder: PathBuf,
+    /// Holds the lease file and the mount point for jail roots.
+    state_dir: PathBuf,
 }
 
 /// The process of a VMM.
 #[derive(Debug)]
 struct Watched {
     pidfd: OwnedFd,
-    /// Is told how it ends, where it was started by this helper.
-    tells: Option<fs::File>,
+    /// The pipe that receives the exit status. `None` for an adopted VMM.
+    status_pipe: Option<fs::File>,
 }
 
 impl Server {
-    /// Listens, and takes up what an earlier helper has left.
+    /// Binds the socket and adopts the VMMs of an earlier helper.
     pub fn new(config: Config) -> io::Result<Self> {
         let cgroups = Arc::new(Tree::find(&config.cgroup)?);
-        let folder = config.socket.parent().unwrap_or(Path::new("/")).join("helper");
+        let state_dir = config.socket.parent().unwrap_or(Path::new("/")).join("helper");
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o755)
-            .create(folder.parent().unwrap_or(&folder))?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder.join("root"))?;
-        let (running, watched) = found(&cgroups, config.uids);
-        tracing::info!(running = running.len(), "taken up");
+            .create(state_dir.parent().unwrap_or(&state_dir))?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(state_dir.join("root"))?;
+        let (running, watched) = adopt_running(&cgroups, config.uids);
+        tracing::info!(running = running.len(), "adopted running vmms");
         let programs = config.programs.iter().map(|path| path.to_string_lossy().into()).collect();
-        let lease = fs::read_to_string(folder.join(LEASE)).ok();
+        let lease = fs::read_to_string(state_dir.join(LEASE)).ok();
         let lease = lease.and_then(|text| text.trim().parse().ok());
         let table = Table::new(programs, config.uids, running, lease);
         let listener = bind_to(&config)?;
         let connections = BTreeMap::new();
-        Ok(Self { config, cgroups, table, watched, listener, connections, next: 0, folder })
+        Ok(Self { config, cgroups, table, watched, listener, connections, next: 0, state_dir })
     }
 
-    /// Serves for ever.
+    /// Serves requests until a fatal error occurs.
     pub fn run(&mut self) -> io::Result<()> {
         loop {
-            self.turn()?;
+            self.poll_once()?;
         }
     }
 
-    fn turn(&mut self) -> io::Result<()> {
+    fn poll_once(&mut self) -> io::Result<()> {
         let expired = self.table.expired(now());
         for name in &expired {
-            tracing::warn!(%name, "the node's lease has ended, vmm is killed");
+            tracing::warn!(%name, "node lease expired, killing vmm");
             self.kill(name);
         }
-        let (listens, talks, ends) = self.wait(self.patience(!expired.is_empty()))?;
-        for name in ends {
+        let (can_accept, readable, exited) = self.wait(self.poll_timeout(!expired.is_empty()))?;
+        for name in exited {
             self.ended(&name);
         }
-        for connection in talks {
+        for connection in readable {
             self.serve(connection);
         }
-        if listens && let Err(error) = self.accept() {
-            tracing::warn!(%error, "connection not taken");
+        if can_accept && let Err(error) = self.accept() {
+            tracing::warn!(%error, "connection rejected");
         }
         Ok(())
     }
 
-    /// How long nothing needs to be done.
-    fn patience(&self, killing: bool) -> Option<Timespec> {
-        let look = Timespec { tv_sec: 0, tv_nsec: i64::from(LOOK.subsec_nanos()) };
+    /// Returns the timeout for the next poll.
+    fn poll_timeout(&self, killing: bool) -> Option<Timespec> {
+        let interval = Timespec { tv_sec: 0, tv_nsec: i64::from(POLL_INTERVAL.subsec_nanos()) };
         if killing {
-            return Some(look);
+            return Some(interval);
         }
-        // That of a lease which has ended is spent already.
+        // An expired lease needs no further wake-up.
         let until = self.table.lease().filter(|&until| until > now())?;
         let left = Duration::from_nanos(until - now());
-        Timespec::try_from(left).ok().or(Some(look))
+        Timespec::try_from(left).ok().or(Some(interval))
     }
 
-    /// Waits for something to do: a connection, requests, ends.
-    fn wait(&self, most: Option<Timespec>) -> io::Result<(bool, Vec<Connection>, Vec<Name>)> {
+    /// Polls, and returns whether the listener is ready, the readable connections and the exited
+    /// VMMs.
+    fn wait(&self, timeout: Option<Timespec>) -> io::Result<(bool, Vec<Connection>, Vec<Name>)> {
         let connections = self.connections.values().map(AsFd::as_fd);
         let processes = self.watched.values().map(|watched| watched.pidfd.as_fd());
         let fds = std::iter::once(self.listener.as_fd()).chain(connections).chain(processes);
         let mut fds: Vec<PollFd<'_>> =
             fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
-        match poll(&mut fds, most.as_ref()) {
+        match poll(&mut fds, timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
         let mut ready = fds.iter().map(|fd| !fd.revents().is_empty());
-        let listens = ready.next().unwrap_or(false);
+        let can_accept = ready.next().unwrap_or(false);
         let mut ready_of = |count: usize| ready.by_ref().take(count).collect::<Vec<bool>>();
-        let (talks, ends) = (ready_of(self.connections.len()), ready_of(self.watched.len()));
-        let talks = self.connections.keys().zip(talks).filter(|(_, ready)| *ready);
-        let ends = self.watched.keys().zip(ends).filter(|(_, ready)| *ready);
-        Ok((listens, talks.map(|(it, _)| *it).collect(), ends.map(|(it, _)| it.clone()).collect()))
+        let (readable, exited) = (ready_of(self.connections.len()), ready_of(self.watched.len()));
+        let readable = self.connections.keys().zip(readable).filter(|(_, ready)| *ready);
+        let exited = self.watched.keys().zip(exited).filter(|(_, ready)| *ready);
+        Ok((
+            can_accept,
+            readable.map(|(it, _)| *it).collect(),
+            exited.map(|(it, _)| it.clone()).collect(),
+        ))
     }
 
-    /// Takes a connection of the node agent's; others are hung up on.
+    /// Accepts a connection from the node agent's user or root, and closes any other.
     fn accept(&mut self) -> io::Result<()> {
         let connection = accept_with(&self.listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
         let peer = sockopt::socket_peercred(&connection)?.uid.as_raw();
         if peer != self.config.agent.0 && peer != 0 {
-            return Err(io::Error::other(format!("user {peer} is not the node agent's")));
+            return Err(io::Error::other(format!("user {peer} is not the node agent's user")));
         }
         if self.connections.len() >= CONNECTIONS_MAX {
-            return Err(io::Error::other("too many"));
+            return Err(io::Error::other("too many connections"));
         }
         self.next += 1;
         self.connections.insert(self.next, connection);
@@ -169,7 +176,7 @@ impl Server {
             packet::send(socket, &answer, &[])
         });
         if let Err(error) = sent {
-            tracing::warn!(%error, "answer not sent");
+            tracing::warn!(%error, "could not send response");
             self.closed(connection);
         }
     }
@@ -192,7 +199,7 @@ impl Server {
     }
 
     fn spawn(&mut self, connection: Connection, spawn: Spawn, mut fds: Vec<OwnedFd>) -> Answer {
-        // Who saw an earlier one end may start the next before this has looked.
+        // The client may see the previous VMM exit before this server has reaped it.
         if self.watched.get(&spawn.name).is_some_and(|watched| has_ended(&watched.pidfd)) {
             self.ended(&spawn.name);
         }
@@ -201,28 +208,28 @@ impl Server {
             Err(refusal) => return refused(&refusal),
         };
         let inherited = spawn.inherit.and_then(|_| fds.pop());
-        let (Some(tells), Some(log)) = (fds.pop(), fds.pop()) else {
+        let (Some(status_pipe), Some(log)) = (fds.pop(), fds.pop()) else {
             return refused(&"descriptors are missing");
         };
         let bound = spawn.bound.then_some(connection);
-        let place = self.folder.join("root");
-        let order =
-            Order { spawn, files: fds, log, inherited, agent: self.config.agent, uid, place };
-        let cgroup = self.cgroups.named(order.spawn.name.clone());
-        match start(&order, &cgroup) {
+        let root_dir = self.state_dir.join("root");
+        let launch =
+            Launch { spawn, files: fds, log, inherited, agent: self.config.agent, uid, root_dir };
+        let cgroup = self.cgroups.named(launch.spawn.name.clone());
+        match start(&launch, &cgroup) {
             Ok((pid, pidfd)) => {
-                let name = order.spawn.name;
-                tracing::info!(%name, pid, uid, program = order.spawn.program, "vmm started");
+                let name = launch.spawn.name;
+                tracing::info!(%name, pid, uid, program = launch.spawn.program, "vmm started");
                 self.table.started(name.clone(), Vmm { pid, uid, bound });
-                let tells = Some(fs::File::from(tells));
-                self.watched.insert(name.clone(), Watched { pidfd, tells });
+                let status_pipe = Some(fs::File::from(status_pipe));
+                self.watched.insert(name.clone(), Watched { pidfd, status_pipe });
                 let start_time = process::start_time(pid).unwrap_or_default();
-                let Spawn { dir, program, .. } = order.spawn;
+                let Spawn { dir, program, .. } = launch.spawn;
                 Answer::Started(Running { name, pid, start_time, uid, dir, program })
             }
             Err(error) => {
                 let _ = cgroup.remove();
-                let problem = format!("the VM {} was not started: {error}", order.spawn.name);
+                let problem = format!("could not start VM {}: {error}", launch.spawn.name);
                 Answer::Refused { problem }
             }
         }
@@ -257,9 +264,9 @@ impl Server {
 
     fn kill(&self, name: &Name) {
         if let Err(error) = self.cgroups.named(name.clone()).kill() {
-            tracing::error!(%name, %error, "vmm's cgroup not killed");
+            tracing::error!(%name, %error, "could not kill vmm cgroup");
         }
-        // Also where it was not in it yet.
+        // The process may not have entered its cgroup yet.
         if let Some(watched) = self.watched.get(name) {
             let _ = pidfd_send_signal(&watched.pidfd, Signal::KILL);
         }
@@ -267,11 +274,12 @@ impl Server {
 
     fn renew(&mut self, until_ns: Option<u64>) -> Result<(), String> {
         self.table.renew(until_ns, now()).map_err(|refusal| refusal.to_string())?;
-        // A helper that is started again must know it, so it counts only when it is kept.
-        keep_lease(&self.folder, until_ns).map_err(|error| format!("not kept: {error}"))
+        // The deadline must survive a helper restart, so the request fails unless it is persisted.
+        persist_lease(&self.state_dir, until_ns)
+            .map_err(|error| format!("could not persist the lease: {error}"))
     }
 
-    /// One has ended: says how, and leaves nothing of it.
+    /// Reaps an exited VMM, removes its cgroup and reports its exit status.
     fn ended(&mut self, name: &Name) {
         let Some(watched) = self.watched.remove(name) else { return };
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
@@ -284,25 +292,25 @@ impl Server {
             }
         });
         if let Err(error) = self.cgroups.named(name.clone()).remove() {
-            tracing::error!(%name, %error, "vmm's cgroup not removed");
+            tracing::error!(%name, %error, "could not remove vmm cgroup");
         }
         self.table.ended(name);
-        tracing::info!(%name, status, "vmm ended");
-        if let Some(mut tells) = watched.tells {
-            let _ = tells.write_all(status.as_bytes());
+        tracing::info!(%name, status, "vmm exited");
+        if let Some(mut status_pipe) = watched.status_pipe {
+            let _ = status_pipe.write_all(status.as_bytes());
         }
     }
 }
 
-/// Bytes of an answer that are for VMMs, and those that one takes besides its directory.
+/// The byte budget of one page, and the size of one entry excluding its directory.
 const PAGE_BYTES: usize = PACKET_MAX / 2;
 const RUNNING_BYTES: usize = 256;
 
-/// The first of these, as many as fit into a packet, however their directories are written.
+/// Returns as many entries as fit in one packet under worst-case JSON escaping.
 fn first_page(running: impl Iterator<Item = Running>) -> Answer {
     let (mut page, mut left, mut more) = (Vec::new(), PAGE_BYTES, false);
     for one in running {
-        // At worst a character takes six.
+        // An escaped character takes up to six bytes.
         let bytes = RUNNING_BYTES + 6 * one.dir.len();
         if bytes > left && !page.is_empty() {
             more = true;
@@ -316,21 +324,22 @@ fn first_page(running: impl Iterator<Item = Running>) -> Answer {
 
 const LEASE: &str = "lease";
 
-fn keep_lease(folder: &Path, until_ns: Option<u64>) -> io::Result<()> {
-    let path = folder.join(LEASE);
+fn persist_lease(state_dir: &Path, until_ns: Option<u64>) -> io::Result<()> {
+    let path = state_dir.join(LEASE);
     let Some(until) = until_ns else {
         return match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         };
     };
-    let new = folder.join(".lease");
+    let new = state_dir.join(".lease");
     fs::write(&new, until.to_string())?;
     fs::rename(new, path)
 }
 
-/// What runs in the cgroups of an earlier helper. What is none of its users' was about to start.
-fn found(
+/// Adopts the VMMs in an earlier helper's cgroups. A cgroup with no process of a VMM user is from
+/// an unfinished start and is removed.
+fn adopt_running(
     cgroups: &Arc<Tree>,
     (first, count): (u32, u32),
 ) -> (BTreeMap<Name, Vmm>, BTreeMap<Name, Watched>) {
@@ -345,11 +354,11 @@ fn found(
         match one {
             Some((vmm, pidfd)) => {
                 running.insert(name.clone(), vmm);
-                watched.insert(name, Watched { pidfd, tells: None });
+                watched.insert(name, Watched { pidfd, status_pipe: None });
             }
             None => {
                 if let Err(error) = cgroup.remove() {
-                    tracing::error!(%name, %error, "cgroup of no vmm not removed");
+                    tracing::error!(%name, %error, "could not remove stale cgroup");
                 }
             }
         }
@@ -363,20 +372,20 @@ fn has_ended(pidfd: &OwnedFd) -> bool {
     poll(&mut ready, Some(&now)).is_ok_and(|ready| ready > 0)
 }
 
-fn start(order: &Order, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)> {
-    let bounds = order.spawn.bounds;
+fn start(launch: &Launch, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)> {
+    let bounds = launch.spawn.bounds;
     let limits = Limits {
         memory_bytes: bounds.memory_bytes,
         processes: bounds.processes,
         cpus: bounds.cpus,
     };
-    // Of one that a killed helper has left.
+    // Remove any cgroup left by a killed helper.
     cgroup.remove()?;
     cgroup.make(&limits, 0)?;
-    spawn::start(order, cgroup)
+    spawn::start(launch, cgroup)
 }
 
-/// The socket, which is the node agent's alone.
+/// Binds the socket, accessible only to the node agent's user.
 fn bind_to(config: &Config) -> io::Result<OwnedFd> {
     let path = &config.socket;
     match fs::remove_file(path) {
@@ -396,7 +405,7 @@ fn refused(problem: &dyn std::fmt::Display) -> Answer {
     Answer::Refused { problem: problem.to_string() }
 }
 
-/// Of `CLOCK_BOOTTIME`, in nanoseconds.
+/// Returns `CLOCK_BOOTTIME` in nanoseconds.
 fn now() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     let part = |value: i64| u64::try_from(value).unwrap_or_default();
@@ -408,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thousands_of_vms_are_told_in_pages_that_fit() {
+    fn list_pages_fit_in_a_packet() {
         let running = |number: i32| Running {
             name: Name::of(Path::new(&format!("/{number}"))),
             pid: number,

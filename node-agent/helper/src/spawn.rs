@@ -1,6 +1,5 @@
-//! Starts a VMM: a child of this process that makes its own root, gives away what it may, and becomes
-//! the program.
-#![expect(unsafe_code, reason = "fork, and what a process gives away")]
+//! Starts a VMM: forks a child that enters its jail, drops privileges and execs the program.
+#![expect(unsafe_code, reason = "fork and dropping privileges")]
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
@@ -17,44 +16,45 @@ use crate::confine::{self, Files, Limits};
 use crate::jail;
 use crate::protocol::{Access, Spawn};
 
-/// How long a child may take to become its program.
-const START_MAX: Timespec = Timespec { tv_sec: 20, tv_nsec: 0 };
-/// Longest text about what went wrong before.
+/// Time allowed from fork to exec.
+const START_TIMEOUT: Timespec = Timespec { tv_sec: 20, tv_nsec: 0 };
+/// Maximum length of the child's error message.
 const PROBLEM_MAX: u64 = 4096;
 
-/// What comes with a start.
+/// A spawn request with its descriptors and assigned user.
 #[derive(Debug)]
-pub(crate) struct Order {
+pub(crate) struct Launch {
     pub(crate) spawn: Spawn,
-    /// One for each of its files.
+    /// One descriptor for each of `spawn.files`.
     pub(crate) files: Vec<OwnedFd>,
     pub(crate) log: OwnedFd,
     pub(crate) inherited: Option<OwnedFd>,
-    /// Who owns what is given.
+    /// The node agent's user and group, which own the passed files.
     pub(crate) agent: (u32, u32),
     pub(crate) uid: u32,
-    /// An empty folder to make a root in.
-    pub(crate) place: PathBuf,
+    /// An empty directory on which to mount the root.
+    pub(crate) root_dir: PathBuf,
 }
 
-/// Starts it in its cgroup; returns its process when the program runs.
-pub(crate) fn start(order: &Order, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)> {
-    let users = jail::map_users(order.agent, (order.uid, order.uid))?;
-    let (failure, tells) = io::pipe()?;
-    // SAFETY: this process has one thread, so its child may do what it could.
+/// Starts the VMM in its cgroup. Returns its pid and pidfd once it has exec'd.
+pub(crate) fn start(launch: &Launch, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)> {
+    let users = jail::map_users(launch.agent, (launch.uid, launch.uid))?;
+    let (failure, error_pipe) = io::pipe()?;
+    // SAFETY: this process is single-threaded, so the child is not limited to async-signal-safe
+    // calls.
     let pid = unsafe { libc::fork() };
     if pid == 0 {
         drop(failure);
-        let mut tells = tells;
-        let error = become_vmm(order, cgroup, &users, &mut tells);
-        let _ = tells.write_all(error.to_string().as_bytes());
-        // SAFETY: ends the child, without what this process would do at its end.
+        let mut error_pipe = error_pipe;
+        let error = exec_vmm(launch, cgroup, &users, &mut error_pipe);
+        let _ = error_pipe.write_all(error.to_string().as_bytes());
+        // SAFETY: exits the child without running the parent's exit handlers.
         unsafe { libc::_exit(127) };
     }
-    drop(tells);
+    drop(error_pipe);
     let child = Pid::from_raw(pid).filter(|_| pid > 0).ok_or_else(io::Error::last_os_error)?;
     let watched = pidfd_open(child, PidfdFlags::NONBLOCK).map_err(io::Error::from);
-    match watched.and_then(|pidfd| became(failure).map(|()| pidfd)) {
+    match watched.and_then(|pidfd| wait_for_exec(failure).map(|()| pidfd)) {
         Ok(pidfd) => Ok((pid, pidfd)),
         Err(error) => {
             let _ = rustix::process::kill_process(child, rustix::process::Signal::KILL);
@@ -64,45 +64,53 @@ pub(crate) fn start(order: &Order, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)
     }
 }
 
-/// Waits until the child runs its program: its end of the pipe is closed with nothing said.
-fn became(failure: PipeReader) -> io::Result<()> {
+/// Waits for the child's exec, which closes the error pipe with nothing written.
+fn wait_for_exec(failure: PipeReader) -> io::Result<()> {
     let mut ready = [PollFd::new(&failure, PollFlags::IN)];
-    if poll(&mut ready, Some(&START_MAX))? == 0 {
-        return Err(io::Error::other(format!("it did not start within {} s", START_MAX.tv_sec)));
+    if poll(&mut ready, Some(&START_TIMEOUT))? == 0 {
+        return Err(io::Error::other(format!(
+            "it did not start within {} s",
+            START_TIMEOUT.tv_sec
+        )));
     }
     let mut problem = String::new();
     failure.take(PROBLEM_MAX).read_to_string(&mut problem)?;
     if problem.is_empty() { Ok(()) } else { Err(io::Error::other(problem)) }
 }
 
-/// In the child. Returns only when it failed.
-fn become_vmm(order: &Order, cgroup: &Cgroup, users: &File, tells: &mut PipeWriter) -> io::Error {
+/// Runs in the child. Returns only on failure.
+fn exec_vmm(
+    launch: &Launch,
+    cgroup: &Cgroup,
+    users: &File,
+    error_pipe: &mut PipeWriter,
+) -> io::Error {
     let mut work = || -> io::Result<io::Error> {
         let pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
         cgroup.enter(pid)?;
         rustix::process::setsid()?;
         default_signals();
-        let Order { spawn, files, .. } = order;
+        let Launch { spawn, files, .. } = launch;
         let program = Path::new(&spawn.program);
-        let contents = jail::take(&spawn.files, files, program, users.as_fd())?;
-        let (uid, gid) = (Uid::from_raw(order.uid), Gid::from_raw(order.uid));
-        contents.enter(&order.place, (uid, gid))?;
+        let contents = jail::collect(&spawn.files, files, program, users.as_fd())?;
+        let (uid, gid) = (Uid::from_raw(launch.uid), Gid::from_raw(launch.uid));
+        contents.enter(&launch.root_dir, (uid, gid))?;
         if spawn.background {
             confine::background_self()?;
         }
         let rules = confine::is_available().then(|| confine::prepare(&allowed(spawn)));
         let rules = rules.transpose()?;
-        become_user(uid, gid)?;
+        drop_privileges(uid, gid)?;
         let limits =
             Limits { data_bytes: spawn.bounds.data_bytes, file_bytes: spawn.bounds.file_bytes };
         rustix::process::chdir(&spawn.dir)?;
         rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-        rustix::stdio::dup2_stdout(&order.log)?;
-        rustix::stdio::dup2_stderr(&order.log)?;
+        rustix::stdio::dup2_stdout(&launch.log)?;
+        rustix::stdio::dup2_stderr(&launch.log)?;
         confine::confine_self(rules, limits)?;
-        if let (Some(fd), Some(number)) = (&order.inherited, spawn.inherit) {
-            if tells.as_raw_fd() == number {
-                *tells = tells.try_clone()?;
+        if let (Some(fd), Some(number)) = (&launch.inherited, spawn.inherit) {
+            if error_pipe.as_raw_fd() == number {
+                *error_pipe = error_pipe.try_clone()?;
             }
             inherit_as(fd, number)?;
         }
@@ -111,11 +119,11 @@ fn become_vmm(order: &Order, cgroup: &Cgroup, users: &File, tells: &mut PipeWrit
     work().unwrap_or_else(|error| error)
 }
 
-/// What landlock lets it touch, in its own root.
+/// Returns the paths that Landlock allows inside the jail.
 fn allowed(spawn: &Spawn) -> Files {
     let with = |access: Access| {
-        let given = spawn.files.iter().filter(move |given| given.access == access);
-        given.map(|given| PathBuf::from(&given.path)).collect()
+        let mount = spawn.files.iter().filter(move |mount| mount.access == access);
+        mount.map(|mount| PathBuf::from(&mount.path)).collect()
     };
     Files {
         program: spawn.program.clone().into(),
@@ -126,9 +134,9 @@ fn allowed(spawn: &Spawn) -> Files {
     }
 }
 
-/// Gives up root for good: groups, ids, and with them all capabilities.
-fn become_user(uid: Uid, gid: Gid) -> io::Result<()> {
-    // SAFETY: plain system calls, in a process of one thread.
+/// Permanently drops root: supplementary groups, ids and, with them, all capabilities.
+fn drop_privileges(uid: Uid, gid: Gid) -> io::Result<()> {
+    // SAFETY: plain system calls in a single-threaded process.
     unsafe {
         let (uid, gid) = (uid.as_raw(), gid.as_raw());
         let done = libc::setgroups(0, std::ptr::null()) == 0
@@ -141,19 +149,19 @@ fn become_user(uid: Uid, gid: Gid) -> io::Result<()> {
     Ok(rustix::thread::set_no_new_privs(true)?)
 }
 
-/// Has the program find this descriptor under that number.
+/// Makes `fd` survive exec as descriptor `number`.
 fn inherit_as(fd: &OwnedFd, number: i32) -> io::Result<()> {
     if fd.as_raw_fd() == number {
         return Ok(rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::empty())?);
     }
-    // SAFETY: plain numbers. What has that number is lost, which would end with exec anyway.
+    // SAFETY: the arguments are plain integers. Any descriptor that this replaces is close-on-exec.
     if unsafe { libc::dup2(fd.as_raw_fd(), number) } < 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(())
 }
 
-/// Signals as a new process has them, whatever this one does about them.
+/// Resets all signal dispositions and the signal mask.
 fn default_signals() {
     // SAFETY: plain system calls on a local value.
     unsafe {

@@ -1,10 +1,10 @@
-//! A real helper, as root, that starts perl where a node's starts a VMM: what they can touch, and
-//! that nothing outlives what it should end with.
+//! Runs a real helper as root, with perl standing in for the VMM. Checks isolation and process
+//! lifetimes.
 
 #![allow(
     clippy::unwrap_used,
     clippy::print_stderr,
-    reason = "a test that cannot go on should say where"
+    reason = "tests panic on failure and print skip reasons"
 )]
 
 use std::fs::{self, File};
@@ -21,15 +21,15 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use towline_node_helper::client::{Helper, HelperError};
 use towline_node_helper::process::start_time;
-use towline_node_helper::protocol::{Access, Bounds, Given, Name, Running, Spawn};
+use towline_node_helper::protocol::{Access, Bounds, Mount, Name, Running, Spawn};
 
 /// The user and group of the node agent.
 const AGENT: u32 = 47_110;
-/// Users of each test's VMMs.
+/// Number of VMM user ids per test.
 const UIDS: u32 = 8;
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A helper with a folder of its own, and nothing of it left afterwards.
+/// A helper in a temporary directory, cleaned up on drop.
 struct Node {
     folder: TempDir,
     program: PathBuf,
@@ -72,7 +72,7 @@ impl Node {
         let client = Helper::new(&socket);
         let node = Self { folder, program, cgroup, uids_first, process, client };
         node.until("it answers", || node.client.list().is_ok());
-        // Where file systems cannot map users, it says so, and there is nothing to test.
+        // Skip the test if the file system does not support idmapped mounts.
         let vm = node.vm("probe");
         match node.spawn(&vm, "exit 0", |_| {}) {
             Err(HelperError::Refused(problem)) if problem.contains("idmapped") => {
@@ -92,7 +92,7 @@ impl Node {
         self.until("it answers again", || self.client.list().is_ok());
     }
 
-    /// A VM's folder, the node agent's alone.
+    /// Creates a VM directory that only the node agent's user can access.
     fn vm(&self, name: &str) -> PathBuf {
         let dir = self.folder.path().join("data").join(name).join("vm");
         fs::create_dir_all(&dir).unwrap();
@@ -110,21 +110,21 @@ impl Node {
         chown(path, Some(owner), Some(owner)).unwrap();
     }
 
-    /// Starts a script in a VM's folder, with its disk; `change` gives it other things.
+    /// Starts a script in a VM directory with its disk mounted. `change` can modify the request.
     fn spawn(
         &self,
         dir: &Path,
         script: &str,
         change: impl FnOnce(&mut Spawn),
     ) -> Result<(Running, PipeReader), HelperError> {
-        let given = |path: &Path, access| Given { path: path.to_str().unwrap().into(), access };
+        let mount = |path: &Path, access| Mount { path: path.to_str().unwrap().into(), access };
         let mut spawn = Spawn {
             name: Name::of(dir),
             program: self.program.to_str().unwrap().into(),
             args: vec!["-e".into(), format!("$| = 1; {script}")],
             files: vec![
-                given(dir, Access::Own),
-                given(&dir.parent().unwrap().join("disk"), Access::Write),
+                mount(dir, Access::Own),
+                mount(&dir.parent().unwrap().join("disk"), Access::Write),
             ],
             dir: dir.to_str().unwrap().into(),
             bounds: Bounds {
@@ -139,21 +139,21 @@ impl Node {
             inherit: None,
         };
         change(&mut spawn);
-        let open = |given: &Given| -> OwnedFd {
-            let path = File::options().read(true).custom_flags(libc::O_PATH).open(&given.path);
+        let open = |mount: &Mount| -> OwnedFd {
+            let path = File::options().read(true).custom_flags(libc::O_PATH).open(&mount.path);
             path.unwrap().into()
         };
         let files: Vec<OwnedFd> = spawn.files.iter().map(open).collect();
         let log = File::create(self.folder.path().join("log")).unwrap();
-        let (status, tells) = std::io::pipe().unwrap();
+        let (status, status_writer) = std::io::pipe().unwrap();
         let mut fds: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-        fds.extend([log.as_fd(), tells.as_fd()]);
+        fds.extend([log.as_fd(), status_writer.as_fd()]);
         let inherited = File::open(self.folder.path().join("helper.toml")).unwrap();
         fds.extend(spawn.inherit.map(|_| inherited.as_fd()));
         self.client.spawn(spawn, &fds).map(|running| (running, status))
     }
 
-    /// What it said until its end, and how it ended.
+    /// Runs a script to completion and returns its output and exit status.
     fn run(&self, dir: &Path, script: &str, change: impl FnOnce(&mut Spawn)) -> (String, String) {
         let (_, mut status) = self.spawn(dir, script, change).unwrap();
         let mut ended = String::new();
@@ -162,9 +162,9 @@ impl Node {
     }
 
     fn until(&self, what: &str, done: impl Fn() -> bool) {
-        let until = Instant::now() + WAIT_MAX;
+        let until = Instant::now() + WAIT_TIMEOUT;
         while !done() {
-            assert!(Instant::now() < until, "never: {what}");
+            assert!(Instant::now() < until, "timed out waiting until {what}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -183,7 +183,7 @@ impl Drop for Node {
             let _ = self.client.end(running.name, true);
         }
         let ended = || self.client.list().is_ok_and(|running| running.is_empty());
-        // One that has ended is listed no more; the helper removes its cgroups after that.
+        // An exited VMM leaves the list before the helper removes its cgroups.
         let is_empty = |cgroup: &PathBuf| {
             let mut entries = fs::read_dir(cgroup).unwrap().flatten();
             !entries.any(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
@@ -195,7 +195,7 @@ impl Drop for Node {
         let _ = self.process.kill();
         let _ = self.process.wait();
         for cgroup in self.cgroups() {
-            // Empty: nothing of a VMM is left.
+            // Succeeds only if no VMM cgroup remains.
             let removed = fs::remove_dir(&cgroup);
             assert!(removed.is_ok() || std::thread::panicking(), "{}", cgroup.display());
         }
@@ -211,7 +211,7 @@ fn run_helper(folder: &Path) -> Child {
         .unwrap()
 }
 
-fn is_there(running: &Running) -> bool {
+fn is_alive(running: &Running) -> bool {
     start_time(running.pid) == Some(running.start_time)
 }
 
@@ -227,64 +227,64 @@ fn a_vmm_has_its_own_user_cgroup_and_root_and_no_network() {
         show "/proc/self/$_" for qw(status net/dev cgroup); show "../disk";
         open F, ">", "../disk"; print F "more\n"; open F, ">", "made"; close F;
         print "in ", readlink "/proc/self/cwd", "\n"; exit 7"#;
-    let (said, ended) = node.run(&dir, script, |_| {});
+    let (output, ended) = node.run(&dir, script, |_| {});
     let uid = node.uids_first;
     let ids = format!("uid {uid} {uid} gid {uid} {uid}\ngroups {uid}\numask 0077\n");
-    assert!(said.starts_with(&ids), "{said}");
-    assert!(said.contains("NoNewPrivs:\t1"), "{said}");
-    assert!(said.contains("CapEff:\t0000000000000000"), "{said}");
-    let there: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("there: ")).collect();
+    assert!(output.starts_with(&ids), "{output}");
+    assert!(output.contains("NoNewPrivs:\t1"), "{output}");
+    assert!(output.contains("CapEff:\t0000000000000000"), "{output}");
+    let there: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("there: ")).collect();
     assert_eq!(there, ["/", "/usr", "/dev/null"]);
-    let mut cards = said.lines().filter(|line| line.contains(": ") && line.contains(" 0 0 0 0 "));
-    assert!(cards.all(|card| card.trim().starts_with("lo:")), "no network: {said}");
-    assert!(said.contains("secret\n"), "its disk is its own: {said}");
-    assert!(said.contains(&format!("/{}/{}", node.cgroup, Name::of(&dir))), "{said}");
-    assert!(said.ends_with(&format!("in {}\n", dir.display())), "{said}");
+    let mut cards = output.lines().filter(|line| line.contains(": ") && line.contains(" 0 0 0 0 "));
+    assert!(cards.all(|card| card.trim().starts_with("lo:")), "no network: {output}");
+    assert!(output.contains("secret\n"), "its disk is its own: {output}");
+    assert!(output.contains(&format!("/{}/{}", node.cgroup, Name::of(&dir))), "{output}");
+    assert!(output.ends_with(&format!("in {}\n", dir.display())), "{output}");
     assert_eq!(ended, "exit 7");
     let made = fs::metadata(dir.join("made")).unwrap();
     assert_eq!(
         (made.uid(), made.mode() & 0o777),
         (AGENT, 0o600),
-        "what it makes is the node agent's"
+        "created files belong to the node agent"
     );
     assert_eq!(fs::read_to_string(dir.parent().unwrap().join("disk")).unwrap(), "more\n");
 }
 
 #[test]
-fn what_is_anothers_is_out_of_reach() {
+fn files_of_other_vms_and_users_are_inaccessible() {
     let Some(node) = Node::start() else { return };
     let (one, two) = (node.vm("one"), node.vm("two"));
     let socket = two.join("api.sock");
     let _listens = UnixListener::bind(&socket).unwrap();
     chown(&socket, Some(AGENT), Some(AGENT)).unwrap();
-    let strangers = node.folder.path().join("strangers");
-    node.file(&strangers, 0);
-    let strangers = strangers.to_str().unwrap().to_owned();
+    let foreign = node.folder.path().join("strangers");
+    node.file(&foreign, 0);
+    let foreign = foreign.to_str().unwrap().to_owned();
     let (disk, other) = (two.parent().unwrap().join("disk"), two.display());
     let script = format!(
         r##"
         sub see {{ open F, $_[0], $_[1] or print "$_[1]: $!\n"; print <F>; close F }}
-        see "<", $_ for qw({disk} {strangers} /etc/shadow);
-        see ">", "{strangers}"; opendir D, "{other}" or print "no folder: $!\n"; print readdir D;
+        see "<", $_ for qw({disk} {foreign} /etc/shadow);
+        see ">", "{foreign}"; opendir D, "{other}" or print "no folder: $!\n"; print readdir D;
         open F, ">", "run"; print F "#!/usr/bin/perl\nprint 'ran'"; close F; chmod 0700, "run";
         exec "./run" or print "run: $!\n"; print "end\n""##,
         disk = disk.display()
     );
-    // A descriptor of what the node agent could open but not read gives nothing.
-    let given = Given { path: strangers.clone(), access: Access::Write };
-    let (said, _) = node.run(&one, &script, |spawn| spawn.files.push(given));
+    // A descriptor for a file that the node agent cannot read grants no access.
+    let mount = Mount { path: foreign.clone(), access: Access::Write };
+    let (output, _) = node.run(&one, &script, |spawn| spawn.files.push(mount));
     assert!(
-        !said.contains("secret") && !said.contains("api.sock") && said.ends_with("end\n"),
-        "{said}"
+        !output.contains("secret") && !output.contains("api.sock") && output.ends_with("end\n"),
+        "{output}"
     );
     assert_eq!(
-        said.matches("Permission denied").count(),
+        output.matches("Permission denied").count(),
         3,
-        "strangers', and what it made: {said}"
+        "the foreign file twice, and exec of a created file: {output}"
     );
-    assert_eq!(fs::read_to_string(&strangers).unwrap(), "secret\n");
+    assert_eq!(fs::read_to_string(&foreign).unwrap(), "secret\n");
 
-    // Nor outside of its root, were it to get there, as its user.
+    // The VMM's user has no access outside the jail either.
     let (running, _) = node.spawn(&one, "sleep 1000", |_| {}).unwrap();
     let as_vmm = |script: &str| {
         let mut command = Command::new("/bin/sh");
@@ -299,14 +299,14 @@ fn what_is_anothers_is_out_of_reach() {
         socket.display()
     );
     assert!(Command::new("/bin/sh").args(["-c", &connect]).status().unwrap().success());
-    assert!(!as_vmm(&connect), "another's API socket");
+    assert!(!as_vmm(&connect), "another VM's API socket");
     assert!(!as_vmm(&format!("kill -0 {}", node.process.id())));
     let helper = node.client.socket().display();
     assert!(!as_vmm(&connect.replace(&socket.display().to_string(), &helper.to_string())));
 }
 
 #[test]
-fn a_helper_that_was_killed_is_followed_by_one_that_knows_all() {
+fn killed_helper_recovers_vmms_on_restart() {
     let Some(mut node) = Node::start() else { return };
     let (one, two) = (node.vm("one"), node.vm("two"));
     let (first, mut status) = node.spawn(&one, "sleep 1000", |_| {}).unwrap();
@@ -318,23 +318,23 @@ fn a_helper_that_was_killed_is_followed_by_one_that_knows_all() {
     node.restart();
     assert_eq!(node.client.list().unwrap(), before);
     let again = node.spawn(&one, "1", |_| {}).unwrap_err().to_string();
-    assert!(again.contains("runs already"), "{again}");
+    assert!(again.contains("already running"), "{again}");
     let third = node.vm("three");
     let (third, _) = node.spawn(&third, "sleep 1000", |_| {}).unwrap();
     assert!(third.uid != first.uid && third.uid != second.uid);
     node.client.end(Name::of(&one), true).unwrap();
     node.client.end(Name::of(&two), false).unwrap();
-    node.until("both end", || !is_there(&first) && !is_there(&second));
+    node.until("both end", || !is_alive(&first) && !is_alive(&second));
     node.until("both are forgotten", || node.client.list().unwrap().len() == 1);
     let mut ended = String::new();
     status.read_to_string(&mut ended).unwrap();
-    assert_eq!(ended, "", "the one that would have known is gone");
+    assert_eq!(ended, "", "an adopted VMM has no exit status");
     let unknown = node.client.end(Name::of(&one), true).unwrap_err().to_string();
     assert!(unknown.contains("no VM"), "{unknown}");
 }
 
 #[test]
-fn what_is_bound_ends_with_its_connection_and_with_all_its_processes() {
+fn bound_vmm_and_children_die_with_connection() {
     let Some(mut node) = Node::start() else { return };
     let (one, two) = (node.vm("one"), node.vm("two"));
     let (stays, _) = node.spawn(&one, "sleep 1000", |_| {}).unwrap();
@@ -346,14 +346,14 @@ fn what_is_bound_ends_with_its_connection_and_with_all_its_processes() {
     let child = two.join("child");
     node.until("it has a child", || fs::read_to_string(&child).is_ok_and(|it| it.ends_with('\n')));
     node.client = first;
-    node.until("it ends", || !is_there(&bound));
+    node.until("it ends", || !is_alive(&bound));
     let child: i32 = fs::read_to_string(child).unwrap().trim().parse().unwrap();
     node.until("its child, too", || start_time(child).is_none());
-    assert!(is_there(&stays));
+    assert!(is_alive(&stays));
 }
 
 #[test]
-fn at_the_deadline_all_end_whoever_is_dead() {
+fn lease_expiry_ends_vmms_across_helper_restart() {
     let Some(mut node) = Node::start() else { return };
     let dir = node.vm("one");
     let (vmm, _) = node.spawn(&dir, "sleep 1000", |_| {}).unwrap();
@@ -361,45 +361,45 @@ fn at_the_deadline_all_end_whoever_is_dead() {
     node.client.lease(ahead(Duration::from_secs(600))).unwrap();
     node.client.lease(Some(1)).unwrap_err();
     node.client.lease(ahead(Duration::from_secs(7200))).unwrap_err();
-    assert!(is_there(&vmm));
-    // The node agent says no more, and the helper dies, too.
+    assert!(is_alive(&vmm));
+    // The node agent stops renewing, and the helper crashes too.
     node.client.lease(ahead(Duration::from_millis(200))).unwrap();
     node.restart();
-    node.until("it ends", || !is_there(&vmm));
+    node.until("it ends", || !is_alive(&vmm));
     let refused = node.spawn(&dir, "1", |_| {}).unwrap_err().to_string();
-    assert!(refused.contains("lease has ended"), "{refused}");
+    assert!(refused.contains("lease has expired"), "{refused}");
     node.client.lease(None).unwrap();
     node.until("it is forgotten", || node.client.list().unwrap().is_empty());
     assert_eq!(node.run(&dir, "exit 0", |_| {}).1, "exit 0");
 }
 
 #[test]
-fn only_what_is_listed_is_done_and_only_for_the_node_agent() {
+fn only_valid_requests_from_the_node_agent_are_served() {
     let Some(node) = Node::start() else { return };
     let dir = node.vm("one");
     let refused =
         |change: fn(&mut Spawn)| node.spawn(&dir, "1", change).map(drop).unwrap_err().to_string();
     assert!(refused(|spawn| spawn.program = "/usr/bin/env".into()).contains("`programs`"));
-    assert!(refused(|spawn| spawn.dir = "/".into()).contains("own folders"));
-    assert!(refused(|spawn| spawn.bounds.cpus = 0).contains("no VM has"));
-    // What does not come to run leaves nothing behind.
-    let given = Given { path: "/usr/bin".into(), access: Access::Own };
-    let (said, _) = node
-        .run(&dir, "open F, '>', '/usr/bin/x'; print \"end\\n\"", |spawn| spawn.files.push(given));
-    assert!(said.ends_with("end\n") && !Path::new("/usr/bin/x").exists(), "{said}");
-    let (said, _) = node.run(
+    assert!(refused(|spawn| spawn.dir = "/".into()).contains("working directory"));
+    assert!(refused(|spawn| spawn.bounds.cpus = 0).contains("out of range"));
+    // A system directory stays read-only even if it is passed as `own`.
+    let mount = Mount { path: "/usr/bin".into(), access: Access::Own };
+    let (output, _) = node
+        .run(&dir, "open F, '>', '/usr/bin/x'; print \"end\\n\"", |spawn| spawn.files.push(mount));
+    assert!(output.ends_with("end\n") && !Path::new("/usr/bin/x").exists(), "{output}");
+    let (output, _) = node.run(
         &dir,
         "open F, '<&=9'; print scalar <F>; print readlink($_), \"\\n\" for </proc/self/fd/*>",
         |spawn| {
             spawn.inherit = Some(9);
         },
     );
-    assert!(said.starts_with("agent_uid = "), "{said}");
-    assert!(!said.contains("socket:") && !said.contains("pidfd"), "no others: {said}");
+    assert!(output.starts_with("agent_uid = "), "{output}");
+    assert!(!output.contains("socket:") && !output.contains("pidfd"), "no others: {output}");
 
     let socket = node.client.socket().to_owned();
     assert_eq!(fs::metadata(&socket).unwrap().mode() & 0o777, 0o600);
-    // Those who come to it all the same are hung up on.
+    // Other users are disconnected even if the socket's mode lets them connect.
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o666)).unwrap();
     let connect = |uid: u32| {
         let script = "use Socket; socket(S, PF_UNIX, SOCK_SEQPACKET, 0); \

@@ -1,33 +1,31 @@
-//! What the helper decides: whether a VMM may be started and under which user, which may be ended,
-//! and when all must end. No clock, no process, no descriptor: the server does what is decided, and
-//! tells what happened.
+//! The helper's sans-IO policy: whether a VMM may start, under which user id, and when VMMs must be
+//! killed. The server executes the decisions and reports the results.
 
 use std::collections::BTreeMap;
 
 use crate::protocol::{LEASE_MAX_NS, Name, Spawn};
 
-/// One connection of the node agent's.
+/// Identifies a connection from the node agent.
 pub type Connection = u64;
 
-/// Says why nothing is done.
+/// The reason for rejecting a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The program is not listed.
     #[error(
-        "`{0}` is not among the `programs` of the helper's configuration: list it there, and start the \
-         helper anew"
+        "`{0}` is not in `programs` in the helper's configuration; add it and restart the helper"
     )]
     Program(String),
-    /// One of this name runs.
-    #[error("the VM {name} runs already, as process {pid}")]
+    /// A VMM with this name is already running.
+    #[error("VM {name} is already running as process {pid}")]
     Running {
-        /// Which.
+        /// The VM's name.
         name: Name,
-        /// Its process.
+        /// The VMM's pid.
         pid: i32,
     },
-    /// There is none of this name.
-    #[error("no VM {0} runs")]
+    /// No VMM has this name.
+    #[error("no VM {0} is running")]
     Unknown(Name),
     /// No user id is left.
     #[error(
@@ -35,25 +33,25 @@ pub enum Refusal {
     )]
     Users(u32),
     /// The deadline is in the past, or too far ahead.
-    #[error("a deadline lies at most {} s ahead", LEASE_MAX_NS / 1_000_000_000)]
+    #[error("the deadline must be within the next {} s", LEASE_MAX_NS / 1_000_000_000)]
     Lease,
-    /// The lease has ended, and with it all VMMs.
-    #[error("the node's lease has ended: renew it first")]
+    /// The lease has expired, which kills all VMMs.
+    #[error("the node's lease has expired; renew it first")]
     Expired,
 }
 
-/// A VMM that runs.
+/// A running VMM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vmm {
-    /// Its process.
+    /// The process id.
     pub pid: i32,
-    /// Its user.
+    /// The user id.
     pub uid: u32,
-    /// The connection with which it ends.
+    /// The connection whose closing kills the VMM.
     pub bound: Option<Connection>,
 }
 
-/// All that is known.
+/// The running VMMs, the lease and the configured limits.
 #[derive(Debug)]
 pub struct Table {
     programs: Vec<String>,
@@ -63,7 +61,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// With what an earlier helper has left running, and the deadline that it was told.
+    /// Creates a table with the VMMs and lease recovered from an earlier helper.
     pub fn new(
         programs: Vec<String>,
         uids: (u32, u32),
@@ -73,7 +71,7 @@ impl Table {
         Self { programs, uids, vmms: running, lease }
     }
 
-    /// Decides on a start; returns the user, which is its alone.
+    /// Checks whether a VMM may start and returns an unused user id for it.
     pub fn admit(&self, spawn: &Spawn, now: u64) -> Result<u32, Refusal> {
         if !self.programs.contains(&spawn.program) {
             return Err(Refusal::Program(spawn.program.chars().take(200).collect()));
@@ -89,33 +87,33 @@ impl Table {
         (first..first + count).find(|uid| !in_use(uid)).ok_or(Refusal::Users(count))
     }
 
-    /// One that was admitted runs.
+    /// Records that an admitted VMM has started.
     pub fn started(&mut self, name: Name, vmm: Vmm) {
         self.vmms.insert(name, vmm);
     }
 
-    /// One has ended, and nothing of it is left.
+    /// Records that a VMM has exited and been cleaned up.
     pub fn ended(&mut self, name: &Name) {
         self.vmms.remove(name);
     }
 
-    /// The one of this name.
+    /// Returns the VMM with this name.
     pub fn get(&self, name: &Name) -> Result<Vmm, Refusal> {
         self.vmms.get(name).copied().ok_or_else(|| Refusal::Unknown(name.clone()))
     }
 
-    /// All of them.
+    /// Iterates over all VMMs.
     pub fn iter(&self) -> impl Iterator<Item = (&Name, &Vmm)> {
         self.vmms.iter()
     }
 
-    /// Those that end with this connection.
+    /// Returns the VMMs that must be killed when this connection closes.
     pub fn bound_to(&self, connection: Connection) -> Vec<Name> {
         let bound = self.vmms.iter().filter(|(_, vmm)| vmm.bound == Some(connection));
         bound.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Moves the deadline.
+    /// Sets or clears the lease deadline.
     pub fn renew(&mut self, until: Option<u64>, now: u64) -> Result<(), Refusal> {
         if until.is_some_and(|until| until <= now || until - now > LEASE_MAX_NS) {
             return Err(Refusal::Lease);
@@ -124,12 +122,12 @@ impl Table {
         Ok(())
     }
 
-    /// When all must end.
+    /// Returns the deadline at which all VMMs must be killed.
     pub fn lease(&self) -> Option<u64> {
         self.lease
     }
 
-    /// Those that must end now.
+    /// Returns the VMMs that must be killed because the lease has expired.
     pub fn expired(&self, now: u64) -> Vec<Name> {
         if self.is_expired(now) { self.vmms.keys().cloned().collect() } else { Vec::new() }
     }
@@ -172,21 +170,21 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_listed_is_started() {
+    fn only_listed_programs_are_admitted() {
         let other = Spawn { program: "/bin/sh".into(), ..spawn(1) };
         assert_eq!(table().admit(&other, 0), Err(Refusal::Program("/bin/sh".into())));
         assert_eq!(table().admit(&spawn(1), 0), Ok(1000));
     }
 
     #[test]
-    fn after_the_deadline_all_end_and_none_is_started() {
+    fn expired_lease_ends_all_vmms_and_blocks_starts() {
         let mut table = table();
         table.started(spawn(1).name, Vmm { pid: 1, uid: 1000, bound: None });
         table.renew(Some(10), 5).unwrap();
         assert!(table.expired(9).is_empty());
         assert_eq!(table.expired(10), [spawn(1).name]);
         assert_eq!(table.admit(&spawn(2), 10), Err(Refusal::Expired));
-        assert_eq!(table.renew(Some(10), 10), Err(Refusal::Lease), "the past is no deadline");
+        assert_eq!(table.renew(Some(10), 10), Err(Refusal::Lease), "the deadline is in the past");
         assert_eq!(table.renew(Some(12 + LEASE_MAX_NS), 11), Err(Refusal::Lease));
         table.renew(Some(20), 11).unwrap();
         assert!(table.expired(11).is_empty() && table.admit(&spawn(2), 11).is_ok());
@@ -195,7 +193,7 @@ mod tests {
     }
 
     #[derive(Debug, Clone)]
-    enum Step {
+    enum Action {
         Spawn(u8, Option<Connection>),
         Ended(u8),
         Closed(Connection),
@@ -204,34 +202,35 @@ mod tests {
         Restart,
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
+    fn steps() -> impl Strategy<Value = Vec<Action>> {
         let step = prop_oneof![
-            (0..6_u8, proptest::option::of(0..3_u64)).prop_map(|(n, bound)| Step::Spawn(n, bound)),
-            (0..6_u8).prop_map(Step::Ended),
-            (0..3_u64).prop_map(Step::Closed),
-            proptest::option::of(0..50_u64).prop_map(Step::Renew),
-            (0..20_u64).prop_map(Step::Pass),
-            Just(Step::Restart),
+            (0..6_u8, proptest::option::of(0..3_u64))
+                .prop_map(|(n, bound)| Action::Spawn(n, bound)),
+            (0..6_u8).prop_map(Action::Ended),
+            (0..3_u64).prop_map(Action::Closed),
+            proptest::option::of(0..50_u64).prop_map(Action::Renew),
+            (0..20_u64).prop_map(Action::Pass),
+            Just(Action::Restart),
         ];
         proptest::collection::vec(step, 0..60)
     }
 
     proptest! {
         #[test]
-        fn no_two_share_a_user_and_none_outlives_what_it_is_bound_to(steps in steps()) {
+        fn user_ids_are_unique_and_bound_vmms_end_with_connection(steps in steps()) {
             let (mut table, mut now, mut pid) = (table(), 0, 1);
             for step in steps {
                 match step {
-                    Step::Spawn(number, bound) => {
+                    Action::Spawn(number, bound) => {
                         let spawn = spawn(number);
-                        let is_there = table.get(&spawn.name).is_ok();
+                        let exists = table.get(&spawn.name).is_ok();
                         match table.admit(&spawn, now) {
                             Ok(uid) => {
-                                prop_assert!(!is_there && table.expired(now).is_empty());
+                                prop_assert!(!exists && table.expired(now).is_empty());
                                 pid += 1;
                                 table.started(spawn.name, Vmm { pid, uid, bound });
                             }
-                            Err(Refusal::Running { .. }) => prop_assert!(is_there),
+                            Err(Refusal::Running { .. }) => prop_assert!(exists),
                             Err(Refusal::Users(_)) => {
                                 prop_assert_eq!(table.iter().count(), COUNT as usize);
                             }
@@ -241,27 +240,27 @@ mod tests {
                             Err(other) => prop_assert!(false, "{}", other),
                         }
                     }
-                    Step::Ended(number) => table.ended(&spawn(number).name),
-                    Step::Closed(connection) => {
+                    Action::Ended(number) => table.ended(&spawn(number).name),
+                    Action::Closed(connection) => {
                         for name in table.bound_to(connection) {
                             table.ended(&name);
                         }
                         prop_assert!(table.iter().all(|(_, vmm)| vmm.bound != Some(connection)));
                     }
-                    Step::Renew(ahead) => {
+                    Action::Renew(ahead) => {
                         let until = ahead.map(|ahead| now + ahead);
                         let before = table.lease();
                         let renewed = table.renew(until, now).is_ok();
                         prop_assert_eq!(table.lease(), if renewed { until } else { before });
                     }
-                    Step::Pass(time) => {
+                    Action::Pass(time) => {
                         now += time;
                         for name in table.expired(now) {
                             table.ended(&name);
                         }
                     }
-                    // What is kept is in cgroups and in one file.
-                    Step::Restart => {
+                    // State is recovered from the cgroups and the lease file.
+                    Action::Restart => {
                         let running = table.iter().map(|(name, vmm)| (name.clone(), *vmm)).collect();
                         let lease = table.lease();
                         table = Table::new(vec!["/vmm".into()], (1000, COUNT), running, lease);
