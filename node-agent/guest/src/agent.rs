@@ -1,8 +1,8 @@
-//! The guest agent's life: one session of the guest link after another, over state that outlives
-//! them: whether it was configured, its execs, the local image's requests, the network's names.
+//! The guest agent's main loop. It serves consecutive sessions of the guest link over state that
+//! outlives them: the configuration, execs, pending local image requests and the DNS name table.
 //!
-//! A session opens the control stream, serves the node's streams, asks outstanding requests of the
-//! local image again, and takes the workload's connections. Execs know nothing of sessions.
+//! Each session opens the control stream, serves streams from the node, resends pending local image
+//! requests and carries the workload's network traffic. Execs are independent of sessions.
 
 use std::fs;
 use std::io;
@@ -33,7 +33,7 @@ use crate::refusal::Refusal;
 use crate::serve::{Services, serve};
 use crate::shutdown::shut_down;
 
-/// Unconfigured -> Configuring -> Ready or Failed. A failed guest is of no use but to say why.
+/// Unconfigured -> Configuring -> Ready or Failed. A failed guest only reports its error.
 #[derive(Debug, Clone)]
 enum Stage {
     Unconfigured,
@@ -47,13 +47,13 @@ struct Agent {
     stage: watch::Sender<Stage>,
     local_image: watch::Sender<Option<Arc<fuse::Requests>>>,
     set_marker: Box<dyn Fn(Marker) + Send + Sync>,
-    /// The workload is frozen.
+    /// Whether the workload is frozen for a fork.
     frozen: AtomicBool,
-    /// Freezing, thawing and becoming are done one after another, in the order of their commands.
-    copying: tokio::sync::Mutex<()>,
+    /// Serialises the freeze, thaw and become commands in arrival order.
+    fork_lock: tokio::sync::Mutex<()>,
 }
 
-/// Serves sessions until the link itself breaks.
+/// Serves sessions until the guest link fails.
 pub async fn run(mut sessions: GuestSessions, kernel: Kernel, network: Network) {
     let agent = Arc::new(Agent {
         kernel,
@@ -61,9 +61,10 @@ pub async fn run(mut sessions: GuestSessions, kernel: Kernel, network: Network) 
         local_image: watch::Sender::new(None),
         set_marker: Box::new(sessions.marker_setter()),
         frozen: AtomicBool::new(false),
-        copying: tokio::sync::Mutex::default(),
+        fork_lock: tokio::sync::Mutex::default(),
     });
-    // A new session ends the streams of the one before, and so its tasks; this only makes it sure.
+    // A new session closes the previous one's streams, which ends its tasks. The set guarantees
+    // that.
     let mut current = JoinSet::new();
     let mut background = JoinSet::new();
     background.spawn(serve_network(network.clone()));
@@ -73,10 +74,10 @@ pub async fn run(mut sessions: GuestSessions, kernel: Kernel, network: Network) 
     }
 }
 
-/// Commands go on without a network when root in the sandbox has removed the device.
+/// Runs the network. If root in the sandbox removes the device, commands continue without it.
 async fn serve_network(network: Network) {
     let error = network.run().await;
-    log(&format!("the network has ended: {error}"));
+    log(&format!("the network stopped: {error}"));
 }
 
 async fn serve_session(agent: Arc<Agent>, session: GuestSession, network: Network) {
@@ -90,7 +91,7 @@ async fn serve_session(agent: Arc<Agent>, session: GuestSession, network: Networ
         if let Err(error) = serve_control(&agent, &handle, &network).await {
             log(&format!("the control stream ended: {error}"));
         }
-        // Without it the node knows nothing: let it start a new session.
+        // The node depends on the control stream, so force it to start a new session.
         handle.close();
     };
     tokio::join!(clients, control, serve_local_image(&agent, &handle));
@@ -101,7 +102,7 @@ async fn serve_client(stage: watch::Receiver<Stage>, send: MuxSend, receive: Mux
         Stage::Ready(services) => Ok(Arc::clone(services)),
         Stage::Failed(refusal) => Err(refusal.clone()),
         Stage::Unconfigured | Stage::Configuring => {
-            Err(Refusal::new(StreamErrorCode::NotRunning, "the sandbox is still being made"))
+            Err(Refusal::new(StreamErrorCode::NotRunning, "the sandbox is still starting"))
         }
     };
     match ready {
@@ -141,25 +142,26 @@ async fn serve_control(
     let hello = Kind::Control(hello(services.is_some(), agent.frozen.load(Relaxed)));
     let open = StreamOpen { kind: Some(hello), ..StreamOpen::default() };
     writer.send_message(FrameKind::Open, &open).await?;
-    // Not before: the node knows this stream by being the first, and who connects to somewhere opens others.
+    // The node identifies the control stream by its being first, so enable egress streams only
+    // after it is open.
     network.set_session(handle.clone());
     if let Some(services) = &services {
         services.execs.repeat_main_exit();
     }
-    let mut asked = false;
+    let mut reply_pending = false;
     loop {
         tokio::select! {
             frame = reader.next() => {
                 let Some(frame) = frame? else { return Ok(()) };
                 if frame.is(FrameKind::Configure) {
                     begin_configure(agent, decode(&frame)?);
-                    asked = true;
+                    reply_pending = true;
                     stage.mark_changed();
                 } else if frame.is(FrameKind::Command) {
-                    take_command(agent, decode(&frame)?, services.as_ref());
+                    handle_command(agent, decode(&frame)?, services.as_ref());
                 } else {
                     let kind = frame.kind;
-                    return Err(invalid(format!("a frame of kind {kind} came on the control stream")));
+                    return Err(invalid(format!("unexpected frame kind {kind} on the control stream")));
                 }
             }
             changed = stage.changed() => {
@@ -171,14 +173,14 @@ async fn serve_control(
                     Stage::Ready(_) => None,
                     Stage::Failed(refusal) => Some(refusal.to_message()),
                 };
-                if std::mem::take(&mut asked) {
+                if std::mem::take(&mut reply_pending) {
                     writer.send_message(FrameKind::Configured, &GuestConfigured { error }).await?;
                 }
             }
             event = next_event(services.as_ref()) => {
                 if let Err(error) = writer.send_message(FrameKind::Event, &event).await {
                     if let Some(services) = &services {
-                        services.execs.give_back(event);
+                        services.execs.requeue_event(event);
                     }
                     return Err(error);
                 }
@@ -201,7 +203,7 @@ fn ready(stage: &Stage) -> Option<Arc<Services>> {
     }
 }
 
-/// Starts to configure, unless that was begun before: a node that comes back gets the one outcome.
+/// Starts configuration unless it has already begun. A reconnecting node gets the same result.
 fn begin_configure(agent: &Arc<Agent>, message: GuestConfigure) {
     let is_first = agent.stage.send_if_modified(|stage| {
         let first = matches!(stage, Stage::Unconfigured);
@@ -217,7 +219,7 @@ fn begin_configure(agent: &Arc<Agent>, message: GuestConfigure) {
         (agent.set_marker)(Marker::new(marker));
     }
     let agent = Arc::clone(agent);
-    // Of its own: it goes on when the session is cut.
+    // A separate task, so that configuration survives the loss of the session.
     tokio::spawn(async move {
         let outcome = match open_local_image(&agent, &message) {
             Ok(device) => Box::pin(configure(&message, device, agent.kernel)).await,
@@ -242,7 +244,7 @@ fn open_local_image(agent: &Agent, message: &GuestConfigure) -> io::Result<Optio
     Ok(Some(device))
 }
 
-fn take_command(agent: &Arc<Agent>, message: GuestCommand, services: Option<&Arc<Services>>) {
+fn handle_command(agent: &Arc<Agent>, message: GuestCommand, services: Option<&Arc<Services>>) {
     let kernel = agent.kernel;
     match message.command {
         Some(Command::Shutdown(Shutdown { grace_ms })) => {
@@ -261,17 +263,17 @@ fn take_command(agent: &Arc<Agent>, message: GuestCommand, services: Option<&Arc
         }
         Some(command @ (Command::Freeze(_) | Command::Thaw(_) | Command::Become(_))) => {
             if let Some(services) = services {
-                tokio::spawn(copying(Arc::clone(agent), Arc::clone(services), command));
+                tokio::spawn(handle_fork_command(Arc::clone(agent), Arc::clone(services), command));
             }
         }
-        // A later node's command: nothing that this agent could do.
+        // Ignore commands from newer nodes that this version does not know.
         None => {}
     }
 }
 
-/// Does what leads to a copy, or makes this guest one.
-async fn copying(agent: Arc<Agent>, services: Arc<Services>, command: Command) {
-    let _one = agent.copying.lock().await;
+/// Handles a freeze, thaw or become command.
+async fn handle_fork_command(agent: Arc<Agent>, services: Arc<Services>, command: Command) {
+    let _one = agent.fork_lock.lock().await;
     let event = match command {
         Command::Freeze(Freeze { fork_id }) => {
             let frozen = fork::freeze(&services, agent.kernel).await;
@@ -279,10 +281,10 @@ async fn copying(agent: Arc<Agent>, services: Arc<Services>, command: Command) {
             let error = frozen.err().map(|refusal| refusal.to_message());
             Event::Frozen(Frozen { fork_id, error })
         }
-        Command::Become(order) => {
-            let became = become_copy(&agent, &services, &order).await;
+        Command::Become(command) => {
+            let became = become_clone(&agent, &services, &command).await;
             let error = became.err().map(|refusal| refusal.to_message());
-            Event::Became(Became { fork_id: order.fork_id, error })
+            Event::Became(Became { fork_id: command.fork_id, error })
         }
         _ => {
             fork::thaw(&services);
@@ -292,14 +294,14 @@ async fn copying(agent: Arc<Agent>, services: Arc<Services>, command: Command) {
     services.execs.push_event(event);
 }
 
-async fn become_copy(agent: &Agent, services: &Services, order: &Become) -> Result<(), Refusal> {
+async fn become_clone(agent: &Agent, services: &Services, command: &Become) -> Result<(), Refusal> {
     if !agent.frozen.load(Relaxed) {
-        return Err(Refusal::invalid("the workload runs: it would share what it knows"));
+        return Err(Refusal::invalid("cannot become a clone: the workload is not frozen"));
     }
-    let marker: [u8; 32] = order.resync_marker[..]
+    let marker: [u8; 32] = command.resync_marker[..]
         .try_into()
-        .map_err(|_| Refusal::invalid("the node gave no secret for the copy"))?;
-    fork::become_copy(services, order).await?;
+        .map_err(|_| Refusal::invalid("the node sent no resync marker for the clone"))?;
+    fork::become_clone(services, command).await?;
     (agent.set_marker)(Marker::new(marker));
     fork::thaw(services);
     agent.frozen.store(false, Relaxed);
@@ -312,7 +314,8 @@ fn hello(configured: bool, frozen: bool) -> GuestHello {
         protocol: GUEST_PROTOCOL,
         agent_version: env!("CARGO_PKG_VERSION").into(),
         kernel_release: read("/proc/sys/kernel/osrelease"),
-        // Drawn when it is first read: not before this sandbox's entropy is in.
+        // The kernel generates the boot id on first read, so do not read it before this sandbox's
+        // entropy is added.
         boot_id: if configured { read("/proc/sys/kernel/random/boot_id") } else { String::new() },
         configured,
         frozen,
@@ -327,8 +330,8 @@ fn invalid(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Says something on the machine's console, or in its log where the kernel is the node's: there the
-/// node finds a guest's last words.
+/// Logs to the VM's console, or to stderr on a shared kernel. The node reads this output when a
+/// guest fails.
 pub fn log(message: &str) {
     use std::io::Write;
     let line = format!("<3>towline: {message}\n");

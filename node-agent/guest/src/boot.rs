@@ -1,9 +1,9 @@
-//! What a kernel needs before anything else works: standard descriptors, the first mounts, modules,
-//! protection from the OOM killer; and what waits until it is known whose guest this is.
+//! Early boot: standard descriptors, initial mounts, kernel modules and OOM protection, followed by
+//! the sandbox-specific steps that wait for the configuration.
 //!
-//! A guest may be saved when it has said hello and restored many times (a warm start). So nothing
-//! before `finish` touches a disk, the network, or what the kernel draws from its random pool once.
-//! A step that fails is an error with its name: the node shows the last words of a guest's console.
+//! A guest may be snapshotted after its hello and restored many times (a warm start). Nothing
+//! before `finish` may therefore touch a disk, the network or any secret that the kernel generates
+//! only once. Errors name the failed step, because the node shows the end of the guest's console.
 #![expect(
     unsafe_code,
     reason = "finit_module, SIOCSIFFLAGS and the entropy calls have no safe form"
@@ -18,11 +18,14 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 
-/// Where the modules and their order are in the initramfs.
+#[doc(hidden)]
+pub use crate::compat::boot_names::*;
+
+/// The initramfs directory with the modules and their load order.
 const MODULES: &str = "/modules";
-/// Modules whose devices are this sandbox's own: they are loaded by `finish` only.
+/// Modules for sandbox-specific devices, loaded only by `finish`.
 const LATE_MODULES: [&str; 2] = ["virtio_rng", "virtio_blk"];
-/// Modules for devices on a bus that a VMM has or has not: loading them for nothing takes time.
+/// Modules for the PCI bus. Skipped on a VMM without one, to save boot time.
 const PCI_MODULES: [&str; 6] = [
     "virtio_pci_modern_dev",
     "virtio_pci_legacy_dev",
@@ -31,30 +34,30 @@ const PCI_MODULES: [&str; 6] = [
     "vmw_vsock_virtio_transport_common",
     "vmw_vsock_virtio_transport",
 ];
-/// The other bus, and what is only ever on it.
+/// Modules for the MMIO bus and the devices that appear only on it.
 const MMIO_MODULES: [&str; 2] = ["virtio_mmio", "virtio_console"];
 const PCI_DEVICES: &str = "/sys/bus/pci/devices";
-/// Whether a driver takes the devices that it finds.
+/// Controls whether virtio drivers bind to devices automatically.
 const AUTOPROBE: &str = "/sys/bus/virtio/drivers_autoprobe";
-/// Descriptors that the agent may have open: a stream of each client and an exec's pipes.
+/// The guest agent's descriptor limit, which covers client streams and exec pipes.
 const FILES_MAX: u64 = 65_536;
-/// Directories that may be watched. The kernel's own bound goes by memory, and a large folder has more: some
-/// 15,000 with 2 GiB. Only those cost any that are.
+/// The inotify watch limit. The kernel's default scales with memory (about 15,000 for 2 GiB) and is
+/// too low for a large folder. Unused watches cost nothing.
 const WATCHES_MAX: &str = "1048576";
 
-/// Whose kernel the guest runs on.
+/// The kernel that the guest runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
-    /// Its own, in a VM.
+    /// A dedicated kernel in a VM.
     Own,
-    /// The node's (`--isolation process`): clock, random numbers and power are the node's affair,
-    /// disks are mounted already, devices cannot be made.
+    /// The node's kernel (`--isolation process`). The node manages the clock, entropy and power,
+    /// disks are already mounted, and device nodes cannot be created.
     Shared,
 }
 
-/// Does what is left to do where another has made the machine.
-pub fn prepare_own_part() -> io::Result<()> {
-    // More than the node agent was given is the node's to refuse.
+/// Performs the boot steps that also apply on a shared kernel.
+pub fn prepare_shared_kernel() -> io::Result<()> {
+    // The limit cannot be raised above the node agent's own.
     if let Err(error) = raise_files_limit()
         && error.kind() != io::ErrorKind::PermissionDenied
     {
@@ -63,7 +66,7 @@ pub fn prepare_own_part() -> io::Result<()> {
     bring_loopback_up()
 }
 
-/// Does what comes before the hello.
+/// Performs the boot steps that precede the hello.
 pub fn prepare() -> io::Result<()> {
     for (what, target, kind, flags) in [
         ("proc", "/proc", "proc", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC),
@@ -77,7 +80,7 @@ pub fn prepare() -> io::Result<()> {
     open_standard_descriptors()?;
     let cgroup = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("cgroup2", Path::new("/sys/fs/cgroup"), "cgroup2", cgroup, "")?;
-    // Nothing here could answer the kernel's wish for a further module: asking costs a process each.
+    // There is no modprobe, and each attempt by the kernel to run one costs a process.
     fs::write("/proc/sys/kernel/modprobe", "\n")?;
     // A kernel without inotify has no such file.
     let _ = fs::write("/proc/sys/fs/inotify/max_user_watches", WATCHES_MAX);
@@ -88,18 +91,18 @@ pub fn prepare() -> io::Result<()> {
     raise_files_limit()
 }
 
-/// Does what comes with the configuration, after the entropy: the devices of this sandbox, and the
-/// network's first use, at which the kernel draws its secrets.
+/// Completes the boot after entropy has been added: loads the sandbox's device drivers and brings
+/// up loopback. The kernel generates its network secrets on first use.
 pub fn finish() -> io::Result<()> {
     load_modules(|name| name == "virtio_rng")?;
-    // The machine has room for more disks than this sandbox has; `disks` takes only those.
+    // The VM has more disk slots than this sandbox uses; `disks` binds only the used ones.
     fs::write(AUTOPROBE, "0")?;
     load_modules(|name| name == "virtio_blk")?;
     fs::write(AUTOPROBE, "1")?;
     bring_loopback_up()
 }
 
-/// Makes the folder and mounts; says what failed.
+/// Creates the mount point and mounts, adding context to errors.
 pub(crate) fn mount(
     source: &str,
     target: &Path,
@@ -118,7 +121,8 @@ pub(crate) fn mount(
     })
 }
 
-/// Without a console the kernel gives the first process none; a pipe must never get such a number.
+/// Opens /dev/null on any closed stdio descriptor, so that no pipe gets those numbers. Without a
+/// console, the kernel starts PID 1 with none.
 fn open_standard_descriptors() -> io::Result<()> {
     loop {
         let null: OwnedFd = rustix::fs::open("/dev/null", OFlags::RDWR, Mode::empty())?;
@@ -129,12 +133,12 @@ fn open_standard_descriptors() -> io::Result<()> {
     }
 }
 
-/// Loads those of the modules that `order` names, one per line, in that order.
+/// Loads the wanted modules in the order of the `order` file, which lists one per line.
 fn load_modules(wanted: impl Fn(&str) -> bool) -> io::Result<()> {
     let folder = Path::new(MODULES);
     let order = match fs::read_to_string(folder.join("order")) {
         Ok(order) => order,
-        // A kernel with all that is needed built in.
+        // The kernel has all required drivers built in.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
@@ -166,7 +170,7 @@ fn raise_files_limit() -> io::Result<()> {
     Ok(())
 }
 
-/// Programs expect to reach themselves on 127.0.0.1, with no other network too.
+/// Brings up loopback, which programs expect even without a network.
 fn bring_loopback_up() -> io::Result<()> {
     let socket = rustix::net::socket(
         rustix::net::AddressFamily::INET,
@@ -201,7 +205,7 @@ pub(crate) fn add_entropy(bytes: &[u8]) -> io::Result<()> {
         *word = u32::from_ne_bytes(four);
     }
     let fd = random.as_fd().as_raw_fd();
-    // SAFETY: the struct is as long as its size says.
+    // SAFETY: the buffer holds at least as many bytes as its size field states.
     let added = unsafe { libc::ioctl(fd, RNDADDENTROPY, info.as_ptr()) };
     // SAFETY: takes no argument.
     if added != 0 || unsafe { libc::ioctl(fd, RNDRESEEDCRNG, 0) } != 0 {

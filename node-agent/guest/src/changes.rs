@@ -1,13 +1,13 @@
-//! What a sandbox changed against its image: the upper directory of its overlay, walked beside the
-//! image's own files below it.
+//! Computes a sandbox's changes against its image by walking the overlay's upper directory
+//! alongside the image.
 //!
-//! The order is that of the paths' raw bytes, and what equals the layer below is no change, however
-//! it came to be written: the same state gives the same changes. Times alone are no change. Both
-//! trees may be the work of a hostile workload and may change meanwhile: every file is opened once,
-//! without following links, and looked at by its descriptor; depth and number are bounded.
+//! The result is deterministic: paths are in byte order, a file equal to the image's is unchanged
+//! even if it was rewritten, and timestamps are ignored. A hostile workload may have written either
+//! tree and may modify it during the walk, so each file is opened once without following symlinks
+//! and inspected through its descriptor. Depth and directory size are limited.
 
 mod compare;
-mod left_out;
+mod excluded;
 mod links;
 mod packages;
 mod walk;
@@ -15,12 +15,12 @@ mod walk;
 use std::io;
 use std::os::fd::OwnedFd;
 
-pub(crate) use compare::{Found, Node};
-pub(crate) use left_out::{LeftOut, OwnPaths};
+pub(crate) use compare::{FileId, OpenFile};
+pub(crate) use excluded::{AgentPaths, Excluded};
 pub(crate) use packages::{PackageChange, packages_changed};
-pub(crate) use walk::{walk, walk_wanted};
+pub(crate) use walk::{walk, walk_with};
 
-/// What a file is, apart from its content.
+/// File metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) kind: Kind,
@@ -28,17 +28,17 @@ pub(crate) struct Meta {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Bytes of a regular file, of a link's target; else 0.
+    /// Length of a regular file or symlink target; otherwise 0.
     pub(crate) size: u64,
-    /// A device's number; else 0.
+    /// Device number of a device node; otherwise 0.
     pub(crate) device: u64,
-    /// How many names it has.
+    /// Hard link count.
     pub(crate) links: u64,
-    /// When its content was last changed, in seconds since 1970.
+    /// Modification time in seconds since the Unix epoch.
     pub(crate) modified_s: i64,
 }
 
-/// What kind of file it is. Sockets and whiteouts are none of these.
+/// A file type, excluding sockets and whiteouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Regular,
@@ -49,16 +49,16 @@ pub(crate) enum Kind {
     Fifo,
 }
 
-/// In what a file differs from the one below.
+/// The attributes in which a file differs from the image's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Differs {
+pub(crate) struct Differences {
     pub(crate) kind: bool,
-    /// A file's bytes, a link's target, a device's number.
+    /// File content, symlink target or device number.
     pub(crate) content: bool,
     pub(crate) mode: bool,
     pub(crate) owner: bool,
     pub(crate) xattrs: bool,
-    /// Nothing else, but its other names are not those of the one below.
+    /// The set of hard links. Set only if nothing else differs.
     pub(crate) links: bool,
 }
 
@@ -66,41 +66,41 @@ pub(crate) struct Differs {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) path: Vec<u8>,
-    pub(crate) what: What,
+    pub(crate) what: ChangeKind,
 }
 
-/// What happened at a path.
+/// The kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum ChangeKind {
     Added(Meta),
     Changed {
         before: Meta,
         now: Meta,
-        differs: Differs,
+        differs: Differences,
     },
-    /// With all beneath it.
+    /// Removed recursively.
     Removed(Meta),
 }
 
-/// What of a sandbox is wanted besides what it changed of its image.
+/// Content to include besides the changes against the image.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
-    /// All of the tree, as if there were nothing below it.
+pub(crate) struct WalkOptions {
+    /// Report the whole tree as added, as if the image were empty.
     pub(crate) whole: bool,
-    /// The project folder at its place.
+    /// Include the project folder at its mount point.
     pub(crate) project: Option<Project>,
 }
 
 /// The project folder.
 #[derive(Debug)]
 pub(crate) struct Project {
-    /// Where it is mounted, relative to the root; names that are no links.
+    /// The mount point relative to the root, without symlinks.
     pub(crate) path: Vec<u8>,
-    /// Itself.
+    /// The folder's descriptor.
     pub(crate) folder: OwnedFd,
 }
 
-/// Why a walk ended early.
+/// An error that ends a walk.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WalkError {
     #[error("/{}: {source}", String::from_utf8_lossy(path))]
@@ -109,26 +109,26 @@ pub(crate) enum WalkError {
     TooDeep { path: Vec<u8>, max: usize },
     #[error("/{} has more than {max} entries", String::from_utf8_lossy(path))]
     TooMany { path: Vec<u8>, max: usize },
-    #[error("/{} has become shorter while it was read", String::from_utf8_lossy(path))]
-    Shorter { path: Vec<u8> },
+    #[error("/{} was truncated while it was being read", String::from_utf8_lossy(path))]
+    Truncated { path: Vec<u8> },
     #[error(
-        "/{} cannot be in an image: names that begin with .wh. mark what was removed",
+        "/{} cannot be stored in an image: names that begin with .wh. are reserved for whiteouts",
         String::from_utf8_lossy(path)
     )]
-    NotForImages { path: Vec<u8> },
-    #[error("nobody listens any more")]
+    ReservedName { path: Vec<u8> },
+    #[error("the receiver has disconnected")]
     Stopped,
 }
 
-/// Who is told.
+/// Receives the results of a walk. Returning an error ends the walk.
 pub(crate) trait Visitor {
-    /// One change, in order, with the file as it is now. May end the walk.
-    fn change(&mut self, change: Change, now: Option<&Found>) -> Result<(), WalkError>;
-    /// A directory that is as the image has it, told once and before the first change in it. In the
-    /// order of bytes it may come late: `a-b` is before `a/b`, and only that says that `a` is wanted.
-    fn around(&mut self, path: &[u8], folder: &Found) -> Result<(), WalkError>;
-    /// The walk goes on: at another file, or at one that takes long to compare.
-    fn looked(&mut self, new: bool) -> Result<(), WalkError>;
-    /// A file was left out.
-    fn left_out(&mut self, why: LeftOut);
+    /// Visits one change, in path order, with the current file unless it was removed.
+    fn change(&mut self, change: Change, now: Option<&OpenFile>) -> Result<(), WalkError>;
+    /// Visits an unchanged directory once, just before the first change inside it. This may be out
+    /// of byte order: `a-b` precedes `a/b`, and only the latter shows that `a` is needed.
+    fn ancestor(&mut self, path: &[u8], folder: &OpenFile) -> Result<(), WalkError>;
+    /// Reports progress: on a new file if `new`, otherwise within a long comparison.
+    fn progress(&mut self, new: bool) -> Result<(), WalkError>;
+    /// Reports an excluded file.
+    fn excluded(&mut self, why: Excluded);
 }

@@ -1,7 +1,7 @@
-//! Applies the node's GuestConfigure, once per boot: entropy and clock first, then names, the root
-//! file system, and last the workload's namespaces.
+//! Applies the node's `GuestConfigure` once per boot: entropy and clock first, then the hostname,
+//! the root file system and finally the workload's namespaces.
 //!
-//! The node is trusted here, but what it passes on comes from clients: everything is checked.
+//! The node is trusted, but the values originate from clients, so all are validated.
 
 use std::io;
 use std::path::Path;
@@ -19,28 +19,29 @@ use crate::serve::Services;
 use crate::settings::Settings;
 use crate::workload::{Cgroups, Limits, Workload};
 
-/// Memory that stays for the kernel and the agent, at least.
+/// Minimum memory reserved for the kernel and the guest agent.
 const RESERVED_MEMORY: u64 = 64 << 20;
-/// Least entropy: what seeds the kernel's generator.
+/// Minimum bytes of entropy needed to seed the kernel's generator.
 pub(crate) const ENTROPY_MIN: usize = 32;
-/// Processes of a workload when the node names no bound.
+/// The workload's process limit if the node specifies none.
 const PROCESSES_DEFAULT: u32 = 4096;
 
-/// Does all of it. `fuse` is the device of a local image, whose requests are served meanwhile.
+/// Configures the guest. `fuse` is the device of a local image, whose requests must be served
+/// concurrently.
 pub async fn configure(
     configure: &GuestConfigure,
     fuse: Option<crate::fuse::Device>,
     kernel: Kernel,
 ) -> Result<Services, Refusal> {
     if kernel == Kernel::Own {
-        // First of all: a guest that was restored would share its random numbers with others.
+        // Reseed first: guests restored from one snapshot share their random state.
         if configure.entropy.len() < ENTROPY_MIN {
-            return Err(Refusal::invalid("the node gave too little entropy"));
+            return Err(Refusal::invalid("the node sent too little entropy"));
         }
         boot::add_entropy(&configure.entropy)
-            .map_err(|error| Refusal::io("cannot take the node's entropy", &error))?;
+            .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
         set_clock(configure.unix_ns)?;
-        boot::finish().map_err(|error| Refusal::io("cannot set the machine up", &error))?;
+        boot::finish().map_err(|error| Refusal::io("cannot finish booting", &error))?;
     }
     let hostname = checked_hostname(&configure.hostname)?;
     rustix::system::sethostname(hostname.as_bytes())
@@ -55,29 +56,29 @@ pub async fn configure(
         cwd: configure.cwd.clone(),
         git: configure.git.clone(),
     };
-    // Touches the lower file system, which a local image serves through this very runtime.
+    // Must not block the runtime, which serves a local image's lower file system.
     let (mounted, spec) = blocking(move || root::mount_root(&spec).map(|mounted| (mounted, spec)))
         .await
-        .map_err(|error| Refusal::io("cannot make the root file system", &error))?;
+        .map_err(|error| Refusal::io("cannot mount the root file system", &error))?;
     let files = RootFiles::beneath(mounted.descriptor);
     let mut made = vec![spec.folder.clone(), spec.cwd.clone()];
     blocking(|| root::announce_fork(Path::new(root::ROOT), ""))
         .await
-        .map_err(|error| Refusal::io("cannot make /run/towline", &error))?;
+        .map_err(|error| Refusal::io("cannot create /run/towline", &error))?;
     let settings = Settings::new(configure, files);
     let user = user(&settings).await?;
     made.push(user.home.clone());
     let owner = user.clone();
     blocking(move || root::make_home(&owner))
         .await
-        .map_err(|error| Refusal::io("cannot make the user's home", &error))?;
+        .map_err(|error| Refusal::io("cannot create the user's home", &error))?;
     let folder = if spec.folder.is_empty() {
         None
     } else {
         let (owner, path) = (user.clone(), spec.folder);
         let agents = blocking(move || root::bind_folder(&path, &owner))
             .await
-            .map_err(|error| Refusal::io("cannot make the project folder", &error))?;
+            .map_err(|error| Refusal::io("cannot mount the project folder", &error))?;
         Some((agents, user.clone()))
     };
     let project = folder.as_ref().map(|(agents, _)| (made[0].clone(), agents.clone()));
@@ -97,14 +98,14 @@ pub async fn configure(
     Ok(services)
 }
 
-/// Runs on the blocking pool; a panic there is an error here.
+/// Runs a closure on the blocking pool and converts a panic into an error.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Whose the project folder and the home are.
+/// Resolves the user who owns the project folder and the home directory.
 async fn user(settings: &Settings) -> Result<User, Refusal> {
     let settings = settings.clone();
     let user = move || match &settings.user {
@@ -114,10 +115,10 @@ async fn user(settings: &Settings) -> Result<User, Refusal> {
     };
     tokio::task::spawn_blocking(user)
         .await
-        .map_err(|error| Refusal::io("cannot look the user up", &io::Error::other(error)))?
+        .map_err(|error| Refusal::io("cannot look up the user", &io::Error::other(error)))?
 }
 
-/// Sets the wall clock; zero leaves it.
+/// Sets the wall clock. Zero leaves it unchanged.
 pub fn set_clock(unix_ns: u64) -> Result<(), Refusal> {
     if unix_ns == 0 {
         return Ok(());
@@ -136,13 +137,13 @@ pub(crate) fn checked_hostname(name: &str) -> Result<String, Refusal> {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
     if name.len() > 64 || !name.bytes().all(allowed) {
         return Err(Refusal::invalid(format!(
-            "`{name}` is no hostname: at most 64 letters, digits, dots and hyphens are"
+            "invalid hostname `{name}`: use at most 64 letters, digits, dots and hyphens"
         )));
     }
     Ok(name.into())
 }
 
-/// The workload's limits: never so much memory that the agent would have none.
+/// Returns the workload's limits, leaving memory for the guest agent.
 fn limits(configure: &GuestConfigure) -> Result<Limits, Refusal> {
     let meminfo = std::fs::read_to_string("/proc/meminfo")
         .map_err(|error| Refusal::io("cannot read /proc/meminfo", &error))?;
@@ -150,7 +151,7 @@ fn limits(configure: &GuestConfigure) -> Result<Limits, Refusal> {
         .lines()
         .find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix("kB"))
         .and_then(|kib| kib.trim().parse::<u64>().ok())
-        .ok_or_else(|| Refusal::invalid("/proc/meminfo tells no MemTotal"))?
+        .ok_or_else(|| Refusal::invalid("/proc/meminfo has no MemTotal"))?
         * 1024;
     Ok(bounded(total, configure.memory_max_bytes, configure.processes_max))
 }
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agent_always_keeps_memory_for_itself() {
+    fn memory_is_reserved_for_the_guest_agent() {
         assert_eq!(bounded(2 << 30, 0, 0).memory, (2 << 30) - (2 << 30) / 20);
         assert_eq!(bounded(256 << 20, 1 << 40, 7), Limits { memory: 192 << 20, processes: 7 });
         assert_eq!(bounded(1 << 30, 100 << 20, 0).memory, 100 << 20);

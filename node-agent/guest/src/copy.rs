@@ -1,8 +1,7 @@
-//! `tow cp` in the guest: makes an archive of what is asked for, or applies one, with the rights of
-//! the user for whom it is done and beneath the workload's root.
+//! The guest side of `tow cp`: packs or unpacks an archive inside the workload's root.
 //!
-//! The work is plain blocking code on a thread of its own that has become that user: what the user
-//! may not read or write, a copy may not either, and what it makes is the user's.
+//! Each copy runs on a dedicated thread with the requesting user's credentials, so it is subject to
+//! that user's permissions and the files that it creates belong to that user.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,28 +19,28 @@ use towline_streams::{FrameReader, FrameWriter, archive_reader, archive_writer};
 
 use crate::refusal::Refusal;
 
-/// Longest path, as Linux bounds those that it resolves.
+/// Maximum path length, as in Linux.
 const PATH_MAX: usize = 4095;
 
-/// What a copy is done with.
+/// The context of a copy.
 #[derive(Debug)]
 pub struct Copier<'a> {
     /// The workload's root.
     pub root: &'a Path,
     /// The project folder's path in the sandbox; empty without one.
     pub folder: &'a [u8],
-    /// For whom.
+    /// The user whose credentials the copy runs with.
     pub user: User,
 }
 
-/// One copy on its thread.
+/// One copy, to be run on its own thread.
 struct Job {
     root: PathBuf,
     path: Vec<u8>,
     user: User,
 }
 
-/// Serves one copy stream whose OPEN was read.
+/// Serves one copy stream after its OPEN frame.
 pub async fn serve<R, W>(
     copier: Copier<'_>,
     open: CopyOpen,
@@ -74,7 +73,7 @@ where
     W: AsyncWrite + Unpin,
 {
     if open.path.is_empty() || open.path.len() > PATH_MAX || open.path.contains(&0) {
-        return Err(Refusal::invalid("the path is empty, too long, or holds a NUL byte"));
+        return Err(Refusal::invalid("the path is empty, too long, or contains a NUL byte"));
     }
     let path = match open.path.first() {
         Some(b'/') => open.path.clone(),
@@ -96,7 +95,7 @@ async fn from_sandbox<W: AsyncWrite + Unpin>(
     let work = job.spawn(move |base, path| {
         let source = base.source(path).map_err(|error| cannot("read", path, &error))?;
         let totals = pack(&source, &mut archive).map_err(|error| refusal(&error))?;
-        archive.finish().map_err(|error| Refusal::io("the copy's stream broke", &error))?;
+        archive.finish().map_err(|error| Refusal::io("the copy stream failed", &error))?;
         Ok(totals)
     })?;
     while let Some(piece) = pieces.recv().await {
@@ -105,20 +104,21 @@ async fn from_sandbox<W: AsyncWrite + Unpin>(
             break;
         }
     }
-    // Whoever still writes sees that nobody listens.
+    // Unblock the packing thread if it is still writing.
     drop(pieces);
     ended(work).await
 }
 
-/// Held by copies into the sandbox, and by whoever wants its files to stay as they are.
+/// Held shared by copies into the sandbox, and exclusively during a save.
 static WRITING: RwLock<()> = RwLock::const_new(());
 
-/// How long a saving waits for copies that are under way.
-const HOLD_MAX: Duration = Duration::from_secs(2);
+/// Time for which a save waits for copies in progress.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lets no copy write meanwhile; `None` where one goes on and on.
+/// Blocks copies into the sandbox until the guard is dropped. Returns `None` if a running copy does
+/// not finish in time.
 pub(crate) async fn hold() -> Option<impl Drop + Send> {
-    timeout(HOLD_MAX, WRITING.write()).await.ok()
+    timeout(LOCK_TIMEOUT, WRITING.write()).await.ok()
 }
 
 async fn to_sandbox<R: AsyncRead + Unpin>(
@@ -133,7 +133,7 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
         false => Some(
             source_name(&open.name)
                 .filter(|name| *name == open.name)
-                .ok_or_else(|| Refusal::invalid("the copy's name is none of a file"))?
+                .ok_or_else(|| Refusal::invalid("the copy's name is not a valid file name"))?
                 .to_vec(),
         ),
     };
@@ -142,7 +142,7 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
         let place = base.place(path, name.as_deref(), make);
         let place = place.map_err(|error| cannot("write to", path, &error))?;
         let totals = unpack(&mut archive, &place, None).map_err(|error| refusal(&error))?;
-        archive.drain().map_err(|error| Refusal::io("the copy's stream broke", &error))?;
+        archive.drain().map_err(|error| Refusal::io("the copy stream failed", &error))?;
         Ok(totals)
     })?;
     loop {
@@ -155,12 +155,12 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
                     }
                 }
                 Ok(Some(frame)) => {
-                    let text = format!("a frame of kind {} came in a copy", frame.kind);
+                    let text = format!("unexpected frame kind {} on a copy stream", frame.kind);
                     return Err(Refusal::invalid(text));
                 }
                 Ok(None) | Err(_) => break,
             },
-            // Refused in the middle: the client is told at once.
+            // The copy failed midway: report that immediately.
             ended = &mut work => return ended.unwrap_or_else(|_| Err(died())),
         }
     }
@@ -193,36 +193,38 @@ fn cannot(what: &str, path: &[u8], error: &io::Error) -> Refusal {
     match error.kind() {
         io::ErrorKind::NotFound => Refusal::new(
             StreamErrorCode::NotFound,
-            format!("cannot {what} `{shown}`: there is no such file or directory in the sandbox"),
+            format!("cannot {what} `{shown}`: no such file or directory in the sandbox"),
         ),
         io::ErrorKind::PermissionDenied => Refusal::new(
             StreamErrorCode::Invalid,
-            format!("cannot {what} `{shown}`: the sandbox's user may not; `tow cp -u root` may"),
+            format!(
+                "cannot {what} `{shown}`: permission denied for the sandbox's user; try `tow cp -u root`"
+            ),
         ),
         _ => Refusal::io(format!("cannot {what} `{shown}`"), error),
     }
 }
 
 impl Job {
-    /// Starts the work on a thread that has become the user.
+    /// Runs `work` on a new thread with the user's credentials.
     fn spawn(
         self,
         work: impl FnOnce(&Base, &[u8]) -> Result<Totals, Refusal> + Send + 'static,
     ) -> Result<oneshot::Receiver<Result<Totals, Refusal>>, Refusal> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let run = move || {
             let result = self.base().and_then(|base| {
                 become_user(&self.user)
                     .map_err(|error| Refusal::io("cannot become the sandbox's user", &error))?;
                 work(&base, &self.path)
             });
-            let _ = tell.send(result);
+            let _ = sender.send(result);
         };
         std::thread::Builder::new()
             .name("copy".into())
             .spawn(run)
             .map_err(|error| Refusal::io("cannot start a thread for the copy", &error))?;
-        Ok(told)
+        Ok(receiver)
     }
 
     fn base(&self) -> Result<Base, Refusal> {
@@ -234,7 +236,8 @@ impl Job {
     }
 }
 
-/// Makes this thread, and no other, the user's. One that is not privileged can only be itself.
+/// Switches only the calling thread to the user. An unprivileged process can only keep its own
+/// user.
 fn become_user(user: &User) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
     if !rustix::process::geteuid().is_root() {

@@ -1,8 +1,8 @@
-//! Who a command runs as: a user that the laptop named, or `user[:group]` of an image, looked up in
-//! the sandbox's own /etc/passwd and /etc/group.
+//! Resolves the user that a command runs as, given by the client or as an image's `user[:group]`,
+//! against the sandbox's /etc/passwd and /etc/group.
 //!
-//! Those files belong to the workload: they are opened beneath its root, only if regular, and read
-//! up to a bound; lines that make no sense are skipped. No NSS.
+//! The workload controls those files. They are opened inside its root, only if they are regular
+//! files, and read up to a limit. Malformed lines are skipped. NSS is not used.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -13,27 +13,27 @@ use towline_proto::v1::User;
 
 use crate::refusal::Refusal;
 
-/// Most bytes read of /etc/passwd or /etc/group.
+/// Maximum bytes read from /etc/passwd or /etc/group.
 const FILE_MAX: u64 = 1 << 20;
-/// Most supplementary groups, as Linux bounds them.
+/// Maximum supplementary groups, as in Linux.
 const GROUPS_MAX: usize = 65_536;
 
-/// The root directory beneath which account files are read.
+/// Reads untrusted files inside a root directory.
 #[derive(Debug, Clone, Default)]
 pub struct RootFiles(Option<Arc<OwnedFd>>);
 
 impl RootFiles {
-    /// Reads beneath this directory.
+    /// Creates a reader confined to this directory.
     pub fn beneath(root: OwnedFd) -> Self {
         Self(Some(Arc::new(root)))
     }
 
-    /// An account file, or nothing if there is none that can be read safely.
+    /// Reads an account file. A missing or non-regular file reads as empty.
     pub(crate) fn read(&self, path: &str) -> io::Result<Vec<u8>> {
         self.read_up_to(path, FILE_MAX)
     }
 
-    /// So many bytes of a file, or nothing if there is none that can be read safely.
+    /// Reads up to `max` bytes of a file. A missing or non-regular file reads as empty.
     pub(crate) fn read_up_to(&self, path: &str, max: u64) -> io::Result<Vec<u8>> {
         let Some(root) = &self.0 else { return Ok(Vec::new()) };
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
@@ -57,7 +57,7 @@ impl RootFiles {
     }
 }
 
-/// Completes a user that was named by numbers: home and shell from /etc/passwd where absent.
+/// Fills in a numeric user's missing name, home and shell from /etc/passwd.
 pub fn complete(mut user: User, files: &RootFiles) -> io::Result<User> {
     if user.groups.len() > GROUPS_MAX {
         user.groups.truncate(GROUPS_MAX);
@@ -111,12 +111,12 @@ fn resolve(spec: &str, passwd: &[u8], group: &[u8]) -> Result<User, Refusal> {
         (None, Some(uid)) => User { uid, ..User::default() },
         (None, None) => {
             return Err(Refusal::invalid(format!(
-                "the image runs as user `{name}`, which its /etc/passwd does not know"
+                "the image runs as user `{name}`, which is not in its /etc/passwd"
             )));
         }
     };
     match group_name {
-        // As docker does: a group that is named replaces the supplementary ones.
+        // As in Docker, an explicit group replaces the supplementary groups.
         Some(wanted) => user.gid = group_id(wanted, group)?,
         None => user.groups = member_of(&user.name, group),
     }
@@ -129,7 +129,7 @@ fn group_id(wanted: &str, group: &[u8]) -> Result<u32, Refusal> {
     match (found, wanted.parse()) {
         (Some((_, gid, _)), _) | (None, Ok(gid)) => Ok(gid),
         (None, Err(_)) => Err(Refusal::invalid(format!(
-            "the image runs as group `{wanted}`, which its /etc/group does not know"
+            "the image runs as group `{wanted}`, which is not in its /etc/group"
         ))),
     }
 }
@@ -208,14 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn account_files_that_are_traps_are_not_followed() {
+    fn fifo_and_escaping_symlink_account_files_are_ignored() {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir(root.path().join("etc")).unwrap();
         let fd = std::fs::File::open(root.path()).unwrap();
         let files = RootFiles::beneath(fd.into());
         assert_eq!(of_image("", &files).unwrap().home, b"/root");
 
-        // A fifo would block for ever, a link out of the root would read the agent's own files.
+        // A FIFO would block forever, and an escaping symlink would expose the guest agent's files.
         let passwd = root.path().join("etc/passwd");
         rustix::fs::mknodat(
             rustix::fs::CWD,

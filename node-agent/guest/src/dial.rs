@@ -1,10 +1,10 @@
-//! Connects to ports of the sandbox's loopback, no faster than their servers take connections.
+//! Connects to loopback ports in the sandbox without overflowing the server's accept queue.
 //!
-//! Linux drops the end of a handshake that finds the accept queue full: the server's side forgets the
-//! connection some seconds later, while the client's believes in it until what it sends is reset. A
-//! slow server with a short queue (python's `http.server` has one of 5) would lose some of many
-//! connections that come at once. So who dials looks at the queue before, one at a time for each
-//! port, and waits for room.
+//! Linux drops the final ACK of a handshake if the accept queue is full. The server's side discards
+//! the connection seconds later, while the client's considers it established until its data is
+//! reset. A slow server with a short backlog (5 in Python's `http.server`) would lose connections
+//! in a burst. The dialler therefore connects to each port one at a time, and waits for room in the
+//! queue first.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,54 +20,55 @@ use towline_proto::v1::StreamErrorCode;
 use crate::refusal::Refusal;
 use crate::sock_diag;
 
-/// Bound on connecting, waiting for room with it: about as long as the kernel would go on itself.
-const CONNECT_MAX: Duration = Duration::from_secs(120);
-/// How long a connection that is not there at once keeps the others of its port waiting: it is not
-/// the accept queue that it waits for.
-const TURN_MAX: Duration = Duration::from_millis(100);
-/// How often a full queue is looked at; the kernel does not tell of room.
-const ROOM_TICK: Duration = Duration::from_millis(2);
+/// Timeout for connecting, including the wait for room. Similar to the kernel's own.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which a pending connect blocks others to the same port. A slower one is not waiting for
+/// the accept queue.
+const PORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+/// Polling interval for a full queue; the kernel offers no notification.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Who dials, and whose turn it is at each port.
+/// Serialises connection attempts per port.
 #[derive(Debug, Default)]
 pub(crate) struct Dialler {
-    turns: Mutex<BTreeMap<u16, Weak<Turn>>>,
+    locks: Mutex<BTreeMap<u16, Weak<PortLock>>>,
 }
 
-type Turn = tokio::sync::Mutex<()>;
+type PortLock = tokio::sync::Mutex<()>;
 
 impl Dialler {
     /// Connects to a port of the sandbox's loopback, IPv4 first.
     pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream, Refusal> {
-        let mut why = None;
-        let late = timeout(CONNECT_MAX, async {
+        let mut first_error = None;
+        let late = timeout(CONNECT_TIMEOUT, async {
             for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
                 match self.connect(SocketAddr::new(ip, port)).await {
                     Ok(stream) => return Some(stream),
-                    Err(error) => why = why.take().or(Some(error)),
+                    Err(error) => first_error = first_error.take().or(Some(error)),
                 }
             }
             None
         });
         match late.await {
             Ok(Some(stream)) => {
-                // Small answers must not wait for one another.
+                // Disable Nagle's algorithm so that small writes are not delayed.
                 let _ = stream.set_nodelay(true);
                 Ok(stream)
             }
-            Ok(None) => {
-                Err(refusal(port, &why.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into())))
-            }
+            Ok(None) => Err(refusal(
+                port,
+                &first_error.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()),
+            )),
             Err(_) => Err(refusal(port, &io::ErrorKind::TimedOut.into())),
         }
     }
 
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let turn = self.turn(address.port());
-        let held = turn.lock().await;
-        room(address).await;
+        let port_lock = self.port_lock(address.port());
+        let held = port_lock.lock().await;
+        wait_for_room(address).await;
         let mut connecting = pin!(TcpStream::connect(address));
-        match timeout(TURN_MAX, &mut connecting).await {
+        match timeout(PORT_LOCK_TIMEOUT, &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
                 drop(held);
@@ -76,26 +77,26 @@ impl Dialler {
         }
     }
 
-    fn turn(&self, port: u16) -> Arc<Turn> {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(turn) = turns.get(&port).and_then(Weak::upgrade) {
-            return turn;
+    fn port_lock(&self, port: u16) -> Arc<PortLock> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(port_lock) = locks.get(&port).and_then(Weak::upgrade) {
+            return port_lock;
         }
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = Arc::default();
-        turns.insert(port, Arc::downgrade(&turn));
-        turn
+        locks.retain(|_, port_lock| port_lock.strong_count() > 0);
+        let port_lock = Arc::default();
+        locks.insert(port, Arc::downgrade(&port_lock));
+        port_lock
     }
 }
 
-/// Waits until the accept queue has room. A port where nothing listens has: it refuses by itself. So
-/// has one whose queue the kernel does not tell of.
-async fn room(address: SocketAddr) {
+/// Waits until the accept queue has room. Returns immediately if nothing is listening or the kernel
+/// cannot report the queue.
+async fn wait_for_room(address: SocketAddr) {
     while let Ok(Some(queue)) = sock_diag::accept_queue(address) {
         if queue.has_room() {
             return;
         }
-        sleep(ROOM_TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -108,8 +109,8 @@ fn refusal(port: u16, error: &io::Error) -> Refusal {
         io::ErrorKind::TimedOut => (
             StreamErrorCode::TimedOut,
             format!(
-                "the server on port {port} in the sandbox did not take the connection within {} s",
-                CONNECT_MAX.as_secs()
+                "the server on port {port} in the sandbox did not accept the connection within {} s",
+                CONNECT_TIMEOUT.as_secs()
             ),
         ),
         _ => return Refusal::io(format!("cannot connect to port {port}"), error),
@@ -118,7 +119,7 @@ fn refusal(port: u16, error: &io::Error) -> Refusal {
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stderr, reason = "a test that cannot run says so")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -137,13 +138,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_connections_wait_for_room_and_none_is_lost() {
+    async fn connection_burst_waits_for_accept_queue() {
         let listener = listener();
         let address = listener.local_addr().unwrap();
         match sock_diag::accept_queue(address) {
             Ok(Some(queue)) => assert_eq!((queue.waiting, queue.len), (0, QUEUE)),
             other => {
-                eprintln!("SKIPPED: this kernel does not tell of accept queues: {other:?}");
+                eprintln!("SKIPPED: this kernel does not report accept queues: {other:?}");
                 return;
             }
         }
@@ -158,11 +159,11 @@ mod tests {
             })
         };
         let all: Vec<_> = (0..CONNECTIONS).map(dial).collect();
-        // The server takes nothing yet: no more than its queue is long are connected.
+        // Until the server accepts, only as many connect as fit in its queue.
         while connected.load(Ordering::SeqCst) < QUEUE as usize {
-            sleep(ROOM_TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
-        sleep(10 * ROOM_TICK).await;
+        sleep(10 * POLL_INTERVAL).await;
         assert_eq!(connected.load(Ordering::SeqCst), QUEUE as usize);
         for _ in 0..CONNECTIONS {
             assert!(sock_diag::accept_queue(address).unwrap().unwrap().waiting <= QUEUE);
@@ -176,19 +177,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_where_nothing_listens_refuses_at_once_and_is_forgotten() {
+    async fn closed_port_is_refused_and_its_lock_dropped() {
         let port = listener().local_addr().unwrap().port();
         let dialler = Dialler::default();
         let refusal = dialler.dial(port).await.unwrap_err().to_message();
         assert_eq!(refusal.code(), StreamErrorCode::ConnectionRefused);
         assert!(refusal.message.contains("nothing in the sandbox listens"), "{}", refusal.message);
-        drop(dialler.turn(port));
-        let other = dialler.turn(if port == 1 { 2 } else { 1 });
-        assert_eq!((dialler.turns.lock().unwrap().len(), Arc::strong_count(&other)), (1, 1));
+        drop(dialler.port_lock(port));
+        let other = dialler.port_lock(if port == 1 { 2 } else { 1 });
+        assert_eq!((dialler.locks.lock().unwrap().len(), Arc::strong_count(&other)), (1, 1));
     }
 
     #[tokio::test]
-    async fn a_listener_on_all_addresses_of_both_families_is_found() {
+    async fn dual_stack_wildcard_listener_is_found() {
         let Ok(socket) = TcpSocket::new_v6() else {
             eprintln!("SKIPPED: this machine has no IPv6");
             return;
@@ -203,7 +204,7 @@ mod tests {
             match sock_diag::accept_queue(SocketAddr::new(ip, port)) {
                 Ok(queue) => assert_eq!(queue.map(|queue| queue.len), Some(QUEUE), "{ip}"),
                 Err(error) => {
-                    eprintln!("SKIPPED: this kernel does not tell of accept queues: {error}");
+                    eprintln!("SKIPPED: this kernel does not report accept queues: {error}");
                     return;
                 }
             }

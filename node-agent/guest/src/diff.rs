@@ -1,7 +1,6 @@
-//! `tow diff` in the guest: walks what changed against the image and tells the client of it, piece
-//! by piece.
+//! The guest side of `tow diff`: streams the changes against the image to the client in batches.
 //!
-//! The walk is plain blocking code on a thread of its own; a client that leaves ends it.
+//! The walk runs on a dedicated thread and stops when the client disconnects.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -17,19 +16,19 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::changes::{
-    Change, Found, Kind, LeftOut, OwnPaths, PackageChange, Visitor, WalkError, What,
+    AgentPaths, Change, ChangeKind, Excluded, Kind, OpenFile, PackageChange, Visitor, WalkError,
     packages_changed, walk,
 };
 use crate::credentials::RootFiles;
 use crate::refusal::Refusal;
 
-/// Changes of one part, and bytes of their paths.
+/// Maximum changes per batch, and maximum total bytes of their paths.
 const CHANGES_MAX: usize = 1000;
 const PATHS_MAX: usize = 256 << 10;
-/// A part is sent this often, with nothing in it too: the client sees that the walk goes on.
-const PART_EVERY: Duration = Duration::from_secs(1);
-/// Parts that wait for the client.
-const WAITING_MAX: usize = 4;
+/// Interval at which a batch is sent, even an empty one, to show progress.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum batches queued for the client.
+const QUEUE_MAX: usize = 4;
 
 /// The trees that are compared.
 #[derive(Debug, Clone)]
@@ -38,24 +37,24 @@ pub struct Trees {
     pub upper: PathBuf,
     /// The image as one tree.
     pub below: PathBuf,
-    /// The workload's root, which is both.
+    /// The workload's root: the merged overlay.
     pub root: PathBuf,
-    /// Directories that the guest agent made if the image had none: the project folder, the user's
-    /// home, the working directory.
+    /// Directories that the guest agent creates if the image lacks them: the project folder, the
+    /// user's home and the working directory.
     pub made: Vec<Vec<u8>>,
-    /// Where the project folder is mounted, and where the agent has it.
+    /// The project folder's mount point in the sandbox, and its path for the guest agent.
     pub project: Option<(Vec<u8>, PathBuf)>,
 }
 
-/// Serves one diff stream whose OPEN was read.
+/// Serves one diff stream after its OPEN frame.
 pub async fn serve<R, W>(trees: Trees, mut reader: FrameReader<R>, mut writer: FrameWriter<W>)
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
     let done = tokio::select! {
-        done = tell(trees, &mut writer) => done,
-        // The client has left, or breaks the protocol: nothing is expected of it.
+        done = stream_changes(trees, &mut writer) => done,
+        // The client sends nothing more, so it has disconnected or violated the protocol.
         _ = reader.next() => return,
     };
     let _ = match done {
@@ -65,11 +64,11 @@ where
     let _ = writer.finish().await;
 }
 
-async fn tell<W: AsyncWrite + Unpin>(
+async fn stream_changes<W: AsyncWrite + Unpin>(
     trees: Trees,
     writer: &mut FrameWriter<W>,
 ) -> Result<DiffDone, Refusal> {
-    let (parts, mut waiting) = mpsc::channel(WAITING_MAX);
+    let (parts, mut waiting) = mpsc::channel(QUEUE_MAX);
     let (ended, end) = oneshot::channel();
     std::thread::Builder::new()
         .name("diff".into())
@@ -82,7 +81,7 @@ async fn tell<W: AsyncWrite + Unpin>(
             break;
         }
     }
-    // The thread sees that nobody listens.
+    // Unblock the thread if it is still sending.
     drop(waiting);
     let died = || Refusal::new(StreamErrorCode::Internal, "the comparison's thread died");
     end.await.unwrap_or_else(|_| Err(died()))
@@ -91,29 +90,29 @@ async fn tell<W: AsyncWrite + Unpin>(
 impl Trees {
     fn compare(&self, parts: mpsc::Sender<Frame>) -> Result<DiffDone, Refusal> {
         let (upper, below) = (self.open(&self.upper)?, self.open(&self.below)?);
-        let own = OwnPaths::new(self.made.iter().map(Vec::as_slice));
-        let mut teller = Teller::new(parts);
-        walk(&upper, &below, &own, &mut teller).map_err(|error| refusal(&error))?;
+        let own = AgentPaths::new(self.made.iter().map(Vec::as_slice));
+        let mut batcher = Batcher::new(parts);
+        walk(&upper, &below, &own, &mut batcher).map_err(|error| refusal(&error))?;
         let (before, now) = (RootFiles::beneath(below), RootFiles::beneath(self.open(&self.root)?));
         let packages = packages_changed(&before, &now)
             .map_err(|error| Refusal::io("cannot read the list of packages", &error))?;
         for packages in packages.chunks(CHANGES_MAX) {
-            teller.part.packages = packages.iter().map(package).collect();
-            teller.send().map_err(|error| refusal(&error))?;
+            batcher.part.packages = packages.iter().map(package).collect();
+            batcher.send().map_err(|error| refusal(&error))?;
         }
-        teller.send().map_err(|error| refusal(&error))?;
-        Ok(teller.done)
+        batcher.send().map_err(|error| refusal(&error))?;
+        Ok(batcher.done)
     }
 
-    /// Opens one of them.
+    /// Opens one of the trees.
     pub(crate) fn open(&self, path: &Path) -> Result<OwnedFd, Refusal> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         rustix::fs::open(path, flags, Mode::empty())
-            .map_err(|error| Refusal::io("cannot open the sandbox's own files", &error.into()))
+            .map_err(|error| Refusal::io("cannot open the sandbox's file system", &error.into()))
     }
 }
 
-/// Why there is no answer.
+/// Converts a walk error into a stream error.
 pub(crate) fn refusal(error: &WalkError) -> Refusal {
     match error {
         WalkError::At { source, .. } => {
@@ -122,15 +121,15 @@ pub(crate) fn refusal(error: &WalkError) -> Refusal {
         WalkError::TooDeep { .. } | WalkError::TooMany { .. } => {
             Refusal::new(StreamErrorCode::Limit, error.to_string())
         }
-        WalkError::Shorter { .. } | WalkError::NotForImages { .. } => {
+        WalkError::Truncated { .. } | WalkError::ReservedName { .. } => {
             Refusal::invalid(error.to_string())
         }
         WalkError::Stopped => Refusal::new(StreamErrorCode::Internal, error.to_string()),
     }
 }
 
-/// Collects changes into parts.
-struct Teller {
+/// Batches changes into `DiffPart` frames.
+struct Batcher {
     parts: mpsc::Sender<Frame>,
     part: DiffPart,
     paths_len: usize,
@@ -138,7 +137,7 @@ struct Teller {
     done: DiffDone,
 }
 
-impl Teller {
+impl Batcher {
     fn new(parts: mpsc::Sender<Frame>) -> Self {
         let (part, done) = Default::default();
         Self { parts, part, paths_len: 0, sent: Instant::now(), done }
@@ -153,8 +152,8 @@ impl Teller {
     }
 }
 
-impl Visitor for Teller {
-    fn change(&mut self, change: Change, _: Option<&Found>) -> Result<(), WalkError> {
+impl Visitor for Batcher {
+    fn change(&mut self, change: Change, _: Option<&OpenFile>) -> Result<(), WalkError> {
         self.paths_len += change.path.len();
         self.part.changes.push(file(change));
         match self.part.changes.len() >= CHANGES_MAX || self.paths_len >= PATHS_MAX {
@@ -163,22 +162,22 @@ impl Visitor for Teller {
         }
     }
 
-    fn around(&mut self, _: &[u8], _: &Found) -> Result<(), WalkError> {
+    fn ancestor(&mut self, _: &[u8], _: &OpenFile) -> Result<(), WalkError> {
         Ok(())
     }
 
-    fn looked(&mut self, new: bool) -> Result<(), WalkError> {
+    fn progress(&mut self, new: bool) -> Result<(), WalkError> {
         self.done.looked_at += u64::from(new);
-        match self.sent.elapsed() >= PART_EVERY {
+        match self.sent.elapsed() >= FLUSH_INTERVAL {
             true => self.send(),
             false => Ok(()),
         }
     }
 
-    fn left_out(&mut self, why: LeftOut) {
+    fn excluded(&mut self, why: Excluded) {
         match why {
-            LeftOut::Socket => self.done.sockets += 1,
-            LeftOut::Volatile => self.done.volatile += 1,
+            Excluded::Socket => self.done.sockets += 1,
+            Excluded::Volatile => self.done.volatile += 1,
         }
     }
 }
@@ -186,14 +185,14 @@ impl Visitor for Teller {
 fn file(Change { path, what }: Change) -> FileChange {
     let path = [b"/", &path[..]].concat();
     match what {
-        What::Added(now) => FileChange {
+        ChangeKind::Added(now) => FileChange {
             path,
             kind: FileChangeKind::Added.into(),
             r#type: file_type(now.kind).into(),
             size: now.size,
             ..FileChange::default()
         },
-        What::Changed { before, now, differs } => FileChange {
+        ChangeKind::Changed { before, now, differs } => FileChange {
             path,
             kind: FileChangeKind::Changed.into(),
             r#type: file_type(now.kind).into(),
@@ -206,7 +205,7 @@ fn file(Change { path, what }: Change) -> FileChange {
             xattrs_differ: differs.xattrs,
             links_differ: differs.links,
         },
-        What::Removed(before) => FileChange {
+        ChangeKind::Removed(before) => FileChange {
             path,
             kind: FileChangeKind::Removed.into(),
             r#type: file_type(before.kind).into(),
@@ -216,7 +215,7 @@ fn file(Change { path, what }: Change) -> FileChange {
     }
 }
 
-/// A kind as it is told.
+/// Converts a file type to its wire form.
 pub(crate) fn file_type(kind: Kind) -> FileType {
     match kind {
         Kind::Regular => FileType::Regular,

@@ -1,8 +1,8 @@
-//! The machine's disks, known by their serials. A machine has room for more disks than its sandbox
-//! has, so that a saved one fits every sandbox; the rest stays without a driver and out of sight.
+//! Finds the VM's disks by serial. A VM has more disk slots than a sandbox uses, so that one
+//! snapshot fits every sandbox. Unused slots get no driver and stay invisible.
 //!
-//! Disks are taken in the order of the bus until all that are wanted were found: the node puts those
-//! first that every sandbox has.
+//! Disks are bound in bus order until all wanted ones are found. The node puts the disks that every
+//! sandbox has first.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,34 +17,34 @@ use crate::process;
 
 pub(crate) const DEVICES: &str = "/sys/bus/virtio/devices";
 const BIND: &str = "/sys/bus/virtio/drivers/virtio_blk/bind";
-/// What a virtio device of this kind says in `device`.
+/// The virtio device id of a block device.
 const BLOCK: &str = "0x0002";
-/// How long disks may take to be seen that were plugged in just now: after a warm start.
-const PLUGGED_MAX: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(2);
-/// Most layer disks, as the node makes them.
+/// Time allowed for hot-plugged disks to appear after a warm start.
+const HOTPLUG_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum number of layer disks that the node attaches.
 const LAYERS_MAX: u32 = 16;
 
 /// The disks that were found, by serial.
 #[derive(Debug, Default)]
 pub(crate) struct Disks(BTreeMap<String, PathBuf>);
 
-/// A file system, how to mount it, and its options.
+/// A file system type with its mount flags and options.
 pub(crate) type Kind<'a> = (&'a str, MountFlags, &'a str);
 
 impl Disks {
-    /// Takes the sandbox's own disk, the kernel's modules, and the layers.
+    /// Binds the writable disk, the kernel modules disk and the layer disks.
     pub(crate) fn attach(layers: u32) -> io::Result<Self> {
         if layers > LAYERS_MAX {
             return Err(io::Error::other(format!(
-                "{layers} layers; at most {LAYERS_MAX} are possible"
+                "{layers} layers; at most {LAYERS_MAX} are supported"
             )));
         }
         let needed: Vec<_> = ["upper".to_owned()]
             .into_iter()
             .chain((0..layers).map(|index| format!("layer{index}")))
             .collect();
-        let until = Instant::now() + PLUGGED_MAX;
+        let until = Instant::now() + HOTPLUG_TIMEOUT;
         loop {
             let wanted = needed.iter().cloned().chain(["modules".to_owned()]).collect();
             let bind = |device: &str| fs::write(BIND, device);
@@ -52,15 +52,16 @@ impl Disks {
             if needed.iter().all(|serial| disks.has(serial)) || Instant::now() > until {
                 return Ok(disks);
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Those that are mounted already, where the kernel is the node's: folders instead of devices.
+    /// Returns the directories that stand in for disks on a shared kernel, where they are already
+    /// mounted.
     pub(crate) fn prepared(layers: u32) -> io::Result<Self> {
         if layers > LAYERS_MAX {
             return Err(io::Error::other(format!(
-                "{layers} layers; at most {LAYERS_MAX} are possible"
+                "{layers} layers; at most {LAYERS_MAX} are supported"
             )));
         }
         let folder = |name: &str| Path::new(process::PREPARED).join(name);
@@ -69,12 +70,12 @@ impl Disks {
         Ok(Self(layers.chain([upper]).collect()))
     }
 
-    /// Whether there is a disk with this serial.
+    /// Returns whether a disk has this serial.
     pub(crate) fn has(&self, serial: &str) -> bool {
         self.0.contains_key(serial)
     }
 
-    /// Mounts the disk with this serial; one that is mounted already is shown at the target.
+    /// Mounts the disk with this serial, or bind-mounts it if it is already mounted.
     pub(crate) fn mount(&self, serial: &str, target: &Path, kind: Kind<'_>) -> io::Result<()> {
         let disk = self.get(serial)?;
         let (kind, flags, options) = kind;
@@ -86,7 +87,7 @@ impl Disks {
             .map_err(|error| io::Error::other(format!("cannot mount the disk `{serial}`: {error}")))
     }
 
-    /// The disk with this serial.
+    /// Returns the path of the disk with this serial.
     fn get(&self, serial: &str) -> io::Result<&Path> {
         self.0.get(serial).map(PathBuf::as_path).ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("the machine has no disk `{serial}`"))
@@ -120,7 +121,7 @@ impl Disks {
     }
 }
 
-/// The names of the virtio devices of this kind, in the order of the bus.
+/// Returns the names of the virtio devices with this device id, in bus order.
 pub(crate) fn devices(devices: &Path, wanted: &str) -> io::Result<Vec<String>> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(devices)? {
@@ -141,13 +142,14 @@ pub(crate) fn devices(devices: &Path, wanted: &str) -> io::Result<Vec<String>> {
 struct Disk {
     serial: String,
     name: String,
-    /// A place of the machine that holds no disk.
+    /// Whether the slot holds no disk.
     is_empty: bool,
 }
 
-/// The disk behind a device that has its driver.
+/// Reads the properties of a bound block device.
 fn describe(folder: &Path) -> io::Result<Disk> {
-    let missing = || io::Error::new(io::ErrorKind::NotFound, "a disk's driver shows no disk");
+    let missing =
+        || io::Error::new(io::ErrorKind::NotFound, "a bound virtio device has no block device");
     let entry = fs::read_dir(folder)?.next().ok_or_else(missing)??;
     let serial = fs::read_to_string(entry.path().join("serial"))?.trim_end().to_owned();
     let is_empty = fs::read_to_string(entry.path().join("size"))?.trim() == "0";
@@ -160,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    /// A bus as sysfs shows it; binding makes the disk appear.
+    /// A fake sysfs bus, on which binding a device creates its disk.
     struct Bus(tempfile::TempDir, RefCell<Vec<String>>);
 
     impl Bus {
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_disks_that_are_wanted_get_a_driver() {
+    fn only_wanted_disks_are_bound() {
         let bus = Bus::new(&[
             (0, "0x0003"),
             (1, BLOCK),

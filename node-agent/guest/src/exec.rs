@@ -1,9 +1,9 @@
-//! Durable execs: a command, its input and output by 64-bit offsets, and its end.
+//! Resumable execs: a command, its stdio addressed by 64-bit offsets, and its exit status.
 //!
-//! A process lives on without a client; a client that comes back (`ExecResume`) gets everything from
-//! the offsets that it names, nothing lost or doubled. One task per direction owns a descriptor;
-//! they, and the attachments of clients, share [`Exec`]'s state under a short lock and tell each
-//! other about changes by a watch channel.
+//! A process outlives its client. A client that reconnects (`ExecResume`) continues from the
+//! offsets that it names, with no loss or duplication. One task per direction owns each descriptor.
+//! These tasks and the client attachments share the exec's state under a briefly held lock, and
+//! signal changes through a watch channel.
 
 mod attach;
 mod child;
@@ -36,7 +36,7 @@ pub use table::ExecTable;
 use output::Output;
 use stdin::Stdin;
 
-/// An exec's id, as the client chose it.
+/// An exec's id, chosen by the client.
 pub type ExecKey = [u8; 16];
 
 /// One command.
@@ -49,29 +49,30 @@ pub(crate) struct Exec {
     changed: watch::Sender<()>,
 }
 
-/// What changes during an exec's life: starting -> running -> exited -> ended (all output read).
+/// An exec's mutable state: starting -> running -> exited -> ended (all output read).
 #[derive(Debug)]
 pub(crate) struct State {
-    pub(crate) life: Life,
+    pub(crate) phase: Phase,
     pub(crate) stdin: Stdin,
     pub(crate) stdout: Output,
     pub(crate) stderr: Output,
     /// The attachment that may write input and whose ACKs count.
     owner: Option<u64>,
-    /// Which client owned it last, also while its link is away; 0: one that does not say.
+    /// The last owning client, retained while it is disconnected. 0 means anonymous.
     client: u64,
-    /// Which client last gave it input or had output forgotten: none from before can go on.
+    /// The client that last wrote input or released output. Earlier clients cannot resume after
+    /// that.
     changed_by: u64,
     attachments: u64,
-    /// The terminal's size, as a client asked for it last.
+    /// The terminal size last requested by a client.
     window: Option<Winsize>,
-    /// A client has got the exit and left.
+    /// Whether a client has received the exit status and closed its stream.
     pub(crate) delivered: bool,
 }
 
-/// Where an exec is in its life.
+/// The lifecycle phase of an exec.
 #[derive(Debug)]
-pub(crate) enum Life {
+pub(crate) enum Phase {
     Starting,
     Refused(Refusal),
     Running(Running),
@@ -82,8 +83,8 @@ pub(crate) enum Life {
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) pid: Pid,
-    /// As the workload sees it.
-    pub(crate) pid_inside: u32,
+    /// The pid in the workload's pid namespace.
+    pub(crate) ns_pid: u32,
     pub(crate) terminal: Option<Arc<NonBlocking>>,
     pub(crate) exited: Option<ExitStatus>,
 }
@@ -95,7 +96,7 @@ impl Exec {
             info,
             started: Instant::now(),
             state: Mutex::new(State {
-                life: Life::Starting,
+                phase: Phase::Starting,
                 stdin: Stdin::default(),
                 stdout,
                 stderr,
@@ -110,33 +111,33 @@ impl Exec {
         }
     }
 
-    /// The state, for reading and for changes that nobody waits for.
+    /// Locks the state without notifying waiters.
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state and wakes whoever waits for a change.
+    /// Modifies the state and notifies waiters.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let result = change(&mut self.lock());
         self.changed.send_replace(());
         result
     }
 
-    /// Waits until `found` finds something in the state. Cancel-safe.
+    /// Waits until `found` returns `Some` for the state. Cancel-safe.
     pub(crate) async fn until<T>(&self, mut found: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut changes = self.changed.subscribe();
         loop {
             if let Some(result) = found(&mut self.lock()) {
                 return result;
             }
-            // The sender lives in `self`, so this only fails when nobody can be here.
+            // Cannot fail, because `self` holds the sender.
             let _ = changes.changed().await;
         }
     }
 }
 
 impl State {
-    /// Makes a new attachment; `own` takes input and ACKs over from the one before.
+    /// Registers an attachment. With `own`, it takes over input and ACKs from the previous owner.
     pub(crate) fn attach(&mut self, own: bool, client: u64) -> u64 {
         self.attachments += 1;
         if own {
@@ -146,13 +147,13 @@ impl State {
         self.attachments
     }
 
-    /// Whether another client has owned it since this one did.
+    /// Returns whether another client has taken ownership from this one.
     pub(crate) fn was_taken_from(&self, client: u64) -> bool {
         self.client != 0 && self.client != client
     }
 
-    /// Ends an attachment. A client that has `left` does not come back: the one before it may go on
-    /// if nothing was changed since.
+    /// Removes an attachment. A client that `left` deliberately does not return, so the previous
+    /// owner may resume if nothing has changed since.
     pub(crate) fn detach(&mut self, attachment: u64, left: bool) {
         if self.owner == Some(attachment) {
             self.owner = None;
@@ -170,19 +171,19 @@ impl State {
         self.owner.is_some()
     }
 
-    /// How the process ended, as soon as it has, though output may follow.
+    /// Returns whether the process has exited. Its output may still be pending.
     pub(crate) fn has_exited(&self) -> bool {
-        match &self.life {
-            Life::Starting => false,
-            Life::Running(running) => running.exited.is_some(),
-            Life::Refused(_) | Life::Ended(_) => true,
+        match &self.phase {
+            Phase::Starting => false,
+            Phase::Running(running) => running.exited.is_some(),
+            Phase::Refused(_) | Phase::Ended(_) => true,
         }
     }
 
     pub(crate) fn running(&self) -> Option<&Running> {
-        match &self.life {
-            Life::Running(running) => Some(running),
-            Life::Starting | Life::Refused(_) | Life::Ended(_) => None,
+        match &self.phase {
+            Phase::Running(running) => Some(running),
+            Phase::Starting | Phase::Refused(_) | Phase::Ended(_) => None,
         }
     }
 }

@@ -1,15 +1,15 @@
-//! The guest's end of file synchronisation: carries out what the laptop asks on the folder, and
-//! reports what is there. It decides nothing about whose version wins.
+//! The guest side of file sync: applies the client's changes to the folder and reports its content.
+//! The client resolves all conflicts.
 //!
-//! A session is plain blocking code on a thread of its own between two bounded queues (`wire.rs`);
-//! here is the plumbing around it. One session at a time has its turn on a tree (`turn.rs`).
+//! A session is blocking code on its own thread between two bounded queues (`wire.rs`). This module
+//! connects those to the stream. Only one session at a time holds a tree's lock (`lock.rs`).
 
 mod clean_stop;
 mod group;
 mod index;
+mod lock;
 mod ops;
 mod session;
-mod turn;
 mod wire;
 
 use std::io;
@@ -25,14 +25,15 @@ use towline_proto::v1::{FilesOpen, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::refusal::Refusal;
+use lock::TreeLock;
 use session::Session;
-use turn::Turn;
 use wire::{Input, Wire};
 
-/// Frames that wait in each queue; with the bound of a frame this bounds the memory of a session.
+/// Capacity of each queue. With the frame size limit, this bounds a session's memory.
 const QUEUE: usize = 4;
 
-/// Serves one files stream whose OPEN was read, on the folder at `root`, whose files are `uid`'s.
+/// Serves one files stream after its OPEN frame, for the folder at `root`, owned by `uid` and
+/// `gid`.
 pub async fn serve<R, W>(
     open: FilesOpen,
     reader: FrameReader<R>,
@@ -54,11 +55,11 @@ pub async fn serve<R, W>(
     let _ = writer.finish().await;
 }
 
-/// How long whoever wants a folder as it is waits for a session that syncs it.
-const HOLD_MAX: Duration = Duration::from_secs(2);
+/// Time for which a save or shutdown waits for an active sync session.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Holds the files of a folder as they are, and nothing besides them; `None` where a session goes on and on
-/// syncing them.
+/// Locks the folder against sync and deletes its partial files. Returns `None` if a session does
+/// not release it in time.
 pub(crate) async fn hold(root: &Path) -> Option<impl Drop + Send + use<>> {
     lock(root).await
 }
@@ -73,7 +74,7 @@ pub async fn close(root: &Path) -> Option<impl Drop + Send + use<>> {
 }
 
 async fn lock(root: &Path) -> Option<OwnedMutexGuard<index::Index>> {
-    let mut held = tokio::time::timeout(HOLD_MAX, index::of(root).lock_owned()).await.ok()?;
+    let mut held = tokio::time::timeout(LOCK_TIMEOUT, index::of(root).lock_owned()).await.ok()?;
     held.parts = Parts::default();
     Some(held)
 }
@@ -81,16 +82,17 @@ async fn lock(root: &Path) -> Option<OwnedMutexGuard<index::Index>> {
 fn prepare(open: &FilesOpen, root: &Path, uid: u32, gid: u32) -> Result<Session, Refusal> {
     if open.protocol != GUEST_PROTOCOL {
         let text = format!(
-            "file synchronisation of version {} was asked for; this guest agent has {GUEST_PROTOCOL}",
+            "file sync version {} was requested; this guest agent supports {GUEST_PROTOCOL}",
             open.protocol
         );
         return Err(Refusal::new(StreamErrorCode::Unsupported, text));
     }
-    let turn = Turn::new(index::of(root));
-    Session::new(root, uid, gid, turn).map_err(|error| Refusal::io("opening the folder", &error))
+    let tree_lock = TreeLock::new(index::of(root));
+    Session::new(root, uid, gid, tree_lock)
+        .map_err(|error| Refusal::io("opening the folder", &error))
 }
 
-/// Runs the session and moves its frames until it ends or the stream does.
+/// Runs the session and relays its frames until it or the stream ends.
 async fn carry<R, W>(
     session: Session,
     mut reader: FrameReader<R>,
@@ -140,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// A folder where the beginning of a file is kept, and the place of that.
+    /// Creates a folder with a partial file, and returns it with the staging directory's path.
     async fn folder() -> (tempfile::TempDir, PathBuf) {
         let scratch = tempfile::tempdir().unwrap();
         let mut stage = Stage::open(&Root::open(scratch.path()).unwrap(), None, false).unwrap();
@@ -154,20 +156,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_holds_a_folder_finds_no_beginnings_of_files_in_it() {
+    async fn holding_a_folder_deletes_partial_files() {
         let (scratch, kept) = folder().await;
         assert!(hold(scratch.path()).await.is_some());
         assert!(!kept.exists());
     }
 
     #[tokio::test]
-    async fn what_is_kept_gives_way_on_a_full_disk() {
+    async fn partial_files_are_deleted_on_a_full_disk() {
         let (scratch, kept) = folder().await;
-        let turn = Turn::new(index::of(scratch.path()));
-        let mut session = Session::new(scratch.path(), 0, 0, turn).unwrap();
+        let tree_lock = TreeLock::new(index::of(scratch.path()));
+        let mut session = Session::new(scratch.path(), 0, 0, tree_lock).unwrap();
         let written = tokio::task::spawn_blocking(move || {
             let full = || io::Error::from(Errno::NOSPC);
-            ops::with_room(&mut session, |_| if kept.exists() { Err(full()) } else { Ok(()) })
+            ops::retry_if_full(&mut session, |_| if kept.exists() { Err(full()) } else { Ok(()) })
         });
         assert!(matches!(written.await.unwrap(), Ok(Ok(()))));
     }

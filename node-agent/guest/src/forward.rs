@@ -1,10 +1,9 @@
-//! Listeners in the sandbox whose connections the laptop takes: an agent's socket that was asked for
-//! with `--forward ssh-agent`, a port with `--reverse`, and nothing else.
+//! Listeners in the sandbox whose connections are forwarded to the client: the socket of `--forward
+//! ssh-agent` and the ports of `--reverse`.
 //!
-//! The socket is in a folder of its own that only the sandbox's user may enter; a port is open on the
-//! loopbacks only. Both live as long as the client that asked for them: a link that breaks is given
-//! time to come back, a client that leaves ends them. Connections that wait to be taken are bounded in
-//! number and time.
+//! The socket is in a directory that only the sandbox's user can enter, and ports listen only on
+//! loopback. A listener lives as long as its client: it survives a broken link for a grace period
+//! and closes when the client leaves. Pending connections are limited in number and time.
 
 mod datagrams;
 
@@ -30,29 +29,28 @@ use towline_streams::{FrameReader, FrameWriter};
 use crate::refusal::Refusal;
 use datagrams::Datagrams;
 
-/// Listeners at once.
+/// Maximum concurrent listeners.
 const FORWARDS_MAX: usize = 64;
-/// Connections that one stream has announced and that wait to be taken; and those that wait behind them, in
-/// the kernel.
-const WAITING_MAX: usize = 64;
+/// Maximum announced but unclaimed connections per stream, and the kernel's backlog behind them.
+const PENDING_MAX: usize = 64;
 const BACKLOG: u32 = 4096;
-/// How long a connection waits to be taken, and a listener for its client to come back.
-const TAKE_MAX: Duration = Duration::from_secs(60);
-/// The socket's name in its folder.
+/// Time for which a connection waits to be claimed, and a listener for its client to reconnect.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
+/// The socket's file name.
 const SOCKET: &str = "agent.sock";
 
 type Key = [u8; 16];
 
-/// All listeners, and the connections that wait.
+/// All listeners and their pending connections.
 #[derive(Debug, Default)]
 pub struct Forwards {
     listeners: Mutex<BTreeMap<Key, Arc<Forward>>>,
-    waiting: Mutex<BTreeMap<Key, (Waiting, OwnedSemaphorePermit)>>,
+    pending: Mutex<BTreeMap<Key, (Pending, OwnedSemaphorePermit)>>,
 }
 
-/// A connection that waits to be taken.
+/// An accepted connection that the client has not claimed yet.
 #[derive(Debug)]
-pub(crate) enum Waiting {
+pub(crate) enum Pending {
     Socket(UnixStream),
     Port(TcpStream),
 }
@@ -61,32 +59,32 @@ pub(crate) enum Waiting {
 #[derive(Debug)]
 struct Forward {
     listening: Listening,
-    /// Counts the clients' streams: the newest serves it.
+    /// Sequence number of the newest client stream, which serves the listener.
     stream: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 enum Listening {
-    Connections(Inlet),
+    Connections(StreamListener),
     Datagrams(Datagrams),
 }
 
-/// Where connections come in.
+/// A listening socket.
 #[derive(Debug)]
-enum Inlet {
+enum StreamListener {
     Socket {
         path: Vec<u8>,
         _folder: Folder,
         listener: UnixListener,
     },
-    /// On both loopbacks, as far as the kernel has them.
+    /// Listens on IPv4 loopback and, if available, IPv6 loopback.
     Port {
         first: TcpListener,
         second: Option<TcpListener>,
     },
 }
 
-/// The folder of a socket, removed with it.
+/// A socket's directory, removed on drop.
 #[derive(Debug)]
 struct Folder {
     run: OwnedFd,
@@ -94,16 +92,15 @@ struct Folder {
 }
 
 impl Forwards {
-    /// Takes a connection that was announced.
-    pub(crate) fn take(&self, id: &[u8]) -> Result<Waiting, Refusal> {
-        let gone = || {
-            Refusal::new(StreamErrorCode::NotFound, "nobody waits with this connection any more")
-        };
+    /// Claims an announced connection.
+    pub(crate) fn take(&self, id: &[u8]) -> Result<Pending, Refusal> {
+        let gone =
+            || Refusal::new(StreamErrorCode::NotFound, "the connection is no longer pending");
         let key = Key::try_from(id).map_err(|_| gone())?;
-        lock(&self.waiting).remove(&key).map(|(connection, _)| connection).ok_or_else(gone)
+        lock(&self.pending).remove(&key).map(|(connection, _)| connection).ok_or_else(gone)
     }
 
-    /// The listener of an id, made if it is not there.
+    /// Returns the listener with this id, creating it if needed.
     fn listen(
         &self,
         key: Key,
@@ -134,12 +131,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Inlet {
-    /// A socket beneath the workload's /run.
+impl StreamListener {
+    /// Creates a Unix socket under the workload's /run.
     fn socket(run: &Path, user: &User) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let run = rustix::fs::open(run, flags, Mode::empty())?;
-        // The id is the client's secret; the name says nothing about it.
+        // Use a random name, because the forward's id is the client's secret.
         let name = format!("towline-{}", hex(&random::<8>()?));
         rustix::fs::mkdirat(&run, &name, Mode::from_raw_mode(0o700))?;
         let folder = Folder { run, name };
@@ -161,10 +158,10 @@ impl Inlet {
         Ok(Self::Port { first, second })
     }
 
-    async fn accept(&self) -> io::Result<Waiting> {
+    async fn accept(&self) -> io::Result<Pending> {
         let accepted = match self {
             Self::Socket { listener, .. } => {
-                return Ok(Waiting::Socket(listener.accept().await?.0));
+                return Ok(Pending::Socket(listener.accept().await?.0));
             }
             Self::Port { first, second: None } => first.accept().await,
             Self::Port { first, second: Some(second) } => tokio::select! {
@@ -173,17 +170,17 @@ impl Inlet {
             },
         };
         let (connection, _) = accepted?;
-        // Small answers must not wait for one another.
+        // Disable Nagle's algorithm so that small writes are not delayed.
         let _ = connection.set_nodelay(true);
-        Ok(Waiting::Port(connection))
+        Ok(Pending::Port(connection))
     }
 }
 
-/// Listens on a port that the laptop has named.
+/// Validates a port from the client and binds it.
 fn on_port<T>(wanted: u32, bind: impl FnOnce(u16) -> io::Result<T>) -> Result<T, Refusal> {
     let port = u16::try_from(wanted).ok().filter(|port| *port > 0);
-    let port =
-        port.ok_or_else(|| Refusal::invalid(format!("{wanted} is no port; 1 to 65535 are")))?;
+    let port = port
+        .ok_or_else(|| Refusal::invalid(format!("invalid port {wanted}; expected 1 to 65535")))?;
     bind(port).map_err(|error| {
         Refusal::io(format!("cannot listen on port {port} in the sandbox"), &error)
     })
@@ -199,7 +196,7 @@ fn on_loopbacks<T>(bind: impl Fn(IpAddr) -> io::Result<T>) -> io::Result<(T, Opt
     }
 }
 
-/// A listener that the workload's programs reach, whatever was there a moment ago.
+/// Binds a TCP listener with `SO_REUSEADDR`, so that a recently used port works.
 fn bind(address: IpAddr, port: u16) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -217,7 +214,8 @@ impl Drop for Folder {
     }
 }
 
-/// Serves one forward stream whose OPEN was read. `run` is the workload's /run as the agent sees it.
+/// Serves one forward stream after its OPEN frame. `run` is the guest agent's path to the
+/// workload's /run.
 pub async fn serve<R, W>(
     forwards: &Arc<Forwards>,
     open: ForwardOpen,
@@ -249,7 +247,7 @@ where
     W: AsyncWrite + Unpin,
 {
     let key = Key::try_from(&open.forward_id[..])
-        .map_err(|_| Refusal::invalid("a forward's id has 16 bytes"))?;
+        .map_err(|_| Refusal::invalid("a forward's id must be 16 bytes"))?;
     let forward = forwards.listen(key, || listen(open.listener.as_ref(), run, user))?;
     let mut stream = 0;
     forward.stream.send_modify(|newest| {
@@ -257,18 +255,18 @@ where
         stream = *newest;
     });
     let path = match &forward.listening {
-        Listening::Connections(Inlet::Socket { path, .. }) => path.clone(),
-        Listening::Connections(Inlet::Port { .. }) | Listening::Datagrams(_) => Vec::new(),
+        Listening::Connections(StreamListener::Socket { path, .. }) => path.clone(),
+        Listening::Connections(StreamListener::Port { .. }) | Listening::Datagrams(_) => Vec::new(),
     };
     let listening = ForwardListening { path };
     let serving = async {
         writer.send_message(FrameKind::ForwardListening, &listening).await?;
         match &forward.listening {
-            Listening::Connections(inlet) => announce(forwards, inlet, reader, writer).await,
+            Listening::Connections(source) => announce(forwards, source, reader, writer).await,
             Listening::Datagrams(port) => port.carry(reader, writer).await,
         }
     };
-    // A newer stream serves the listener: this one only has not noticed yet.
+    // Stop as soon as a newer stream takes over the listener.
     let mut newest = forward.stream.subscribe();
     let left = tokio::select! {
         biased;
@@ -278,10 +276,10 @@ where
     if left.is_ok() {
         forwards.end(&key, stream);
     } else {
-        // The link broke: the client may come back for its listener.
+        // The link failed. Leave the listener open for the client to reconnect.
         let forwards = Arc::clone(forwards);
         tokio::spawn(async move {
-            tokio::time::sleep(TAKE_MAX).await;
+            tokio::time::sleep(CLAIM_TIMEOUT).await;
             forwards.end(&key, stream);
         });
     }
@@ -290,11 +288,11 @@ where
 
 fn listen(listener: Option<&Listener>, run: &Path, user: &User) -> Result<Listening, Refusal> {
     match listener {
-        Some(Listener::SshAgent(_)) => Inlet::socket(run, user)
+        Some(Listener::SshAgent(_)) => StreamListener::socket(run, user)
             .map(Listening::Connections)
-            .map_err(|error| Refusal::io("cannot make the forwarded socket", &error)),
+            .map_err(|error| Refusal::io("cannot create the forwarded socket", &error)),
         Some(Listener::Port(wanted)) => {
-            on_port(wanted.port, Inlet::port).map(Listening::Connections)
+            on_port(wanted.port, StreamListener::port).map(Listening::Connections)
         }
         Some(Listener::UdpPort(wanted)) => {
             on_port(wanted.port, Datagrams::bind).map(Listening::Datagrams)
@@ -309,7 +307,7 @@ fn listen(listener: Option<&Listener>, run: &Path, user: &User) -> Result<Listen
 /// Announces connections until the client leaves (`Ok`) or the stream breaks.
 async fn announce<R, W>(
     forwards: &Arc<Forwards>,
-    inlet: &Inlet,
+    source: &StreamListener,
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
 ) -> io::Result<()>
@@ -317,13 +315,13 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let places = Arc::new(Semaphore::new(WAITING_MAX));
+    let permits = Arc::new(Semaphore::new(PENDING_MAX));
     let accept = async {
-        while let Ok(place) = Arc::clone(&places).acquire_owned().await {
-            let id = wait(forwards, inlet.accept().await?, place)?;
+        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+            let id = wait(forwards, source.accept().await?, permit)?;
             let accepted = ForwardAccepted { connection_id: id.to_vec() };
             let frame = Frame::message(FrameKind::ForwardAccepted, &accepted);
-            timeout(TAKE_MAX, writer.send(&frame)).await.map_err(io::Error::other)??;
+            timeout(CLAIM_TIMEOUT, writer.send(&frame)).await.map_err(io::Error::other)??;
         }
         Ok(())
     };
@@ -338,26 +336,26 @@ where
     }
 }
 
-/// Keeps a connection until it is taken, for a while.
+/// Holds a connection until it is claimed or times out.
 fn wait(
     forwards: &Arc<Forwards>,
-    connection: Waiting,
-    place: OwnedSemaphorePermit,
+    connection: Pending,
+    permit: OwnedSemaphorePermit,
 ) -> io::Result<Key> {
     let id: Key = random()?;
-    lock(&forwards.waiting).insert(id, (connection, place));
+    lock(&forwards.pending).insert(id, (connection, permit));
     let forwards = Arc::clone(forwards);
     tokio::spawn(async move {
-        tokio::time::sleep(TAKE_MAX).await;
-        lock(&forwards.waiting).remove(&id);
+        tokio::time::sleep(CLAIM_TIMEOUT).await;
+        lock(&forwards.pending).remove(&id);
     });
     Ok(id)
 }
 
-/// Bytes that nobody can guess.
+/// Returns cryptographically random bytes.
 fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    // Whole at once: the kernel never cuts so few bytes.
+    // getrandom never returns a short read for so few bytes.
     rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
     Ok(bytes)
 }

@@ -1,8 +1,8 @@
-//! The local image: requests of the kernel's FUSE client go raw over a stream to the node, answers
-//! come back raw. What the server would only refuse is answered here.
+//! Relays FUSE requests for the local image to the node, and its replies back, unmodified. Requests
+//! that the server would only reject are answered locally.
 //!
-//! Requests that are not answered when a session ends are asked again in the next; one that nobody
-//! answers within a bound fails with EIO, so nothing hangs for ever on a node that is gone.
+//! Requests that are pending when a session ends are resent in the next. A request fails with EIO
+//! after a timeout, so that no process hangs forever on a lost node.
 
 mod local;
 
@@ -24,14 +24,14 @@ use towline_streams::{FrameReader, FrameWriter, MuxHandle, Priority};
 use crate::nonblocking::NonBlocking;
 use local::{Local, unique_of_answer};
 
-/// How long a request may wait for its answer, over all sessions.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
-/// Requests that wait at once; beyond it the kernel's queue waits instead.
+/// Timeout for a request, across sessions.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum pending requests. Further ones wait in the kernel's queue.
 const OUTSTANDING_MAX: usize = 1024;
-/// The largest request: a name, or what the kernel insists that a reader has room for.
+/// Size of the read buffer: enough for a name, and at least the minimum that the kernel requires.
 const REQUEST_MAX: usize = 128 << 10;
 
-/// What mounts the file system needs: the device, and to say that it is mounted.
+/// The FUSE device to mount, and the signal that it has been mounted.
 #[derive(Debug)]
 pub struct Device {
     fd: Arc<OwnedFd>,
@@ -42,7 +42,7 @@ pub struct Device {
 #[derive(Debug)]
 pub struct Requests {
     state: Mutex<State>,
-    /// Something to send, or room for more.
+    /// Signals a request to send. `room` signals capacity for more.
     changed: Notify,
     room: Notify,
     device: Mutex<Option<Arc<NonBlocking>>>,
@@ -61,7 +61,7 @@ struct Outstanding {
 }
 
 impl Device {
-    /// Says that reading requests may begin.
+    /// Signals that the device is mounted and requests can be read.
     pub fn mounted(&self) {
         self.is_mounted.send_replace(true);
     }
@@ -86,7 +86,7 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
     let (is_mounted, mut waits) = watch::channel(false);
     let (own, ours) = (fd.try_clone()?, Arc::clone(&requests));
     tokio::spawn(async move {
-        // Read before it is mounted, the device only gives errors.
+        // Reading the device fails until it is mounted.
         if waits.wait_for(|mounted| *mounted).await.is_err() {
             return;
         }
@@ -104,7 +104,7 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
 }
 
 impl Requests {
-    /// Serves a session: opens the stream, asks again what is outstanding, then goes on.
+    /// Serves one session: opens the stream, resends pending requests and relays new ones.
     pub async fn serve(&self, mux: &MuxHandle) -> io::Result<()> {
         let (send, receive) = mux.open(Priority::Demand)?;
         let mut writer = FrameWriter::new(send);
@@ -151,7 +151,7 @@ impl Requests {
             if !frame.is(FrameKind::FuseAnswer) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("a frame of kind {} came on the local image's stream", frame.kind),
+                    format!("unexpected frame kind {} on the local image's stream", frame.kind),
                 ));
             }
             self.answer(&frame.body);
@@ -159,7 +159,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Gives an answer to the kernel; one that nobody waits for, or asked for twice, is dropped.
+    /// Passes a reply to the kernel. Unsolicited and duplicate replies are dropped.
     fn answer(&self, answer: &[u8]) {
         let Some(unique) = unique_of_answer(answer) else { return };
         if self.lock().outstanding.remove(&unique).is_none() {
@@ -168,7 +168,7 @@ impl Requests {
         self.room.notify_one();
         let Some(device) = lock(&self.device).clone() else { return };
         let refused = device.try_write(answer).is_err_and(|error| {
-            // ENOENT: the asking process was killed meanwhile.
+            // ENOENT: the requesting process has been killed.
             Errno::from_io_error(&error) != Some(Errno::NOENT)
         });
         if refused {
@@ -183,7 +183,7 @@ impl Requests {
             match device.read(&mut buffer).await {
                 Ok(len) => self.take(device, &buffer[..len]),
                 Err(error) => match Errno::from_io_error(&error) {
-                    // ENOENT: the request was taken back while it was read.
+                    // ENOENT: the request was cancelled during the read.
                     Some(Errno::NOENT | Errno::INTR | Errno::AGAIN) => {}
                     // ENODEV: unmounted.
                     _ => return,
@@ -203,7 +203,7 @@ impl Requests {
     }
 
     fn take(&self, device: &NonBlocking, request: &[u8]) {
-        match local::look_at(request) {
+        match local::classify(request) {
             Local::Answer(answer) => {
                 let _ = device.try_write(&answer);
             }
@@ -219,13 +219,13 @@ impl Requests {
         }
     }
 
-    /// Fails what has waited for too long.
+    /// Fails requests that have timed out.
     async fn expire(&self, device: &NonBlocking) {
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let expired: Vec<u64> = {
                 let mut state = self.lock();
-                let is_old = |o: &Outstanding| o.since.elapsed() >= ANSWER_MAX;
+                let is_old = |o: &Outstanding| o.since.elapsed() >= REQUEST_TIMEOUT;
                 let old: Vec<u64> =
                     state.outstanding.iter().filter(|(_, o)| is_old(o)).map(|(&u, _)| u).collect();
                 old.iter().for_each(|unique| drop(state.outstanding.remove(unique)));

@@ -1,13 +1,14 @@
-//! The system's git configuration with the laptop's identity in front: whatever the image, the user
-//! or a repository says of its own comes later and wins.
+//! Builds a system git configuration that starts with the client's identity. Settings from the
+//! image, the user or a repository come later and take precedence.
 
 use towline_proto::v1::GitIdentity;
 
-/// Makes the file: the identity, then what the image has.
+/// Returns the identity followed by the image's configuration.
 pub fn with_identity(identity: &GitIdentity, image: &[u8]) -> Vec<u8> {
     let mut text = Vec::new();
     for (key, value) in [("name", &identity.name), ("email", &identity.email)] {
-        // Bounded and free of control characters when it was admitted; what is not is left out.
+        // Admission already limits the length and rejects control characters. Skip any value that
+        // has them.
         if !value.is_empty() && !value.chars().any(char::is_control) {
             if text.is_empty() {
                 text.extend_from_slice(b"[user]\n");
@@ -19,14 +20,14 @@ pub fn with_identity(identity: &GitIdentity, image: &[u8]) -> Vec<u8> {
     text
 }
 
-/// In quotes, only the quote and the backslash mean something.
+/// Escapes quotes and backslashes, the only special characters in a quoted value.
 fn escaped(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"")
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::print_stderr, reason = "says what was skipped")]
+    #![allow(clippy::print_stderr, reason = "a skipped test prints its reason")]
 
     use super::*;
     use std::process::Command;
@@ -36,14 +37,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_added_for_nobody_and_no_value_breaks_out_of_its_line() {
+    fn empty_and_multiline_values_are_omitted() {
         assert_eq!(with_identity(&identity("", ""), b"[core]\n"), b"[core]\n");
         let text = with_identity(&identity("a\n[core]\nx = y", "b@c"), b"");
         assert_eq!(text, b"[user]\n\temail = \"b@c\"\n");
     }
 
     #[test]
-    fn git_reads_the_values_as_they_were() {
+    fn values_round_trip_through_git() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("gitconfig");
         let get = |key: &str| {

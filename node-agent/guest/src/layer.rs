@@ -1,8 +1,8 @@
-//! What `tow save` makes a layer of: each change against the image, with all of its content, in the
-//! order of the paths' bytes.
+//! Streams the layer for `tow save`: every change against the image with its content, in byte order
+//! of paths.
 //!
-//! The workload is halted meanwhile, so that all is of one instant; not longer than a bound, and the
-//! node is told when that was not enough. The walk is plain blocking code on a thread of its own.
+//! The workload is frozen for a consistent snapshot, but only up to a timeout, and the result
+//! reports whether that sufficed. The walk runs on a dedicated thread.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,29 +23,29 @@ use towline_proto::v1::{
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::changes::{
-    Change, Found, Kind, LeftOut, Meta, Node, OwnPaths, Project, Visitor, WalkError, Wanted, What,
-    walk_wanted,
+    AgentPaths, Change, ChangeKind, Excluded, FileId, Kind, Meta, OpenFile, Project, Visitor,
+    WalkError, WalkOptions, walk_with,
 };
 use crate::diff::{Trees, file_type, refusal};
 use crate::refusal::Refusal;
-use crate::workload::{Halt, Workload};
+use crate::workload::{FreezeReason, Workload};
 use crate::{copy, files, root};
 
-/// A workload is halted for no longer: what it talks to would take it for dead.
-const HALT_MAX: Duration = Duration::from_secs(60);
-/// Content that travels with its entry.
+/// Maximum time for which the workload is frozen, beyond which its peers would consider it dead.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of content that is sent inline with its entry.
 const SMALL_MAX: u64 = 64 << 10;
-/// Bytes of a LAYER_DATA frame.
+/// Maximum bytes in a LAYER_DATA frame.
 const DATA_MAX: usize = 512 << 10;
-/// Entries of one part, and about how many bytes they may have.
+/// Maximum entries per batch, and its approximate size limit.
 const ENTRIES_MAX: usize = 1000;
 const PART_MAX: usize = 512 << 10;
-/// A part is sent this often, with nothing in it too.
-const PART_EVERY: Duration = Duration::from_secs(1);
-/// Frames that wait for the node.
-const WAITING_MAX: usize = 4;
+/// Interval at which a batch is sent, even an empty one.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum frames queued for the node.
+const QUEUE_MAX: usize = 4;
 
-/// Serves one layer stream whose OPEN was read.
+/// Serves one layer stream after its OPEN frame.
 pub async fn serve<R, W>(
     open: LayerOpen,
     trees: Trees,
@@ -57,8 +57,8 @@ pub async fn serve<R, W>(
     W: AsyncWrite + Unpin,
 {
     let done = tokio::select! {
-        done = tell(open, trees, workload, &mut writer) => done,
-        // The node has left, or breaks the protocol: nothing is expected of it.
+        done = stream_changes(open, trees, workload, &mut writer) => done,
+        // The node sends nothing more, so it has disconnected or violated the protocol.
         _ = reader.next() => return,
     };
     let _ = match done {
@@ -68,21 +68,21 @@ pub async fn serve<R, W>(
     let _ = writer.finish().await;
 }
 
-async fn tell<W: AsyncWrite + Unpin>(
+async fn stream_changes<W: AsyncWrite + Unpin>(
     open: LayerOpen,
     trees: Trees,
     workload: &Workload,
     writer: &mut FrameWriter<W>,
 ) -> Result<LayerDone, Refusal> {
-    // What syncs the folder is no workload.
+    // Freezing the workload does not stop file sync or copies, so lock those too.
     let held = match trees.project.as_ref().filter(|_| open.with_folder) {
         Some((_, folder)) => Some(files::hold(folder).await),
         None => None,
     };
     let copies = copy::hold().await;
-    let halted = Halted::new(workload).await;
-    let holds = halted.is_some() && copies.is_some() && held.as_ref().is_none_or(Option::is_some);
-    let (frames, mut waiting) = mpsc::channel(WAITING_MAX);
+    let frozen = Frozen::new(workload).await;
+    let holds = frozen.is_some() && copies.is_some() && held.as_ref().is_none_or(Option::is_some);
+    let (frames, mut waiting) = mpsc::channel(QUEUE_MAX);
     let (ended, end) = oneshot::channel();
     std::thread::Builder::new()
         .name("layer".into())
@@ -91,26 +91,26 @@ async fn tell<W: AsyncWrite + Unpin>(
         })
         .map_err(|error| Refusal::io("cannot start a thread for the files", &error))?;
     let one_instant = {
-        let mut passed = std::pin::pin!(pass_on(&mut waiting, writer));
+        let mut passed = std::pin::pin!(forward_frames(&mut waiting, writer));
         let in_time = tokio::select! {
             () = &mut passed => true,
-            () = sleep(HALT_MAX), if halted.is_some() => false,
+            () = sleep(FREEZE_TIMEOUT), if frozen.is_some() => false,
         };
         let one_instant = in_time && holds;
-        drop((halted, copies, held));
+        drop((frozen, copies, held));
         if !in_time {
             passed.await;
         }
         one_instant
     };
-    // The thread sees that nobody listens.
+    // Unblock the thread if it is still sending.
     drop(waiting);
     let died = || Refusal::new(StreamErrorCode::Internal, "the thread that reads the files died");
     let done = end.await.unwrap_or_else(|_| Err(died()))?;
     Ok(LayerDone { one_instant, ..done })
 }
 
-async fn pass_on<W: AsyncWrite + Unpin>(
+async fn forward_frames<W: AsyncWrite + Unpin>(
     waiting: &mut mpsc::Receiver<Frame>,
     writer: &mut FrameWriter<W>,
 ) {
@@ -121,24 +121,24 @@ async fn pass_on<W: AsyncWrite + Unpin>(
     }
 }
 
-/// Halts the workload for as long as it lives.
-struct Halted<'a>(&'a Workload);
+/// Keeps the workload frozen until dropped.
+struct Frozen<'a>(&'a Workload);
 
-impl<'a> Halted<'a> {
+impl<'a> Frozen<'a> {
     async fn new(workload: &'a Workload) -> Option<Self> {
-        match workload.freeze(Halt::Save).await {
+        match workload.freeze(FreezeReason::Save).await {
             Ok(()) => Some(Self(workload)),
             Err(error) => {
-                crate::agent::log(&format!("the workload runs while it is saved: {error}"));
+                crate::agent::log(&format!("saving without freezing the workload: {error}"));
                 None
             }
         }
     }
 }
 
-impl Drop for Halted<'_> {
+impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.0.thaw(Halt::Save) {
+        if let Err(error) = self.0.thaw(FreezeReason::Save) {
             crate::agent::log(&format!("cannot thaw the workload: {error}"));
         }
     }
@@ -148,12 +148,12 @@ impl Trees {
     fn layer(&self, open: &LayerOpen, frames: mpsc::Sender<Frame>) -> Result<LayerDone, Refusal> {
         let (upper, below) = (self.open(&self.upper)?, self.open(&self.below)?);
         let project = open.with_folder.then(|| self.project()).transpose()?;
-        let wanted = Wanted { whole: open.whole, project };
-        let own = OwnPaths::new(self.made.iter().map(Vec::as_slice));
-        let mut teller = Teller::new(frames);
-        let walked = walk_wanted(&upper, &below, &own, &wanted, &mut teller);
-        walked.and_then(|()| teller.send()).map_err(|error| refusal(&error))?;
-        Ok(teller.done)
+        let wanted = WalkOptions { whole: open.whole, project };
+        let own = AgentPaths::new(self.made.iter().map(Vec::as_slice));
+        let mut batcher = Batcher::new(frames);
+        let walked = walk_with(&upper, &below, &own, &wanted, &mut batcher);
+        walked.and_then(|()| batcher.send()).map_err(|error| refusal(&error))?;
+        Ok(batcher.done)
     }
 
     fn project(&self) -> Result<Project, Refusal> {
@@ -166,18 +166,18 @@ impl Trees {
         let names = at.split(|&byte| byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
         let path = names.collect::<Vec<_>>().join(&b'/');
         let shown = || format!("/{}", String::from_utf8_lossy(&path));
-        if OwnPaths::is_beneath_volatile(&path) {
+        if AgentPaths::is_beneath_volatile(&path) {
             let why = format!(
-                "the project folder is {}, of which no image holds anything: its content does not \
-                 outlive a start; move the folder elsewhere, or save without `--with-folder`",
+                "the project folder {} is in a volatile directory, which images exclude; move the \
+                 folder elsewhere, or save without `--with-folder`",
                 shown()
             );
             return Err(Refusal::invalid(why));
         }
-        if !root::leads_straight(&self.root, &path) {
+        if !root::is_symlink_free(&self.root, &path) {
             let why = format!(
-                "the image has a link, or no directory, on the way to the project folder {}; save \
-                 without `--with-folder`",
+                "the path to the project folder {} has a symlink or a non-directory in the image; \
+                 save without `--with-folder`",
                 shown()
             );
             return Err(Refusal::invalid(why));
@@ -187,17 +187,17 @@ impl Trees {
 }
 
 /// Sends entries and content.
-struct Teller {
+struct Batcher {
     frames: mpsc::Sender<Frame>,
     part: LayerPart,
     part_len: usize,
     sent: Instant,
-    /// The first name of each file that has more.
-    names: BTreeMap<Node, Vec<u8>>,
+    /// The first path seen of each hard-linked file.
+    names: BTreeMap<FileId, Vec<u8>>,
     done: LayerDone,
 }
 
-impl Teller {
+impl Batcher {
     fn new(frames: mpsc::Sender<Frame>) -> Self {
         let (part, names, done) = Default::default();
         Self { frames, part, part_len: 0, sent: Instant::now(), names, done }
@@ -223,7 +223,7 @@ impl Teller {
         }
     }
 
-    fn file(&mut self, path: Vec<u8>, now: &Found) -> Result<(), WalkError> {
+    fn file(&mut self, path: Vec<u8>, now: &OpenFile) -> Result<(), WalkError> {
         let Meta { kind, mode, uid, gid, size, device, links, modified_s } = now.meta;
         let mut entry = LayerEntry {
             r#type: file_type(kind).into(),
@@ -268,7 +268,7 @@ impl Teller {
                 }
                 file.take(size).read_to_end(&mut entry.content).map_err(at)?;
                 if entry.content.len() as u64 != size {
-                    return Err(WalkError::Shorter { path });
+                    return Err(WalkError::Truncated { path });
                 }
                 len += entry.content.len();
             }
@@ -277,12 +277,12 @@ impl Teller {
         self.add(entry, len)
     }
 
-    /// Sends as much of a file as it was said to have, without the zeros of its holes.
+    /// Sends exactly `size` bytes of a file, encoding holes by their length.
     fn content(&mut self, path: &[u8], file: &mut File, size: u64) -> Result<(), WalkError> {
         let at = |source| WalkError::At { path: path.to_vec(), source };
         let mut done = 0;
         while done < size {
-            let data = next(file, done, size).map_err(at)?;
+            let data = seek_data(file, done, size).map_err(at)?;
             if data > done {
                 let zeros = (data - done).to_le_bytes().to_vec();
                 self.frame(Frame::raw(FrameKind::LayerHole, zeros))?;
@@ -293,7 +293,7 @@ impl Teller {
             let mut piece = Vec::with_capacity(usize::try_from(most).unwrap_or(DATA_MAX));
             let len = file.take(most).read_to_end(&mut piece).map_err(at)?;
             if len == 0 {
-                return Err(WalkError::Shorter { path: path.to_vec() });
+                return Err(WalkError::Truncated { path: path.to_vec() });
             }
             done += len as u64;
             self.frame(Frame::raw(FrameKind::LayerData, Bytes::from(piece)))?;
@@ -303,14 +303,14 @@ impl Teller {
     }
 }
 
-/// Where a file has data from here on, its offset set to there; its end, if it has none.
-fn next(file: &File, from: u64, size: u64) -> std::io::Result<u64> {
+/// Seeks to the next data at or after `from` and returns its offset, or `size` if there is none.
+fn seek_data(file: &File, from: u64, size: u64) -> std::io::Result<u64> {
     let data = match seek(file.as_fd(), SeekFrom::Data(from)) {
         Ok(data) => data.min(size),
-        // Nothing but a hole, or the file has become shorter: then there is nothing to read.
+        // Either only a hole remains, or the file was truncated and the next read detects that.
         Err(Errno::NXIO) if file.metadata()?.len() >= size => return Ok(size),
         Err(Errno::NXIO) => from,
-        // This file system does not tell.
+        // The file system does not support `SEEK_DATA`.
         Err(Errno::INVAL | Errno::OPNOTSUPP) => from,
         Err(error) => return Err(error.into()),
     };
@@ -318,40 +318,43 @@ fn next(file: &File, from: u64, size: u64) -> std::io::Result<u64> {
     Ok(data)
 }
 
-impl Visitor for Teller {
-    fn change(&mut self, change: Change, now: Option<&Found>) -> Result<(), WalkError> {
+impl Visitor for Batcher {
+    fn change(&mut self, change: Change, now: Option<&OpenFile>) -> Result<(), WalkError> {
         let Change { path, what } = change;
         let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
         match (what, now) {
-            (What::Removed(_), _) | (_, None) => {
+            (ChangeKind::Removed(_), _) | (_, None) => {
                 let len = path.len();
                 let r#type = FileType::Unspecified.into();
                 self.add(LayerEntry { path, r#type, ..LayerEntry::default() }, len)
             }
-            (What::Added(_) | What::Changed { .. }, Some(_)) if name.starts_with(b".wh.") => {
-                Err(WalkError::NotForImages { path })
+            (ChangeKind::Added(_) | ChangeKind::Changed { .. }, Some(_))
+                if name.starts_with(b".wh.") =>
+            {
+                Err(WalkError::ReservedName { path })
             }
-            (What::Added(_) | What::Changed { .. }, Some(now)) => self.file(path, now),
+            (ChangeKind::Added(_) | ChangeKind::Changed { .. }, Some(now)) => self.file(path, now),
         }
     }
 
-    /// Docker and podman unpack a layer by itself: a directory that it lacked would become root's.
-    fn around(&mut self, path: &[u8], folder: &Found) -> Result<(), WalkError> {
+    /// Includes unchanged parents. Docker and Podman unpack each layer separately, and a missing
+    /// parent would become owned by root.
+    fn ancestor(&mut self, path: &[u8], folder: &OpenFile) -> Result<(), WalkError> {
         self.file(path.to_vec(), folder)
     }
 
-    fn looked(&mut self, new: bool) -> Result<(), WalkError> {
+    fn progress(&mut self, new: bool) -> Result<(), WalkError> {
         self.done.looked_at += u64::from(new);
-        match self.sent.elapsed() >= PART_EVERY {
+        match self.sent.elapsed() >= FLUSH_INTERVAL {
             true => self.send(),
             false => Ok(()),
         }
     }
 
-    fn left_out(&mut self, why: LeftOut) {
+    fn excluded(&mut self, why: Excluded) {
         match why {
-            LeftOut::Socket => self.done.sockets += 1,
-            LeftOut::Volatile => self.done.volatile += 1,
+            Excluded::Socket => self.done.sockets += 1,
+            Excluded::Volatile => self.done.volatile += 1,
         }
     }
 }

@@ -1,12 +1,17 @@
-//! PID 1 in the sandbox: exec, files, image mounts; small and static.
+//! The guest agent, PID 1 in the sandbox: a small static binary that mounts the image, runs
+//! commands and syncs files.
 //!
-//! Reading order: `boot` makes the kernel usable (`process`: a part of the node's, without a VM), `agent` owns the guest link's sessions, `configure`
-//! and `root` build what the workload sees, `workload` holds its processes, `exec` runs commands,
-//! `serve` tells streams apart. Nothing here trusts the workload, and nothing outside trusts this.
+//! Suggested reading order: `boot` initialises the kernel (or `process` isolates a sandbox on the
+//! node's kernel), `agent` runs the guest link's sessions, `configure` and `root` build the
+//! workload's environment, `workload` contains its processes, `exec` runs commands, and `serve`
+//! dispatches streams. The guest agent does not trust the workload, and the node does not trust the
+//! guest agent.
 
 pub mod agent;
 pub mod boot;
 mod changes;
+#[doc(hidden)]
+mod compat;
 pub mod configure;
 pub mod copy;
 pub mod credentials;

@@ -1,5 +1,5 @@
-//! Which TCP ports are listened on in the sandbox, and by whom: what the kernel lists, and the
-//! descriptors of each process. Reads only; bounded by what a list is good for.
+//! Lists the listening TCP ports in the sandbox and their processes, from the kernel's socket
+//! tables and each process's descriptors. All scans are read-only and bounded.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,51 +15,50 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use crate::sock_diag;
 
-/// Listeners that a list tells of.
+/// Maximum listeners in a list.
 const PORTS_MAX: usize = 1024;
-/// Bytes read of a table: some thousand sockets.
+/// Maximum bytes read from a /proc table: some thousands of sockets.
 const TABLE_MAX: u64 = 4 << 20;
-/// Processes and descriptors that are looked at.
+/// Maximum processes and descriptors scanned.
 const PROCESSES_MAX: usize = 8192;
 const DESCRIPTORS_MAX: usize = 65_536;
-/// Between two looks while somebody follows: sooner than a person opens what a server has said. The
-/// kernel tells of sockets that are closed, not of new ones.
-const LOOK: Duration = Duration::from_millis(500);
+/// Polling interval while a client follows the list, short enough to beat a user who opens a
+/// printed URL. The kernel has notifications for closed sockets but not for new ones.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The state of a listening socket in the tables.
 const LISTEN: &str = "0A";
 const PROC: &str = "/proc";
 
-/// Tells which there are, and again whenever that changes, until the stream ends.
+/// Sends the list of ports initially and on every change, until the stream ends.
 pub async fn follow<R, W>(mut reader: FrameReader<R>, mut writer: FrameWriter<W>)
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let mut told = None;
+    let mut reported = None;
     loop {
         let found = tokio::task::spawn_blocking(|| sockets(Path::new(PROC))).await.ok();
-        if found != told {
+        if found != reported {
             let Ok(list) = tokio::task::spawn_blocking(of_workload).await else { return };
             if writer.send(&Frame::message(FrameKind::PortList, &list)).await.is_err() {
                 return;
             }
-            told = found;
+            reported = found;
         }
         tokio::select! {
-            // Nothing comes but its end.
+            // The client sends nothing but the end of the stream.
             _ = reader.next() => return,
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-/// Lists what the workload's programs listen on. What the agent itself does leads to the laptop
-/// (`--reverse`).
+/// Lists the workload's listening ports, excluding the guest agent's own (`--reverse`).
 pub fn of_workload() -> PortList {
     list(Path::new(PROC), Some(std::process::id()))
 }
 
-/// Lists them, by port, but for those of one process. `proc` is where procfs is.
+/// Lists listeners in port order, except those of one process. `proc` is the procfs mount point.
 fn list(proc: &Path, except: Option<u32>) -> PortList {
     let found = sockets(proc);
     let owners = if found.is_empty() { BTreeMap::new() } else { owners(proc) };
@@ -68,13 +67,13 @@ fn list(proc: &Path, except: Option<u32>) -> PortList {
         if except == Some(pid) {
             return None;
         }
-        let pid = if pid == 0 { 0 } else { pid_inside(&proc.join(pid.to_string()), pid) };
+        let pid = if pid == 0 { 0 } else { ns_pid(&proc.join(pid.to_string()), pid) };
         Some(ListeningPort { port: port.into(), address, pid, process })
     };
     PortList { ports: found.into_iter().filter_map(port).collect() }
 }
 
-/// The listening sockets, by port and address.
+/// Returns the inodes of listening sockets, by port and address.
 fn sockets(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
     let Ok(found) = sock_diag::listeners(PORTS_MAX) else { return in_tables(proc) };
     let key = |address: SocketAddr| match address.ip() {
@@ -84,8 +83,7 @@ fn sockets(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
     found.into_iter().map(|(address, inode)| (key(address), inode)).collect()
 }
 
-/// The same where the kernel has no socket diagnostics. For these it goes through all connections of the
-/// machine.
+/// The fallback for kernels without sock_diag. Reading these tables iterates over all connections.
 fn in_tables(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
     let mut found = BTreeMap::new();
     for (table, len) in [("net/tcp", 4), ("net/tcp6", 16)] {
@@ -107,7 +105,7 @@ fn read_bounded(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// A line of a table: `sl local_address rem_address st … inode`.
+/// Parses a table line: `sl local_address rem_address st … inode`.
 fn listener(line: &str, len: usize) -> Option<(Vec<u8>, u16, u64)> {
     let mut fields = line.split_ascii_whitespace();
     let local = fields.nth(1)?;
@@ -117,7 +115,7 @@ fn listener(line: &str, len: usize) -> Option<(Vec<u8>, u16, u64)> {
     Some((address_bytes(address, len)?, u16::from_str_radix(port, 16).ok()?, inode))
 }
 
-/// Words of 32 bits in the machine's order, in hexadecimal.
+/// Parses an address written as hexadecimal 32-bit words in native byte order.
 fn address_bytes(text: &str, len: usize) -> Option<Vec<u8>> {
     if text.len() != 2 * len || !text.is_ascii() {
         return None;
@@ -126,14 +124,14 @@ fn address_bytes(text: &str, len: usize) -> Option<Vec<u8>> {
     let bytes: Vec<[u8; 4]> =
         words.map(|word| word.map(u32::to_ne_bytes)).collect::<Result<_, _>>().ok()?;
     let bytes = bytes.concat();
-    // What listens for both families is shown as the kernel shows it; mapped addresses as IPv4.
+    // Show IPv4-mapped addresses as IPv4, and dual-stack listeners as the kernel does.
     match <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from).map(|ip| ip.to_canonical()) {
         Ok(IpAddr::V4(ip)) => Some(ip.octets().to_vec()),
         Ok(IpAddr::V6(_)) | Err(_) => Some(bytes),
     }
 }
 
-/// Which process has which socket, by inode.
+/// Maps socket inodes to their processes.
 fn owners(proc: &Path) -> BTreeMap<u64, (u32, String)> {
     let mut owners = BTreeMap::new();
     let mut descriptors = 0;
@@ -150,7 +148,7 @@ fn owners(proc: &Path) -> BTreeMap<u64, (u32, String)> {
             }
             let Some(inode) = socket_inode(&fd.path()) else { continue };
             let name = name.get_or_insert_with(|| comm(&process.path()));
-            // The first process by number: whoever opened it, rather than its children.
+            // Prefer the lowest pid, which is usually the opener rather than its children.
             let owner = owners.entry(inode).or_insert_with(|| (pid, name.clone()));
             if pid < owner.0 {
                 *owner = (pid, name.clone());
@@ -165,8 +163,8 @@ fn socket_inode(fd: &Path) -> Option<u64> {
     target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
-/// The number that the workload sees: that of the innermost pid namespace.
-fn pid_inside(process: &Path, pid: u32) -> u32 {
+/// Returns the pid in the innermost pid namespace, as the workload sees it.
+fn ns_pid(process: &Path, pid: u32) -> u32 {
     let status = fs::read_to_string(process.join("status")).unwrap_or_default();
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     numbers.and_then(|n| n.split_ascii_whitespace().next_back()?.parse().ok()).unwrap_or(pid)
@@ -182,7 +180,7 @@ mod tests {
     use std::net::{Ipv6Addr, TcpListener};
 
     #[test]
-    fn a_listener_of_ours_is_found_with_its_process() {
+    fn listener_is_found_with_its_process() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let list = list(Path::new(PROC), None);
@@ -198,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_the_tables_are_read_and_others_are_skipped() {
+    fn table_lines_are_parsed_or_skipped() {
         let v4 = "   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 4242 1 0 100 0 0 10 0";
         let bytes = if cfg!(target_endian = "little") { [127, 0, 0, 1] } else { [1, 0, 0, 127] };
         assert_eq!(listener(v4, 4), Some((bytes.to_vec(), 8080, 4242)));

@@ -1,5 +1,5 @@
-//! The program: process 1 of the microVM; under another name, process 1 of a sandbox that shares the
-//! node's kernel; or, started by itself under a third, the workload's init.
+//! The guest agent's binary. Depending on `argv[0]` it is PID 1 of a microVM, PID 1 of a sandbox on
+//! the node's kernel, or the workload's init.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,27 +14,26 @@ use towline_proto::mux::PORT_NAME;
 use towline_proto::process::PROCESS_NAME;
 use towline_streams::{LinkListener, Marker, MuxDriver, Port};
 
-/// Threads for what may block: root set-up, spools, start plans.
+/// Maximum threads for blocking work: root setup, spools and exec planning.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// How long a thread without work stays: for as long as the sandbox runs.
-const KEEP_THREADS: Duration = Duration::from_secs(1 << 40);
-/// How long the guest link's port may take to get its name.
-const PORT_MAX: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(2);
+/// Idle blocking threads never exit.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1 << 40);
+/// Time allowed for the guest link's virtio port to receive its name.
+const PORT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
     if name == workload::INIT_NAME {
         let Some(root) = args.next() else { return ExitCode::from(2) };
-        // Its parent is told by the pipe.
+        // The error is reported to the parent through the pipe.
         let _ = workload::run_init(Path::new(&root));
         return ExitCode::FAILURE;
     }
     if std::process::id() != 1 {
         use std::io::Write;
-        let message =
-            "this is the first process of a Towline microVM; it is not for running by hand";
+        let message = "this program runs as PID 1 of a Towline microVM and cannot be run directly";
         let _ = writeln!(std::io::stderr(), "{message}");
         return ExitCode::from(2);
     }
@@ -47,7 +46,7 @@ fn main() -> ExitCode {
         Ok(()) => "the guest link is gone".to_owned(),
         Err(error) => error.to_string(),
     };
-    agent::log(&format!("the guest agent cannot go on: {error}"));
+    agent::log(&format!("the guest agent failed: {error}"));
     if kernel == Kernel::Own {
         shutdown::power_off(kernel);
     }
@@ -56,20 +55,20 @@ fn main() -> ExitCode {
 
 fn start() -> std::io::Result<()> {
     boot::prepare()?;
-    if Vsock::is_there()? {
+    if Vsock::is_present()? {
         return serve(Kernel::Own, || Ok(LinkListener::new(Vsock::listen()?)));
     }
     let device = link_port()?;
     serve(Kernel::Own, || Port::open(&device))
 }
 
-/// The VMM tells a port's name some time after the driver was loaded.
+/// Waits for the link's port, which the VMM names some time after the driver has loaded.
 fn link_port() -> std::io::Result<PathBuf> {
-    let until = Instant::now() + PORT_MAX;
+    let until = Instant::now() + PORT_TIMEOUT;
     loop {
         match Port::find(PORT_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound && Instant::now() < until => {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
             found => return found,
         }
@@ -78,7 +77,7 @@ fn link_port() -> std::io::Result<PathBuf> {
 
 fn start_on_shared_kernel() -> std::io::Result<()> {
     let link = process::prepare()?;
-    boot::prepare_own_part()?;
+    boot::prepare_shared_kernel()?;
     serve(Kernel::Shared, || LinkListener::of_unix(link))
 }
 
@@ -89,9 +88,9 @@ where
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .thread_keep_alive(KEEP_THREADS)
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()?;
-    // One is there for ever: at the sandbox's bound of processes no thread could be started.
+    // Start one blocking thread now, because none can be started at the sandbox's process limit.
     let first = runtime.spawn_blocking(|| ());
     runtime.block_on(async {
         first.await?;

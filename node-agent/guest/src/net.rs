@@ -1,10 +1,12 @@
-//! The guest's side of the network: every packet of the workload to the outside comes through a TUN
-//! device, and each connection, flow of datagrams and name becomes a stream that asks the node.
+//! The guest's network stack. All outbound packets of the workload arrive on a TUN device, and each
+//! TCP connection, UDP flow and DNS query becomes a stream to the node.
 //!
-//! Reading order: `network` tells packets apart and owns the tables, `tcp` and `udp` carry one
-//! connection or flow each, `egress` asks the node, `resolver` answers DNS. `connection`, `packet`,
-//! `dns` and `names` decide and know no IO. Invariant: nothing is answered as if it came from
-//! outside unless the node said so, and whatever the workload sends, memory is bounded.
+//! Suggested reading order: `network` dispatches packets and owns the tables, `tcp` and `udp` relay
+//! one connection or flow each, `egress` opens streams to the node, and `resolver` serves DNS.
+//! `connection`, `packet`, `dns` and `names` are sans-IO.
+//!
+//! Invariants: no reply appears to come from outside unless the node confirmed it, and memory is
+//! bounded whatever the workload sends.
 
 mod addresses;
 mod connection;
@@ -29,8 +31,8 @@ pub use network::{Network, Wire};
 
 use std::io;
 
-/// Makes the network of the namespace that the caller is in. Nothing moves before the result's
-/// [`Network::run`] is polled, and nothing gets out before a session with the node is there.
+/// Creates the network in the caller's network namespace. Packets are handled only while
+/// [`Network::run`] is polled, and leave the guest only once there is a session with the node.
 pub fn start() -> io::Result<Network> {
     Ok(Network::new(Box::new(Tun::create()?)))
 }

@@ -1,8 +1,8 @@
-//! A descriptor of a pipe, terminal or device in tokio's reactor.
+//! A pipe, terminal or device descriptor registered with tokio's reactor.
 //!
-//! tokio remembers a hang-up for ever, though a terminal can be opened again: a caller that finds
-//! nothing to read on a hung-up descriptor is made to wait a tick instead of spinning.
-#![expect(unsafe_code, reason = "tokio asks for a promise about the descriptor")]
+//! tokio treats a hang-up as permanent, but a terminal can be reopened. A hung-up descriptor is
+//! therefore polled at an interval instead of spinning.
+#![expect(unsafe_code, reason = "registering a descriptor with tokio is unsafe")]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
-/// How often a hung-up descriptor is asked again.
-const HUNG_UP_TICK: Duration = Duration::from_millis(20);
+/// Polling interval for a hung-up descriptor.
+const HUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A non-blocking descriptor.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl NonBlocking {
         Ok(Self { fd: unsafe { AsyncFd::register(fd) }? })
     }
 
-    /// Reads what is there; `WouldBlock` when nothing is.
+    /// Reads available bytes, or fails with `WouldBlock`.
     pub(crate) fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             match rustix::io::read(self.fd.get_ref(), &mut *into) {
@@ -37,7 +37,7 @@ impl NonBlocking {
         }
     }
 
-    /// Writes what fits; `WouldBlock` when nothing does.
+    /// Writes as many bytes as fit, or fails with `WouldBlock`.
     pub(crate) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         loop {
             match rustix::io::write(self.fd.get_ref(), bytes) {
@@ -47,31 +47,33 @@ impl NonBlocking {
         }
     }
 
-    /// Waits until it is readable, and leaves it so: for a pidfd, which stays readable for ever.
+    /// Waits for readability without clearing it. For pidfds, which stay readable.
     pub(crate) async fn ready(&self) -> io::Result<()> {
         self.fd.readable().await.map(|mut guard| guard.retain_ready())
     }
 
-    /// Reads as soon as something is there. Cancel-safe.
+    /// Waits for data and reads it. Cancel-safe.
     pub(crate) async fn read(&self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut guard = self.fd.readable().await?;
             match guard.try_io(|_| self.try_read(into)) {
                 Ok(result) => return result,
-                Err(_) if guard.ready().is_read_closed() => tokio::time::sleep(HUNG_UP_TICK).await,
+                Err(_) if guard.ready().is_read_closed() => {
+                    tokio::time::sleep(HUP_POLL_INTERVAL).await;
+                }
                 Err(_) => {}
             }
         }
     }
 
-    /// Writes as soon as something fits. Cancel-safe.
+    /// Waits for capacity and writes. Cancel-safe.
     pub(crate) async fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         loop {
             let mut guard = self.fd.writable().await?;
             match guard.try_io(|_| self.try_write(bytes)) {
                 Ok(result) => return result,
                 Err(_) if guard.ready().is_write_closed() => {
-                    tokio::time::sleep(HUNG_UP_TICK).await;
+                    tokio::time::sleep(HUP_POLL_INTERVAL).await;
                 }
                 Err(_) => {}
             }

@@ -1,10 +1,10 @@
-//! The other way to start: as process 1 of a sandbox that shares the node's kernel (`--isolation
-//! process`). Makes the sandbox's namespaces and a small root with its disks, and gives up what the
-//! rest of the agent does not need. After it the agent finds much the same machine as in a VM.
+//! Startup as PID 1 of a sandbox on the node's kernel (`--isolation process`). Creates the
+//! sandbox's namespaces and a small root with its disks, and drops unneeded privileges. The rest of
+//! the guest agent then sees much the same environment as in a VM.
 //!
-//! Everything that the node's system has is let go of here: its mounts, its ids, its descriptors.
-//! Runs before there is any thread. Root's way and an ordinary user's differ in who makes the user
-//! namespace, and in that only root can mount images.
+//! This runs before any thread exists, and releases the node's mounts, ids and descriptors. The
+//! root and rootless paths differ in which process creates the user namespace, and only root can
+//! mount disk images.
 #![expect(unsafe_code, reason = "inherited descriptors, prctl and ids have no safe form")]
 
 mod ids;
@@ -27,9 +27,9 @@ use towline_proto::process::{GATE_FD, LINK_FD, ProcessSetup, SETUP_FD};
 use crate::boot::mount;
 use sources::Sources;
 
-/// Where the agent finds layers and upper, mounted already.
+/// The directory in which the layers and the writable disk are mounted.
 pub(crate) const PREPARED: &str = "/prepared";
-/// The devices that there are, with their numbers.
+/// Device nodes to provide, with their major and minor numbers.
 const DEVICES: [(&str, u32, u32); 8] = [
     ("null", 1, 3),
     ("zero", 1, 5),
@@ -40,8 +40,8 @@ const DEVICES: [(&str, u32, u32); 8] = [
     ("fuse", 10, 229),
     ("net/tun", 10, 200),
 ];
-/// Rights over the kernel that no sandbox gets, though most mean nothing in a user namespace.
-const GIVEN_UP: [CapabilitySet; 14] = [
+/// Capabilities to drop. Most have no effect in a user namespace anyway.
+const DROPPED_CAPABILITIES: [CapabilitySet; 14] = [
     CapabilitySet::SYS_MODULE,
     CapabilitySet::SYS_RAWIO,
     CapabilitySet::SYS_PACCT,
@@ -58,25 +58,25 @@ const GIVEN_UP: [CapabilitySet; 14] = [
     CapabilitySet::BPF,
 ];
 
-/// Makes the sandbox; returns the guest link's listening socket.
+/// Sets up the sandbox and returns the guest link's listening socket.
 pub fn prepare() -> io::Result<UnixListener> {
     let setup = receive()?;
     let link: UnixListener = inherited(LINK_FD)?.into();
-    let place = Path::new(std::ffi::OsStr::from_bytes(&setup.place));
+    let root_dir = Path::new(std::ffi::OsStr::from_bytes(&setup.place));
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
-        .map_err(says("cannot make mounts private"))?;
+        .map_err(context("cannot make mounts private"))?;
     let sources = Sources::open(&setup)?;
     let by_root = setup.first_id.is_some();
     if !by_root {
-        // The node agent has made the user namespace, and mapped its ids.
+        // The node agent has created the user namespace and mapped its ids.
         ids::become_root()?;
         own_namespaces(UnshareFlags::empty())?;
     }
-    make_root(place, by_root)?;
+    make_root(root_dir, by_root)?;
     let users =
-        setup.first_id.map(|first| ids::namespace(&place.join("proc"), first)).transpose()?;
-    sources.mount(&place.join(&PREPARED[1..]), users.as_ref())?;
-    leave_host(place)?;
+        setup.first_id.map(|first| ids::namespace(&root_dir.join("proc"), first)).transpose()?;
+    sources.mount(&root_dir.join(&PREPARED[1..]), users.as_ref())?;
+    leave_host(root_dir)?;
     protect_from_oom();
     if let Some(users) = users {
         ids::enter(&users)?;
@@ -85,52 +85,56 @@ pub fn prepare() -> io::Result<UnixListener> {
     }
     mount_own()?;
     take_standard_descriptors()?;
-    give_up_capabilities()?;
+    drop_capabilities()?;
     filter_system_calls(&setup.filter)?;
     Ok(link)
 }
 
-/// Namespaces that belong to the user namespace, but for that of pids.
+/// Creates the namespaces, other than the pid namespace, that the user namespace must own.
 fn own_namespaces(more: UnshareFlags) -> io::Result<()> {
     let own = UnshareFlags::NEWNET
         | UnshareFlags::NEWUTS
         | UnshareFlags::NEWIPC
         | UnshareFlags::NEWCGROUP;
     // SAFETY: no descriptor table is unshared.
-    unsafe { rustix::thread::unshare_unsafe(own | more) }.map_err(says("cannot make namespaces"))
+    unsafe { rustix::thread::unshare_unsafe(own | more) }
+        .map_err(context("cannot create namespaces"))
 }
 
-/// Takes the setup, and waits until the node agent has noted this process down.
+/// Reads the setup and waits until the node agent has recorded this process.
 fn receive() -> io::Result<ProcessSetup> {
     let mut bytes = Vec::new();
     File::from(inherited(SETUP_FD)?).read_to_end(&mut bytes)?;
     let mut go = [0];
     File::from(inherited(GATE_FD)?).read_exact(&mut go).map_err(|error| {
-        io::Error::new(error.kind(), "the node agent ended before it let the sandbox start")
+        io::Error::new(
+            error.kind(),
+            "the node agent exited before the sandbox was allowed to start",
+        )
     })?;
     ProcessSetup::decode(bytes.as_slice()).map_err(io::Error::other)
 }
 
 fn inherited(number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: the node agent has put it there for this function, which is asked once for each.
+    // SAFETY: the node agent passed this descriptor, and this function is called once per number.
     let fd = unsafe { OwnedFd::from_raw_fd(number) };
     rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::CLOEXEC)?;
     Ok(fd)
 }
 
-/// The small file system that becomes the agent's root. Its owner is root of the node: once in its
-/// user namespace, the sandbox can change nothing of it.
-fn make_root(place: &Path, by_root: bool) -> io::Result<()> {
+/// Creates the tmpfs that becomes the guest agent's root. The node's root owns it, so the sandbox
+/// cannot modify it from its user namespace.
+fn make_root(root_dir: &Path, by_root: bool) -> io::Result<()> {
     let quiet = MountFlags::NOSUID | MountFlags::NOATIME;
-    mount("tmpfs", place, "tmpfs", quiet, "mode=755,size=1m,nr_inodes=256")?;
+    mount("tmpfs", root_dir, "tmpfs", quiet, "mode=755,size=1m,nr_inodes=256")?;
     for folder in ["proc", "sys", "dev", "dev/net", "run", "tmp", &PREPARED[1..]] {
-        std::fs::create_dir(place.join(folder))?;
+        std::fs::create_dir(root_dir.join(folder))?;
     }
     let hard = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    mount("proc", &place.join("proc"), "proc", hard, "")?;
-    // In a user namespace a new one may be mounted only where one is seen.
-    mount("sysfs", &place.join("sys"), "sysfs", hard, "")?;
-    DEVICES.iter().try_for_each(|device| make_device(&place.join("dev"), device, by_root))
+    mount("proc", &root_dir.join("proc"), "proc", hard, "")?;
+    // In a user namespace, sysfs can be mounted only if an instance is already visible.
+    mount("sysfs", &root_dir.join("sys"), "sysfs", hard, "")?;
+    DEVICES.iter().try_for_each(|device| make_device(&root_dir.join("dev"), device, by_root))
 }
 
 fn make_device(folder: &Path, device: &(&str, u32, u32), by_root: bool) -> io::Result<()> {
@@ -145,7 +149,8 @@ fn make_device(folder: &Path, device: &(&str, u32, u32), by_root: bool) -> io::R
             .map_err(|error| at(error.into()))
     } else {
         let hosts = Path::new("/dev").join(name);
-        // Without FUSE there are no local images; without TUN the guest agent ends and says so.
+        // Without FUSE, local images are unavailable. Without TUN, the guest agent later exits with
+        // an error.
         if !hosts.exists() {
             return Ok(());
         }
@@ -154,21 +159,23 @@ fn make_device(folder: &Path, device: &(&str, u32, u32), by_root: bool) -> io::R
     }
 }
 
-/// Makes the small root this mount namespace's, and lets go of all mounts of the node.
-fn leave_host(place: &Path) -> io::Result<()> {
-    rustix::process::chdir(place).map_err(says("cannot enter the sandbox's root"))?;
-    rustix::process::pivot_root(".", ".").map_err(says("cannot change to the sandbox's root"))?;
-    rustix::mount::unmount(".", UnmountFlags::DETACH).map_err(says("cannot leave the node's"))?;
-    rustix::process::chdir("/").map_err(says("cannot enter the sandbox's root"))
+/// Pivots into the new root and detaches all of the node's mounts.
+fn leave_host(root_dir: &Path) -> io::Result<()> {
+    rustix::process::chdir(root_dir).map_err(context("cannot enter the sandbox's root"))?;
+    rustix::process::pivot_root(".", ".")
+        .map_err(context("cannot change to the sandbox's root"))?;
+    rustix::mount::unmount(".", UnmountFlags::DETACH)
+        .map_err(context("cannot detach the node's root"))?;
+    rustix::process::chdir("/").map_err(context("cannot enter the sandbox's root"))
 }
 
-/// The agent is the last to go when memory is short; what it starts is not protected. An ordinary
-/// user may not ask for it.
+/// Exempts the guest agent, but not its commands, from the OOM killer. Best effort, as it needs
+/// root.
 fn protect_from_oom() {
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
 }
 
-/// What must be mounted from within the new namespaces, to be theirs.
+/// Mounts the file systems that must be mounted from inside the new namespaces.
 fn mount_own() -> io::Result<()> {
     let hard = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("sysfs", Path::new("/sys"), "sysfs", hard, "")?;
@@ -180,8 +187,8 @@ fn mount_own() -> io::Result<()> {
     Ok(())
 }
 
-/// Standard input and output are the sandbox's own /dev/null; standard error is the log, whose size
-/// the node agent has fixed.
+/// Redirects stdin and stdout to the sandbox's /dev/null. Stderr stays the log, whose size the node
+/// agent has fixed.
 fn take_standard_descriptors() -> io::Result<()> {
     let null = rustix::fs::open("/dev/null", OFlags::RDWR, Mode::empty())?;
     rustix::stdio::dup2_stdin(null.as_fd())?;
@@ -189,21 +196,21 @@ fn take_standard_descriptors() -> io::Result<()> {
     Ok(())
 }
 
-fn give_up_capabilities() -> io::Result<()> {
-    let mut given_up = CapabilitySet::empty();
-    for capability in GIVEN_UP {
-        given_up |= capability;
+fn drop_capabilities() -> io::Result<()> {
+    let mut dropped = CapabilitySet::empty();
+    for capability in DROPPED_CAPABILITIES {
+        dropped |= capability;
         match rustix::thread::remove_capability_from_bounding_set(capability) {
-            // An older kernel that does not know it has nothing to give up.
+            // An older kernel does not have this capability.
             Ok(()) | Err(rustix::io::Errno::INVAL) => {}
-            Err(error) => return Err(says("cannot give up capabilities")(error)),
+            Err(error) => return Err(context("cannot drop capabilities")(error)),
         }
     }
     let mut sets = rustix::thread::capabilities(None)?;
-    sets.effective -= given_up;
-    sets.permitted -= given_up;
+    sets.effective -= dropped;
+    sets.permitted -= dropped;
     sets.inheritable = CapabilitySet::empty();
-    rustix::thread::set_capabilities(None, sets).map_err(says("cannot give up capabilities"))
+    rustix::thread::set_capabilities(None, sets).map_err(context("cannot drop capabilities"))
 }
 
 fn filter_system_calls(filter: &[u8]) -> io::Result<()> {
@@ -231,7 +238,7 @@ fn filter_system_calls(filter: &[u8]) -> io::Result<()> {
     Err(io::Error::new(error.kind(), format!("cannot filter system calls: {error}")))
 }
 
-/// Puts what was tried before what went wrong.
-fn says<E: std::fmt::Display>(what: &'static str) -> impl Fn(E) -> io::Error {
+/// Returns a function that prefixes an error with context.
+fn context<E: std::fmt::Display>(what: &'static str) -> impl Fn(E) -> io::Error {
     move |error| io::Error::other(format!("{what}: {error}"))
 }

@@ -1,35 +1,35 @@
-//! Why the guest agent refuses or breaks a stream: a code for programs, a sentence for people.
+//! The error with which the guest agent rejects or aborts a stream: a machine-readable code and a
+//! human-readable message.
 //!
-//! Everything that can fail on behalf of a client ends here, so that each error frame says what was
-//! wrong and what to do next.
+//! Every failure of a client's request is converted to this type and sent in an ERROR frame.
 
 use std::io;
 
 use rustix::io::Errno;
 use towline_proto::v1::{StreamError, StreamErrorCode};
 
-/// A refusal, as it goes over the stream.
+/// An error to send to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// Decides what a program does.
+    /// The machine-readable code.
     pub code: StreamErrorCode,
-    /// For people.
+    /// The human-readable cause and next step.
     pub message: String,
 }
 
 impl Refusal {
-    /// A refusal with this code.
+    /// Creates a refusal with this code.
     pub fn new(code: StreamErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 
-    /// What the client sent is not allowed.
+    /// Creates a refusal for an invalid request.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StreamErrorCode::Invalid, message)
     }
 
-    /// Something that should work did not: `what` names it, the code comes from the error's cause.
+    /// Creates a refusal for an IO error, with `what` as context and a code derived from the errno.
     pub fn io(what: impl std::fmt::Display, error: &io::Error) -> Self {
         let code = match Errno::from_io_error(error) {
             Some(Errno::NOSPC | Errno::DQUOT) => StreamErrorCode::NoSpace,
@@ -41,7 +41,7 @@ impl Refusal {
         Self::new(code, format!("{what}: {error}"))
     }
 
-    /// The message of an ERROR frame.
+    /// Returns the payload of the ERROR frame.
     pub fn to_message(&self) -> StreamError {
         StreamError { code: self.code.into(), message: self.message.clone() }
     }

@@ -1,8 +1,8 @@
-//! The root file system that the workload sees: an overlay of read-only layers, or of the laptop's
-//! own system over FUSE, with the sandbox's ext4 disk on top; the project folder beside it.
+//! The workload's root file system: an overlay of the sandbox's ext4 disk on read-only layers, or
+//! on the client's system over FUSE. The project folder is mounted separately.
 //!
-//! Paths that an image or a client names are resolved beneath the root, never in the agent's own.
-//! All of it may block on a lower FUSE file system, so it runs off the agent's main thread.
+//! Paths from an image or a client are resolved inside this root, never in the guest agent's own.
+//! Any operation may block on the FUSE file system, so none may run on the main thread.
 
 use std::fs;
 use std::io::{self, Write};
@@ -20,33 +20,33 @@ use crate::credentials::RootFiles;
 use crate::disks::Disks;
 use crate::{fuse, gitconfig};
 
-/// The workload's root, as the agent sees it.
+/// The guest agent's path to the workload's root.
 pub const ROOT: &str = "/run/towline/root";
-/// The sandbox's own disk.
+/// The mount point of the sandbox's writable disk.
 pub const UPPER: &str = "/run/towline/upper";
-/// What the workload changed of its root, as overlayfs has it.
+/// The overlay's upper directory.
 pub const CHANGES: &str = "/run/towline/upper/overlay/upper";
-/// Several layers as one tree, without what the workload changed.
+/// A read-only overlay of the image's layers, without the workload's changes.
 const BELOW: &str = "/run/towline/below";
 /// Spools of detached execs: on the disk, outside the workload's view.
 pub const SPOOL: &str = "/run/towline/upper/spool";
-/// Where Towline speaks to what runs in the sandbox.
+/// The directory through which Towline passes information to the workload.
 const RUN_TOWLINE: &[u8] = b"/run/towline";
 /// The project folder, on the same disk beside the overlay.
 pub const FOLDER: &str = "/run/towline/upper/folder";
 const LAYERS: &str = "/run/towline/layers";
 const LOCAL: &str = "/run/towline/local";
-/// Where the kernel's modules are, in a root that has libraries at all.
+/// The mount point for kernel modules, in images that have /lib.
 const MODULES: &str = "lib/modules";
-/// Group of terminals on every distribution.
+/// The `tty` group id, the same on all distributions.
 const TTY_GROUP: u32 = 5;
 
-/// What to build.
+/// The specification of a root file system.
 #[derive(Debug)]
 pub struct RootSpec {
-    /// Decides whether disks and devices are made here.
+    /// Determines whether disks are attached and device nodes created here.
     pub kernel: Kernel,
-    /// Layer disks, the lowest first.
+    /// The number of layer disks. Index 0 is the lowest.
     pub layers: u32,
     /// The local image's file system instead of layers.
     pub fuse: Option<fuse::Device>,
@@ -54,9 +54,9 @@ pub struct RootSpec {
     pub hostname: String,
     /// 16 bytes for /etc/machine-id; empty leaves the image's.
     pub machine_id: Vec<u8>,
-    /// Where the project folder goes; empty: nowhere.
+    /// The project folder's mount point; empty for none.
     pub folder: Vec<u8>,
-    /// The image's working directory, made if it is missing.
+    /// The image's working directory, created if it is missing.
     pub cwd: Vec<u8>,
     /// For /etc/gitconfig; absent leaves the image's.
     pub git: Option<GitIdentity>,
@@ -67,7 +67,7 @@ pub struct RootSpec {
 pub struct Mounted {
     /// The root directory.
     pub descriptor: OwnedFd,
-    /// The image as one tree, where the agent finds it.
+    /// The guest agent's path to the image as one tree.
     pub below: PathBuf,
 }
 
@@ -95,8 +95,8 @@ pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
 }
 
 fn mount_upper(disks: &Disks) -> io::Result<()> {
-    // Inode tables that the template left unwritten are written when they are needed, not in the
-    // background of the first command.
+    // Initialise the template's unwritten inode tables on demand, not in the background during the
+    // first command.
     let kind = ("ext4", MountFlags::NOATIME, "noinit_itable");
     disks.mount("upper", Path::new(UPPER), kind)?;
     let upper = Path::new(UPPER);
@@ -111,7 +111,7 @@ fn mount_upper(disks: &Disks) -> io::Result<()> {
     Ok(())
 }
 
-/// The lower directories in overlayfs' order: the topmost first.
+/// Mounts the layers and returns them in `lowerdir` order, topmost first.
 fn mount_layers(disks: &Disks, layers: u32) -> io::Result<String> {
     if layers == 0 {
         return Ok(format!("{UPPER}/empty"));
@@ -133,14 +133,15 @@ fn mount_local(device: &fuse::Device, kernel: Kernel) -> io::Result<String> {
     );
     mount("towline", Path::new(LOCAL), "fuse", MountFlags::RDONLY | MountFlags::NODEV, &options)?;
     device.mounted();
-    // The number of the mount, and with it of its read-ahead, without asking its own server.
+    // Find the mount's device number in mountinfo, which avoids a FUSE request, and set its
+    // read-ahead.
     for line in fs::read_to_string("/proc/self/mountinfo")?.lines() {
         let fields: Vec<&str> = line.split(' ').collect();
         if fields.get(4) == Some(&LOCAL)
             && let Some(number) = fields.get(2)
         {
             let set = fs::write(format!("/sys/class/bdi/{number}/read_ahead_kb"), "1024");
-            // The node's kernel lets no sandbox say how far to read ahead: it reads more often.
+            // A sandbox cannot set read-ahead on a shared kernel, and makes more requests instead.
             if kernel == Kernel::Own {
                 set?;
             }
@@ -160,12 +161,13 @@ fn mount_overlay(lower: &str, kernel: Kernel) -> io::Result<()> {
 fn overlay_options(kernel: Kernel) -> &'static str {
     match kernel {
         Kernel::Own => "index=off,xino=off,redirect_dir=off,metacopy=off",
-        // In a user namespace `trusted.` attributes cannot be written; this leaves both off too.
+        // A user namespace cannot write `trusted.` attributes. `userxattr` also disables
+        // redirect_dir and metacopy.
         Kernel::Shared => "index=off,xino=off,userxattr",
     }
 }
 
-/// The lower directories without the upper: one is a tree already, more become another overlay.
+/// Returns the image as one tree. Multiple layers are mounted as a second overlay.
 fn mount_below(lower: &str, kernel: Kernel) -> io::Result<PathBuf> {
     if !lower.contains(':') {
         return Ok(lower.into());
@@ -181,7 +183,7 @@ fn open_root() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(ROOT, flags, Mode::empty())?)
 }
 
-/// /sys, /dev, /run; /proc is the workload's init's to mount. /tmp is the overlay's.
+/// Mounts /sys, /dev and /run. The workload's init mounts /proc, and /tmp stays in the overlay.
 fn mount_system(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
     for (path, mode) in [("proc", 0o555), ("sys", 0o555), ("dev", 0o755), ("run", 0o755)] {
         ensure_folder(root, path, mode)?;
@@ -200,7 +202,7 @@ fn mount_system(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
     make_devices(root, kernel)
 }
 
-/// The running kernel's modules, for `modprobe` in the sandbox: they are no image's own.
+/// Mounts the running kernel's modules, which no image contains, for `modprobe` in the sandbox.
 fn mount_modules(root: &OwnedFd, disks: &Disks) -> io::Result<()> {
     if !disks.has("modules") {
         return Ok(());
@@ -212,7 +214,7 @@ fn mount_modules(root: &OwnedFd, disks: &Disks) -> io::Result<()> {
     ensure_folder(root, MODULES, 0o755)?;
     let target = open_beneath(root, MODULES.as_bytes(), OFlags::PATH | OFlags::DIRECTORY)?;
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    disks.mount("modules", &own_path(target.as_fd()), ("squashfs", flags, ""))
+    disks.mount("modules", &proc_fd_path(target.as_fd()), ("squashfs", flags, ""))
 }
 
 fn make_devices(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
@@ -248,9 +250,9 @@ fn make_devices(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
     Ok(())
 }
 
-/// The files under /etc that belong to the machine, not to the image: mounted over the image's.
+/// Bind-mounts the machine-specific files in /etc over the image's.
 fn write_names(root: &OwnedFd, spec: &RootSpec) -> io::Result<()> {
-    // Containers in the sandbox reach it too: it is no loopback address.
+    // Not a loopback address, so containers inside the sandbox can reach it too.
     let resolver = crate::net::RESOLVER_V4;
     let resolv = format!("nameserver {resolver}\noptions edns0\n");
     let mut files = own_names(&spec.hostname, &spec.machine_id);
@@ -270,7 +272,7 @@ fn write_names(root: &OwnedFd, spec: &RootSpec) -> io::Result<()> {
     Ok(())
 }
 
-/// Those of them that name this very sandbox.
+/// Returns the files in /etc that identify this sandbox.
 fn own_names(hostname: &str, machine_id: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let hosts = format!(
         "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n127.0.1.1\t{hostname}\n"
@@ -284,15 +286,15 @@ fn own_names(hostname: &str, machine_id: &[u8]) -> Vec<(&'static str, Vec<u8>)> 
     files
 }
 
-/// Gives a copy names of its own, in the files that are mounted already.
+/// Updates a clone's hostname and machine id in the already mounted files.
 pub fn write_own_names(hostname: &str, machine_id: &[u8]) -> io::Result<()> {
     own_names(hostname, machine_id).into_iter().try_for_each(|(name, content)| {
         fs::write(Path::new(UPPER).join("names").join(name), content)
     })
 }
 
-/// Tells what runs beneath this root that it is a copy, or (with nothing) that it is none: the file
-/// that is watched for it is another one afterwards.
+/// Atomically replaces /run/towline/fork under this root. The text is empty unless the sandbox is a
+/// clone.
 pub fn announce_fork(root: &Path, text: &str) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
@@ -305,7 +307,7 @@ pub fn announce_fork(root: &Path, text: &str) -> io::Result<()> {
     rustix::fs::renameat(&folder, ".fork", &folder, "fork").map_err(io::Error::from)
 }
 
-/// A regular file to mount over; what cannot be mounted over (a link, mostly) is replaced.
+/// Returns a regular file to mount over, replacing anything else (usually a symlink).
 fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
     let look = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match rustix::fs::openat(etc, name, look, Mode::empty()) {
@@ -326,7 +328,7 @@ fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
     Ok(rustix::fs::openat(etc, name, look, Mode::empty())?)
 }
 
-/// Mounts the project folder at its path; returns where the agent finds it.
+/// Mounts the project folder at `path` and returns the guest agent's path to it.
 pub fn bind_folder(path: &[u8], owner: &User) -> io::Result<PathBuf> {
     let root = open_root()?;
     let target = make_folders(&root, path, Some(owner))?;
@@ -337,15 +339,15 @@ pub fn bind_folder(path: &[u8], owner: &User) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Whether no link is on the way to this, relative to the root.
-pub(crate) fn leads_straight(root: &Path, path: &[u8]) -> bool {
+/// Returns whether `path`, relative to the root, is a directory reached without symlinks.
+pub(crate) fn is_symlink_free(root: &Path, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     let opened = rustix::fs::open(root, flags, Mode::empty());
     opened.and_then(|root| rustix::fs::openat2(root, path, flags, Mode::empty(), beneath)).is_ok()
 }
 
-/// Makes the user's home, if it is missing.
+/// Creates the user's home directory if it is missing.
 pub fn make_home(user: &User) -> io::Result<()> {
     if user.home.first() != Some(&b'/') || user.home == b"/" {
         return Ok(());
@@ -354,8 +356,8 @@ pub fn make_home(user: &User) -> io::Result<()> {
     make_folders(&root, &user.home, Some(user)).map(drop)
 }
 
-/// Makes a folder and its parents beneath the root, following the image's own links. What is made at
-/// or beneath the owner's home is the owner's.
+/// Creates a directory and its parents inside the root, following the image's symlinks. New
+/// directories at or under the owner's home belong to the owner.
 fn make_folders(root: &OwnedFd, path: &[u8], owner: Option<&User>) -> io::Result<OwnedFd> {
     let mut made = Vec::new();
     let flags = OFlags::PATH | OFlags::DIRECTORY;
@@ -399,7 +401,7 @@ fn ensure_folder(root: &OwnedFd, path: &str, mode: u32) -> io::Result<()> {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             rustix::fs::mkdirat(root, path, Mode::from_raw_mode(mode))?;
-            // Whatever the umask is.
+            // Override the umask.
             Ok(rustix::fs::chmodat(root, path, Mode::from_raw_mode(mode), AtFlags::empty())?)
         }
         Err(error) => Err(io::Error::new(error.kind(), format!("/{path}: {error}"))),
@@ -411,7 +413,7 @@ fn open_beneath(root: &OwnedFd, path: &[u8], flags: OFlags) -> io::Result<OwnedF
     Ok(rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)?)
 }
 
-/// Mounts at what a path beneath the root really is.
+/// Mounts at a path that is resolved inside the root.
 fn mount_at(
     root: &OwnedFd,
     path: &str,
@@ -420,18 +422,18 @@ fn mount_at(
     options: &str,
 ) -> io::Result<()> {
     let target = open_beneath(root, path.as_bytes(), OFlags::PATH | OFlags::DIRECTORY)?;
-    mount(kind, &own_path(target.as_fd()), kind, flags, options)
+    mount(kind, &proc_fd_path(target.as_fd()), kind, flags, options)
         .map_err(|error| io::Error::new(error.kind(), format!("/{path}: {error}")))
 }
 
 fn bind(source: &Path, target: &OwnedFd) -> io::Result<()> {
-    rustix::mount::mount_bind(source, own_path(target.as_fd())).map_err(|error| {
+    rustix::mount::mount_bind(source, proc_fd_path(target.as_fd())).map_err(|error| {
         io::Error::other(format!("cannot mount {} into the sandbox: {error}", source.display()))
     })
 }
 
-/// A name of an open file that leads to exactly it: not even a link is followed.
-pub(crate) fn own_path(fd: BorrowedFd<'_>) -> PathBuf {
+/// Returns the /proc/self/fd path that refers to exactly this open file, even if it is a symlink.
+pub(crate) fn proc_fd_path(fd: BorrowedFd<'_>) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", fd.as_raw_fd()))
 }
 
@@ -440,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_are_made_beneath_the_root_whatever_its_links_say() {
+    fn symlinks_cannot_escape_the_root() {
         let dir = tempfile::tempdir().unwrap();
         let root: OwnedFd = fs::File::open(dir.path()).unwrap().into();
         std::os::unix::fs::symlink("/var/home", dir.path().join("home")).unwrap();
@@ -455,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn homes_are_told_from_their_neighbours() {
+    fn is_within_compares_whole_components() {
         assert!(is_within(b"/home/ann", b"/home/ann"));
         assert!(is_within(b"/home/ann/x", b"/home/ann/"));
         assert!(!is_within(b"/home/anna", b"/home/ann"));

@@ -1,6 +1,6 @@
-//! Tells the streams of clients apart by their first frame and hands each to who serves it.
+//! Dispatches client streams by their first frame.
 //!
-//! A stream that says nothing, or something else than OPEN, costs a bounded time and one frame.
+//! A stream that sends nothing, or anything other than OPEN, costs at most a timeout and one frame.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,32 +21,32 @@ use crate::tcp::{self, TcpTable};
 use crate::udp::{self, Flows};
 use crate::{credentials, files, layer, listening};
 
-/// How long a stream may take to say what it is.
-const OPEN_MAX: Duration = Duration::from_secs(30);
+/// Time allowed for a stream's OPEN frame.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a configured guest offers.
+/// The services of a configured guest.
 #[derive(Debug)]
 pub struct Services {
-    /// Its commands.
+    /// The exec table.
     pub execs: Arc<ExecTable>,
-    /// The project folder as the agent sees it, and whose it is.
+    /// The guest agent's path to the project folder, and its owner.
     pub folder: Option<(PathBuf, User)>,
     /// The sandbox's user.
     pub user: User,
-    /// The workload's root as the agent sees it.
+    /// The guest agent's path to the workload's root.
     pub root: PathBuf,
-    /// What is compared for `tow diff`; absent where there is no overlay.
+    /// The trees for `tow diff` and `tow save`; `None` without an overlay.
     pub trees: Option<Trees>,
-    /// Connections that the laptop forwards.
+    /// TCP connections forwarded by the client.
     pub tcp: Arc<TcpTable>,
-    /// Datagrams that the laptop forwards.
+    /// UDP flows forwarded by the client.
     pub udp: Flows,
-    /// Listeners whose connections the laptop takes.
+    /// Listeners whose connections are forwarded to the client.
     pub forwards: Arc<Forwards>,
 }
 
 impl Services {
-    /// What a guest offers whose root is mounted at `root`.
+    /// Creates the services for a guest whose root is mounted at `root`.
     pub fn new(
         execs: Arc<ExecTable>,
         folder: Option<(PathBuf, User)>,
@@ -58,18 +58,18 @@ impl Services {
         Self { execs, folder, user, root, trees: None, tcp, udp: Flows::default(), forwards }
     }
 
-    /// What a copy for this user is done with, the sandbox's where none is named.
+    /// Returns the context for a copy as this user, by default the sandbox's.
     async fn copier(&self, user: Option<User>) -> Result<Copier<'_>, Refusal> {
         let settings = self.execs.settings();
         let user = match user {
             None => self.user.clone(),
-            // Reads files of the sandbox, which may come from afar.
+            // Reads sandbox files, which may block on a remote image.
             Some(user) => {
                 tokio::task::spawn_blocking(move || credentials::complete(user, &settings.files))
                     .await
                     .map_err(std::io::Error::other)
                     .and_then(|user| user)
-                    .map_err(|error| Refusal::io("cannot look the user up", &error))?
+                    .map_err(|error| Refusal::io("cannot look up the user", &error))?
             }
         };
         let folder = self.execs.folder();
@@ -92,7 +92,7 @@ where
             }
             None => Refusal::new(
                 StreamErrorCode::Unsupported,
-                "this sandbox was made without a project folder",
+                "this sandbox was created without a project folder",
             ),
         },
         Ok(Kind::Ping(_)) => {
@@ -114,7 +114,7 @@ where
         },
         Ok(Kind::Diff(_)) => match &services.trees {
             Some(trees) => return diff::serve(trees.clone(), reader, writer).await,
-            None => Refusal::new(StreamErrorCode::Unsupported, "this sandbox is not of an image"),
+            None => Refusal::new(StreamErrorCode::Unsupported, "this sandbox has no base image"),
         },
         Ok(Kind::Layer(open)) => match &services.trees {
             Some(trees) => {
@@ -127,7 +127,7 @@ where
                 )
                 .await;
             }
-            None => Refusal::new(StreamErrorCode::Unsupported, "this sandbox is not of an image"),
+            None => Refusal::new(StreamErrorCode::Unsupported, "this sandbox has no base image"),
         },
         Ok(Kind::PortList(open)) if open.follow => return listening::follow(reader, writer).await,
         Ok(Kind::PortList(_)) => match tokio::task::spawn_blocking(listening::of_workload).await {
@@ -156,18 +156,18 @@ where
 }
 
 async fn read_open<R: AsyncRead + Unpin>(reader: &mut FrameReader<R>) -> Result<Kind, Refusal> {
-    let first = tokio::time::timeout(OPEN_MAX, reader.next())
+    let first = tokio::time::timeout(OPEN_TIMEOUT, reader.next())
         .await
-        .map_err(|_| Refusal::invalid("the stream did not say what it is for"))?;
+        .map_err(|_| Refusal::invalid("timed out waiting for the stream's OPEN frame"))?;
     let frame = match first {
         Ok(Some(frame)) if frame.is(FrameKind::Open) => frame,
         Ok(Some(frame)) => {
             return Err(Refusal::invalid(format!(
-                "a stream begins with OPEN, not with a frame of kind {}",
+                "a stream must begin with OPEN, not frame kind {}",
                 frame.kind
             )));
         }
-        Ok(None) => return Err(Refusal::invalid("the stream ended before it began")),
+        Ok(None) => return Err(Refusal::invalid("the stream ended before its OPEN frame")),
         Err(error) => return Err(Refusal::invalid(error.to_string())),
     };
     let open: StreamOpen = frame.decode().map_err(|error| Refusal::invalid(error.to_string()))?;
@@ -180,7 +180,7 @@ async fn read_open<R: AsyncRead + Unpin>(reader: &mut FrameReader<R>) -> Result<
     Ok(in_trace(kind, &open.traceparent))
 }
 
-/// Lets a command go on with the trace of who asked for it, unless it was given another one.
+/// Propagates the caller's trace context to a command, unless its environment sets `TRACEPARENT`.
 fn in_trace(mut kind: Kind, traceparent: &str) -> Kind {
     if let Kind::Exec(ExecOpen { how: Some(How::Start(start)), .. }) = &mut kind
         && !traceparent.is_empty()
@@ -191,7 +191,7 @@ fn in_trace(mut kind: Kind, traceparent: &str) -> Kind {
     kind
 }
 
-/// Sends the one frame of a short stream; a client that has left needs none.
+/// Sends the only frame of a short stream, ignoring a client that has disconnected.
 async fn answer<W: AsyncWrite + Unpin>(writer: &mut FrameWriter<W>, frame: &Frame) {
     if writer.send(frame).await.is_ok() {
         let _ = writer.finish().await;
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_told_its_trace_before_what_it_was_given() {
+    fn traceparent_precedes_the_commands_environment() {
         let env = |traceparent| {
             let start = ExecStart { env: vec![b"A=1".to_vec()], ..ExecStart::default() };
             let open = ExecOpen { how: Some(How::Start(start)), ..ExecOpen::default() };

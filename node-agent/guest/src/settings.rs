@@ -1,12 +1,12 @@
-//! What GuestConfigure says about the commands that run here: defaults, and who they run as.
+//! The defaults for commands, from `GuestConfigure`.
 //!
-//! Only data. `configure` makes it once per boot; `exec` reads it for each start.
+//! `configure` creates them once per boot, and `exec` reads them for each start.
 
 use towline_proto::v1::{GuestConfigure, User};
 
 use crate::credentials::RootFiles;
 
-/// Where programs are sought when the environment names no PATH.
+/// The PATH used if the environment sets none.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Defaults of every exec.
@@ -22,16 +22,16 @@ pub struct Settings {
     pub entrypoint: Vec<Vec<u8>>,
     /// The image's command.
     pub cmd: Vec<Vec<u8>>,
-    /// The sandbox's user, where the laptop named one.
+    /// The sandbox's user, if the client specified one.
     pub user: Option<User>,
     /// `user[:group]` of the image.
     pub image_user: String,
-    /// Where /etc/passwd and /etc/group are read; none outside a sandbox (tests).
+    /// Access to /etc/passwd and /etc/group. Empty in tests outside a sandbox.
     pub files: RootFiles,
 }
 
 impl Settings {
-    /// Takes what concerns commands out of a configuration.
+    /// Extracts the command defaults from a configuration.
     pub fn new(configure: &GuestConfigure, files: RootFiles) -> Self {
         Self {
             env: configure.env.clone(),
@@ -45,7 +45,7 @@ impl Settings {
         }
     }
 
-    /// Where a command runs that names no directory: the project folder, else the image's.
+    /// Returns the default working directory: the project folder, else the image's, else `/`.
     pub fn default_cwd(&self) -> &[u8] {
         [&self.folder, &self.cwd]
             .into_iter()

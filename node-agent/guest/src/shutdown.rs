@@ -1,6 +1,6 @@
-//! The end of the machine: the workload's processes, then the disk, then the power.
+//! Shutdown: stops the workload, unmounts the disk and powers off.
 //!
-//! The disk is synced before anything that could hang is tried, and again after.
+//! The disk is synced before any step that could hang, and again afterwards.
 #![expect(unsafe_code, reason = "ending a process at once has no safe form")]
 
 use std::path::Path;
@@ -13,23 +13,23 @@ use crate::boot::Kernel;
 use crate::files;
 use crate::workload::Workload;
 
-/// Longest grace that a node may ask for.
-const GRACE_MAX: Duration = Duration::from_secs(600);
+/// Upper limit on the grace period that a node requests.
+const MAX_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Ends the workload and powers off. Does not return in a guest.
 pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Kernel) {
     sync(kernel);
     if let Some(workload) = workload {
-        workload.end(grace.min(GRACE_MAX)).await;
+        workload.end(grace.min(MAX_GRACE_PERIOD)).await;
     }
-    // What is open in the folder, or kept of files whose streams broke, would keep the disk mounted.
+    // Open files in the folder, including partial transfers, would keep the disk busy.
     let _held = files::close(Path::new(crate::root::FOLDER)).await;
-    // Blocking: the runtime has nothing else to do any more, but a lower FUSE may need it.
+    // Do not block the runtime, which may still have to serve the FUSE file system.
     let _ = tokio::task::spawn_blocking(move || power_off(kernel)).await;
 }
 
-/// Unmounts what can be, syncs and switches off; on the node's kernel it ends itself, and all that it
-/// has started with it.
+/// Unmounts what it can, syncs and powers off. On a shared kernel it exits instead, which kills all
+/// processes in the sandbox.
 pub fn power_off(kernel: Kernel) {
     sync(kernel);
     for mount in [crate::root::ROOT, crate::root::UPPER] {
@@ -40,15 +40,15 @@ pub fn power_off(kernel: Kernel) {
     }
     sync(kernel);
     if kernel == Kernel::Shared {
-        // SAFETY: ends the process at once; nothing is left to be tidied.
+        // SAFETY: exits immediately; no cleanup is needed.
         unsafe { libc::_exit(0) };
     }
     let _ = rustix::system::reboot(RebootCommand::PowerOff);
-    // A machine that cannot switch itself off ends by the VMM's no-reboot.
+    // If power-off is unsupported, reboot. The VMM runs with no-reboot and exits.
     let _ = rustix::system::reboot(RebootCommand::Restart);
 }
 
-/// Writes out what the sandbox wrote. What others have written on the node's kernel is not ours.
+/// Flushes the sandbox's writes. On a shared kernel, only its own disk is synced.
 fn sync(kernel: Kernel) {
     match kernel {
         Kernel::Own => rustix::fs::sync(),

@@ -1,5 +1,4 @@
-//! What the kernel's socket diagnostics (sock_diag(7)) say of TCP's listeners: which there are, and how
-//! full the accept queue of one is.
+//! Queries sock_diag(7) for TCP listeners and their accept queues.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,9 +19,9 @@ const IPPROTO_TCP: u8 = 6;
 const TCP_LISTEN: u8 = 10;
 /// `struct nlmsghdr`, then `struct inet_diag_req_v2`.
 const REQUEST_LEN: usize = 16 + 56;
-/// The kernel makes no longer part of a list.
+/// The kernel's maximum size for one part of a dump.
 const DUMP_LEN: usize = 32 << 10;
-/// Where the answer has what, from its `struct nlmsghdr` on.
+/// Field offsets in a response, from the start of `struct nlmsghdr`.
 const KIND_AT: usize = 4;
 const ERROR_AT: usize = 16;
 const FAMILY_AT: usize = 16;
@@ -36,56 +35,56 @@ const INODE_AT: usize = 84;
 /// The accept queue of a listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AcceptQueue {
-    /// Connections that wait for the server to take them.
+    /// Connections waiting to be accepted.
     pub(crate) waiting: u32,
-    /// The length that the server gave it, bounded by `net.core.somaxconn`. The kernel lets one more
-    /// wait, and drops the end of a handshake that finds no room.
+    /// The listen backlog, capped by `net.core.somaxconn`. The kernel admits one more than this,
+    /// and then drops the final ACK of further handshakes.
     pub(crate) len: u32,
 }
 
 impl AcceptQueue {
-    /// Whether one more connection is sure to find room. The place beyond the length is left to
-    /// others; only a queue of none has no other.
+    /// Returns whether one more connection is sure to fit. The extra slot is left for other clients
+    /// unless the backlog is zero.
     pub(crate) fn has_room(self) -> bool {
         self.waiting < self.len.max(1)
     }
 }
 
-/// The queue of what listens there, also of a listener on all addresses; `None` where nothing does,
-/// or a connection would meet something else than a listener of this network namespace. An error
-/// where the kernel cannot say.
+/// Returns the accept queue of the listener for this address, which may be a wildcard listener, or
+/// `None` if there is none in this network namespace. Fails if the kernel does not support the
+/// query.
 pub(crate) fn accept_queue(address: SocketAddr) -> io::Result<Option<AcceptQueue>> {
-    let socket = ask(&request(address, NLM_F_REQUEST))?;
+    let socket = send_request(&request(address, NLM_F_REQUEST))?;
     let mut answer = [0; 4096];
     let (len, _) = rustix::net::recv(&socket, &mut answer[..], RecvFlags::empty())?;
     read(answer.get(..len).unwrap_or_default())
 }
 
-/// The listeners of this network namespace with their inodes, at most so many. An error where the kernel
-/// cannot say.
+/// Returns up to `max` listeners of this network namespace with their inodes. Fails if the kernel
+/// does not support the query.
 pub(crate) fn listeners(max: usize) -> io::Result<Vec<(SocketAddr, u64)>> {
     let (mut found, mut answer) = (Vec::new(), vec![0; DUMP_LEN]);
     for any in [IpAddr::from([0u8; 4]), IpAddr::from([0u8; 16])] {
-        let socket = ask(&request(SocketAddr::new(any, 0), NLM_F_REQUEST | NLM_F_DUMP))?;
-        let mut goes_on = true;
-        while goes_on && found.len() < max {
+        let socket = send_request(&request(SocketAddr::new(any, 0), NLM_F_REQUEST | NLM_F_DUMP))?;
+        let mut more = true;
+        while more && found.len() < max {
             let (len, _) = rustix::net::recv(&socket, &mut answer[..], RecvFlags::empty())?;
-            goes_on = read_listeners(&answer[..len], &mut found)?;
+            more = read_listeners(&answer[..len], &mut found)?;
         }
     }
     found.truncate(max);
     Ok(found)
 }
 
-/// Reads one part of a list; false when it was the last.
+/// Parses one part of a dump. Returns false after the last.
 fn read_listeners(mut answer: &[u8], found: &mut Vec<(SocketAddr, u64)>) -> io::Result<bool> {
     loop {
         let len = (u32::from_ne_bytes(field(answer, 0)?) as usize).next_multiple_of(4);
-        let message = answer.split_off(..len).ok_or_else(strange)?;
+        let message = answer.split_off(..len).ok_or_else(unexpected_response)?;
         match u16::from_ne_bytes(field(message, KIND_AT)?) {
             SOCK_DIAG_BY_FAMILY => {}
             NLMSG_DONE if field(message, ERROR_AT)? == [0; 4] => return Ok(false),
-            _ => return Err(strange()),
+            _ => return Err(unexpected_response()),
         }
         let ip = match field(message, FAMILY_AT)? {
             [INET] => IpAddr::from(field::<4>(message, ADDRESS_AT)?),
@@ -100,15 +99,15 @@ fn read_listeners(mut answer: &[u8], found: &mut Vec<(SocketAddr, u64)>) -> io::
 }
 
 fn field<const N: usize>(message: &[u8], at: usize) -> io::Result<[u8; N]> {
-    message.get(at..).and_then(<[u8]>::first_chunk).copied().ok_or_else(strange)
+    message.get(at..).and_then(<[u8]>::first_chunk).copied().ok_or_else(unexpected_response)
 }
 
-fn strange() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a strange answer of the kernel")
+fn unexpected_response() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response")
 }
 
-/// Returns where the answer comes.
-fn ask(request: &[u8]) -> io::Result<OwnedFd> {
+/// Sends a request and returns the socket on which the response arrives.
+fn send_request(request: &[u8]) -> io::Result<OwnedFd> {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::DGRAM,
@@ -119,8 +118,8 @@ fn ask(request: &[u8]) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Asks for the one socket that a connection to this address, from anywhere, would meet; or, for a list, for
-/// all listeners of its family.
+/// Builds a request for the socket that would receive a connection to this address or, for a dump,
+/// for all listeners of its family.
 fn request(address: SocketAddr, flags: u16) -> Vec<u8> {
     let (family, octets) = match address.ip() {
         IpAddr::V4(ip) => (INET, ip.octets().to_vec()),
@@ -130,9 +129,9 @@ fn request(address: SocketAddr, flags: u16) -> Vec<u8> {
     message.extend(u32::try_from(REQUEST_LEN).unwrap_or(0).to_ne_bytes());
     message.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     message.extend(flags.to_ne_bytes());
-    // Sequence and port: one question, to the kernel.
+    // Sequence number and port id are zero: there is only one request.
     message.extend([0; 8]);
-    // No extensions, and the states that a list has.
+    // No extensions, and the state filter for dumps.
     message.extend([family, IPPROTO_TCP, 0, 0]);
     message.extend((1u32 << TCP_LISTEN).to_ne_bytes());
     // The socket: its ports in network order, its addresses, any device, any cookie.
@@ -153,13 +152,14 @@ fn read(answer: &[u8]) -> io::Result<Option<AcceptQueue>> {
         }
         SOCK_DIAG_BY_FAMILY => Ok(None),
         NLMSG_ERROR => {
-            let error = number(ERROR_AT)?.cast_signed().checked_neg().ok_or_else(strange)?;
+            let error =
+                number(ERROR_AT)?.cast_signed().checked_neg().ok_or_else(unexpected_response)?;
             match Errno::from_raw_os_error(error) {
                 Errno::NOENT => Ok(None),
                 errno => Err(errno.into()),
             }
         }
-        _ => Err(strange()),
+        _ => Err(unexpected_response()),
     }
 }
 
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_of_the_kernel_are_read() {
+    fn responses_are_parsed() {
         let mut answer = vec![0; 88];
         answer[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
         answer[STATE_AT] = TCP_LISTEN;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_of_none_has_room_for_one() {
+    fn zero_backlog_has_room_for_one() {
         let has_room = |waiting, len| AcceptQueue { waiting, len }.has_room();
         assert!(has_room(0, 0) && !has_room(1, 0));
         assert!(has_room(4, 5) && !has_room(5, 5) && !has_room(6, 5));
@@ -207,7 +207,7 @@ mod tests {
         let is_found = |one: &&std::net::TcpListener| {
             found.contains(&(one.local_addr().unwrap(), rustix::fs::fstat(one).unwrap().st_ino))
         };
-        // A list is no snapshot: where others stop listening between its parts, it may pass over one.
+        // A dump is not atomic and may skip a listener if others close between its parts.
         assert!(ours.iter().filter(is_found).count() > ours.len() - 10);
         assert_eq!(listeners(7).unwrap().len(), 7);
     }

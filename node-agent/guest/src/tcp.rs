@@ -1,8 +1,8 @@
-//! Forwarded connections from the laptop to a port in the sandbox, each by an id that outlives its
-//! links: a client that comes back with the id goes on where it was, nothing lost or doubled.
+//! TCP connections forwarded from the client to a port in the sandbox. Each has an id that outlives
+//! the link, so a reconnecting client resumes with no loss or duplication.
 //!
-//! Only the sandbox's loopback can be reached. A connection whose link is gone is kept for a while,
-//! then reset. The number of connections and the memory of all together are bounded.
+//! Only the sandbox's loopback is reachable. A detached connection is reset after a timeout. The
+//! number of connections and their total memory are limited.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,16 +18,15 @@ use towline_proto::v1::{StreamErrorCode, TcpConnected, TcpOpen, tcp_open::How};
 use towline_streams::{Attachment, FrameReader, FrameWriter, Memory, Over, Pipe, Socket};
 
 use crate::dial::Dialler;
-use crate::forward::{Forwards, Waiting};
+use crate::forward::{Forwards, Pending};
 use crate::refusal::Refusal;
 
-/// How long a connection without a link is kept: a laptop that sleeps over lunch finds it again.
-const DETACHED_MAX: Duration = Duration::from_secs(60 * 60);
-/// Bytes of all connections in memory before each is held to little: the agent must stay small
-/// beside the workload.
-const HELD_MAX: usize = 16 << 20;
+/// Time for which a detached connection is retained, long enough for a laptop suspended over lunch.
+const DETACHED_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// Total buffered bytes above which per-connection limits shrink, to keep the guest agent small.
+const BUFFERED_MAX: usize = 16 << 20;
 
-/// A connection's id, as the client chose it.
+/// A connection's id, chosen by the client.
 type Key = [u8; 16];
 
 /// All forwarded connections.
@@ -42,10 +41,10 @@ pub struct TcpTable {
 #[derive(Debug)]
 struct Entry {
     pipe: Arc<Pipe>,
-    /// Whether the local end is there: `None` while it is being made.
-    made: watch::Sender<Option<Result<(), Refusal>>>,
-    /// Counts the client's streams. A server may take long to take a connection, and a client that opens
-    /// another stream meanwhile has left the first.
+    /// The result of connecting the local socket; `None` while in progress.
+    connected: watch::Sender<Option<Result<(), Refusal>>>,
+    /// Sequence number of the client's newest stream. A server may be slow to accept, and a newer
+    /// stream supersedes one that is still waiting.
     streams: Mutex<u64>,
 }
 
@@ -56,18 +55,18 @@ impl Entry {
 }
 
 impl TcpTable {
-    /// A table without connections; those that `forwards` announces can be taken through it.
+    /// Creates an empty table through which the connections announced by `forwards` can be claimed.
     pub fn new(forwards: Arc<Forwards>) -> Arc<Self> {
-        let (memory, dialler) = (Memory::new(HELD_MAX), Arc::default());
+        let (memory, dialler) = (Memory::new(BUFFERED_MAX), Arc::default());
         Arc::new(Self { entries: Mutex::default(), memory, forwards, dialler })
     }
 
-    /// How many connections are kept.
+    /// Returns the number of connections.
     pub fn len(&self) -> usize {
         self.lock().len()
     }
 
-    /// Whether none is kept.
+    /// Returns whether there are no connections.
     pub fn is_empty(&self) -> bool {
         self.lock().is_empty()
     }
@@ -76,14 +75,14 @@ impl TcpTable {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The entry of an id, and whether it is new.
+    /// Returns the entry for an id, creating it if needed, and whether it is new.
     fn insert(&self, key: Key) -> Result<(Arc<Entry>, bool), Refusal> {
         let mut entries = self.lock();
         if let Some(entry) = entries.get(&key) {
             return Ok((Arc::clone(entry), false));
         }
         if entries.len() >= TCP_STREAMS_MAX {
-            // One that had a link and lost it, not one that is being made.
+            // Evict a detached connection, but not one that has never been attached.
             let is_lost = |entry: &Entry| matches!(entry.pipe.attached(), (false, 1..));
             let lost = entries.iter().find(|(_, entry)| is_lost(entry));
             let Some(lost) = lost.map(|(key, _)| *key) else {
@@ -96,8 +95,8 @@ impl TcpTable {
                 lost.pipe.abandon();
             }
         }
-        let (pipe, made) = (Pipe::new(&self.memory), watch::Sender::new(None));
-        let entry = Arc::new(Entry { pipe, made, streams: Mutex::new(0) });
+        let (pipe, connected) = (Pipe::new(&self.memory), watch::Sender::new(None));
+        let entry = Arc::new(Entry { pipe, connected, streams: Mutex::new(0) });
         entries.insert(key, Arc::clone(&entry));
         Ok((entry, true))
     }
@@ -106,7 +105,7 @@ impl TcpTable {
         self.lock().get(key).cloned().ok_or_else(|| {
             Refusal::new(
                 StreamErrorCode::UnknownExec,
-                "the sandbox does not know this connection: it ended, or the sandbox was restarted",
+                "unknown connection: it has closed, or the sandbox has restarted",
             )
         })
     }
@@ -118,9 +117,9 @@ impl TcpTable {
         }
     }
 
-    /// Makes the local end in a task of its own, and serves it: a client that leaves meanwhile must
-    /// not leave half a connection.
-    fn make<S: Socket + 'static>(
+    /// Connects and serves the local socket in a separate task, so that a client's disconnect
+    /// cannot cancel it halfway.
+    fn spawn_local<S: Socket + 'static>(
         self: &Arc<Self>,
         key: Key,
         entry: &Arc<Entry>,
@@ -130,23 +129,23 @@ impl TcpTable {
         tokio::spawn(async move {
             match socket.await {
                 Ok(socket) => {
-                    entry.made.send_replace(Some(Ok(())));
+                    entry.connected.send_replace(Some(Ok(())));
                     entry.pipe.local(socket).await;
                 }
                 Err(refusal) => {
                     table.forget(&key, &entry);
-                    entry.made.send_replace(Some(Err(refusal)));
+                    entry.connected.send_replace(Some(Err(refusal)));
                 }
             }
         });
     }
 
-    /// A connection that lost its link is reset when nobody takes it up in time.
+    /// Resets a detached connection unless it is resumed in time.
     fn expire(self: &Arc<Self>, key: Key, entry: &Arc<Entry>) {
         let (table, entry) = (Arc::clone(self), Arc::downgrade(entry));
         let Some(before) = entry.upgrade().map(|entry| entry.pipe.attached().1) else { return };
         tokio::spawn(async move {
-            tokio::time::sleep(DETACHED_MAX).await;
+            tokio::time::sleep(DETACHED_TIMEOUT).await;
             if let Some(entry) = entry.upgrade()
                 && entry.pipe.attached() == (false, before)
             {
@@ -157,7 +156,7 @@ impl TcpTable {
     }
 }
 
-/// Serves one stream whose OPEN was read.
+/// Serves one TCP stream after its OPEN frame.
 pub async fn serve<R, W>(
     table: &Arc<TcpTable>,
     open: TcpOpen,
@@ -168,7 +167,7 @@ pub async fn serve<R, W>(
     W: AsyncWrite + Unpin,
 {
     if let Err(refusal) = serve_or_refuse(table, open, &mut reader, &mut writer).await {
-        // A stream that is broken cannot be told.
+        // Best effort: the stream may already have failed.
         let _ = writer.send_message(FrameKind::Error, &refusal.to_message()).await;
     }
     let _ = writer.finish().await;
@@ -185,15 +184,15 @@ where
     W: AsyncWrite + Unpin,
 {
     let key = Key::try_from(&open.stream_id[..])
-        .map_err(|_| Refusal::invalid("a connection's id has 16 bytes"))?;
-    let (entry, peer_received) = find_or_make(table, key, open.how)?;
+        .map_err(|_| Refusal::invalid("a connection's id must be 16 bytes"))?;
+    let (entry, peer_received) = find_or_create(table, key, open.how)?;
     let stream = {
         let mut streams = entry.streams();
         *streams += 1;
         *streams
     };
-    // What the client says behind its open waits in the stream until then.
-    made(&entry).await?;
+    // Data that follows the OPEN frame stays in the stream until the socket is connected.
+    connected(&entry).await?;
     let protocol =
         |error: towline_proto::durable::DurableError| Refusal::invalid(error.to_string());
     let attached = {
@@ -226,7 +225,7 @@ where
 }
 
 fn taken_over() -> Refusal {
-    Refusal::new(StreamErrorCode::TakenOver, "the connection was taken up by another stream")
+    Refusal::new(StreamErrorCode::TakenOver, "the connection was taken over by another stream")
 }
 
 async fn carry<R, W>(
@@ -240,13 +239,13 @@ where
     W: AsyncWrite + Unpin,
 {
     let connected = TcpConnected { received_offset: entry.pipe.received_offset() };
-    // Both must be possible at once; a client that is gone already is noticed by `carry`.
+    // Ignore a failure: `carry` detects a disconnected client.
     let _ = writer.send_message(FrameKind::TcpConnected, &connected).await;
     entry.pipe.carry(attachment, reader, writer).await
 }
 
-/// The connection that is meant, made if it should be; and what the client has received of it.
-fn find_or_make(
+/// Returns the requested connection, creating it if needed, and the client's received offset.
+fn find_or_create(
     table: &Arc<TcpTable>,
     key: Key,
     how: Option<How>,
@@ -256,7 +255,7 @@ fn find_or_make(
         Some(How::Connect(connect)) => {
             let port = u16::try_from(connect.port).ok().filter(|&port| port > 0);
             let port = port.ok_or_else(|| {
-                Refusal::invalid(format!("{} is no port; 1 to 65535 are", connect.port))
+                Refusal::invalid(format!("invalid port {}; expected 1 to 65535", connect.port))
             })?;
             if connect.first.len() > TCP_FIRST_BYTES_MAX {
                 return Err(Refusal::invalid("too many first bytes"));
@@ -266,7 +265,7 @@ fn find_or_make(
                 let first = entry.pipe.on_first(Bytes::from(connect.first));
                 first.map_err(|error| Refusal::invalid(error.to_string()))?;
                 let dialler = Arc::clone(&table.dialler);
-                table.make(key, &entry, async move { dialler.dial(port).await });
+                table.spawn_local(key, &entry, async move { dialler.dial(port).await });
             }
             Ok((entry, 0))
         }
@@ -275,24 +274,26 @@ fn find_or_make(
             let (entry, is_new) = table.insert(key)?;
             if is_new {
                 match table.forwards.take(&id) {
-                    Ok(Waiting::Socket(taken)) => table.make(key, &entry, async { Ok(taken) }),
-                    Ok(Waiting::Port(taken)) => table.make(key, &entry, async { Ok(taken) }),
+                    Ok(Pending::Socket(taken)) => {
+                        table.spawn_local(key, &entry, async { Ok(taken) });
+                    }
+                    Ok(Pending::Port(taken)) => table.spawn_local(key, &entry, async { Ok(taken) }),
                     Err(refusal) => {
-                        table.make::<UnixStream>(key, &entry, async { Err(refusal) });
+                        table.spawn_local::<UnixStream>(key, &entry, async { Err(refusal) });
                     }
                 }
             }
             Ok((entry, 0))
         }
-        None => Err(Refusal::invalid("a connection is made, accepted or resumed")),
+        None => Err(Refusal::invalid("a TCP stream must connect, accept or resume")),
     }
 }
 
-async fn made(entry: &Entry) -> Result<(), Refusal> {
-    let mut made = entry.made.subscribe();
+async fn connected(entry: &Entry) -> Result<(), Refusal> {
+    let mut connected = entry.connected.subscribe();
     let gone = || Refusal::new(StreamErrorCode::Internal, "the connection's task died");
-    let made = made.wait_for(Option::is_some).await.map_err(|_| gone())?;
-    made.clone().unwrap_or_else(|| Err(gone()))
+    let connected = connected.wait_for(Option::is_some).await.map_err(|_| gone())?;
+    connected.clone().unwrap_or_else(|| Err(gone()))
 }
 
 #[cfg(test)]
@@ -304,12 +305,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_that_its_client_has_left_takes_nothing_over() {
+    async fn superseded_stream_does_not_take_over() {
         let table = TcpTable::new(Arc::default());
         let key = [7; 16];
         let (entry, _) = table.insert(key).unwrap();
         let (take, taken) = oneshot::channel::<UnixStream>();
-        table.make(key, &entry, async { taken.await.map_err(|_| Refusal::invalid("not taken")) });
+        table.spawn_local(key, &entry, async {
+            taken.await.map_err(|_| Refusal::invalid("not taken"))
+        });
         let stream = || {
             let (client, guest) = duplex(1 << 16);
             let (reader, writer) = split(guest);
@@ -321,7 +324,7 @@ mod tests {
             (FrameReader::new(client), serving)
         };
         let (mut left, mut old) = stream();
-        // It waits for the server from now on.
+        // The old stream now waits for the server.
         assert!(tokio::time::timeout(Duration::ZERO, &mut old).await.is_err());
         let (mut client, new) = stream();
         tokio::spawn(new);
@@ -336,12 +339,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_comes_before_the_server_is_there_is_taken_once() {
+    async fn data_sent_before_connect_is_delivered_once() {
         let table = TcpTable::new(Arc::default());
         let key = [7; 16];
         let (entry, _) = table.insert(key).unwrap();
         let (take, taken) = oneshot::channel::<UnixStream>();
-        table.make(key, &entry, async { taken.await.map_err(|_| Refusal::invalid("not taken")) });
+        table.spawn_local(key, &entry, async {
+            taken.await.map_err(|_| Refusal::invalid("not taken"))
+        });
         let (client, guest) = duplex(1 << 16);
         let (reader, writer) = split(guest);
         let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
@@ -354,7 +359,7 @@ mod tests {
         let (mut server, socket) = UnixStream::pair().unwrap();
         take.send(socket).unwrap();
         assert!(answers.next().await.unwrap().unwrap().is(FrameKind::TcpConnected));
-        // The client cannot know that it was taken.
+        // The client resends data that it has not seen acknowledged.
         client.send_data(FrameKind::TcpData, 0, b"early, and late").await.unwrap();
         let mut heard = [0; 15];
         server.read_exact(&mut heard).await.unwrap();

@@ -1,7 +1,7 @@
-//! Flows of datagrams from the laptop to a port in the sandbox, each with a socket of its own, so
-//! that what the server says finds its way back.
+//! UDP flows forwarded from the client to a port in the sandbox. Each has its own socket, so that
+//! replies return on the right flow.
 //!
-//! Only the sandbox's loopbacks can be reached.
+//! Only the sandbox's loopback is reachable.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use towline_streams::{FrameReader, FrameWriter, Loopback};
 
 use crate::refusal::Refusal;
 
-/// Flows at once; each has room for one datagram.
+/// Maximum concurrent flows. Each has a buffer for one datagram.
 const FLOWS_MAX: usize = 512;
-/// Silence after which a flow is forgotten. The laptop does that earlier, so that it loses nothing.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+/// Idle timeout of a flow. The client's is shorter, so that it never sends on an expired flow.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Bounds how many flows there are at once.
+/// Limits the number of concurrent flows.
 #[derive(Debug)]
 pub struct Flows(Semaphore);
 
@@ -29,7 +29,7 @@ impl Default for Flows {
     }
 }
 
-/// Serves one stream whose OPEN was read.
+/// Serves one UDP stream after its OPEN frame.
 pub async fn serve<R, W>(
     flows: &Flows,
     open: UdpOpen,
@@ -40,7 +40,7 @@ pub async fn serve<R, W>(
     W: AsyncWrite + Unpin,
 {
     if let Err(refusal) = carry(flows, open, &mut reader, &mut writer).await {
-        // A stream that is broken cannot be told.
+        // Best effort: the stream may already have failed.
         let _ = writer.send_message(FrameKind::Error, &refusal.to_message()).await;
     }
     let _ = writer.finish().await;
@@ -57,23 +57,23 @@ where
     W: AsyncWrite + Unpin,
 {
     let Some(port) = u16::try_from(open.port).ok().filter(|&port| port > 0) else {
-        return Err(Refusal::invalid(format!("{} is no port; 1 to 65535 are", open.port)));
+        return Err(Refusal::invalid(format!("invalid port {}; expected 1 to 65535", open.port)));
     };
     let _slot = flows.0.try_acquire().map_err(|_| {
-        let text = format!("the sandbox has {FLOWS_MAX} forwarded flows of datagrams already");
+        let text = format!("the sandbox has {FLOWS_MAX} forwarded UDP flows already");
         Refusal::new(StreamErrorCode::Limit, text)
     })?;
     let mut local = Loopback::connect(port)
         .map_err(|error| Refusal::io(format!("cannot reach UDP port {port}"), &error))?;
-    // A client that is gone already is noticed below.
+    // A disconnected client is detected below.
     let _ = writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await;
-    let mut deadline = Instant::now() + IDLE_MAX;
+    let mut deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         tokio::select! {
             frame = reader.next() => match frame {
                 Ok(Some(frame)) if frame.is(FrameKind::EgressDatagram) => local.send(frame.body),
                 Ok(Some(frame)) => {
-                    let text = format!("a frame of kind {} is no datagram", frame.kind);
+                    let text = format!("unexpected frame kind {} on a UDP stream", frame.kind);
                     return Err(Refusal::invalid(text));
                 }
                 Ok(None) | Err(_) => return Ok(()),
@@ -86,7 +86,7 @@ where
             }
             () = sleep_until(deadline) => return Ok(()),
         }
-        deadline = Instant::now() + IDLE_MAX;
+        deadline = Instant::now() + IDLE_TIMEOUT;
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
 
     type Laptop = (FrameReader<ReadHalf<DuplexStream>>, FrameWriter<WriteHalf<DuplexStream>>);
 
-    /// A flow to this port: the laptop's end, and the task that serves the other one.
+    /// Opens a flow to this port. Returns the client's end and the serving task.
     fn flow(flows: Flows, port: u32) -> (Laptop, JoinHandle<()>) {
         let (laptop, guest) = duplex(1 << 20);
         let (read, write) = split(guest);
@@ -120,7 +120,7 @@ mod tests {
         Frame::raw(FrameKind::EgressDatagram, bytes.to_vec())
     }
 
-    /// Says back what it hears.
+    /// Echoes every datagram.
     async fn echo(server: UdpSocket) {
         let mut buffer = vec![0; DATAGRAM_MAX];
         while let Ok((len, from)) = server.recv_from(&mut buffer).await {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn datagrams_come_back_whole_from_a_server_of_either_loopback() {
+    async fn datagrams_round_trip_on_both_loopbacks() {
         for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
             let Ok(server) = UdpSocket::bind((ip, 0)).await else { continue };
             let port = server.local_addr().unwrap().port();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_flow_outlives_what_is_refused() {
+    async fn flow_survives_port_unreachable() {
         let port = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let ((mut reader, mut writer), mut serving) = flow(Flows::default(), port.into());
         assert!(reader.next().await.unwrap().unwrap().is(FrameKind::EgressOpened));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_port_and_one_flow_too_many_are_refused() {
+    async fn invalid_port_and_excess_flow_are_refused() {
         let full = Flows(Semaphore::new(0));
         for (flows, port, code) in [
             (Flows::default(), 0, StreamErrorCode::Invalid),

@@ -1,6 +1,6 @@
-//! The guest link's listening socket where the VMM has a vsock: the node connects, and nobody else
-//! can from outside. From inside anybody may where the kernel has its loopback; whoever does must know
-//! the sandbox's secret to be taken for the node.
+//! The guest link's listening socket on VMMs with vsock. Only the node can connect from outside.
+//! The workload can connect if the kernel has vsock loopback, but needs the sandbox's secret to
+//! impersonate the node.
 
 use std::io;
 use std::path::Path;
@@ -12,16 +12,16 @@ use towline_streams::Accept;
 
 use crate::disks::{DEVICES, devices};
 
-/// What a virtio device of this kind says in `device`.
+/// The virtio device id of a vsock device.
 const VSOCK: &str = "0x0013";
 
-/// A listening vsock. It survives that its guest is saved and restored; open connections do not.
+/// A listening vsock. It survives snapshot and restore; open connections do not.
 #[derive(Debug)]
 pub struct Vsock(VsockListener);
 
 impl Vsock {
-    /// Whether the machine has the device.
-    pub fn is_there() -> io::Result<bool> {
+    /// Returns whether the VM has a vsock device.
+    pub fn is_present() -> io::Result<bool> {
         Ok(!devices(Path::new(DEVICES), VSOCK)?.is_empty())
     }
 

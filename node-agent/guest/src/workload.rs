@@ -1,8 +1,8 @@
-//! Where the workload's processes live: namespaces of their own under a small init that outlives
-//! each exec, and a cgroup whose limits end fork bombs and memory hogs while the agent lives.
+//! The container of the workload's processes: namespaces under a small init that outlives each
+//! exec, and a cgroup whose limits stop fork bombs and memory hogs from killing the guest agent.
 //!
-//! This guards the agent against accidents, not attacks: root in the sandbox is root of its kernel.
-//! Host tests use [`Workload::host`]: plain processes, no namespaces, no limits.
+//! This protects against accidents, not attacks: root in the sandbox controls its kernel. Host
+//! tests use [`Workload::host`], which has no namespaces or limits.
 
 mod cgroup;
 mod init;
@@ -18,14 +18,14 @@ use tokio::sync::Mutex;
 use towline_proto::v1::StreamErrorCode;
 
 pub use cgroup::{Cgroups, Limits};
-pub(crate) use cgroup::{ExecCgroup, Halt};
+pub(crate) use cgroup::{ExecCgroup, FreezeReason};
 pub use init::{INIT_NAME, run_init};
 
 use crate::exec::{ExecKey, Spawner};
 use crate::refusal::Refusal;
 use init::Init;
 
-/// Where processes are started.
+/// The environment in which commands are started.
 #[derive(Debug)]
 pub struct Workload {
     spool: PathBuf,
@@ -44,11 +44,11 @@ struct Sandbox {
     /// The workload's instance of devpts.
     terminals: OwnedFd,
     cgroups: Cgroups,
-    /// Started again if it ends: `reboot` in a pid namespace ends its init.
+    /// Restarted if it exits, which `reboot` in a pid namespace causes.
     init: Mutex<Option<(Init, Entry)>>,
 }
 
-/// How to get into the workload.
+/// The handles needed to start a process in the workload.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) spawner: Arc<Spawner>,
@@ -56,13 +56,13 @@ pub(crate) struct Entry {
 }
 
 impl Workload {
-    /// Plain processes of this machine, for tests.
+    /// Creates a workload of plain host processes, for tests.
     pub fn host(spool: &Path) -> io::Result<Self> {
         let spawner = Arc::new(Spawner::start(None)?);
         Ok(Self { spool: spool.to_owned(), kind: Kind::Host { spawner } })
     }
 
-    /// Processes in the sandbox whose root was mounted at `root`.
+    /// Creates the workload of a sandbox whose root is mounted at `root`.
     pub async fn sandbox(root: &Path, spool: &Path, cgroups: Cgroups) -> Result<Self, Refusal> {
         let refuse = |error: rustix::io::Errno| {
             Refusal::io("cannot open the sandbox's terminals", &error.into())
@@ -76,17 +76,17 @@ impl Workload {
         Ok(workload)
     }
 
-    /// The folder of spools, outside the workload's view.
+    /// Returns the spool directory, which is hidden from the workload.
     pub(crate) fn spool(&self) -> &Path {
         &self.spool
     }
 
-    /// Whether commands change to their user.
+    /// Returns whether commands switch to their user.
     pub(crate) fn becomes_users(&self) -> bool {
         matches!(self.kind, Kind::Sandbox(_))
     }
 
-    /// The way in; makes the workload's init if there is none.
+    /// Returns the handles for starting a process, first starting the workload's init if needed.
     pub(crate) async fn enter(&self) -> Result<Entry, Refusal> {
         let sandbox = match &self.kind {
             Kind::Host { spawner } => {
@@ -103,7 +103,7 @@ impl Workload {
         let refuse = |error: io::Error| {
             Refusal::new(
                 StreamErrorCode::NotRunning,
-                format!("cannot make the workload's namespaces: {error}"),
+                format!("cannot create the workload's namespaces: {error}"),
             )
         };
         let new = Init::start(&sandbox.root, sandbox.cgroups.of_init()).await.map_err(refuse)?;
@@ -114,7 +114,7 @@ impl Workload {
         Ok(entry)
     }
 
-    /// A cgroup for one exec.
+    /// Creates a cgroup for one exec.
     pub(crate) fn exec_cgroup(&self, key: &ExecKey) -> Result<Option<ExecCgroup>, Refusal> {
         match &self.kind {
             Kind::Host { .. } => Ok(None),
@@ -122,11 +122,11 @@ impl Workload {
                 .cgroups
                 .make(key)
                 .map(Some)
-                .map_err(|error| Refusal::io("cannot make the command's cgroup", &error)),
+                .map_err(|error| Refusal::io("cannot create the command's cgroup", &error)),
         }
     }
 
-    /// A new terminal: its master and its slave, which exists inside the workload too.
+    /// Opens a pseudoterminal in the workload's devpts and returns its master and slave.
     pub(crate) fn open_terminal(&self) -> io::Result<(OwnedFd, OwnedFd)> {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let master = match &self.kind {
@@ -143,30 +143,30 @@ impl Workload {
         Ok((master, slave))
     }
 
-    /// Halts every process of the workload.
-    pub(crate) async fn freeze(&self, halt: Halt) -> io::Result<()> {
+    /// Freezes all processes of the workload.
+    pub(crate) async fn freeze(&self, reason: FreezeReason) -> io::Result<()> {
         match &self.kind {
-            Kind::Host { .. } => Err(io::Error::other("there are no limits here")),
-            Kind::Sandbox(sandbox) => sandbox.cgroups.freeze(halt).await,
+            Kind::Host { .. } => Err(io::Error::other("a host workload has no cgroup to freeze")),
+            Kind::Sandbox(sandbox) => sandbox.cgroups.freeze(reason).await,
         }
     }
 
-    /// Lets them go on, unless they are halted for something else too.
-    pub(crate) fn thaw(&self, halt: Halt) -> io::Result<()> {
+    /// Thaws the workload, unless it is also frozen for another reason.
+    pub(crate) fn thaw(&self, reason: FreezeReason) -> io::Result<()> {
         match &self.kind {
             Kind::Host { .. } => Ok(()),
-            Kind::Sandbox(sandbox) => sandbox.cgroups.thaw(halt),
+            Kind::Sandbox(sandbox) => sandbox.cgroups.thaw(reason),
         }
     }
 
-    /// Gives the machine, and the workload's view of it, another name.
+    /// Sets the hostname in both the guest agent's and the workload's UTS namespace.
     pub(crate) async fn set_hostname(&self, name: &str) -> io::Result<()> {
         rustix::system::sethostname(name.as_bytes())?;
         let Kind::Sandbox(sandbox) = &self.kind else { return Ok(()) };
         let init = sandbox.init.lock().await.as_ref().map(|(init, _)| init.pidfd());
         let Some(init) = init else { return Ok(()) };
         let name = name.to_owned();
-        // Of its own: a thread that has entered stays there.
+        // Use a throwaway thread, because it stays in the namespace that it joins.
         let renamed = std::thread::spawn(move || {
             let kinds = rustix::thread::ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME;
             rustix::thread::move_into_thread_name_spaces(init.as_fd(), kinds)?;
@@ -176,7 +176,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Ends every process of the workload: TERM, then KILL after the grace.
+    /// Stops all processes of the workload: SIGTERM, then SIGKILL after the grace period.
     pub async fn end(&self, grace: std::time::Duration) {
         if let Kind::Sandbox(sandbox) = &self.kind {
             sandbox.cgroups.end_all(grace).await;
@@ -187,7 +187,7 @@ impl Workload {
     }
 }
 
-/// Sends a signal to a process group; one that is gone needs none.
+/// Sends a signal to a process group, ignoring one that no longer exists.
 #[expect(unsafe_code, reason = "rustix has no type for real-time signals")]
 pub(crate) fn signal_group(group: Pid, number: i32) {
     // SAFETY: kill has no memory effects; a group's number is over 0, so never "all processes".

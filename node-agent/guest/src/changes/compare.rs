@@ -1,4 +1,4 @@
-//! Whether a file equals the one below it: its kind, mode, owner, extended attributes, content.
+//! Compares a file with the image's: type, mode, owner, extended attributes and content.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,48 +9,48 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::{Differs, Kind, Meta};
-use crate::root::own_path;
+use super::{Differences, Kind, Meta};
+use crate::root::proc_fd_path;
 
-/// The kernel bounds an attribute's value, and the list of names, to this.
+/// The kernel's size limit for an attribute value and for the list of names.
 const XATTR_MAX: usize = 64 << 10;
-/// What overlayfs keeps for itself; `user.` where it may not write `trusted.`.
+/// Attribute prefixes private to overlayfs. It uses `user.` where it cannot write `trusted.`.
 const OVERLAY: [&[u8]; 2] = [b"trusted.overlay.", b"user.overlay."];
-/// Read of both files before `looked` is called.
-const PIECE: u64 = 256 << 10;
+/// Bytes compared between two progress reports.
+const CHUNK: u64 = 256 << 10;
 
-/// A file that was opened as itself, whatever it is.
+/// A file of any type, opened with `O_PATH` and without following symlinks.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct OpenFile {
     fd: OwnedFd,
     pub(crate) meta: Meta,
-    pub(crate) node: Node,
+    pub(crate) node: FileId,
 }
 
-/// Which file it is, whatever its names.
+/// A file's identity, shared by its hard links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Node {
-    /// Of the file system.
+pub(crate) struct FileId {
+    /// The file system's device number.
     device: u64,
     inode: u64,
 }
 
-/// What a name stands for.
+/// The result of looking up a name.
 #[derive(Debug)]
-pub(super) enum Look {
-    File(Found),
+pub(super) enum Lookup {
+    File(OpenFile),
     Socket,
-    /// Overlayfs' mark for what was removed.
+    /// An overlayfs whiteout, which marks a removed file.
     Whiteout,
     Nothing,
 }
 
-/// Opens what has this name, without following a link.
-pub(super) fn look(folder: &OwnedFd, name: &[u8]) -> io::Result<Look> {
+/// Opens a directory entry without following symlinks.
+pub(super) fn lookup(folder: &OwnedFd, name: &[u8]) -> io::Result<Lookup> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let fd = match rustix::fs::openat(folder, name, flags, Mode::empty()) {
         Ok(fd) => fd,
-        Err(Errno::NOENT) => return Ok(Look::Nothing),
+        Err(Errno::NOENT) => return Ok(Lookup::Nothing),
         Err(error) => return Err(error.into()),
     };
     let stat = rustix::fs::fstat(&fd)?;
@@ -58,11 +58,11 @@ pub(super) fn look(folder: &OwnedFd, name: &[u8]) -> io::Result<Look> {
         FileType::RegularFile => Kind::Regular,
         FileType::Directory => Kind::Directory,
         FileType::Symlink => Kind::Symlink,
-        FileType::CharacterDevice if stat.st_rdev == 0 => return Ok(Look::Whiteout),
+        FileType::CharacterDevice if stat.st_rdev == 0 => return Ok(Lookup::Whiteout),
         FileType::CharacterDevice => Kind::Character,
         FileType::BlockDevice => Kind::Block,
         FileType::Fifo => Kind::Fifo,
-        FileType::Socket | FileType::Unknown => return Ok(Look::Socket),
+        FileType::Socket | FileType::Unknown => return Ok(Lookup::Socket),
     };
     let (mut size, mut device) = (0, 0);
     match kind {
@@ -70,21 +70,21 @@ pub(super) fn look(folder: &OwnedFd, name: &[u8]) -> io::Result<Look> {
         Kind::Character | Kind::Block => device = stat.st_rdev,
         Kind::Directory | Kind::Fifo => {}
     }
-    // A link's mode means nothing.
+    // A symlink's mode is meaningless.
     let mode = if kind == Kind::Symlink { 0o777 } else { stat.st_mode & 0o7777 };
     let (uid, gid) = (stat.st_uid, stat.st_gid);
     let (links, modified_s) = (stat.st_nlink, stat.st_mtime);
     let meta = Meta { kind, mode, uid, gid, size, device, links, modified_s };
-    let node = Node { device: stat.st_dev, inode: stat.st_ino };
-    Ok(Look::File(Found { fd, meta, node }))
+    let node = FileId { device: stat.st_dev, inode: stat.st_ino };
+    Ok(Lookup::File(OpenFile { fd, meta, node }))
 }
 
-/// Whether overlayfs hides what is below this directory.
+/// Returns whether the directory is opaque, that is, hides the lower directory.
 pub(super) fn is_opaque(folder: BorrowedFd<'_>) -> io::Result<bool> {
     for prefix in OVERLAY {
         let name = [prefix, b"opaque"].concat();
         let mut value = [0; 2];
-        match rustix::fs::getxattr(own_path(folder), &name[..], &mut value[..]) {
+        match rustix::fs::getxattr(proc_fd_path(folder), &name[..], &mut value[..]) {
             Ok(1) if value[0] == b'y' => return Ok(true),
             Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::PERM | Errno::RANGE) => {}
             Err(error) => return Err(error.into()),
@@ -93,16 +93,16 @@ pub(super) fn is_opaque(folder: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(false)
 }
 
-impl Found {
+impl OpenFile {
     /// Opens a regular file's content.
     pub(crate) fn content(&self) -> io::Result<File> {
         Ok(self.open(OFlags::empty())?.into())
     }
 
-    /// Opens it for reading: the same file, whatever has its name now.
+    /// Reopens the same inode for reading, even if it has been renamed.
     fn open(&self, flags: OFlags) -> io::Result<OwnedFd> {
         let flags = flags | OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        Ok(rustix::fs::open(own_path(self.fd.as_fd()), flags, Mode::empty())?)
+        Ok(rustix::fs::open(proc_fd_path(self.fd.as_fd()), flags, Mode::empty())?)
     }
 
     /// Opens a directory to walk it.
@@ -110,25 +110,25 @@ impl Found {
         self.open(OFlags::DIRECTORY)
     }
 
-    /// In what it differs from the one below.
+    /// Compares this file with the image's.
     pub(super) fn differs<E: From<io::Error>>(
         &self,
         below: &Self,
-        looked: &mut dyn FnMut() -> Result<(), E>,
-    ) -> Result<Differs, E> {
+        progress: &mut dyn FnMut() -> Result<(), E>,
+    ) -> Result<Differences, E> {
         let (now, before) = (&self.meta, &below.meta);
         if now.kind != before.kind {
-            return Ok(Differs { kind: true, ..Differs::default() });
+            return Ok(Differences { kind: true, ..Differences::default() });
         }
         let content = match now.kind {
             Kind::Regular => {
-                now.size != before.size || !self.has_same_bytes(below, now.size, looked)?
+                now.size != before.size || !self.has_same_bytes(below, now.size, progress)?
             }
             Kind::Symlink => self.target()? != below.target()?,
             Kind::Character | Kind::Block => now.device != before.device,
             Kind::Directory | Kind::Fifo => false,
         };
-        Ok(Differs {
+        Ok(Differences {
             kind: false,
             content,
             mode: now.mode != before.mode,
@@ -142,41 +142,41 @@ impl Found {
         &self,
         below: &Self,
         size: u64,
-        looked: &mut dyn FnMut() -> Result<(), E>,
+        progress: &mut dyn FnMut() -> Result<(), E>,
     ) -> Result<bool, E> {
         if size == 0 {
             return Ok(true);
         }
-        // No more of either is read than it had: one may grow for ever.
+        // Limit both reads to the original size, in case a file keeps growing.
         let open = |file: &Self| io::Result::Ok(file.content()?.take(size));
         let (mut one, mut other) = (open(self)?, open(below)?);
         let (mut now, mut before) = (Vec::new(), Vec::new());
         loop {
-            let len = piece(&mut one, &mut now)?;
-            piece(&mut other, &mut before)?;
+            let len = read_chunk(&mut one, &mut now)?;
+            read_chunk(&mut other, &mut before)?;
             if now != before {
                 return Ok(false);
             }
             if len == 0 {
                 return Ok(true);
             }
-            looked()?;
+            progress()?;
         }
     }
 
-    /// Where a symbolic link leads to.
+    /// Returns a symlink's target.
     pub(crate) fn target(&self) -> io::Result<Vec<u8>> {
         let target = rustix::fs::readlinkat(&self.fd, "", Vec::new())?;
         Ok(target.into_bytes())
     }
 
-    /// Its extended attributes but overlayfs' own.
+    /// Returns the extended attributes, except those private to overlayfs.
     pub(crate) fn xattrs(&self) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-        let path = own_path(self.fd.as_fd());
+        let path = proc_fd_path(self.fd.as_fd());
         let mut names = Vec::with_capacity(XATTR_MAX);
         match rustix::fs::listxattr(&path, spare_capacity(&mut names)) {
             Ok(_) => {}
-            // The file system has none, or none for this kind of file.
+            // The file system does not support attributes, or not for this file type.
             Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::PERM) => {}
             Err(error) => return Err(error.into()),
         }
@@ -186,7 +186,7 @@ impl Found {
             let mut value = Vec::with_capacity(XATTR_MAX);
             match rustix::fs::getxattr(&path, name, spare_capacity(&mut value)) {
                 Ok(_) => found.insert(name.to_vec(), value.as_slice().to_vec()),
-                // Removed meanwhile.
+                // Removed since it was listed.
                 Err(Errno::NODATA) => continue,
                 Err(error) => return Err(error.into()),
             };
@@ -195,8 +195,8 @@ impl Found {
     }
 }
 
-/// Reads so much of a file, or to its end.
-fn piece(file: &mut impl Read, into: &mut Vec<u8>) -> io::Result<usize> {
+/// Reads one chunk, which is short at end of file.
+fn read_chunk(file: &mut impl Read, into: &mut Vec<u8>) -> io::Result<usize> {
     into.clear();
-    file.take(PIECE).read_to_end(into)
+    file.take(CHUNK).read_to_end(into)
 }

@@ -1,7 +1,7 @@
-//! Whether a file that equals the one below has the same names as that one.
+//! Detects changes to the hard links of an otherwise unchanged file.
 //!
-//! Overlayfs copies a file up by one name: the others stay names of the file below. So names of one
-//! file in the upper directory are one file because somebody made them so, or copied both.
+//! Overlayfs copies up only one name of a file; its other names still refer to the lower file. Hard
+//! links in the upper directory therefore exist only because the workload created or copied them.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -10,16 +10,15 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use towline_proto::limits::PATH_DEPTH_MAX;
 
-use super::compare::{Found, Look, Node, look};
+use super::compare::{FileId, Lookup, OpenFile, lookup};
 use super::walk::names;
-use super::{Kind, OwnPaths, WalkError};
+use super::{AgentPaths, Kind, WalkError};
 
-/// The names of the upper directory's files, looked up when first needed: most sandboxes have no
-/// file with two.
+/// The hard links in the upper directory, collected on first use because most sandboxes have none.
 pub(super) struct Links<'a> {
     upper: &'a OwnedFd,
     below: &'a OwnedFd,
-    names: Option<BTreeMap<Node, Vec<Vec<u8>>>>,
+    names: Option<BTreeMap<FileId, Vec<Vec<u8>>>>,
 }
 
 impl<'a> Links<'a> {
@@ -27,12 +26,12 @@ impl<'a> Links<'a> {
         Self { upper, below, names: None }
     }
 
-    /// Whether a file has another name above that is not one of the file below.
+    /// Returns whether the file has a hard link that the image's file lacks.
     pub(super) fn differ(
         &mut self,
         path: &[u8],
-        found: &Found,
-        below: &Found,
+        found: &OpenFile,
+        below: &OpenFile,
     ) -> Result<bool, WalkError> {
         if found.meta.kind != Kind::Regular || found.meta.links < 2 {
             return Ok(false);
@@ -51,7 +50,7 @@ impl<'a> Links<'a> {
         Ok(false)
     }
 
-    fn node_below(&self, path: &[u8]) -> Result<Option<Node>, WalkError> {
+    fn node_below(&self, path: &[u8]) -> Result<Option<FileId>, WalkError> {
         let at = |error: Errno| WalkError::At { path: path.to_vec(), source: error.into() };
         let (folder, name) = match path.iter().rposition(|&byte| byte == b'/') {
             None => (None, path),
@@ -66,20 +65,20 @@ impl<'a> Links<'a> {
                 }
             }
         };
-        let looked = look(folder.as_ref().unwrap_or(self.below), name);
-        match looked.map_err(|source| WalkError::At { path: path.to_vec(), source })? {
-            Look::File(found) => Ok(Some(found.node)),
-            Look::Socket | Look::Whiteout | Look::Nothing => Ok(None),
+        let entry = lookup(folder.as_ref().unwrap_or(self.below), name);
+        match entry.map_err(|source| WalkError::At { path: path.to_vec(), source })? {
+            Lookup::File(found) => Ok(Some(found.node)),
+            Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => Ok(None),
         }
     }
 }
 
-/// Notes each name of each file that has more than one.
+/// Collects the paths of all files with more than one link.
 fn collect(
     folder: &OwnedFd,
     path: &mut Vec<u8>,
     depth: usize,
-    into: &mut BTreeMap<Node, Vec<Vec<u8>>>,
+    into: &mut BTreeMap<FileId, Vec<Vec<u8>>>,
 ) -> Result<(), WalkError> {
     if depth > PATH_DEPTH_MAX {
         return Err(WalkError::TooDeep { path: path.clone(), max: PATH_DEPTH_MAX });
@@ -91,8 +90,8 @@ fn collect(
         }
         path.extend_from_slice(&name);
         let at = |source| WalkError::At { path: path.clone(), source };
-        if !OwnPaths::is_volatile(path)
-            && let Look::File(found) = look(folder, &name).map_err(at)?
+        if !AgentPaths::is_volatile(path)
+            && let Lookup::File(found) = lookup(folder, &name).map_err(at)?
         {
             match found.meta.kind {
                 Kind::Directory => {

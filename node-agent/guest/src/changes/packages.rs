@@ -1,27 +1,26 @@
-//! Which packages of the distribution were added, removed or replaced: from the lists that dpkg and
-//! apk keep, before and now.
+//! Computes added, removed and replaced packages from the dpkg and apk databases.
 //!
-//! The lists belong to the workload: read up to a bound, and what makes no sense is skipped.
+//! The workload controls these files, so reads are limited and malformed entries are skipped.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use crate::credentials::RootFiles;
 
-/// Most bytes read of a list.
+/// Maximum bytes read from a database.
 const LIST_MAX: u64 = 32 << 20;
-/// Packages that are told of, and bytes of a name or version.
+/// Maximum number of packages, and maximum length of a name or version.
 const PACKAGES_MAX: usize = 100_000;
 const TEXT_MAX: usize = 256;
 
-/// A package manager whose list is read, by path and by the names of its fields.
+/// A package manager's database path and field names.
 struct Manager {
     name: &'static str,
     list: &'static str,
     package: &'static [u8],
     version: &'static [u8],
     architecture: &'static [u8],
-    /// The field that says whether it is installed, and how it ends then.
+    /// The status field, and its suffix for an installed package.
     status: Option<(&'static [u8], &'static [u8])>,
 }
 
@@ -44,7 +43,7 @@ const MANAGERS: [Manager; 2] = [
     },
 ];
 
-/// One package: its manager, name and architecture; and its versions, where it was or is there.
+/// A changed package. A version is `None` where the package is not installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PackageChange {
     pub(crate) manager: &'static str,
@@ -54,7 +53,7 @@ pub(crate) struct PackageChange {
     pub(crate) now: Option<String>,
 }
 
-/// What changed between two roots, by manager and name.
+/// Returns the package changes between two roots, ordered by manager and name.
 pub(crate) fn packages_changed(
     before: &RootFiles,
     now: &RootFiles,
@@ -97,7 +96,7 @@ impl Manager {
         Ok(self.parse(&root.read_up_to(self.list, LIST_MAX)?))
     }
 
-    /// Paragraphs of `Field: value`, apart by an empty line.
+    /// Parses paragraphs of `Field: value` lines separated by empty lines.
     fn parse(&self, list: &[u8]) -> Packages {
         let mut packages = Packages::new();
         let (mut name, mut version, mut architecture) = (None, None, None);
@@ -146,7 +145,7 @@ mod tests {
         Package: libc6\nStatus: install ok installed\nArchitecture: amd64\nVersion: 2.36";
 
     #[test]
-    fn lists_of_both_managers_are_read() {
+    fn parses_dpkg_and_apk_databases() {
         let [dpkg, apk] = &MANAGERS;
         let found = dpkg.parse(STATUS.as_bytes());
         let shown: Vec<_> = found.iter().map(|((n, a), v)| format!("{n}/{a} {v}")).collect();
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_skipped() {
+    fn malformed_entries_are_skipped() {
         for text in ["", "\n\n", ":", "Package:", "Package: a\nStatus: x installed\nVersion:\n\n"] {
             assert!(MANAGERS[0].parse(text.as_bytes()).is_empty(), "{text:?}");
         }
@@ -165,18 +164,18 @@ mod tests {
     }
 
     #[test]
-    fn added_removed_and_replaced_are_told_in_order() {
+    fn changes_are_reported_in_order() {
         let list = |pairs: &[(&str, &str)]| -> Packages {
             pairs.iter().map(|(n, v)| (((*n).into(), "all".into()), (*v).into())).collect()
         };
         let before = list(&[("a", "1"), ("b", "1"), ("c", "1")]);
         let now = list(&[("b", "2"), ("c", "1"), ("d", "1")]);
-        let told: Vec<_> = differences("dpkg", before, now)
+        let changes: Vec<_> = differences("dpkg", before, now)
             .map(|change| (change.name, change.before.unwrap_or_default(), change.now))
             .collect();
         let text = |text: &str| Some(text.to_owned());
         assert_eq!(
-            told,
+            changes,
             [
                 ("a".into(), "1".into(), None),
                 ("b".into(), "1".into(), text("2")),

@@ -1,4 +1,4 @@
-//! The walk over both trees, in the order of the paths' raw bytes.
+//! Walks the upper and lower trees together, in byte order of paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,79 +7,82 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use rustix::fs::Dir;
 use towline_proto::limits::PATH_DEPTH_MAX;
 
-use super::compare::{Found, Look, is_opaque, look};
+use super::compare::{Lookup, OpenFile, is_opaque, lookup};
 use super::links::Links;
-use super::{Change, Differs, Kind, LeftOut, OwnPaths, Visitor, WalkError, Wanted, What};
+use super::{
+    AgentPaths, Change, ChangeKind, Differences, Excluded, Kind, Visitor, WalkError, WalkOptions,
+};
 
-/// Entries of one directory.
+/// Maximum entries in one directory.
 const ENTRIES_MAX: usize = 4 << 20;
 
-/// Tells the visitor what differs in `upper`, an overlay's upper directory, from what is `below` it.
+/// Visits the differences between an overlay's `upper` directory and the image `below` it.
 pub(crate) fn walk(
     upper: &OwnedFd,
     below: &OwnedFd,
-    own: &OwnPaths,
+    own: &AgentPaths,
     visitor: &mut dyn Visitor,
 ) -> Result<(), WalkError> {
-    walk_wanted(upper, below, own, &Wanted::default(), visitor)
+    walk_with(upper, below, own, &WalkOptions::default(), visitor)
 }
 
-/// The same of what is wanted. Where that is the whole tree, all of it is told as added: what did not
-/// change, and what is left out, as the image has it.
-pub(crate) fn walk_wanted(
+/// Like [`walk`], with options. If the whole tree is requested, every file is visited as added, and
+/// unchanged and volatile paths come from the image.
+pub(crate) fn walk_with(
     upper: &OwnedFd,
     below: &OwnedFd,
-    own: &OwnPaths,
-    wanted: &Wanted,
+    own: &AgentPaths,
+    options: &WalkOptions,
     visitor: &mut dyn Visitor,
 ) -> Result<(), WalkError> {
     let links = Links::new(upper, below);
-    let (path, around) = Default::default();
-    let mut walk = Walk { own, wanted, visitor, links, path, around, depth: 0, of_image: false };
+    let (path, ancestors) = Default::default();
+    let mut walk =
+        Walk { own, options, visitor, links, path, ancestors, depth: 0, in_image: false };
     walk.folder(Some(upper), Some(below), false)
 }
 
 struct Walk<'a> {
-    own: &'a OwnPaths,
-    wanted: &'a Wanted,
+    own: &'a AgentPaths,
+    options: &'a WalkOptions,
     visitor: &'a mut dyn Visitor,
     links: Links<'a>,
-    /// Where it is, relative to the root.
+    /// The current path, relative to the root.
     path: Vec<u8>,
-    /// Directories around it that the visitor was not told of: how long their paths are, and what the
-    /// image has there.
-    around: Vec<(usize, Found)>,
+    /// Unchanged ancestors that have not been visited yet: the length of each path, and the image's
+    /// directory.
+    ancestors: Vec<(usize, OpenFile)>,
     depth: usize,
-    /// It tells the image's own files.
-    of_image: bool,
+    /// Whether the walk is currently emitting files from the image.
+    in_image: bool,
 }
 
-/// What is to be done at a name of a directory.
+/// The action for one name in a directory.
 #[derive(Debug, Clone, Copy)]
-enum Step {
-    /// It is in the upper directory.
+enum Action {
+    /// Compare an entry of the upper directory.
     Entry,
-    /// It is below, and what is above hides it.
+    /// Report an image entry that an opaque directory hides.
     Hidden,
-    /// What is in it. Its key ends in a slash, so that it comes where its content belongs.
-    Within(Told),
-    /// The image's is taken.
-    OfImage,
-    /// What the image has in it.
-    WithinImage,
+    /// Descend into a directory. The key ends in a slash, so that its content sorts correctly.
+    Descend(Visited),
+    /// Emit the image's entry.
+    FromImage,
+    /// Descend into the image's directory.
+    DescendImage,
 }
 
-/// Whether the visitor was told of a directory.
+/// Whether a directory has been passed to the visitor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum Visited {
     Yes,
-    /// It is as the image has it.
+    /// The directory is unchanged.
     No,
 }
 
 impl Walk<'_> {
-    /// One directory. `hides`: what is below it is not seen, because of a directory around it.
-    /// Without an upper directory it is looked at only because the project folder is beneath it.
+    /// Walks one directory. `hides` is set if an ancestor is opaque. `upper` is `None` if the
+    /// directory is walked only to reach the project folder.
     fn folder(
         &mut self,
         upper: Option<&OwnedFd>,
@@ -90,38 +93,38 @@ impl Walk<'_> {
         if let Some(upper) = upper.filter(|_| !hides) {
             hides = is_opaque(upper.as_fd()).map_err(|error| self.at(error))?;
         }
-        let mut steps = self.steps(upper, below, hides)?;
-        while let Some((name, step)) = steps.pop_first() {
+        let mut actions = self.actions(upper, below, hides)?;
+        while let Some((name, action)) = actions.pop_first() {
             let len = self.path.len();
             if len > 0 {
                 self.path.push(b'/');
             }
             self.path.extend_from_slice(name.strip_suffix(b"/").unwrap_or(&name));
-            match step {
-                Step::Entry if !self.of_image && OwnPaths::is_volatile(&self.path) => {
-                    self.visitor.left_out(LeftOut::Volatile);
+            match action {
+                Action::Entry if !self.in_image && AgentPaths::is_volatile(&self.path) => {
+                    self.visitor.excluded(Excluded::Volatile);
                 }
-                Step::Entry => {
-                    if let Some(told) = self.entry(upper, below, &name)? {
-                        steps.insert([&name[..], b"/"].concat(), Step::Within(told));
+                Action::Entry => {
+                    if let Some(visited) = self.entry(upper, below, &name)? {
+                        actions.insert([&name[..], b"/"].concat(), Action::Descend(visited));
                     }
                 }
-                Step::Hidden if OwnPaths::is_volatile(&self.path) => {}
-                Step::Hidden => {
+                Action::Hidden if AgentPaths::is_volatile(&self.path) => {}
+                Action::Hidden => {
                     let found = self.below(below, &name)?;
                     self.removed(found.as_ref())?;
                 }
-                Step::Within(told) => {
-                    self.within(upper, below, &name[..name.len() - 1], hides, told)?;
+                Action::Descend(visited) => {
+                    self.descend(upper, below, &name[..name.len() - 1], hides, visited)?;
                 }
-                Step::OfImage => {
-                    if self.of_image(|walk| walk.entry(below, None, &name))?.is_some() {
-                        steps.insert([&name[..], b"/"].concat(), Step::WithinImage);
+                Action::FromImage => {
+                    if self.in_image(|walk| walk.entry(below, None, &name))?.is_some() {
+                        actions.insert([&name[..], b"/"].concat(), Action::DescendImage);
                     }
                 }
-                Step::WithinImage => {
+                Action::DescendImage => {
                     let name = &name[..name.len() - 1];
-                    self.of_image(|walk| walk.within(below, None, name, false, Told::Yes))?;
+                    self.in_image(|walk| walk.descend(below, None, name, false, Visited::Yes))?;
                 }
             }
             self.path.truncate(len);
@@ -129,121 +132,121 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// What is to be done in one directory, by name.
-    fn steps(
+    /// Returns the actions for one directory, ordered by name.
+    fn actions(
         &self,
         upper: Option<&OwnedFd>,
         below: Option<&OwnedFd>,
         hides: bool,
-    ) -> Result<BTreeMap<Vec<u8>, Step>, WalkError> {
+    ) -> Result<BTreeMap<Vec<u8>, Action>, WalkError> {
         let names = upper.map(|upper| self.names(upper)).transpose()?.unwrap_or_default();
-        let mut steps = BTreeMap::new();
-        if let Some(below) = below.filter(|_| hides && !self.wanted.whole) {
+        let mut actions = BTreeMap::new();
+        if let Some(below) = below.filter(|_| hides && !self.options.whole) {
             let hidden = self.names(below)?;
-            steps.extend(hidden.into_iter().map(|name| (name, Step::Hidden)));
+            actions.extend(hidden.into_iter().map(|name| (name, Action::Hidden)));
         }
         let on_the_way = self.to_project().filter(|(name, _)| !names.contains(*name));
-        if let Some((name, is_it)) = on_the_way {
-            match is_it || self.wanted.whole {
-                true => steps.insert(name.to_vec(), Step::Entry),
-                false => steps.insert([name, b"/"].concat(), Step::Within(Told::No)),
+        if let Some((name, is_last)) = on_the_way {
+            match is_last || self.options.whole {
+                true => actions.insert(name.to_vec(), Action::Entry),
+                false => actions.insert([name, b"/"].concat(), Action::Descend(Visited::No)),
             };
         }
-        steps.extend(names.into_iter().map(|name| (name, Step::Entry)));
-        if let Some(below) = below.filter(|_| self.wanted.whole) {
+        actions.extend(names.into_iter().map(|name| (name, Action::Entry)));
+        if let Some(below) = below.filter(|_| self.options.whole) {
             for name in self.names(below)? {
-                let is_volatile = OwnPaths::is_volatile(&self.join(&name));
-                if is_volatile || (!hides && !steps.contains_key(&name)) {
-                    steps.insert(name, Step::OfImage);
+                let is_volatile = AgentPaths::is_volatile(&self.join(&name));
+                if is_volatile || (!hides && !actions.contains_key(&name)) {
+                    actions.insert(name, Action::FromImage);
                 }
             }
         }
-        Ok(steps)
+        Ok(actions)
     }
 
-    /// One file; if it is a directory to look into, returns whether it was told.
+    /// Handles one entry. For a directory to descend into, returns whether it was visited.
     fn entry(
         &mut self,
         upper: Option<&OwnedFd>,
         below: Option<&OwnedFd>,
         name: &[u8],
-    ) -> Result<Option<Told>, WalkError> {
-        self.visitor.looked(true)?;
-        let looked = match (self.project(), upper) {
-            (Some(folder), _) => look(folder, b"."),
-            (None, Some(upper)) => look(upper, name),
-            (None, None) => Ok(Look::Nothing),
+    ) -> Result<Option<Visited>, WalkError> {
+        self.visitor.progress(true)?;
+        let entry = match (self.project(), upper) {
+            (Some(folder), _) => lookup(folder, b"."),
+            (None, Some(upper)) => lookup(upper, name),
+            (None, None) => Ok(Lookup::Nothing),
         };
-        let looked = looked.map_err(|error| self.at(error))?;
+        let entry = entry.map_err(|error| self.at(error))?;
         let before = self.below(below, name)?;
-        let found = match looked {
-            Look::File(found) => found,
-            // Renamed or removed meanwhile; or only on the way to the project folder.
-            Look::Nothing => return self.unchanged(before.as_ref()),
-            Look::Socket => {
-                self.visitor.left_out(LeftOut::Socket);
+        let found = match entry {
+            Lookup::File(found) => found,
+            // Renamed or removed concurrently, or only an ancestor of the project folder.
+            Lookup::Nothing => return self.unchanged(before.as_ref()),
+            Lookup::Socket => {
+                self.visitor.excluded(Excluded::Socket);
                 self.removed(before.as_ref())?;
                 return Ok(None);
             }
-            Look::Whiteout => {
+            Lookup::Whiteout => {
                 self.removed(before.as_ref())?;
                 return Ok(None);
             }
         };
         let now = found.meta;
         let what = match before {
-            None if self.is_own(&found)? => return Ok(None),
-            None => What::Added(now),
+            None if self.is_agent_made(&found)? => return Ok(None),
+            None => ChangeKind::Added(now),
             Some(before) => {
                 let path = &self.path;
                 let visitor = &mut *self.visitor;
                 let mut differs = found
-                    .differs(&before, &mut || visitor.looked(false).map_err(Stop::Walk))
+                    .differs(&before, &mut || visitor.progress(false).map_err(CompareError::Walk))
                     .map_err(|stop| stop.at(path))?;
-                if differs == Differs::default() {
+                if differs == Differences::default() {
                     differs.links = self.links.differ(path, &found, &before)?;
                 }
-                match differs == Differs::default() {
+                match differs == Differences::default() {
                     true => return self.unchanged(Some(&before)),
-                    false if self.wanted.whole => What::Added(now),
-                    false => What::Changed { before: before.meta, now, differs },
+                    false if self.options.whole => ChangeKind::Added(now),
+                    false => ChangeKind::Changed { before: before.meta, now, differs },
                 }
             }
         };
-        self.tell(what, Some(&found))?;
-        Ok((now.kind == Kind::Directory).then_some(Told::Yes))
+        self.emit(what, Some(&found))?;
+        Ok((now.kind == Kind::Directory).then_some(Visited::Yes))
     }
 
-    /// What is as the image has it; if it is a directory, returns whether it was told.
-    fn unchanged(&mut self, image: Option<&Found>) -> Result<Option<Told>, WalkError> {
+    /// Handles an unchanged entry. For a directory, returns whether it was visited.
+    fn unchanged(&mut self, image: Option<&OpenFile>) -> Result<Option<Visited>, WalkError> {
         let Some(image) = image else { return Ok(None) };
-        let mut told = Told::No;
-        if self.wanted.whole {
-            self.tell(What::Added(image.meta), Some(image))?;
-            told = Told::Yes;
+        let mut visited = Visited::No;
+        if self.options.whole {
+            self.emit(ChangeKind::Added(image.meta), Some(image))?;
+            visited = Visited::Yes;
         }
-        Ok((image.meta.kind == Kind::Directory).then_some(told))
+        Ok((image.meta.kind == Kind::Directory).then_some(visited))
     }
 
-    fn tell(&mut self, what: What, now: Option<&Found>) -> Result<(), WalkError> {
-        for (len, folder) in self.around.drain(..) {
-            self.visitor.around(&self.path[..len], &folder)?;
+    fn emit(&mut self, what: ChangeKind, now: Option<&OpenFile>) -> Result<(), WalkError> {
+        for (len, folder) in self.ancestors.drain(..) {
+            self.visitor.ancestor(&self.path[..len], &folder)?;
         }
         self.visitor.change(Change { path: self.path.clone(), what }, now)
     }
 
-    fn within(
+    fn descend(
         &mut self,
         upper: Option<&OwnedFd>,
         below: Option<&OwnedFd>,
         name: &[u8],
         hides: bool,
-        told: Told,
+        visited: Visited,
     ) -> Result<(), WalkError> {
         if self.depth == PATH_DEPTH_MAX {
             return Err(WalkError::TooDeep { path: self.path.clone(), max: PATH_DEPTH_MAX });
         }
-        // Nothing of what the project folder is mounted over is seen.
+        // The project folder hides everything under its mount point.
         let (folder, hides) = match self.project() {
             Some(folder) => (self.open(folder, b".")?, true),
             None => (upper.map_or(Ok(None), |upper| self.open(upper, name))?, hides),
@@ -253,59 +256,59 @@ impl Walk<'_> {
         }
         let image = self.below(below, name)?.filter(|image| image.meta.kind == Kind::Directory);
         let below =
-            image.as_ref().map(Found::folder).transpose().map_err(|error| self.at(error))?;
-        let around = self.around.len();
-        self.around
-            .extend(image.filter(|_| told == Told::No).map(|image| (self.path.len(), image)));
+            image.as_ref().map(OpenFile::folder).transpose().map_err(|error| self.at(error))?;
+        let ancestors = self.ancestors.len();
+        self.ancestors
+            .extend(image.filter(|_| visited == Visited::No).map(|image| (self.path.len(), image)));
         self.depth += 1;
         self.folder(folder.as_ref(), below.as_ref(), hides)?;
         self.depth -= 1;
-        // Unless it was told because of what is in it.
-        self.around.truncate(around);
+        // Drop this directory, unless a change inside it has already flushed it.
+        self.ancestors.truncate(ancestors);
         Ok(())
     }
 
-    /// A directory of this name, opened to be read; `None` where there is none.
+    /// Opens a subdirectory for reading. Returns `None` if the name is not a directory.
     fn open(&self, parent: &OwnedFd, name: &[u8]) -> Result<Option<OwnedFd>, WalkError> {
-        match look(parent, name).map_err(|error| self.at(error))? {
-            Look::File(found) if found.meta.kind == Kind::Directory => {
+        match lookup(parent, name).map_err(|error| self.at(error))? {
+            Lookup::File(found) if found.meta.kind == Kind::Directory => {
                 found.folder().map(Some).map_err(|error| self.at(error))
             }
-            Look::File(_) | Look::Socket | Look::Whiteout | Look::Nothing => Ok(None),
+            Lookup::File(_) | Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => Ok(None),
         }
     }
 
-    fn below(&self, below: Option<&OwnedFd>, name: &[u8]) -> Result<Option<Found>, WalkError> {
+    fn below(&self, below: Option<&OwnedFd>, name: &[u8]) -> Result<Option<OpenFile>, WalkError> {
         let Some(below) = below else { return Ok(None) };
-        match look(below, name).map_err(|error| self.at(error))? {
-            Look::File(found) => Ok(Some(found)),
-            Look::Socket | Look::Whiteout | Look::Nothing => Ok(None),
+        match lookup(below, name).map_err(|error| self.at(error))? {
+            Lookup::File(found) => Ok(Some(found)),
+            Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => Ok(None),
         }
     }
 
-    fn removed(&mut self, before: Option<&Found>) -> Result<(), WalkError> {
-        let Some(before) = before.filter(|_| !self.wanted.whole) else { return Ok(()) };
-        self.tell(What::Removed(before.meta), None)
+    fn removed(&mut self, before: Option<&OpenFile>) -> Result<(), WalkError> {
+        let Some(before) = before.filter(|_| !self.options.whole) else { return Ok(()) };
+        self.emit(ChangeKind::Removed(before.meta), None)
     }
 
-    /// Looks at the image's own files with this.
-    fn of_image<T>(&mut self, look: impl FnOnce(&mut Self) -> T) -> T {
-        let before = std::mem::replace(&mut self.of_image, true);
-        let result = look(self);
-        self.of_image = before;
+    /// Runs a closure in the mode that emits the image's files.
+    fn in_image<T>(&mut self, lookup: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.in_image, true);
+        let result = lookup(self);
+        self.in_image = before;
         result
     }
 
-    /// The project folder, if it is wanted and its place is here.
+    /// Returns the project folder if it is included and mounted at the current path.
     fn project(&self) -> Option<&OwnedFd> {
-        let project = self.wanted.project.as_ref()?;
+        let project = self.options.project.as_ref()?;
         (project.path == self.path).then_some(&project.folder)
     }
 
-    /// The next name on the way to the project folder, if that is wanted and beneath this directory;
-    /// and whether it is the folder's own.
+    /// If the project folder is included and lies under the current path, returns the next
+    /// component towards it and whether that is the last one.
     fn to_project(&self) -> Option<(&[u8], bool)> {
-        let path = &self.wanted.project.as_ref()?.path[..];
+        let path = &self.options.project.as_ref()?.path[..];
         let rest = match self.path.is_empty() {
             true => path,
             false => path.strip_prefix(&self.path[..])?.strip_prefix(b"/")?,
@@ -321,16 +324,16 @@ impl Walk<'_> {
         }
     }
 
-    /// Whether the guest agent made this and nobody put anything there that is wanted.
-    fn is_own(&self, found: &Found) -> Result<bool, WalkError> {
-        if self.of_image || self.project().is_some() || self.to_project().is_some() {
+    /// Returns whether the guest agent created this entry and it contains nothing to report.
+    fn is_agent_made(&self, found: &OpenFile) -> Result<bool, WalkError> {
+        if self.in_image || self.project().is_some() || self.to_project().is_some() {
             return Ok(false);
         }
-        self.is_own_at(&self.path, found)
+        self.is_agent_made_at(&self.path, found)
     }
 
-    fn is_own_at(&self, path: &[u8], found: &Found) -> Result<bool, WalkError> {
-        if !self.own.could_have_made(path, &found.meta) {
+    fn is_agent_made_at(&self, path: &[u8], found: &OpenFile) -> Result<bool, WalkError> {
+        if !self.own.could_have_created(path, &found.meta) {
             return Ok(false);
         }
         if found.meta.kind != Kind::Directory {
@@ -340,15 +343,15 @@ impl Walk<'_> {
         let folder = found.folder().map_err(at)?;
         for name in self.names(&folder)? {
             let inside = [path, b"/", &name].concat();
-            if OwnPaths::is_volatile(&inside) {
+            if AgentPaths::is_volatile(&inside) {
                 continue;
             }
-            let is_own = match look(&folder, &name).map_err(at)? {
-                // No path that the agent makes is deeper than what it was told.
-                Look::File(found) => self.is_own_at(&inside, &found)?,
-                Look::Socket | Look::Whiteout | Look::Nothing => true,
+            let is_agent_made = match lookup(&folder, &name).map_err(at)? {
+                // The recursion is limited by the depth of the guest agent's own paths.
+                Lookup::File(found) => self.is_agent_made_at(&inside, &found)?,
+                Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => true,
             };
-            if !is_own {
+            if !is_agent_made {
                 return Ok(false);
             }
         }
@@ -364,7 +367,7 @@ impl Walk<'_> {
     }
 }
 
-/// The names in a directory, which is at this path.
+/// Lists a directory. `path` is used for errors.
 pub(super) fn names(folder: &OwnedFd, path: &[u8]) -> Result<BTreeSet<Vec<u8>>, WalkError> {
     let at = |source| WalkError::At { path: path.to_vec(), source };
     let mut names = BTreeSet::new();
@@ -382,19 +385,19 @@ pub(super) fn names(folder: &OwnedFd, path: &[u8]) -> Result<BTreeSet<Vec<u8>>, 
     Ok(names)
 }
 
-/// Why a comparison ended: itself, or the walk.
-enum Stop {
+/// An error during a comparison, from IO or from the visitor.
+enum CompareError {
     Io(io::Error),
     Walk(WalkError),
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for CompareError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-impl Stop {
+impl CompareError {
     fn at(self, path: &[u8]) -> WalkError {
         match self {
             Self::Io(source) => WalkError::At { path: path.to_vec(), source },

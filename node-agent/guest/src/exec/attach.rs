@@ -1,7 +1,8 @@
-//! One client's stream to an exec: frames in become input, signals and ACKs; state becomes frames.
+//! One client's stream to an exec. Incoming frames carry input, signals and ACKs; state changes
+//! become outgoing frames.
 //!
-//! At most one attachment owns an exec: its input counts and its ACKs let output be forgotten.
-//! Others (`tow logs`) only read. All that a client sends is checked here.
+//! At most one attachment owns an exec: only its input is accepted and only its ACKs release
+//! output. Others (`tow logs`) are read-only. All client input is validated here.
 
 use std::io;
 use std::sync::Arc;
@@ -16,32 +17,32 @@ use towline_proto::v1::{
 };
 use towline_streams::{FrameReader, FrameWriter};
 
-use super::output::Piece;
-use super::pumps::Which;
+use super::output::Chunk;
+use super::pumps::OutputKind;
 use super::start::window;
 use super::table::ExecTable;
 use super::window::resize;
-use super::{Exec, ExecKey, Life, State, spool};
+use super::{Exec, ExecKey, Phase, State, spool};
 use crate::refusal::Refusal;
 
-/// How long a client may take to close its stream after it was sent the exit.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(30);
-/// Input that may be consumed before an ACK says so.
+/// Time allowed for a client to close its stream after the exit status.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum input consumed between two ACKs.
 const ACK_STEP: u64 = 64 << 10;
-/// Linux' largest signal number.
+/// The largest signal number on Linux.
 const SIGNAL_MAX: i32 = 64;
 
-/// Why an attachment ended.
-enum Over {
-    /// The exit was sent, or all there is with `no_follow`.
-    Told,
+/// The reason why an attachment ended.
+enum EndReason {
+    /// The exit status was sent, or with `no_follow`, all available output.
+    Finished,
     /// The client closed its half.
     Left,
-    /// The stream broke, or its client has a newer one.
+    /// The stream failed, or its client has opened a newer one.
     Broken,
 }
 
-/// Serves one exec stream whose OPEN was read.
+/// Serves one exec stream after its OPEN frame.
 pub async fn serve<R, W>(
     table: &Arc<ExecTable>,
     open: ExecOpen,
@@ -52,7 +53,7 @@ pub async fn serve<R, W>(
     W: AsyncWrite + Unpin + Send,
 {
     if let Err(refusal) = serve_or_refuse(table, open, &mut reader, &mut writer).await {
-        // A stream that is broken cannot be told.
+        // Best effort: the stream may already have failed.
         let _ = writer.send_message(FrameKind::Error, &refusal.to_message()).await;
     }
     let _ = writer.finish().await;
@@ -68,23 +69,23 @@ where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
 {
-    let comes_back = matches!(open.how, Some(How::Resume(_)));
+    let resumed = matches!(open.how, Some(How::Resume(_)));
     let (exec, resume) = find_or_start(table, open).await?;
-    // A spooled exec has readers beside its owner; any other has one client, the newest.
+    // A spooled exec may have readers besides its owner. Any other has one client, the newest.
     let own = resume.take_stdin || (!exec.info.detached && !resume.no_follow);
-    let mut attachment = Attachment::new(&exec, resume, own, comes_back)?;
-    let over = attachment.run(reader, writer).await;
-    let left = matches!(over, Ok(Over::Left));
+    let mut attachment = Attachment::new(&exec, resume, own, resumed)?;
+    let end_reason = attachment.run(reader, writer).await;
+    let left = matches!(end_reason, Ok(EndReason::Left));
     exec.change(|state| state.detach(attachment.id, left));
-    match over? {
-        Over::Told if attachment.own => {
-            let closed = tokio::time::timeout(LAST_WORDS_MAX, drain(reader)).await;
+    match end_reason? {
+        EndReason::Finished if attachment.own => {
+            let closed = tokio::time::timeout(CLOSE_TIMEOUT, drain(reader)).await;
             if matches!(closed, Ok(Ok(()))) {
-                attachment.forget_delivered();
+                attachment.release_delivered();
             }
             Ok(())
         }
-        Over::Told | Over::Left | Over::Broken => Ok(()),
+        EndReason::Finished | EndReason::Left | EndReason::Broken => Ok(()),
     }
 }
 
@@ -95,15 +96,15 @@ async fn find_or_start(
     let key = ExecKey::try_from(&open.exec_id[..]).ok();
     match open.how {
         Some(How::Start(start)) => {
-            let key = key.ok_or_else(|| Refusal::invalid("an exec id has 16 bytes"))?;
+            let key = key.ok_or_else(|| Refusal::invalid("an exec id must be 16 bytes"))?;
             let exec = table.start(key, start).await?;
-            // Asked for again after others have come, it is theirs.
+            // A retried start must not take the exec from a client that has attached since.
             Ok((exec, ExecResume { take_stdin: true, goes_on: true, ..ExecResume::default() }))
         }
         Some(How::Resume(resume)) => {
             let newest = open.exec_id.is_empty() && resume.newest_main;
             if key.is_none() && !newest {
-                return Err(Refusal::invalid("an exec id has 16 bytes"));
+                return Err(Refusal::invalid("an exec id must be 16 bytes"));
             }
             Ok((table.find(key)?, resume))
         }
@@ -120,27 +121,27 @@ async fn drain<R: AsyncRead + Unpin>(reader: &mut FrameReader<R>) -> io::Result<
 struct Attachment {
     exec: Arc<Exec>,
     id: u64,
-    /// Whose it is; 0: of a client that does not say.
+    /// The client's id. 0 means anonymous.
     client: u64,
     own: bool,
     follow: bool,
-    /// To a command that ran already: what its terminal shows was drawn for somebody else.
-    comes_back: bool,
+    /// Whether this resumes a running command, whose screen then needs a redraw.
+    resumed: bool,
     started: ExecStarted,
     progress: std::sync::Mutex<Progress>,
 }
 
-/// How far each output was sent and acknowledged on this stream.
+/// Sent and acknowledged offsets of each output on this stream.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
     sent: [u64; 2],
     acked: [u64; 2],
 }
 
-/// What the sending half does next.
+/// The next action of the sending half.
 enum Next {
     Ack(u64),
-    Piece(Which, Piece),
+    Chunk(OutputKind, Chunk),
     Exit(ExecExit),
     End,
     Broken,
@@ -152,7 +153,7 @@ impl Attachment {
         exec: &Arc<Exec>,
         resume: ExecResume,
         own: bool,
-        comes_back: bool,
+        resumed: bool,
     ) -> Result<Self, Refusal> {
         let wanted = [resume.stdout_offset, resume.stderr_offset];
         let attached = exec.change(|state| {
@@ -162,7 +163,7 @@ impl Attachment {
             for (offset, output) in wanted.into_iter().zip([&state.stdout, &state.stderr]) {
                 if offset > output.end() {
                     return Err(Refusal::invalid(format!(
-                        "output is asked for from {offset} on, but only {} bytes were written",
+                        "output was requested from offset {offset}, but only {} bytes were written",
                         output.end()
                     )));
                 }
@@ -170,8 +171,9 @@ impl Attachment {
             let from = [wanted[0].max(state.stdout.first()), wanted[1].max(state.stderr.first())];
             let started = ExecStarted {
                 exec_id: exec.key.to_vec(),
-                pid: state.running().map_or(0, |running| running.pid_inside),
-                // Not what is queued already: the queue must not grow with each new stream.
+                pid: state.running().map_or(0, |running| running.ns_pid),
+                // Report consumed rather than queued input, or the queue would grow with each new
+                // stream.
                 stdin_offset: state.stdin.consumed,
                 stdout_offset: from[0],
                 stderr_offset: from[1],
@@ -193,7 +195,7 @@ impl Attachment {
             client: resume.client,
             own,
             follow: !resume.no_follow,
-            comes_back,
+            resumed,
             started,
             progress: std::sync::Mutex::new(progress),
         })
@@ -203,19 +205,19 @@ impl Attachment {
         &mut self,
         reader: &mut FrameReader<R>,
         writer: &mut FrameWriter<W>,
-    ) -> Result<Over, Refusal>
+    ) -> Result<EndReason, Refusal>
     where
         R: AsyncRead + Unpin + Send,
         W: AsyncWrite + Unpin + Send,
     {
         let this = &*self;
         tokio::select! {
-            over = this.receive(reader) => over,
-            over = this.send(writer) => over,
+            end_reason = this.receive(reader) => end_reason,
+            end_reason = this.send(writer) => end_reason,
         }
     }
 
-    async fn receive<R>(&self, reader: &mut FrameReader<R>) -> Result<Over, Refusal>
+    async fn receive<R>(&self, reader: &mut FrameReader<R>) -> Result<EndReason, Refusal>
     where
         R: AsyncRead + Unpin + Send,
     {
@@ -225,26 +227,26 @@ impl Attachment {
                     if frame.is(FrameKind::Stdin) {
                         self.exec.until(|state| state.takes_input().then_some(())).await;
                     }
-                    self.take(&frame)?;
+                    self.handle_frame(&frame)?;
                 }
-                Ok(None) => return Ok(Over::Left),
+                Ok(None) => return Ok(EndReason::Left),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     return Err(Refusal::invalid(error.to_string()));
                 }
-                Err(_) => return Ok(Over::Broken),
+                Err(_) => return Ok(EndReason::Broken),
             }
         }
     }
 
-    async fn send<W>(&self, writer: &mut FrameWriter<W>) -> Result<Over, Refusal>
+    async fn send<W>(&self, writer: &mut FrameWriter<W>) -> Result<EndReason, Refusal>
     where
         W: AsyncWrite + Unpin + Send,
     {
         if writer.send_message(FrameKind::Started, &self.started).await.is_err() {
-            return Ok(Over::Broken);
+            return Ok(EndReason::Broken);
         }
         let mut acked_stdin = self.started.stdin_offset;
-        let mut last = Which::Stderr;
+        let mut last = OutputKind::Stderr;
         loop {
             let next = self.exec.until(|state| self.next(state, acked_stdin, last)).await;
             let sent = match next {
@@ -253,27 +255,27 @@ impl Attachment {
                     let ack = ExecAck { stdin_offset, ..ExecAck::default() };
                     writer.send_message(FrameKind::Ack, &ack).await
                 }
-                Next::Piece(which, piece) => {
+                Next::Chunk(which, chunk) => {
                     last = which;
-                    self.send_piece(writer, which, piece).await
+                    self.send_chunk(writer, which, chunk).await
                 }
                 Next::Exit(exit) => {
                     let sent = writer.send_message(FrameKind::Exit, &exit).await;
-                    return Ok(if sent.is_ok() { Over::Told } else { Over::Broken });
+                    return Ok(if sent.is_ok() { EndReason::Finished } else { EndReason::Broken });
                 }
-                Next::End => return Ok(Over::Told),
-                Next::Broken => return Ok(Over::Broken),
+                Next::End => return Ok(EndReason::Finished),
+                Next::Broken => return Ok(EndReason::Broken),
                 Next::TakenOver => return Err(taken_over()),
             };
             if sent.is_err() {
-                return Ok(Over::Broken);
+                return Ok(EndReason::Broken);
             }
         }
     }
 
-    fn next(&self, state: &mut State, acked_stdin: u64, last: Which) -> Option<Next> {
+    fn next(&self, state: &mut State, acked_stdin: u64, last: OutputKind) -> Option<Next> {
         if self.own && !state.is_owned_by(self.id) {
-            // Streams of one client may arrive in any order: it comes back if this was its newest.
+            // One client's streams may arrive in any order. If this was its newest, it reconnects.
             let is_same = self.client != 0 && self.client == state.client;
             return Some(if is_same { Next::Broken } else { Next::TakenOver });
         }
@@ -283,17 +285,17 @@ impl Attachment {
             return Some(Next::Ack(consumed));
         }
         let order = match last {
-            Which::Stdout => [Which::Stderr, Which::Stdout],
-            Which::Stderr => [Which::Stdout, Which::Stderr],
+            OutputKind::Stdout => [OutputKind::Stderr, OutputKind::Stdout],
+            OutputKind::Stderr => [OutputKind::Stdout, OutputKind::Stderr],
         };
-        let piece = order
+        let chunk = order
             .into_iter()
-            .find_map(|which| self.piece(state, which).map(|piece| Next::Piece(which, piece)));
-        piece.or_else(|| self.end(state))
+            .find_map(|which| self.chunk(state, which).map(|chunk| Next::Chunk(which, chunk)));
+        chunk.or_else(|| self.end(state))
     }
 
-    /// What the window lets pass of an output.
-    fn piece(&self, state: &mut State, which: Which) -> Option<Piece> {
+    /// Returns the next output chunk that fits in the flow control window.
+    fn chunk(&self, state: &mut State, which: OutputKind) -> Option<Chunk> {
         let progress = self.progress();
         let (sent, acked) = (progress.sent[which as usize], progress.acked[which as usize]);
         let window = (UNACKED_MAX as u64).saturating_sub(sent - acked);
@@ -311,30 +313,30 @@ impl Attachment {
         if !all_sent {
             return None;
         }
-        match &state.life {
-            Life::Ended(status) => Some(Next::Exit(ExecExit {
+        match &state.phase {
+            Phase::Ended(status) => Some(Next::Exit(ExecExit {
                 status: Some(status.clone()),
                 stdout_bytes: state.stdout.end(),
                 stderr_bytes: state.stderr.end(),
             })),
-            Life::Starting | Life::Running(_) | Life::Refused(_) => {
+            Phase::Starting | Phase::Running(_) | Phase::Refused(_) => {
                 (!self.follow).then_some(Next::End)
             }
         }
     }
 
-    async fn send_piece<W>(
+    async fn send_chunk<W>(
         &self,
         writer: &mut FrameWriter<W>,
-        which: Which,
-        piece: Piece,
+        which: OutputKind,
+        chunk: Chunk,
     ) -> io::Result<()>
     where
         W: AsyncWrite + Unpin + Send,
     {
-        let (offset, bytes) = match piece {
-            Piece::Bytes(offset, bytes) => (offset, bytes),
-            Piece::Spooled(offset, file, len) => {
+        let (offset, bytes) = match chunk {
+            Chunk::Bytes(offset, bytes) => (offset, bytes),
+            Chunk::Spooled(offset, file, len) => {
                 let bytes = tokio::task::spawn_blocking(move || spool::read(&file, offset, len))
                     .await
                     .map_err(io::Error::other)??;
@@ -342,15 +344,16 @@ impl Attachment {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
                 if self.exec.lock().output(which).first() > offset {
-                    // Punched out while it was read: these may be zeros. Go on behind the hole.
+                    // The range was hole-punched during the read and may be zeros. Continue after
+                    // the hole.
                     return Ok(());
                 }
                 (offset, bytes)
             }
         };
         let kind = match which {
-            Which::Stdout => FrameKind::Stdout,
-            Which::Stderr => FrameKind::Stderr,
+            OutputKind::Stdout => FrameKind::Stdout,
+            OutputKind::Stderr => FrameKind::Stderr,
         };
         {
             let mut progress = self.progress();
@@ -361,11 +364,11 @@ impl Attachment {
         writer.send_data(kind, offset, &bytes).await
     }
 
-    /// Takes one frame of the client.
-    fn take(&self, frame: &Frame) -> Result<(), Refusal> {
+    /// Handles one frame from the client.
+    fn handle_frame(&self, frame: &Frame) -> Result<(), Refusal> {
         let is = |kind| frame.is(kind);
         if is(FrameKind::Ack) {
-            self.take_ack(decode(frame)?)
+            self.handle_ack(decode(frame)?)
         } else if is(FrameKind::Signal) {
             let ExecSignal { signal } = decode(frame)?;
             self.signal(signal)
@@ -377,7 +380,7 @@ impl Attachment {
             let eof = is(FrameKind::StdinEof);
             self.exec.change(|state| {
                 if !state.is_owned_by(self.id) {
-                    // Sent before the client knew that another took over, or by a mere reader.
+                    // The frame is from a reader, or was sent before the client saw a takeover.
                     return Ok(());
                 }
                 state.changed_by = self.client;
@@ -386,17 +389,17 @@ impl Attachment {
                 })
             })
         } else {
-            Err(Refusal::invalid(format!("a frame of kind {} is not for an exec", frame.kind)))
+            Err(Refusal::invalid(format!("unexpected frame kind {} on an exec stream", frame.kind)))
         }
     }
 
-    fn take_ack(&self, ack: ExecAck) -> Result<(), Refusal> {
+    fn handle_ack(&self, ack: ExecAck) -> Result<(), Refusal> {
         let offsets = [ack.stdout_offset, ack.stderr_offset];
         {
             let mut progress = self.progress();
             for (index, offset) in offsets.into_iter().enumerate() {
                 if offset > progress.sent[index] {
-                    return Err(Refusal::invalid("more output is acknowledged than was sent"));
+                    return Err(Refusal::invalid("more output was acknowledged than was sent"));
                 }
                 progress.acked[index] = progress.acked[index].max(offset);
             }
@@ -405,8 +408,8 @@ impl Attachment {
             if state.is_owned_by(self.id) {
                 let first = |state: &State| [state.stdout.first(), state.stderr.first()];
                 let before = first(state);
-                state.with_output(Which::Stdout, |output| output.acknowledge(offsets[0]));
-                state.with_output(Which::Stderr, |output| output.acknowledge(offsets[1]));
+                state.with_output(OutputKind::Stdout, |output| output.acknowledge(offsets[0]));
+                state.with_output(OutputKind::Stderr, |output| output.acknowledge(offsets[1]));
                 if first(state) != before {
                     state.changed_by = self.client;
                 }
@@ -415,10 +418,11 @@ impl Attachment {
         Ok(())
     }
 
-    /// To the terminal's foreground group, as a key would; without one to the command's group.
+    /// Signals the terminal's foreground process group, as a key press would, or without a terminal
+    /// the command's group.
     fn signal(&self, number: i32) -> Result<(), Refusal> {
         if !(1..=SIGNAL_MAX).contains(&number) {
-            return Err(Refusal::invalid(format!("there is no signal {number}")));
+            return Err(Refusal::invalid(format!("invalid signal {number}")));
         }
         let state = self.exec.lock();
         let Some(running) = state.running().filter(|running| running.exited.is_none()) else {
@@ -433,15 +437,16 @@ impl Attachment {
     }
 
     fn resize(&self, size: ExecResize) -> Result<(), Refusal> {
-        resize(&self.exec, window(size.rows, size.columns), self.comes_back)
+        resize(&self.exec, window(size.rows, size.columns), self.resumed)
             .map_err(|error| Refusal::io("cannot change the terminal's size", &error.into()))
     }
 
-    /// The client has all: only the exit is kept, for lists. A spool stays for `tow logs`.
-    fn forget_delivered(&self) {
+    /// Releases buffered output once the client has received everything. The exit status stays for
+    /// listings, and a spool for `tow logs`.
+    fn release_delivered(&self) {
         self.exec.change(|state| {
             state.delivered = true;
-            for which in [Which::Stdout, Which::Stderr] {
+            for which in [OutputKind::Stdout, OutputKind::Stderr] {
                 let end = state.output(which).end();
                 state.with_output(which, |output| output.acknowledge(end));
             }

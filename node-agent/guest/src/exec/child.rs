@@ -1,8 +1,8 @@
-//! The child's way from clone3 to execve. It is a copy of one thread of the agent, so it may only
-//! make system calls: everything that it needs was allocated before.
+//! The child process between clone3 and execve. It is a copy of one thread of the guest agent, so
+//! it may only make system calls. Everything that it needs is allocated beforehand.
 //!
-//! It tells its parent over a close-on-exec pipe: first its pid as the workload sees it, then, if
-//! something failed, at which stage and why. Silence and the end of the pipe mean success.
+//! The child reports over a close-on-exec pipe: first its pid in the workload's namespace, then, on
+//! failure, the stage and errno. End of file without a failure means success.
 #![expect(unsafe_code, reason = "between clone and execve only raw system calls are allowed")]
 
 use std::ffi::{CString, c_char};
@@ -12,18 +12,18 @@ use std::sync::Arc;
 
 use super::plan::Plan;
 
-/// Where the child failed. Numbers go over the pipe.
+/// The stage at which the child failed. The discriminants are sent over the pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Stage {
-    /// Not a failure: the pid inside.
+    /// Not a failure: reports the pid in the workload's namespace.
     Pid = 0,
     Namespaces = 1,
     Terminal = 2,
     User = 3,
     WorkingDirectory = 4,
     Execute = 5,
-    /// The file is there but what should run it is not, or it is no program.
+    /// The file exists, but its interpreter is missing or its format is not executable.
     Interpreter = 6,
 }
 
@@ -43,10 +43,10 @@ impl Stage {
     }
 }
 
-/// Bytes of one report on the pipe: stage, then a number.
+/// Length of one report on the pipe: the stage, then a 32-bit number.
 pub(crate) const REPORT_LEN: usize = 5;
 
-/// The plan with all pointers made, and the descriptors that the child uses.
+/// A plan with its pointer arrays built, and the descriptors that the child uses.
 #[derive(Debug)]
 pub(crate) struct Child {
     plan: Plan,
@@ -56,7 +56,7 @@ pub(crate) struct Child {
     shell_argv: Vec<*const c_char>,
     stdio: [OwnedFd; 3],
     report: OwnedFd,
-    /// The number of `report`, which the child moves.
+    /// The descriptor number of `report`, which the child changes.
     report_number: RawFd,
     /// A pidfd of the workload's init, whose namespaces are entered.
     namespaces: Option<Arc<OwnedFd>>,
@@ -64,11 +64,11 @@ pub(crate) struct Child {
     cgroup: Option<OwnedFd>,
 }
 
-// SAFETY: the pointers lead into `plan`, which is owned, never changed and moves with them.
+// SAFETY: the pointers refer to heap data of `plan`, which is owned and never modified.
 unsafe impl Send for Child {}
 
 impl Child {
-    /// Prepares everything.
+    /// Allocates everything that the child needs.
     pub(crate) fn new(
         plan: Plan,
         stdio: [OwnedFd; 3],
@@ -115,20 +115,20 @@ impl Child {
             pid => {
                 let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
                 let pid = pid.ok_or_else(|| std::io::Error::other("clone3 returned no pid"))?;
-                // SAFETY: clone3 has put a new descriptor there, which nobody else owns.
+                // SAFETY: clone3 returned a new descriptor that has no other owner.
                 Ok((pid, unsafe { OwnedFd::from_raw_fd(pidfd) }))
             }
         }
     }
 
     fn run(&mut self) -> ! {
-        // SAFETY: getpid is a plain system call. Namespaces are entered already: a pid namespace
-        // by the spawning thread's setns, so this is the pid that the workload sees.
+        // SAFETY: getpid has no preconditions. The spawning thread's setns has put the child in the
+        // workload's pid namespace, so this is the pid that the workload sees.
         let pid = unsafe { libc::getpid() };
         self.report(Stage::Pid, pid);
         let (stage, errno) = self.try_run();
         self.report(stage, errno);
-        // SAFETY: ends this process at once, with no destructor of the copied agent.
+        // SAFETY: exits without running the guest agent's destructors.
         unsafe { libc::_exit(127) }
     }
 
@@ -140,7 +140,7 @@ impl Child {
         unsafe { libc::write(self.report_number, bytes.as_ptr().cast(), bytes.len()) };
     }
 
-    /// Returns only a failure.
+    /// Executes the command. Returns only on failure.
     fn try_run(&mut self) -> (Stage, i32) {
         let failed = if !self.enter() {
             Stage::Namespaces
@@ -180,10 +180,12 @@ impl Child {
         true
     }
 
-    /// Keeps its standard descriptors and the report, and closes the others now rather than at execve:
-    /// looking up its program may wait for a local image, and a child that waits with a copy of the
-    /// FUSE device would keep waiting when the agent is killed, as only the device's last end tells
-    /// the kernel that nobody will answer. A process that waits like that cannot be killed.
+    /// Sets up stdio and the report pipe, and closes all other descriptors now rather than at
+    /// execve.
+    ///
+    /// The program lookup may block on a local image. The kernel aborts FUSE requests only when the
+    /// device's last descriptor is closed, so a child that held a copy would hang, unkillable, if
+    /// the guest agent died.
     fn take_stdio(&mut self) -> bool {
         const REPORT: RawFd = 3;
         // SAFETY: plain system calls on open descriptors. All are above 2 (the agent keeps 0 to 2
@@ -224,8 +226,7 @@ impl Child {
         unsafe { libc::chdir(self.plan.cwd.as_ptr()) == 0 }
     }
 
-    /// As a shell: the first file of the PATH that runs; what is found but cannot run is told from
-    /// what is not found.
+    /// Searches the PATH as a shell does, distinguishing "not executable" from "not found".
     fn execute(&mut self) -> (Stage, i32) {
         let mut denied = false;
         for index in 0..self.plan.candidates.len() {
@@ -246,7 +247,7 @@ impl Child {
         (Stage::Execute, if denied { libc::EACCES } else { libc::ENOENT })
     }
 
-    /// A file without an interpreter line is the shell's, if it looks like text.
+    /// Runs a file without a shebang line through the shell, if it looks like text.
     fn execute_script(&mut self, file: *const c_char) -> (Stage, i32) {
         let mut head = [0u8; 128];
         // SAFETY: a valid C string, and a buffer valid for its length.
@@ -267,7 +268,8 @@ impl Child {
     }
 }
 
-/// Descriptors that a workload may have open: enough for servers, yet loops to the soft limit end.
+/// The workload's soft descriptor limit: enough for servers, yet small enough for programs that
+/// loop up to it.
 const FILES_SOFT: u64 = 65_536;
 const FILES_HARD: u64 = 1 << 20;
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
@@ -289,10 +291,10 @@ struct CloneArgs {
     cgroup: u64,
 }
 
-/// What the agent ignores or blocks, a command must not inherit.
+/// Resets signal dispositions and the signal mask, which a command must not inherit.
 ///
 /// # Safety
-/// Only in the child.
+/// Must be called only in the child.
 unsafe fn reset_signals() {
     // SAFETY: plain system calls on local values.
     unsafe {

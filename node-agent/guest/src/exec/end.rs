@@ -1,5 +1,5 @@
-//! How a process ended: its status, what it used, and why it was ended from outside.
-#![expect(unsafe_code, reason = "wait4 is the only call that tells status and usage together")]
+//! Collects a process's exit status, resource usage and out-of-memory reason.
+#![expect(unsafe_code, reason = "wait4 is the only call that returns status and usage together")]
 
 use std::io;
 use std::sync::Arc;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use rustix::process::Pid;
 use towline_proto::v1::{ExitStatus, Usage, exit_status::How};
 
-use super::{Exec, Life};
+use super::{Exec, Phase};
 use crate::nonblocking::NonBlocking;
 use crate::workload::ExecCgroup;
 
-/// Waits for the exit and notes it. Returns the status for whoever reports it.
+/// Waits for the process to exit, records its status and returns it.
 pub(crate) async fn wait_for_exit(
     exec: &Arc<Exec>,
     pid: Pid,
@@ -22,7 +22,7 @@ pub(crate) async fn wait_for_exit(
         Ok(status) => status,
         Err(error) => ExitStatus {
             how: Some(How::Signal(libc::SIGKILL)),
-            reason: format!("the guest agent could not learn how it ended: {error}"),
+            reason: format!("the guest agent could not read its exit status: {error}"),
             usage: None,
         },
     };
@@ -34,7 +34,7 @@ pub(crate) async fn wait_for_exit(
         status.reason = reason;
     }
     exec.change(|state| {
-        if let Life::Running(running) = &mut state.life {
+        if let Phase::Running(running) = &mut state.phase {
             running.exited = Some(status.clone());
         }
     });
@@ -51,7 +51,7 @@ fn wait4(pid: Pid) -> io::Result<ExitStatus> {
     };
     match got {
         -1 => Err(io::Error::last_os_error()),
-        0 => Err(io::Error::other("its pidfd was readable while it runs")),
+        0 => Err(io::Error::other("the pidfd became readable before the process exited")),
         _ => Ok(ExitStatus {
             how: Some(if libc::WIFSIGNALED(status) {
                 How::Signal(libc::WTERMSIG(status))

@@ -1,60 +1,61 @@
-//! One output of an exec: bytes by offset, kept until they are acknowledged or pushed out.
+//! One output of an exec: bytes addressed by offset, retained until acknowledged or evicted.
 //!
-//! In memory the process is held back when the bound is met; a spool on the disk never holds it
-//! back but drops its oldest bytes. `base <= end` always; all offsets count from the process' first
-//! byte.
+//! An in-memory output applies backpressure at its limit. A disk spool never does, and drops its
+//! oldest bytes instead. Offsets count from the process's first byte, and `base <= end` always
+//! holds.
 
 use std::collections::VecDeque;
 
 use super::spool::Spool;
 
-/// An output stream's kept part.
+/// The retained part of an output stream.
 #[derive(Debug)]
 pub(crate) struct Output {
     /// Offset of the first byte in `memory`.
     base: u64,
     memory: VecDeque<u8>,
     spool: Option<Spool>,
-    /// No byte will follow.
+    /// Whether the output has reached end of file.
     pub(crate) closed: bool,
 }
 
-/// Where the bytes at an offset are.
+/// A chunk of output.
 #[derive(Debug)]
-pub(crate) enum Piece {
-    /// A copy of them, with their offset.
+pub(crate) enum Chunk {
+    /// An offset and a copy of the bytes.
     Bytes(u64, Vec<u8>),
-    /// In the spool's file: this many at most, from this offset.
+    /// An offset, the spool file and the maximum length to read.
     Spooled(u64, std::sync::Arc<std::fs::File>, usize),
 }
 
 impl Output {
-    /// An output that is kept in memory.
+    /// Creates an in-memory output.
     pub(crate) fn in_memory() -> Self {
         Self { base: 0, memory: VecDeque::new(), spool: None, closed: false }
     }
 
-    /// An output that goes to a spool.
+    /// Creates an output backed by a spool.
     pub(crate) fn spooled(spool: Spool) -> Self {
         Self { spool: Some(spool), ..Self::in_memory() }
     }
 
-    /// Where the file to write to is, if it has one that still works.
+    /// Returns the spool, if there is one and it has not failed.
     pub(crate) fn spool(&mut self) -> Option<&mut Spool> {
         self.spool.as_mut().filter(|spool| !spool.broken)
     }
 
-    /// Whether a full memory holds the process back: not when there is a spool, even a broken one.
-    pub(crate) fn holds_back(&self) -> bool {
+    /// Returns whether a full buffer blocks the process. It never does with a spool, even a failed
+    /// one.
+    pub(crate) fn has_backpressure(&self) -> bool {
         self.spool.is_none()
     }
 
-    /// Bytes in memory.
-    pub(crate) fn held(&self) -> usize {
+    /// Returns the number of bytes in memory.
+    pub(crate) fn buffered(&self) -> usize {
         self.memory.len()
     }
 
-    /// Offset of the oldest byte that can still be had.
+    /// Returns the offset of the oldest retained byte.
     pub(crate) fn first(&self) -> u64 {
         match &self.spool {
             Some(spool) if spool.first < spool.end => spool.first,
@@ -62,12 +63,12 @@ impl Output {
         }
     }
 
-    /// Offset after the newest byte.
+    /// Returns the offset after the newest byte.
     pub(crate) fn end(&self) -> u64 {
         self.base + self.memory.len() as u64
     }
 
-    /// Appends to memory; with `keep`, drops the oldest beyond that many.
+    /// Appends to memory. With `keep`, retains only that many of the newest bytes.
     pub(crate) fn push(&mut self, bytes: &[u8], keep: Option<usize>) {
         self.memory.extend(bytes);
         if let Some(keep) = keep {
@@ -76,7 +77,7 @@ impl Output {
         }
     }
 
-    /// Says that the spool's file has taken `len` bytes more.
+    /// Records that `len` more bytes were written to the spool.
     pub(crate) fn spooled_more(&mut self, len: usize) {
         self.base += len as u64;
         if let Some(spool) = &mut self.spool {
@@ -84,7 +85,7 @@ impl Output {
         }
     }
 
-    /// Forgets what is below `offset`; a spool keeps it.
+    /// Releases the bytes below `offset`, unless the output is spooled.
     pub(crate) fn acknowledge(&mut self, offset: u64) {
         if self.spool.is_none() {
             let len = offset.saturating_sub(self.base).min(self.memory.len() as u64);
@@ -92,8 +93,8 @@ impl Output {
         }
     }
 
-    /// Up to `max` bytes at `offset` or the first offset after it that is still kept.
-    pub(crate) fn at(&self, offset: u64, max: usize) -> Option<Piece> {
+    /// Returns up to `max` bytes from the first retained offset at or after `offset`.
+    pub(crate) fn at(&self, offset: u64, max: usize) -> Option<Chunk> {
         let offset = offset.max(self.first());
         if offset >= self.end() {
             return None;
@@ -101,13 +102,13 @@ impl Output {
         let spooled = self.spool.as_ref().filter(|spool| offset < spool.end.min(self.base));
         if let Some(spool) = spooled {
             let len = (spool.end - offset).min(max as u64);
-            return Some(Piece::Spooled(offset, spool.file(), usize::try_from(len).unwrap_or(max)));
+            return Some(Chunk::Spooled(offset, spool.file(), usize::try_from(len).unwrap_or(max)));
         }
-        // Between a spool that broke and what is still in memory there may be a hole.
+        // There may be a gap between a failed spool and the bytes in memory.
         let offset = offset.max(self.base);
         let from = usize::try_from(offset - self.base).ok()?;
         let bytes = self.memory.iter().skip(from).take(max).copied().collect();
-        Some(Piece::Bytes(offset, bytes))
+        Some(Chunk::Bytes(offset, bytes))
     }
 
     fn drop_front(&mut self, len: usize) {

@@ -1,7 +1,7 @@
-//! Turns what a client asked for, and the sandbox's settings, into exactly what the child will do.
+//! Builds the child's execution plan from the client's request and the sandbox's settings.
 //!
-//! Pure but for reading account files: all bytes are checked here, so that the child, which may not
-//! allocate, only follows the plan.
+//! The only IO is reading the account files. All validation happens here, because the child may not
+//! allocate.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -13,18 +13,18 @@ use crate::credentials;
 use crate::refusal::Refusal;
 use crate::settings::{DEFAULT_PATH, Settings};
 
-/// Longest path that Linux takes.
+/// Maximum path length on Linux.
 const PATH_MAX: usize = 4096;
-/// Folders of a PATH that are tried.
+/// Maximum number of PATH entries searched.
 const PATH_FOLDERS_MAX: usize = 256;
 
-/// What the child does.
+/// The arguments of the child's system calls.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) argv: Vec<CString>,
     pub(crate) env: Vec<CString>,
     pub(crate) cwd: CString,
-    /// Absent in host tests: the child stays who the agent is.
+    /// `None` in host tests, where the child keeps the guest agent's user.
     pub(crate) user: Option<User>,
     pub(crate) terminal: Option<Terminal>,
     /// The files to try, in order.
@@ -33,7 +33,7 @@ pub(crate) struct Plan {
     pub(crate) shell: CString,
 }
 
-/// Makes the plan. Blocks on the sandbox's root file system.
+/// Builds the plan. Blocks on the sandbox's root file system.
 pub(crate) fn plan(
     start: &ExecStart,
     settings: &Settings,
@@ -49,7 +49,7 @@ pub(crate) fn plan(
     let size: usize = argv.iter().chain(&env).map(|bytes| bytes.len() + 9).sum();
     if size > ARGV_ENV_MAX {
         return Err(Refusal::invalid(format!(
-            "arguments and environment have {size} bytes together; at most {ARGV_ENV_MAX} are possible"
+            "arguments and environment total {size} bytes; the limit is {ARGV_ENV_MAX}"
         )));
     }
     let cwd = if start.cwd.is_empty() { settings.default_cwd() } else { &start.cwd };
@@ -68,12 +68,12 @@ pub(crate) fn plan(
     })
 }
 
-/// As docker does: what is typed replaces the image's command, and follows its entrypoint.
+/// Builds argv as Docker does: the arguments replace the image's command and follow its entrypoint.
 fn argv(start: &ExecStart, settings: &Settings) -> Result<Vec<Vec<u8>>, Refusal> {
     let rest = if start.argv.is_empty() { &settings.cmd } else { &start.argv };
     let argv: Vec<Vec<u8>> = settings.entrypoint.iter().chain(rest).cloned().collect();
     match argv.first() {
-        None => Err(Refusal::invalid("the image names no command: give one after `--`")),
+        None => Err(Refusal::invalid("the image has no default command: give one after `--`")),
         Some(first) if first.is_empty() => Err(Refusal::new(
             StreamErrorCode::CommandNotFound,
             "the command's name is empty: give one after `--`",
@@ -107,7 +107,8 @@ fn environment(
     Ok(env.into_iter().map(|(name, value)| [name, b"=", value].concat()).collect())
 }
 
-/// A name with a slash is a path; any other is sought in the PATH of the exec itself.
+/// Returns the paths to try. A name with a slash is used as is; any other is searched in the exec's
+/// own PATH.
 fn candidates(name: &[u8], env: &[Vec<u8>]) -> Result<Vec<CString>, Refusal> {
     if name.contains(&b'/') {
         return Ok(vec![c_string(name.to_vec(), "the command")?]);
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_images_command_and_entrypoint_mean_what_docker_means() {
+    fn command_and_entrypoint_follow_docker() {
         let argv = |settings, start| {
             plan(&start, &settings, false).map(|plan| {
                 plan.argv.iter().map(|a| a.to_string_lossy().into_owned()).collect::<Vec<_>>()
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_execs_environment_wins_over_the_images_over_defaults() {
+    fn exec_environment_overrides_image_and_defaults() {
         let settings =
             Settings { env: vec![b"A=1".to_vec(), b"HOME=/x".to_vec()], ..Settings::default() };
         let start = ExecStart { env: vec![b"A=2=3".to_vec()], ..start(&["true"]) };
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_execve_cannot_carry_are_refused() {
+    fn invalid_arguments_are_refused() {
         for bad in [
             ExecStart { argv: vec![b"a\0b".to_vec()], ..ExecStart::default() },
             ExecStart { env: vec![b"novalue".to_vec()], ..start(&["true"]) },

@@ -1,7 +1,8 @@
-//! The tasks between a process' descriptors and its exec's state: one per output, one for input.
+//! Tasks that move bytes between a process's descriptors and its exec's state: one per output and
+//! one for input.
 //!
-//! An output pump stops reading when the bound of kept bytes is met, which holds the process back;
-//! after the exit it reads what the process left behind and never waits for its descendants.
+//! An output pump stops reading when its buffer is full, which applies backpressure. After the
+//! process exits, the pump drains the remaining output without waiting for descendants.
 
 use std::io;
 use std::sync::Arc;
@@ -12,94 +13,102 @@ use towline_proto::limits::{DATA_CHUNK_MAX, DETACHED_OUTPUT_MAX, OUTPUT_ACK_STEP
 
 use super::output::Output;
 use super::stdin::{Next, Stdin};
-use super::{Exec, Life, State, spool};
+use super::{Exec, Phase, State, spool};
 use crate::nonblocking::NonBlocking;
 
-/// Bytes of all execs together that are kept in memory before each is held to little: the agent
-/// must stay small beside the workload.
-const HELD_MAX: usize = 24 << 20;
-/// What each output and input may keep then.
-const PRESSED_MAX: usize = 16 << 10;
-/// The same of an output that has a client: it acknowledges in steps, and the next one must fit.
-const PRESSED_OWNED_MAX: usize = OUTPUT_ACK_STEP + DATA_CHUNK_MAX;
-/// Bytes kept in memory for all execs.
-static HELD: AtomicUsize = AtomicUsize::new(0);
+/// Total buffered bytes of all execs above which per-stream limits shrink, to keep the guest agent
+/// small.
+const BUFFERED_MAX: usize = 24 << 20;
+/// The buffer limit of each input and output under memory pressure.
+const PRESSURE_LIMIT: usize = 16 << 10;
+/// The limit under memory pressure for an output with a client, which must fit one ACK step.
+const PRESSURE_LIMIT_OWNED: usize = OUTPUT_ACK_STEP + DATA_CHUNK_MAX;
+/// Total buffered bytes of all execs.
+static BUFFERED: AtomicUsize = AtomicUsize::new(0);
 
-/// Which output.
+/// Selects stdout or stderr.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Which {
+pub(crate) enum OutputKind {
     Stdout,
     Stderr,
 }
 
 impl State {
-    pub(crate) fn output(&mut self, which: Which) -> &mut Output {
+    pub(crate) fn output(&mut self, which: OutputKind) -> &mut Output {
         match which {
-            Which::Stdout => &mut self.stdout,
-            Which::Stderr => &mut self.stderr,
+            OutputKind::Stdout => &mut self.stdout,
+            OutputKind::Stderr => &mut self.stderr,
         }
     }
 
-    /// Bytes that may still be read from the process.
-    fn room(&mut self, which: Which) -> usize {
-        let bound = match (is_pressed(), self.is_owned()) {
-            (true, true) => PRESSED_OWNED_MAX,
-            (true, false) => PRESSED_MAX,
+    /// Returns how many more bytes may be read from the process.
+    fn room(&mut self, which: OutputKind) -> usize {
+        let bound = match (under_pressure(), self.is_owned()) {
+            (true, true) => PRESSURE_LIMIT_OWNED,
+            (true, false) => PRESSURE_LIMIT,
             (false, true) => UNACKED_MAX,
             (false, false) => DETACHED_OUTPUT_MAX,
         };
         let output = self.output(which);
-        if output.holds_back() { bound.saturating_sub(output.held()) } else { DATA_CHUNK_MAX }
+        if output.has_backpressure() {
+            bound.saturating_sub(output.buffered())
+        } else {
+            DATA_CHUNK_MAX
+        }
     }
 
-    /// Changes an output and keeps the count of all memory right.
-    pub(crate) fn with_output<T>(&mut self, which: Which, f: impl FnOnce(&mut Output) -> T) -> T {
+    /// Modifies an output and updates the global memory accounting.
+    pub(crate) fn with_output<T>(
+        &mut self,
+        which: OutputKind,
+        f: impl FnOnce(&mut Output) -> T,
+    ) -> T {
         self.counted(|state| f(state.output(which)))
     }
 
-    /// Changes the input and keeps the count of all memory right.
+    /// Modifies the input and updates the global memory accounting.
     pub(crate) fn with_stdin<T>(&mut self, f: impl FnOnce(&mut Stdin) -> T) -> T {
         self.counted(|state| f(&mut state.stdin))
     }
 
-    /// Whether more input may be taken: always a little, more while memory is left. All of it while an
-    /// output is full: what makes room there may come behind it on the stream.
+    /// Returns whether more input may be buffered. Under memory pressure only a little is, unless
+    /// an output is full: the ACK that frees it may be queued behind the input on the stream.
     pub(crate) fn takes_input(&mut self) -> bool {
-        !is_pressed()
-            || self.stdin.held() < PRESSED_MAX
-            || self.room(Which::Stdout) == 0
-            || self.room(Which::Stderr) == 0
+        !under_pressure()
+            || self.stdin.buffered() < PRESSURE_LIMIT
+            || self.room(OutputKind::Stdout) == 0
+            || self.room(OutputKind::Stderr) == 0
     }
 
     fn counted<T>(&mut self, f: impl FnOnce(&mut Self) -> T) -> T {
-        let before = self.held();
+        let before = self.buffered();
         let result = f(self);
-        let after = self.held();
+        let after = self.buffered();
         if after >= before {
-            HELD.fetch_add(after - before, Ordering::Relaxed);
+            BUFFERED.fetch_add(after - before, Ordering::Relaxed);
         } else {
-            HELD.fetch_sub(before - after, Ordering::Relaxed);
+            BUFFERED.fetch_sub(before - after, Ordering::Relaxed);
         }
         result
     }
 
-    fn held(&self) -> usize {
-        self.stdin.held() + self.stdout.held() + self.stderr.held()
+    fn buffered(&self) -> usize {
+        self.stdin.buffered() + self.stdout.buffered() + self.stderr.buffered()
     }
 }
 
-fn is_pressed() -> bool {
-    HELD.load(Ordering::Relaxed) > HELD_MAX
+fn under_pressure() -> bool {
+    BUFFERED.load(Ordering::Relaxed) > BUFFERED_MAX
 }
 
 impl Drop for State {
     fn drop(&mut self) {
-        HELD.fetch_sub(self.held(), Ordering::Relaxed);
+        BUFFERED.fetch_sub(self.buffered(), Ordering::Relaxed);
     }
 }
 
 /// Reads an output to its end.
-pub(crate) async fn pump_output(exec: Arc<Exec>, which: Which, from: Arc<NonBlocking>) {
+pub(crate) async fn pump_output(exec: Arc<Exec>, which: OutputKind, from: Arc<NonBlocking>) {
     let mut buffer = vec![0; DATA_CHUNK_MAX];
     loop {
         let room = exec
@@ -114,10 +123,11 @@ pub(crate) async fn pump_output(exec: Arc<Exec>, which: Which, from: Arc<NonBloc
     exec.change(|state| state.output(which).closed = true);
 }
 
-/// Reads what there is; zero when nothing will come, or nothing is there after the exit.
+/// Reads available output. Returns zero at end of file, or if the process has exited and nothing is
+/// left.
 async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Result<usize> {
     loop {
-        // Asked before the read: what the process wrote before its exit is then in this read.
+        // Check before reading, so that the read sees everything written before the exit.
         let exited = exec.lock().has_exited();
         match from.try_read(into) {
             Err(error) if is_wait(&error) || is_hung_up(&error) => {
@@ -129,7 +139,7 @@ async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Resu
         }
         tokio::select! {
             result = from.read(into) => match result {
-                // A terminal that nobody has open now; a process of the session may open it again.
+                // No process has the terminal open, but one in the session may reopen it.
                 Err(error) if is_hung_up(&error) => {
                     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
                 }
@@ -148,8 +158,8 @@ fn is_hung_up(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
 }
 
-/// Keeps bytes in memory or in the spool.
-async fn keep(exec: &Exec, which: Which, bytes: &[u8]) {
+/// Stores bytes in the spool or in memory.
+async fn keep(exec: &Exec, which: OutputKind, bytes: &[u8]) {
     let target = {
         let mut state = exec.lock();
         let end = state.output(which).end();
@@ -162,15 +172,15 @@ async fn keep(exec: &Exec, which: Which, bytes: &[u8]) {
         if matches!(written, Ok(Ok(()))) {
             return exec.change(|state| state.output(which).spooled_more(bytes.len()));
         }
-        // The disk is full: from here on the newest output is kept in memory instead.
+        // The disk is full. Fall back to retaining the newest output in memory.
         if let Some(spool) = exec.lock().output(which).spool() {
             spool.broken = true;
         }
     }
     exec.change(|state| {
-        let keep = if is_pressed() { PRESSED_MAX } else { DETACHED_OUTPUT_MAX };
+        let keep = if under_pressure() { PRESSURE_LIMIT } else { DETACHED_OUTPUT_MAX };
         state.with_output(which, |output| {
-            let keep = (!output.holds_back()).then_some(keep);
+            let keep = (!output.has_backpressure()).then_some(keep);
             output.push(bytes, keep);
         });
     });
@@ -201,7 +211,7 @@ pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: 
             }
             Next::Close if terminal => {
                 type_end_of_file(&to, last).await;
-                // What follows is nobody's, but the terminal stays open for output.
+                // Further input is discarded, but the terminal stays open for output.
                 break;
             }
             Next::Close | Next::Dead => break,
@@ -210,8 +220,8 @@ pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: 
     exec.change(|state| state.with_stdin(Stdin::kill));
 }
 
-/// A terminal has no end of input: its reader sees one when the end-of-file character is typed, twice
-/// if a line has been begun.
+/// Signals end of input on a terminal by writing the EOF character, twice after an unterminated
+/// line.
 async fn type_end_of_file(terminal: &NonBlocking, last: u8) {
     let Ok(modes) = rustix::termios::tcgetattr(terminal) else { return };
     if !modes.local_modes.contains(rustix::termios::LocalModes::ICANON) {
@@ -224,7 +234,7 @@ async fn type_end_of_file(terminal: &NonBlocking, last: u8) {
     }
 }
 
-/// Ends an exec whose process has exited once both outputs are closed.
+/// Marks an exec as ended once its process has exited and both outputs are closed.
 pub(crate) async fn settle(exec: &Exec) {
     exec.until(|state| {
         let closed = state.stdout.closed && state.stderr.closed;
@@ -232,9 +242,9 @@ pub(crate) async fn settle(exec: &Exec) {
     })
     .await;
     exec.change(|state| {
-        if let Life::Running(running) = &mut state.life {
+        if let Phase::Running(running) = &mut state.phase {
             let status = running.exited.take().unwrap_or_default();
-            state.life = Life::Ended(status);
+            state.phase = Phase::Ended(status);
         }
     });
 }

@@ -1,7 +1,8 @@
-//! The thread that clones the workload's processes. It has entered the workload's pid namespace for
-//! its children, and can therefore make no threads: nothing else may run on it.
+//! The thread that clones the workload's processes. It has joined the workload's pid namespace for
+//! its children and so cannot create threads. Nothing else may run on it.
 //!
-//! The agent's own threads stay in the outer namespace; children are still the agent's to wait for.
+//! The guest agent's threads stay in the outer namespace, and the guest agent still reaps the
+//! children.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,21 +13,21 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::child::Child;
 
-type Answer = io::Result<(Pid, OwnedFd)>;
+type SpawnResult = io::Result<(Pid, OwnedFd)>;
 
-/// Starts that the thread is ahead of; more wait their turn, and there are never more than execs.
+/// Capacity of the spawn queue. Further callers wait, and the exec limit bounds their number.
 const QUEUE_MAX: usize = 64;
 
-/// Hands children to the thread. Dropping it ends the thread.
+/// A handle to the spawner thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(crate) struct Spawner {
-    jobs: mpsc::Sender<(Child, oneshot::Sender<Answer>)>,
+    jobs: mpsc::Sender<(Child, oneshot::Sender<SpawnResult>)>,
 }
 
 impl Spawner {
-    /// Starts the thread; its children land in the pid namespace of `init`'s children, if given.
+    /// Starts the thread. Its children are created in the pid namespace of `init`, if given.
     pub(crate) fn start(init: Option<Arc<OwnedFd>>) -> io::Result<Self> {
-        let (jobs, mut inbox) = mpsc::channel::<(Child, oneshot::Sender<Answer>)>(QUEUE_MAX);
+        let (jobs, mut inbox) = mpsc::channel::<(Child, oneshot::Sender<SpawnResult>)>(QUEUE_MAX);
         let (ready, is_ready) = std::sync::mpsc::channel();
         std::thread::Builder::new().name("spawner".into()).spawn(move || {
             let entered = init.map_or(Ok(()), |init| {
@@ -44,7 +45,7 @@ impl Spawner {
     }
 
     /// Clones the child.
-    pub(crate) async fn spawn(&self, child: Child) -> Answer {
+    pub(crate) async fn spawn(&self, child: Child) -> SpawnResult {
         let (answer, answered) = oneshot::channel();
         let died = || io::Error::other("the spawner thread died");
         self.jobs.send((child, answer)).await.map_err(|_| died())?;

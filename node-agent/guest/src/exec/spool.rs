@@ -1,8 +1,8 @@
-//! The spool of a detached exec: a file on the sandbox's disk, outside the workload's view, whose
-//! offsets are the stream's. What is older than the bound is punched out of it.
+//! The spool of a detached exec: a file on the sandbox's disk, hidden from the workload, whose
+//! offsets match the stream's. Data beyond the size limit is hole-punched, oldest first.
 //!
-//! A disk that is full breaks the spool; the newest output is then kept in memory, so a workload
-//! that fills its disk goes on running.
+//! If the disk fills up, the spool fails and the newest output is retained in memory, so the
+//! workload continues to run.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use rustix::fs::FallocateFlags;
 use towline_proto::limits::SPOOL_MAX;
 
-/// How much is punched out at once.
+/// Granularity of hole punching.
 const PUNCH_STEP: u64 = 1 << 20;
 
 /// One output's spool.
@@ -26,12 +26,12 @@ pub(crate) struct Spool {
     pub(crate) first: u64,
     /// Offset after the newest byte in the file.
     pub(crate) end: u64,
-    /// The disk took no more.
+    /// Whether a write has failed.
     pub(crate) broken: bool,
 }
 
 impl Spool {
-    /// Makes the file.
+    /// Creates the spool file.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
         Self::bounded(path, SPOOL_MAX)
     }
@@ -48,12 +48,12 @@ impl Spool {
         Ok(Self { file, path: path.to_owned(), bound, first: 0, end: 0, broken: false })
     }
 
-    /// The file, for reading at an offset outside any lock.
+    /// Returns the file, for positional reads without a lock.
     pub(crate) fn file(&self) -> Arc<File> {
         Arc::clone(&self.file)
     }
 
-    /// What to punch out before `len` bytes more are written: the file keeps within its bound.
+    /// Returns the offset and length to punch so that `len` more bytes fit within the limit.
     pub(crate) fn excess(&mut self, len: usize) -> Option<(u64, u64)> {
         let wanted = (self.end + len as u64).saturating_sub(self.bound);
         if wanted <= self.first {
@@ -68,12 +68,12 @@ impl Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        // Readers that are at it keep the open file.
+        // Active readers still hold the file open.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Writes all bytes at an offset, after making the hole. Blocks.
+/// Punches the hole, then writes all bytes at an offset. Blocks.
 pub(crate) fn write(
     file: &File,
     hole: Option<(u64, u64)>,
@@ -100,14 +100,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spool_keeps_the_newest_bytes_within_its_bound() {
+    fn spool_retains_newest_bytes_within_limit() {
         let folder = tempfile::tempdir().unwrap();
         let mut spool = Spool::bounded(&folder.path().join("out"), 1 << 16).unwrap();
         let all: Vec<u8> = (0..300_000u32).map(|i| u8::try_from(i % 251).unwrap()).collect();
-        for piece in all.chunks(7_000) {
-            let hole = spool.excess(piece.len());
-            write(&spool.file, hole, spool.end, piece).unwrap();
-            spool.end += piece.len() as u64;
+        for chunk in all.chunks(7_000) {
+            let hole = spool.excess(chunk.len());
+            write(&spool.file, hole, spool.end, chunk).unwrap();
+            spool.end += chunk.len() as u64;
             assert!(spool.end - spool.first <= 1 << 16);
         }
         let first = usize::try_from(spool.first).unwrap();

@@ -1,4 +1,5 @@
-//! Starts an exec: descriptors, clone, and the child's report, then the tasks that serve it.
+//! Starts an exec: creates its descriptors, clones the child, reads its report and spawns the IO
+//! tasks.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,23 +13,23 @@ use towline_proto::v1::{ExecStart, StreamErrorCode, Terminal};
 use super::child::{Child, REPORT_LEN, Stage};
 use super::output::Output;
 use super::plan::{Plan, plan};
-use super::pumps::{Which, pump_output, pump_stdin, settle};
+use super::pumps::{OutputKind, pump_output, pump_stdin, settle};
 use super::spool::Spool;
 use super::table::ExecTable;
-use super::{Exec, ExecKey, Life, Running, end};
+use super::{Exec, ExecKey, Phase, Running, end};
 use crate::nonblocking::NonBlocking;
 use crate::refusal::Refusal;
 use crate::workload::{ExecCgroup, Workload};
 
-/// The agent's ends of a process' descriptors.
-struct Ends {
+/// The guest agent's ends of a process's stdio.
+struct ParentStdio {
     stdin: Option<OwnedFd>,
     stdout: OwnedFd,
     stderr: Option<OwnedFd>,
     terminal: bool,
 }
 
-/// The outputs of an exec to be: spooled when it is detached.
+/// Creates the outputs of a new exec, spooled if it is detached.
 pub(crate) fn outputs(
     start: &ExecStart,
     key: &ExecKey,
@@ -40,7 +41,7 @@ pub(crate) fn outputs(
     let name: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
     let spool = |kind: &str| match Spool::create(&workload.spool().join(format!("{name}.{kind}"))) {
         Ok(spool) => Ok(Output::spooled(spool)),
-        Err(error) => Err(Refusal::io("cannot make the spool for the command's output", &error)),
+        Err(error) => Err(Refusal::io("cannot create the spool for the command's output", &error)),
     };
     Ok([spool("out")?, spool("err")?])
 }
@@ -55,29 +56,29 @@ pub(crate) async fn start(
     let settings = table.settings();
     let become_user = workload.becomes_users();
     let no_stdin = start.stdin_closed || (start.detached && start.terminal.is_none());
-    // Reads files of the sandbox, which may come from afar.
+    // Reads sandbox files, which may block on a remote image.
     let plan =
         tokio::task::spawn_blocking(move || plan(&start, &settings, become_user)).await.map_err(
-            |_| Refusal::new(StreamErrorCode::Internal, "the guest agent could not plan"),
+            |_| Refusal::new(StreamErrorCode::Internal, "could not prepare the command"),
         )??;
     let (ends, stdio) = match &plan.terminal {
         Some(terminal) => terminal_ends(workload, terminal, &plan)?,
         None => pipe_ends(no_stdin)
-            .map_err(|error| Refusal::io("cannot make pipes for the command", &error))?,
+            .map_err(|error| Refusal::io("cannot create pipes for the command", &error))?,
     };
     let entry = workload.enter().await?;
     let cgroup = workload.exec_cgroup(&exec.key)?;
     let (report, child_report) = pipe_with(PipeFlags::CLOEXEC)
-        .map_err(|error| Refusal::io("cannot make a pipe for the command", &error.into()))?;
-    let what = describe(&plan);
+        .map_err(|error| Refusal::io("cannot create a pipe for the command", &error.into()))?;
+    let description = describe(&plan);
     let into = cgroup.as_ref().map(ExecCgroup::open).transpose()?;
     let child = Child::new(plan, stdio, child_report, entry.init.clone(), into);
     let (pid, pidfd) = entry.spawner.spawn(child).await.map_err(|error| no_process(&error))?;
-    match child_result(report, &what).await {
-        Ok(pid_inside) => run(table, exec, ends, pid, pid_inside, pidfd, cgroup)
-            .map_err(|error| Refusal::io("cannot serve the command's descriptors", &error)),
+    match child_result(report, &description).await {
+        Ok(ns_pid) => run(table, exec, ends, pid, ns_pid, pidfd, cgroup)
+            .map_err(|error| Refusal::io("cannot register the command's descriptors", &error)),
         Err(refusal) => {
-            // It exits by itself; its status is of no interest but must be collected.
+            // The child exits by itself but must be reaped.
             if let Ok(exit) = NonBlocking::new(pidfd) {
                 tokio::spawn(async move {
                     let _ = exit.ready().await;
@@ -91,15 +92,15 @@ pub(crate) async fn start(
     }
 }
 
-/// What messages call the command and its directory.
-struct What {
+/// The command, directory and user, for error messages.
+struct Description {
     command: String,
     cwd: String,
     user: String,
 }
 
-fn describe(plan: &Plan) -> What {
-    What {
+fn describe(plan: &Plan) -> Description {
+    Description {
         command: plan.argv[0].to_string_lossy().into_owned(),
         cwd: plan.cwd.to_string_lossy().into_owned(),
         user: plan.user.as_ref().map_or_else(String::new, |user| user.name.clone()),
@@ -110,19 +111,19 @@ fn no_process(error: &io::Error) -> Refusal {
     if error.kind() == io::ErrorKind::WouldBlock {
         return Refusal::new(
             StreamErrorCode::Limit,
-            "the sandbox has as many processes as it may have: end some of them, or `tow stop` it",
+            "the sandbox has reached its process limit: stop some processes, or `tow stop` it",
         );
     }
-    Refusal::io("cannot make a process", error)
+    Refusal::io("cannot create a process", error)
 }
 
-/// Starts the tasks. From here on the exec lives by itself.
+/// Spawns the IO and exit tasks, after which the exec runs independently.
 fn run(
     table: &Arc<ExecTable>,
     exec: &Arc<Exec>,
-    ends: Ends,
+    ends: ParentStdio,
     pid: Pid,
-    pid_inside: u32,
+    ns_pid: u32,
     pidfd: OwnedFd,
     cgroup: Option<ExecCgroup>,
 ) -> io::Result<()> {
@@ -141,14 +142,14 @@ fn run(
             state.stdin.kill();
         }
         state.stderr.closed = stderr.is_none();
-        state.life = Life::Running(Running { pid, pid_inside, terminal, exited: None });
+        state.phase = Phase::Running(Running { pid, ns_pid, terminal, exited: None });
     });
     if let Some(stdin) = stdin {
         tokio::spawn(pump_stdin(Arc::clone(exec), stdin, is_terminal));
     }
-    tokio::spawn(pump_output(Arc::clone(exec), Which::Stdout, stdout));
+    tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stdout, stdout));
     if let Some(stderr) = stderr {
-        tokio::spawn(pump_output(Arc::clone(exec), Which::Stderr, stderr));
+        tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr));
     }
     let (table, exec) = (Arc::clone(table), Arc::clone(exec));
     tokio::spawn(async move {
@@ -160,26 +161,26 @@ fn run(
     Ok(())
 }
 
-/// The pid inside, or why there is no command.
-async fn child_result(report: OwnedFd, what: &What) -> Result<u32, Refusal> {
+/// Returns the child's pid in the workload's namespace, or the reason why it failed to start.
+async fn child_result(report: OwnedFd, description: &Description) -> Result<u32, Refusal> {
     let bytes = read_report(report)
         .await
-        .map_err(|error| Refusal::io("cannot hear from the command's process", &error))?;
+        .map_err(|error| Refusal::io("cannot read the command's start report", &error))?;
     let (mut pid, mut failure) = (None, None);
-    for piece in bytes.chunks_exact(REPORT_LEN) {
-        let number = i32::from_le_bytes([piece[1], piece[2], piece[3], piece[4]]);
-        match Stage::from_number(piece[0]) {
+    for chunk in bytes.chunks_exact(REPORT_LEN) {
+        let number = i32::from_le_bytes([chunk[1], chunk[2], chunk[3], chunk[4]]);
+        match Stage::from_number(chunk[0]) {
             Some(Stage::Pid) => pid = u32::try_from(number).ok(),
             Some(stage) => failure = Some((stage, number)),
             None => {}
         }
     }
     match (failure, pid) {
-        (Some((stage, errno)), _) => Err(explain(stage, errno, what)),
+        (Some((stage, errno)), _) => Err(explain(stage, errno, description)),
         (None, Some(pid)) => Ok(pid),
         (None, None) => Err(Refusal::new(
             StreamErrorCode::Limit,
-            format!("`{}` was killed before it began", what.command),
+            format!("`{}` was killed before it started", description.command),
         )),
     }
 }
@@ -191,9 +192,9 @@ async fn read_report(report: OwnedFd) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn explain(stage: Stage, errno: i32, what: &What) -> Refusal {
+fn explain(stage: Stage, errno: i32, description: &Description) -> Refusal {
     let error = io::Error::from_raw_os_error(errno);
-    let What { command, cwd, user } = what;
+    let Description { command, cwd, user } = description;
     let cannot = |message: String| Refusal::new(StreamErrorCode::CannotExecute, message);
     match stage {
         Stage::Execute if errno == libc::ENOENT => Refusal::new(
@@ -201,15 +202,15 @@ fn explain(stage: Stage, errno: i32, what: &What) -> Refusal {
             if command.contains('/') {
                 format!("`{command}` does not exist in the sandbox")
             } else {
-                format!("`{command}` is in no folder of the sandbox's PATH")
+                format!("`{command}`: command not found")
             },
         ),
         Stage::Execute => cannot(format!("cannot execute `{command}`: {error}")),
-        Stage::Interpreter if errno == libc::ENOENT => cannot(format!(
-            "cannot execute `{command}`: the interpreter or loader that it names does not exist"
-        )),
+        Stage::Interpreter if errno == libc::ENOENT => {
+            cannot(format!("cannot execute `{command}`: its interpreter or loader does not exist"))
+        }
         Stage::Interpreter => cannot(format!(
-            "cannot execute `{command}`: it is no program for this machine and no script"
+            "cannot execute `{command}`: exec format error (not a script or a binary for this machine)"
         )),
         Stage::WorkingDirectory => {
             cannot(format!("cannot enter the working directory `{cwd}` as `{user}`: {error}"))
@@ -220,10 +221,10 @@ fn explain(stage: Stage, errno: i32, what: &What) -> Refusal {
     }
 }
 
-/// Size of a command's pipes, of which each process may have hundreds.
+/// Capacity of a command's pipes. Moderate, because the guest agent may hold hundreds.
 const PIPE_BYTES: usize = 256 << 10;
 
-fn pipe_ends(no_stdin: bool) -> io::Result<(Ends, [OwnedFd; 3])> {
+fn pipe_ends(no_stdin: bool) -> io::Result<(ParentStdio, [OwnedFd; 3])> {
     let (stdout, child_stdout) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stderr, child_stderr) = pipe_with(PipeFlags::CLOEXEC)?;
     let (child_stdin, stdin) = if no_stdin {
@@ -233,10 +234,10 @@ fn pipe_ends(no_stdin: bool) -> io::Result<(Ends, [OwnedFd; 3])> {
         (read, Some(write))
     };
     for pipe in stdin.iter().chain([&stdout]) {
-        // Fewer turns of an emulated CPU; a kernel that refuses leaves the pipe as it was.
+        // Larger pipes mean fewer context switches on an emulated CPU. Failure is harmless.
         let _ = fcntl_setpipe_size(pipe, PIPE_BYTES);
     }
-    let ends = Ends { stdin, stdout, stderr: Some(stderr), terminal: false };
+    let ends = ParentStdio { stdin, stdout, stderr: Some(stderr), terminal: false };
     Ok((ends, [child_stdin, child_stdout, child_stderr]))
 }
 
@@ -244,8 +245,8 @@ fn terminal_ends(
     workload: &Workload,
     terminal: &Terminal,
     plan: &Plan,
-) -> Result<(Ends, [OwnedFd; 3]), Refusal> {
-    let refuse = |error: io::Error| Refusal::io("cannot make a terminal", &error);
+) -> Result<(ParentStdio, [OwnedFd; 3]), Refusal> {
+    let refuse = |error: io::Error| Refusal::io("cannot create a terminal", &error);
     let (master, slave) = workload.open_terminal().map_err(refuse)?;
     let size = window(terminal.rows, terminal.columns);
     rustix::termios::tcsetwinsize(&master, size).map_err(|error| refuse(error.into()))?;
@@ -255,10 +256,10 @@ fn terminal_ends(
     }
     let copy = || slave.try_clone().map_err(refuse);
     let stdio = [copy()?, copy()?, slave.try_clone().map_err(refuse)?];
-    Ok((Ends { stdin: None, stdout: master, stderr: None, terminal: true }, stdio))
+    Ok((ParentStdio { stdin: None, stdout: master, stderr: None, terminal: true }, stdio))
 }
 
-/// A window of at most 65535 by 65535.
+/// Returns a window size, saturating each dimension at 65535.
 pub(crate) fn window(rows: u32, columns: u32) -> rustix::termios::Winsize {
     let short = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     rustix::termios::Winsize {

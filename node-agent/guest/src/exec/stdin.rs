@@ -1,7 +1,8 @@
-//! An exec's standard input: what clients sent, by offset, until the process has taken it.
+//! An exec's standard input: bytes from clients, addressed by offset and queued until the process
+//! reads them.
 //!
-//! Bytes that came twice are dropped, a gap is refused; the queue is bounded by what a sender may
-//! leave unacknowledged. A process that closed its input swallows the rest.
+//! Duplicate bytes are dropped and gaps are rejected. The queue is limited by the sender's window.
+//! Input is discarded once the process has closed stdin.
 
 use std::collections::VecDeque;
 
@@ -10,25 +11,25 @@ use towline_proto::limits::UNACKED_MAX;
 
 use crate::refusal::Refusal;
 
-/// Pieces below this are joined.
+/// Chunks smaller than this are merged.
 const SMALL: usize = 4 << 10;
 
 /// The input of one exec.
 #[derive(Debug, Default)]
 pub(crate) struct Stdin {
-    /// Pieces as they came, never empty: nothing is copied on the way to the process.
+    /// Non-empty chunks as received, to avoid copying.
     queue: VecDeque<Bytes>,
     /// Bytes in the queue.
     queued: usize,
-    /// Offset after the last byte that the process' pipe has taken.
+    /// Offset after the last byte written to the process.
     pub(crate) consumed: u64,
-    /// There is no input from this offset on.
+    /// Offset of the end of input.
     eof: Option<u64>,
-    /// Nobody reads it any more: the process closed it or has ended.
+    /// Whether the process has closed stdin or exited.
     dead: bool,
 }
 
-/// What the pump should do next.
+/// The next action of the input pump.
 #[derive(Debug)]
 pub(crate) enum Next {
     Write(Bytes),
@@ -37,27 +38,27 @@ pub(crate) enum Next {
 }
 
 impl Stdin {
-    /// Offset after the last byte that was received.
+    /// Returns the offset after the last byte received.
     pub(crate) fn accepted(&self) -> u64 {
         self.consumed + self.queued as u64
     }
 
-    /// Whether a client has ended it.
+    /// Returns whether a client has sent end of input.
     pub(crate) fn has_ended(&self) -> bool {
         self.eof.is_some()
     }
 
-    /// Bytes in memory.
-    pub(crate) fn held(&self) -> usize {
+    /// Returns the number of bytes in memory.
+    pub(crate) fn buffered(&self) -> usize {
         self.queued
     }
 
-    /// Takes bytes from a client.
+    /// Queues bytes from a client.
     pub(crate) fn push(&mut self, offset: u64, bytes: &Bytes) -> Result<(), Refusal> {
         let accepted = self.accepted();
         if offset > accepted {
             return Err(Refusal::invalid(format!(
-                "standard input continues at {offset}, but only {accepted} bytes came before"
+                "standard input continues at {offset}, but only {accepted} bytes were received"
             )));
         }
         let known = usize::try_from(accepted - offset).unwrap_or(usize::MAX).min(bytes.len());
@@ -76,7 +77,7 @@ impl Stdin {
         }
         self.queued += new.len();
         match self.queue.back_mut() {
-            // Small pieces would cost more to keep than to copy.
+            // Small chunks cost more to store separately than to copy.
             Some(last) if new.len() < SMALL && last.len() < SMALL => {
                 *last = [&last[..], &new[..]].concat().into();
             }
@@ -86,17 +87,19 @@ impl Stdin {
         Ok(())
     }
 
-    /// Notes the end of the input.
+    /// Records the end of input.
     pub(crate) fn finish(&mut self, offset: u64) -> Result<(), Refusal> {
         let fits = offset >= self.accepted();
         if !fits || self.eof.is_some_and(|eof| eof != offset) {
-            return Err(Refusal::invalid("standard input ends where it has gone on already"));
+            return Err(Refusal::invalid(
+                "the end of standard input conflicts with data already received",
+            ));
         }
         self.eof = Some(offset);
         Ok(())
     }
 
-    /// What there is to write, at most `max` bytes; they stay until `advance`.
+    /// Returns the next action, with at most `max` bytes. They stay queued until `advance`.
     pub(crate) fn next(&self, max: usize) -> Option<Next> {
         if self.dead {
             return Some(Next::Dead);
@@ -107,7 +110,7 @@ impl Stdin {
         Some(Next::Write(first.slice(..first.len().min(max))))
     }
 
-    /// The process has taken `len` bytes.
+    /// Records that `len` bytes were written to the process.
     pub(crate) fn advance(&mut self, len: usize) {
         let mut left = len.min(self.queued);
         self.queued -= left;
@@ -124,7 +127,7 @@ impl Stdin {
         }
     }
 
-    /// Nobody will read it any more.
+    /// Discards all queued and future input.
     pub(crate) fn kill(&mut self) {
         self.consumed = self.accepted();
         self.queue = VecDeque::new();
@@ -138,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn input_that_comes_twice_counts_once_and_gaps_are_refused() {
+    fn duplicates_are_dropped_and_gaps_refused() {
         let mut stdin = Stdin::default();
         stdin.push(0, &Bytes::from_static(b"hello")).unwrap();
         stdin.push(2, &Bytes::from_static(b"llo world")).unwrap();
@@ -156,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_is_bounded_and_a_dead_reader_swallows() {
+    fn queue_is_bounded_and_closed_stdin_discards() {
         let mut stdin = Stdin::default();
         assert!(stdin.push(0, &vec![0; UNACKED_MAX + 1].into()).is_err());
         stdin.push(0, &vec![0; UNACKED_MAX].into()).unwrap();

@@ -1,5 +1,5 @@
-//! All execs of this guest, by id: starting twice attaches, and ended ones are forgotten oldest
-//! first when there are too many.
+//! The table of this guest's execs, by id. Starting an existing id attaches to it. When the table
+//! is full, ended execs are evicted, oldest first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,19 +12,19 @@ use towline_proto::v1::{
 };
 
 use super::start::{outputs, start};
-use super::{Exec, ExecKey, Life};
+use super::{Exec, ExecKey, Phase};
 use crate::refusal::Refusal;
 use crate::settings::Settings;
 use crate::workload::Workload;
 
-/// Events that wait for a node to connect; the oldest are dropped beyond it.
+/// Maximum events queued for the node. The oldest are dropped first.
 const EVENTS_MAX: usize = 256;
-/// Ended execs whose spools are kept on the disk.
+/// Maximum ended execs whose spools stay on disk.
 const SPOOLS_MAX: usize = 8;
-/// Bytes of arguments that a list tells of one exec.
+/// Maximum argument bytes listed per exec.
 const LISTED_ARGV_MAX: usize = 512;
 
-/// The execs, and what starts them.
+/// All execs of a guest, and the workload that they run in.
 #[derive(Debug)]
 pub struct ExecTable {
     workload: Workload,
@@ -42,7 +42,7 @@ struct Execs {
 }
 
 impl ExecTable {
-    /// A table without execs.
+    /// Creates an empty table.
     pub fn new(workload: Workload, settings: Settings) -> Arc<Self> {
         Arc::new(Self {
             workload,
@@ -53,12 +53,12 @@ impl ExecTable {
         })
     }
 
-    /// Where the processes live.
+    /// Returns the workload.
     pub fn workload(&self) -> &Workload {
         &self.workload
     }
 
-    /// The project folder's path in the sandbox; empty without one.
+    /// Returns the project folder's path in the sandbox; empty without one.
     pub(crate) fn folder(&self) -> &[u8] {
         &self.settings.folder
     }
@@ -67,7 +67,7 @@ impl ExecTable {
         Arc::clone(&self.settings)
     }
 
-    /// The exec with this id, or the newest main one.
+    /// Returns the exec with this id or, without an id, the newest main exec.
     pub(crate) fn find(&self, key: Option<ExecKey>) -> Result<Arc<Exec>, Refusal> {
         let execs = self.lock();
         let found = match key {
@@ -77,8 +77,7 @@ impl ExecTable {
         found.cloned().ok_or_else(|| {
             let message = match key {
                 Some(_) => {
-                    "the sandbox does not know this command: it was restarted since, or the \
-                            command ended long ago"
+                    "unknown command: the sandbox has restarted, or the command ended long ago"
                 }
                 None => "nothing was started in this sandbox with `tow run -d` since it was booted",
             };
@@ -86,45 +85,45 @@ impl ExecTable {
         })
     }
 
-    /// Starts an exec, unless it was started before; returns when its process runs.
+    /// Starts an exec unless its id exists. Returns once its process is running.
     pub(crate) async fn start(
         self: &Arc<Self>,
         key: ExecKey,
-        what: ExecStart,
+        request: ExecStart,
     ) -> Result<Arc<Exec>, Refusal> {
-        let (exec, is_new) = self.insert(key, &what)?;
+        let (exec, is_new) = self.insert(key, &request)?;
         if is_new {
-            // In a task of its own: a client that leaves meanwhile must not leave half an exec.
+            // A separate task, so that a client's disconnect cannot cancel the start halfway.
             let (table, exec) = (Arc::clone(self), Arc::clone(&exec));
             tokio::spawn(async move {
-                if let Err(refusal) = start(&table, &exec, what).await {
+                if let Err(refusal) = start(&table, &exec, request).await {
                     table.remove(&exec.key);
-                    exec.change(|state| state.life = Life::Refused(refusal));
+                    exec.change(|state| state.phase = Phase::Refused(refusal));
                 }
             });
         }
-        exec.until(|state| match &state.life {
-            Life::Starting => None,
-            Life::Refused(refusal) => Some(Err(refusal.clone())),
-            Life::Running(_) | Life::Ended(_) => Some(Ok(())),
+        exec.until(|state| match &state.phase {
+            Phase::Starting => None,
+            Phase::Refused(refusal) => Some(Err(refusal.clone())),
+            Phase::Running(_) | Phase::Ended(_) => Some(Ok(())),
         })
         .await?;
         Ok(exec)
     }
 
-    fn insert(&self, key: ExecKey, what: &ExecStart) -> Result<(Arc<Exec>, bool), Refusal> {
+    fn insert(&self, key: ExecKey, request: &ExecStart) -> Result<(Arc<Exec>, bool), Refusal> {
         let mut execs = self.lock();
         if let Some(exec) = execs.by_key.get(&key) {
             return Ok((Arc::clone(exec), false));
         }
         execs.make_room()?;
-        let [stdout, stderr] = outputs(what, &key, &self.workload)?;
+        let [stdout, stderr] = outputs(request, &key, &self.workload)?;
         let info = ExecInfo {
             exec_id: key.to_vec(),
-            argv: listed(&what.argv),
-            main: what.main,
-            detached: what.detached,
-            terminal: what.terminal.is_some(),
+            argv: listed(&request.argv),
+            main: request.main,
+            detached: request.detached,
+            terminal: request.terminal.is_some(),
             started_unix_ms: unix_ms(),
             ..ExecInfo::default()
         };
@@ -138,7 +137,7 @@ impl ExecTable {
         self.lock().remove(key);
     }
 
-    /// Notes an exit for the node.
+    /// Queues the events for an exec's exit.
     pub(crate) fn ended(&self, exec: &Exec, status: &ExitStatus) {
         if !status.reason.is_empty() {
             let message = status.reason.clone();
@@ -147,7 +146,7 @@ impl ExecTable {
         self.push_event(ended_event(exec, status));
     }
 
-    /// Tells the node something.
+    /// Queues an event for the node.
     pub(crate) fn push_event(&self, event: Event) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         if events.len() == EVENTS_MAX {
@@ -158,7 +157,7 @@ impl ExecTable {
         self.has_event.notify_one();
     }
 
-    /// The next event for the node. Cancel-safe.
+    /// Waits for the next event for the node. Cancel-safe.
     pub async fn next_event(&self) -> GuestEvent {
         loop {
             let event = self.events.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
@@ -169,26 +168,26 @@ impl ExecTable {
         }
     }
 
-    /// Takes an event back that could not be sent: the next session's.
-    pub fn give_back(&self, event: GuestEvent) {
+    /// Requeues an event that could not be sent, for the next session.
+    pub fn requeue_event(&self, event: GuestEvent) {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).push_front(event);
         self.has_event.notify_one();
     }
 
-    /// For a node that comes back: how the newest main exec ended, which it may have missed.
+    /// Queues the newest main exec's exit again, which a reconnecting node may have missed.
     pub fn repeat_main_exit(&self) {
         let Ok(exec) = self.find(None) else { return };
-        let status = match &exec.lock().life {
-            Life::Ended(status) => Some(status.clone()),
-            Life::Running(running) => running.exited.clone(),
-            Life::Starting | Life::Refused(_) => None,
+        let status = match &exec.lock().phase {
+            Phase::Ended(status) => Some(status.clone()),
+            Phase::Running(running) => running.exited.clone(),
+            Phase::Starting | Phase::Refused(_) => None,
         };
         if let Some(status) = status {
             self.push_event(ended_event(&exec, &status));
         }
     }
 
-    /// What execs exist, in order of start.
+    /// Lists the execs in start order.
     pub fn list(&self) -> ExecList {
         let execs = self.lock();
         ExecList { execs: execs.in_order().map(|exec| info(exec)).collect() }
@@ -209,7 +208,7 @@ impl Execs {
         self.order.retain(|other| other != key);
     }
 
-    /// Forgets ended execs where there are too many: those whose client has its exit first.
+    /// Evicts ended execs to make room, preferring those whose exit status was delivered.
     fn make_room(&mut self) -> Result<(), Refusal> {
         let spools = self.in_order().filter(|exec| exec.info.detached && ended(exec)).count();
         if spools >= SPOOLS_MAX {
@@ -225,7 +224,7 @@ impl Execs {
         let Some(key) = forgotten.map(|exec| exec.key) else {
             return Err(Refusal::new(
                 StreamErrorCode::Limit,
-                format!("{EXECS_MAX} commands run in this sandbox already: end one first"),
+                format!("{EXECS_MAX} commands are already running in this sandbox: stop one first"),
             ));
         };
         self.remove(&key);
@@ -234,7 +233,7 @@ impl Execs {
 }
 
 fn ended(exec: &Exec) -> bool {
-    matches!(exec.lock().life, Life::Ended(_))
+    matches!(exec.lock().phase, Phase::Ended(_))
 }
 
 fn ended_event(exec: &Exec, status: &ExitStatus) -> Event {
@@ -249,18 +248,18 @@ fn info(exec: &Exec) -> ExecInfo {
     let mut info = exec.info.clone();
     let state = exec.lock();
     info.unheard = Some(!state.is_owned() && !state.delivered);
-    match &state.life {
-        Life::Running(running) => {
-            info.pid = running.pid_inside;
+    match &state.phase {
+        Phase::Running(running) => {
+            info.pid = running.ns_pid;
             info.exited.clone_from(&running.exited);
         }
-        Life::Ended(status) => info.exited = Some(status.clone()),
-        Life::Starting | Life::Refused(_) => {}
+        Phase::Ended(status) => info.exited = Some(status.clone()),
+        Phase::Starting | Phase::Refused(_) => {}
     }
     info
 }
 
-/// A list of many execs must fit one frame.
+/// Truncates argv so that a list of many execs fits in one frame.
 fn listed(argv: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut left = LISTED_ARGV_MAX;
     let mut listed = Vec::new();

@@ -1,5 +1,4 @@
-//! The size of a command's terminal, and how its program is made to draw all of the screen for a
-//! client that comes to it.
+//! Resizes a command's terminal, and forces a redraw for a newly attached client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,26 +8,26 @@ use rustix::termios::{Winsize, tcgetwinsize, tcsetwinsize};
 
 use super::Exec;
 
-/// How long a program may take to see the size in between.
-const GLANCE: Duration = Duration::from_millis(100);
+/// Time for which the temporary size stays in effect, so that the program sees it.
+const REDRAW_DELAY: Duration = Duration::from_millis(100);
 
-/// Gives the terminal a size. The kernel says nothing of one that stays as it was, and programs
-/// draw anew only for another: `anew` takes one row away for a moment.
-pub(super) fn resize(exec: &Arc<Exec>, size: Winsize, anew: bool) -> Result<()> {
+/// Sets the terminal's size. The kernel sends SIGWINCH only if the size changes, so `redraw`
+/// briefly removes one row.
+pub(super) fn resize(exec: &Arc<Exec>, size: Winsize, redraw: bool) -> Result<()> {
     let mut state = exec.lock();
     let Some(terminal) = state.running().and_then(|running| running.terminal.clone()) else {
         return Ok(());
     };
     state.window = Some(size);
     let is_same = |now: Winsize| (now.ws_row, now.ws_col) == (size.ws_row, size.ws_col);
-    if !anew || size.ws_row < 2 || !tcgetwinsize(&*terminal).is_ok_and(is_same) {
+    if !redraw || size.ws_row < 2 || !tcgetwinsize(&*terminal).is_ok_and(is_same) {
         return tcsetwinsize(&*terminal, size);
     }
     tcsetwinsize(&*terminal, Winsize { ws_row: size.ws_row - 1, ..size })?;
     let exec = Arc::clone(exec);
     tokio::spawn(async move {
-        tokio::time::sleep(GLANCE).await;
-        // Whoever asked last, also meanwhile, has the last word.
+        tokio::time::sleep(REDRAW_DELAY).await;
+        // Restore the latest requested size, which may have changed in the meantime.
         let state = exec.lock();
         if let Some(size) = state.window {
             let _ = tcsetwinsize(&*terminal, size);

@@ -1,7 +1,8 @@
-//! Tells a clean stop from a crash, by a marker beside the folder.
+//! Distinguishes a clean stop from a crash, using a marker file beside the folder.
 //!
-//! A guest that has flushed its disk at shutdown leaves the id of its index there, and the next guest agent
-//! continues with that id. A laptop that sees the id it knows can trust all that it synced before the stop.
+//! After flushing its disk at shutdown, the guest writes its index id to the marker, and the next
+//! guest agent continues with that id. A client that recognises the id can trust everything that it
+//! synced before the stop.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,8 +24,8 @@ pub(super) fn mark(root: &Path, index: &FilesIndex) -> io::Result<()> {
     folder.sync()
 }
 
-/// The index at the last stop, if that was clean. The marker is durably gone afterwards: it must not survive a
-/// later crash.
+/// Returns the index at the last stop, if that was clean. Durably removes the marker, which must
+/// not survive a later crash.
 pub(super) fn take(root: &Path) -> Option<FilesIndex> {
     let marker = marker(root);
     let bytes = fs::read(&marker).ok()?;

@@ -13,10 +13,10 @@ use super::ops::answer;
 use super::session::{Fault, Session};
 use crate::refusal::Refusal;
 
-/// An op, and its content if it has any. `NotFound`: the content did not come whole.
+/// An op and its staged content, if any. `NotFound` means that the content was incomplete.
 type Member = (Op, io::Result<Option<Staged>>);
 
-/// The group whose ops are coming.
+/// A group whose ops are being received.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     awaited: Vec<TreePath>,
@@ -33,7 +33,7 @@ impl Group {
         Ok(Self { awaited, members: Vec::new() })
     }
 
-    /// Whether an op is one that this group is waiting for.
+    /// Returns whether this group is waiting for the op.
     pub(super) fn awaits(&self, op: &Op) -> bool {
         self.awaited.contains(&op.path)
     }
@@ -98,8 +98,8 @@ impl Group {
     }
 }
 
-/// The refusal of an op that would replace a database alone although it has a log, which the laptop has not
-/// heard of yet or which is ignored.
+/// Rejects an op that would replace a database without its log, because the log is ignored or not
+/// yet known to the client.
 pub(super) fn refuse_alone(
     session: &mut Session,
     op: &Op,

@@ -1,7 +1,7 @@
-//! What is in a synced tree, and when that changed: whoever asks again is told the difference only.
+//! The index of a synced tree: its entries and a change journal for incremental scans.
 //!
-//! Kept in memory: a guest agent that started anew simply lists everything again. States are numbered
-//! by changes, so that laptops need no memory here of their own.
+//! The index is in memory, so a restarted guest agent sends a full listing. States are identified
+//! by sequence number, so the guest stores nothing per client.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +15,7 @@ use towline_filesync::tree::{Listing, Parts, Root, Scan, ScanOptions};
 use towline_filesync::{Entry, TreePath};
 use towline_proto::v1::FilesIndex;
 
-/// Changes that are remembered; whoever knows an older state is told everything.
+/// Maximum journal length. A client with an older state gets a full listing.
 const CHANGES_MAX: usize = 100_000;
 
 /// The index of one tree.
@@ -23,20 +23,20 @@ const CHANGES_MAX: usize = 100_000;
 pub(super) struct Index {
     id: [u8; 16],
     listing: Listing,
-    /// Changes since the beginning.
+    /// Sequence number of the latest change.
     sequence: u64,
-    /// Changes up to this one are forgotten.
+    /// Changes up to this sequence number are no longer in the journal.
     forgotten: u64,
-    /// When each path changed last, and the same the other way round.
+    /// The sequence number of each path's last change, and the inverse map.
     changed: BTreeMap<TreePath, u64>,
     journal: BTreeMap<u64, TreePath>,
-    /// What came of files whose streams broke.
+    /// Partial files from interrupted transfers.
     pub(super) parts: Parts,
-    /// Drops it when nobody comes back.
-    pub(super) forgetting: Option<AbortHandle>,
+    /// The timer that deletes the partial files if no client resumes.
+    pub(super) parts_expiry: Option<AbortHandle>,
 }
 
-/// The index of the tree at this path.
+/// Returns the index of the tree at this path.
 pub(super) fn of(root: &Path) -> Arc<tokio::sync::Mutex<Index>> {
     static TREES: Mutex<BTreeMap<PathBuf, Arc<tokio::sync::Mutex<Index>>>> =
         Mutex::new(BTreeMap::new());
@@ -50,7 +50,8 @@ pub(super) fn of(root: &Path) -> Arc<tokio::sync::Mutex<Index>> {
 }
 
 impl Index {
-    /// Continues the index of a guest that stopped cleanly, without its changes.
+    /// Opens an index. After a clean stop it continues the previous id and sequence, with an empty
+    /// journal.
     fn open(root: &Path) -> Self {
         let mut index = Self::fresh();
         if let Some(before) = super::clean_stop::take(root)
@@ -74,43 +75,43 @@ impl Index {
             changed: BTreeMap::new(),
             journal: BTreeMap::new(),
             parts: Parts::default(),
-            forgetting: None,
+            parts_expiry: None,
         }
     }
 
-    /// The state after so many changes.
+    /// Returns the index state at this sequence number.
     pub(super) fn state_at(&self, sequence: u64) -> FilesIndex {
         FilesIndex { id: self.id.to_vec(), sequence }
     }
 
-    /// How many changes there were.
+    /// Returns the sequence number of the latest change.
     pub(super) fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// The tree as it was last seen.
+    /// Returns the tree as of the last scan.
     pub(super) fn scan(&self) -> &Scan {
         self.listing.scan()
     }
 
-    /// A descriptor that can be read as soon as something has changed; `None` where nobody tells.
+    /// Returns a descriptor that becomes readable on changes, or `None` if the tree is not watched.
     pub(super) fn descriptor(&self) -> Option<OwnedFd> {
         self.listing.descriptor()
     }
 
-    /// Whether some changes are not told.
-    pub(super) fn is_blind(&self) -> bool {
+    /// Returns whether the watcher may miss changes.
+    pub(super) fn is_watcher_degraded(&self) -> bool {
         self.listing.is_blind()
     }
 
-    /// Has whoever knows an older state ask for everything, if nobody has told what changed since.
-    pub(super) fn doubt(&mut self) {
+    /// Forces a full listing for older states if the tree is not watched.
+    pub(super) fn invalidate_if_unwatched(&mut self) {
         if self.descriptor().is_none() {
             self.forget();
         }
     }
 
-    /// Looks at the tree again; `thorough`: also at what nobody would tell of.
+    /// Rescans the tree. With `thorough`, also checks for changes that the watcher cannot report.
     pub(super) fn refresh(
         &mut self,
         root: &Root,
@@ -131,14 +132,14 @@ impl Index {
         Ok(())
     }
 
-    /// Records what an op made of a path; returns the number of that change.
+    /// Records the result of an op and returns the change's sequence number.
     pub(super) fn record(&mut self, path: &TreePath, entry: Option<&Entry>) -> u64 {
         self.listing.record(path, entry);
         self.note(path.clone());
         self.sequence
     }
 
-    /// What has changed since a state; `None`: nobody remembers.
+    /// Returns the paths changed since a state, or `None` if the journal does not cover it.
     pub(super) fn since(&self, known: Option<&FilesIndex>) -> Option<Vec<&TreePath>> {
         let known = known.filter(|known| self.id != [0; 16] && known.id == self.id)?.sequence;
         let remembered = self.forgotten..=self.sequence;
@@ -147,7 +148,7 @@ impl Index {
             .then(|| self.journal.range(known + 1..).map(|(_, p)| p).collect())
     }
 
-    /// Counts a path as changed.
+    /// Marks a path as changed.
     pub(super) fn note(&mut self, path: TreePath) {
         self.sequence += 1;
         if let Some(before) = self.changed.insert(path.clone(), self.sequence) {

@@ -1,7 +1,7 @@
-//! Carries out the laptop's changes, in the order sent, each as a compare-and-swap.
+//! Applies the client's changes in order, each as a compare-and-swap.
 //!
-//! A change that finds something else than expected changes nothing and says what is there. Only a
-//! full disk, or a stream that makes no sense, ends the session.
+//! An op whose precondition fails changes nothing and returns the current entry. Only a full disk
+//! or a protocol error ends the session.
 
 use std::io;
 
@@ -20,35 +20,36 @@ use super::session::{Fault, Session};
 use super::wire::Wire;
 use crate::refusal::Refusal;
 
-/// Changes under way.
+/// The state of a batch of ops in progress.
 #[derive(Debug, Default)]
 pub(super) struct Ops {
     stage: Option<Stage>,
-    /// A file whose blocks come in frames of their own.
+    /// A file whose blocks arrive in separate frames.
     streaming: Option<(Op, Entry, Result<Part, io::Error>)>,
     group: Group,
 }
 
 impl Ops {
-    /// Whether a frame is one of these.
+    /// Returns whether this type handles the frame.
     pub(super) fn takes(&self, frame: &Frame) -> bool {
         [FilesKind::Ops, FilesKind::Data, FilesKind::OpEnd, FilesKind::Group]
             .iter()
             .any(|kind| wire::is(frame, *kind))
     }
 
-    /// Whether none is under way.
+    /// Returns whether no batch is in progress.
     pub(super) fn are_finished(&self) -> bool {
         self.stage.is_none() && self.streaming.is_none()
     }
 
-    /// What came of a file whose blocks were still coming, as the laptop announced it, and where it lies.
+    /// Takes the partially received file, if any, with its announced stamp and its staging
+    /// directory.
     pub(super) fn interrupted(&mut self) -> Option<(TreePath, Stamp, Part, Stage)> {
         let (op, new, file) = self.streaming.take()?;
         Some((op.path, new.stamp, file.ok()?, self.stage.take()?))
     }
 
-    /// Carries out what a frame asks.
+    /// Handles one frame.
     pub(super) fn take(
         &mut self,
         session: &mut Session,
@@ -86,17 +87,17 @@ impl Ops {
         if last {
             results.results.extend(self.abort_group(session)?);
             self.finish()?;
-            // What was begun has come by now, or is not wanted any more.
+            // By now, partial files have been either completed or abandoned.
             session.drop_parts()?;
             results.last = true;
         }
         send(wire, &results)
     }
 
-    /// Ends a run of changes.
+    /// Ends a batch of ops.
     pub(super) fn finish(&mut self) -> Result<(), Fault> {
         if self.streaming.is_some() {
-            return Err(Refusal::invalid("a BARRIER came in the middle of a file").into());
+            return Err(Refusal::invalid("unexpected BARRIER in the middle of a file").into());
         }
         self.group = Group::default();
         match self.stage.take().map(Stage::close) {
@@ -110,14 +111,15 @@ impl Ops {
         self.stage.as_mut().map_or(Ok(Vec::new()), |stage| group.abort(stage, session))
     }
 
-    /// The stage, which is opened if need be, and the group that waits in it.
+    /// Returns the staging directory, opening it if needed, and the pending group.
     fn stage(&mut self, session: &mut Session) -> Result<(&mut Stage, &mut Group), Fault> {
         if self.stage.is_none() {
             let owner = (rustix::process::geteuid().is_root())
                 .then(|| (Uid::from_raw(session.uid), Gid::from_raw(session.gid)));
-            // Root's directories in the folder would be in the way of `git status`, `tar` and `rm -r`.
+            // Root-owned directories inside the folder would disturb `git status`, `tar` and `rm
+            // -r`.
             let open = |session: &Session| Stage::open_beside(&session.root, owner, false);
-            let stage = with_room(session, open)?;
+            let stage = retry_if_full(session, open)?;
             self.stage = Some(stage.map_err(|error| {
                 Refusal::io("preparing changes in the sandbox's folder", &error)
             })?);
@@ -132,8 +134,8 @@ impl Ops {
         let expected = op.expected.as_ref();
         let outcome = match &op.change {
             Change::Put(new, Payload::Streamed(from)) => {
-                let file = match session.begun(&op.path, new.stamp, *from, stage)? {
-                    Some(begun) => Ok(begun),
+                let file = match session.resume_part(&op.path, new.stamp, *from, stage)? {
+                    Some(resume_part) => Ok(resume_part),
                     None if *from == 0 => stage.part(new.stamp.size),
                     None => Err(io::ErrorKind::NotFound.into()),
                 };
@@ -142,13 +144,13 @@ impl Ops {
                 return Ok(Vec::new());
             }
             Change::Put(new, Payload::Inline(bytes)) if group.awaits(&op) => {
-                let staged = with_room(session, |_| inline(stage, new, bytes))?;
+                let staged = retry_if_full(session, |_| inline(stage, new, bytes))?;
                 return group.add((op, staged.map(Some)), stage, session);
             }
             _ if group.awaits(&op) => return group.add((op, Ok(None)), stage, session),
             Change::Put(new, Payload::Inline(bytes)) => {
                 let result = replace(session, &op, |session| {
-                    with_room(session, |_| put(stage, &op.path, new, bytes, expected))
+                    retry_if_full(session, |_| put(stage, &op.path, new, bytes, expected))
                 });
                 return Ok(vec![result?]);
             }
@@ -167,7 +169,7 @@ impl Ops {
         };
         let (offset, bytes) = wire::split_data(frame)?;
         if let Ok(open) = file
-            && let Err(error) = with_room(session, |_| open.block(offset, &bytes))?
+            && let Err(error) = retry_if_full(session, |_| open.block(offset, &bytes))?
         {
             *file = Err(error);
         }
@@ -194,7 +196,7 @@ impl Ops {
                 let put = |_: &mut Session| Ok(stage.put(&op.path, staged, op.expected.as_ref()));
                 vec![replace(session, &op, put)?]
             }
-            // It did not come whole, or its beginning is here no longer: the laptop sends it again.
+            // The content was incomplete or its partial file is gone. The client resends it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 vec![answer(session, &op.path, Ok(Outcome::Changed(op.expected.clone())), false)?]
             }
@@ -211,8 +213,8 @@ fn send(wire: &Wire, results: &v1::FilesResults) -> Result<(), Fault> {
     wire.send(FilesKind::Results, results)
 }
 
-/// Does something; on a full disk once more, without what is kept of earlier streams.
-pub(super) fn with_room<T>(
+/// Runs an operation. If the disk is full, deletes partial files and retries once.
+pub(super) fn retry_if_full<T>(
     session: &mut Session,
     mut act: impl FnMut(&Session) -> io::Result<T>,
 ) -> Result<io::Result<T>, Fault> {
@@ -253,7 +255,8 @@ fn inline(stage: &mut Stage, new: &Entry, bytes: &[u8]) -> io::Result<Staged> {
     stage.finish(file, new.mode, new.stamp.mtime_ns)
 }
 
-/// A directory with nothing but ignored paths left in it goes with them: they are the sandbox's own.
+/// Removes a path. A directory that holds only ignored paths is removed with them, as they exist
+/// only in the sandbox.
 fn remove(
     stage: &mut Stage,
     session: &mut Session,
@@ -269,7 +272,7 @@ fn remove(
     Ok(stage.remove_all(path).map(|()| Outcome::Done(None)))
 }
 
-/// Carries out a put that is in no group.
+/// Applies a put that is not part of a group.
 fn replace(
     session: &mut Session,
     op: &Op,
@@ -283,38 +286,39 @@ fn replace(
     answer(session, &op.path, outcome, was_linked)
 }
 
-/// `was_linked`: the op was to replace a file that had several names.
+/// Records an op's outcome and converts it to a result. `was_linked` is set if the op targeted a
+/// hard-linked file.
 pub(super) fn answer(
     session: &mut Session,
     path: &TreePath,
     outcome: io::Result<Outcome>,
     was_linked: bool,
 ) -> Result<v1::FilesResult, Fault> {
-    use v1::FilesOutcome as Said;
-    let (said, now, message) = match outcome {
+    use v1::FilesOutcome as WireOutcome;
+    let (outcome_code, now, message) = match outcome {
         Ok(Outcome::Done(now)) => {
             session.record(path, now.as_ref())?;
             let message = if was_linked { wire::BROKE_HARD_LINK } else { "" };
-            (Said::Done, now, message.to_owned())
+            (WireOutcome::Done, now, message.to_owned())
         }
-        Ok(Outcome::Changed(now)) => (Said::Changed, now, String::new()),
-        Ok(Outcome::NotEmpty) => (Said::NotEmpty, None, String::new()),
+        Ok(Outcome::Changed(now)) => (WireOutcome::Changed, now, String::new()),
+        Ok(Outcome::NotEmpty) => (WireOutcome::NotEmpty, None, String::new()),
         Err(error) => {
             if is_full(&error) {
                 session.drop_parts()?;
                 return Err(Refusal::io(format!("writing `{path}` in the sandbox"), &error).into());
             }
-            (Said::Failed, None, error.to_string())
+            (WireOutcome::Failed, None, error.to_string())
         }
     };
     Ok(v1::FilesResult {
-        outcome: said.into(),
+        outcome: outcome_code.into(),
         entry: Some(entry::to_wire(path, now.as_ref())),
         message,
     })
 }
 
-/// Whether there is no room on the disk.
+/// Returns whether the error is a full disk or an exceeded quota.
 fn is_full(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT))
 }

@@ -1,8 +1,8 @@
-//! One sync session: requests in, answers out, in order, on a thread that may block.
+//! One sync session, which answers requests in order on a blocking thread.
 //!
-//! The laptop decides; what it sends is checked by `towline_filesync::wire` all the same. A failure
-//! of the stream ends the session at once; everything done so far stands by itself. A live session
-//! goes on after the first barrier, and says by itself what changes (`news`).
+//! The client makes all decisions, but `towline_filesync::wire` still validates its messages. A
+//! stream failure ends the session immediately, and completed ops remain valid. A live session
+//! continues after the first barrier and pushes changes unprompted (`push_changes`).
 
 use std::io;
 use std::path::Path;
@@ -23,29 +23,30 @@ use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{self, StreamErrorCode};
 
 use super::index::Index;
+use super::lock::TreeLock;
 use super::ops::Ops;
-use super::turn::Turn;
 use super::wire::{Input, Wire};
 use crate::refusal::Refusal;
 
-/// How often what takes long says that it goes on.
-const STILL_AT_IT: Duration = Duration::from_secs(2);
+/// Interval between keepalives during a long operation.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Bytes of a file that may take long to read.
-const LONG: u64 = 1 << 20;
+/// File size above which a read sends keepalives.
+const LARGE_FILE_BYTES: u64 = 1 << 20;
 
-/// Files of one request that are flushed one by one before they are read; more are flushed together.
-const FLUSHED_ALONE: usize = 32;
+/// Maximum files per request that are flushed individually before reading. More are flushed
+/// together.
+const FLUSH_EACH_MAX: usize = 32;
 
-/// Contents that are sent unasked after one look; the laptop asks for more.
-const AHEAD: usize = 32;
+/// Maximum file contents pushed after one scan. The client requests any others.
+const PUSHED_CONTENTS_MAX: usize = 32;
 
-/// Why a session ends early.
+/// The reason why a session ends early.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// Nobody is left to tell.
-    Cut,
-    /// The laptop is told.
+    /// The stream is closed.
+    Disconnected,
+    /// An error to send to the client.
     Refused(Refusal),
 }
 
@@ -67,73 +68,74 @@ pub(super) struct Session {
     pub(super) root: Root,
     pub(super) uid: u32,
     pub(super) gid: u32,
-    turn: Turn,
+    tree_lock: TreeLock,
     git: bool,
     excludes: Vec<u8>,
     layout: Option<Arc<GitLayout>>,
     live: bool,
-    /// The laptop has been told of all changes up to this one, as far as they came after the greeting.
-    told: u64,
-    /// So many changes there were at the greeting.
-    greeted: u64,
-    /// Whether it has been told that git holds a lock.
-    told_locked: bool,
+    /// The client has received all changes since the hello up to this sequence number.
+    reported: u64,
+    /// The sequence number at the hello.
+    hello_sequence: u64,
+    /// Whether the client was last notified that git holds a lock.
+    reported_locked: bool,
     flushed: bool,
-    /// The version that both ends speak.
+    /// The negotiated protocol version.
     pub(super) version: u32,
 }
 
 impl Session {
-    pub(super) fn new(root: &Path, uid: u32, gid: u32, turn: Turn) -> io::Result<Self> {
+    pub(super) fn new(root: &Path, uid: u32, gid: u32, tree_lock: TreeLock) -> io::Result<Self> {
         let root = Root::open(root)?;
         let (git, excludes, live) = (false, Vec::new(), false);
-        let (told, greeted, told_locked, flushed) = (0, 0, false, false);
+        let (reported, hello_sequence, reported_locked, flushed) = (0, 0, false, false);
         Ok(Self {
             root,
             uid,
             gid,
-            turn,
+            tree_lock,
             git,
             excludes,
             layout: None,
             live,
-            told,
-            greeted,
-            told_locked,
+            reported,
+            hello_sequence,
+            reported_locked,
             flushed,
             version: GUEST_PROTOCOL,
         })
     }
 
-    /// Answers until the laptop ends the stream.
+    /// Answers requests until the client ends the stream.
     pub(super) fn run(mut self, mut wire: Wire) -> Result<(), Refusal> {
         let mut ops = Ops::default();
         let answered = self.answer_all(&mut wire, &mut ops);
         if let Some((path, stamp, part, stage)) = ops.interrupted() {
-            self.turn.keep(path, stamp, part, stage);
+            self.tree_lock.keep(path, stamp, part, stage);
         }
         match answered {
-            Ok(()) | Err(Fault::Cut) => Ok(()),
+            Ok(()) | Err(Fault::Disconnected) => Ok(()),
             Err(Fault::Refused(refusal)) => Err(refusal),
         }
     }
 
     fn answer_all(&mut self, wire: &mut Wire, ops: &mut Ops) -> Result<(), Fault> {
-        // Until the tree is looked at, the kernel may not tell again: its queue may be full.
+        // Remember the notification: the kernel may not send another until the next scan if its
+        // queue is full.
         let mut has_changed = false;
         loop {
             if ops.are_finished() && std::mem::take(&mut has_changed) {
-                self.news(wire)?;
+                self.push_changes(wire)?;
             }
-            if self.live && ops.are_finished() && wire.is_quiet() {
-                self.turn.pass();
+            if self.live && ops.are_finished() && wire.is_idle() {
+                self.tree_lock.release();
             }
             match wire.next()? {
                 None => return Ok(()),
                 Some(Input::Changed) => has_changed = true,
                 Some(Input::Frame(frame)) if ops.takes(&frame) => {
-                    // Whoever has the folder may rely on it to stay as it is.
-                    self.turn.index()?;
+                    // Wait for the lock, whose holder may rely on the folder not changing.
+                    self.tree_lock.index()?;
                     ops.take(self, wire, &frame)?;
                 }
                 Some(Input::Frame(frame)) if wire::is(&frame, FilesKind::Barrier) => {
@@ -153,9 +155,12 @@ impl Session {
             kind if kind == FilesKind::Writers as u8 => self.writers(wire, frame),
             kind if kind == FilesKind::Get as u8 => {
                 let wire = &*wire;
-                still_at_it(self.live.then_some(wire), FilesKind::News, || self.get(wire, frame))
+                with_keepalive(self.live.then_some(wire), FilesKind::News, || self.get(wire, frame))
             }
-            kind => Err(Refusal::invalid(format!("a frame of kind {kind} is no request")).into()),
+            kind => {
+                Err(Refusal::invalid(format!("unexpected frame kind {kind}; expected a request"))
+                    .into())
+            }
         }
     }
 
@@ -167,16 +172,16 @@ impl Session {
         self.live = hello.live;
         self.version = hello.protocol.clamp(GUEST_PROTOCOL, wire::GROUPS_VERSION);
         let birth =
-            self.root.birth().map_err(|error| Refusal::io("looking at the folder", &error))?;
-        let index = self.turn.index()?;
-        index.doubt();
-        // A laptop that knows another state asks for a scan before anything else.
-        self.greeted = index.sequence();
-        self.told = self.greeted;
+            self.root.birth().map_err(|error| Refusal::io("inspecting the folder", &error))?;
+        let index = self.tree_lock.index()?;
+        index.invalidate_if_unwatched();
+        // A client with a different state requests a scan first.
+        self.hello_sequence = index.sequence();
+        self.reported = self.hello_sequence;
         let ready = v1::FilesReady {
             protocol: self.version,
             incarnation: birth.to_vec(),
-            index: Some(index.state_at(self.told)),
+            index: Some(index.state_at(self.reported)),
             packed: true,
             live: true,
             parts: index.parts.to_wire(),
@@ -189,7 +194,7 @@ impl Session {
         self.watch(wire)
     }
 
-    /// Takes over the laptop's git layout, if it sent one.
+    /// Adopts the client's git layout, if it sent one.
     fn set_layout(&mut self, encoded: &[u8]) -> Result<(), Fault> {
         let layout =
             layout::decode(encoded).map_err(|error| Refusal::invalid(error.to_string()))?;
@@ -200,45 +205,47 @@ impl Session {
     fn scan(&mut self, wire: &mut Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesScan = wire::expect(frame, FilesKind::Scan, "SCAN")?;
         self.set_layout(&request.git_layout)?;
-        self.look(Some(&*wire))?;
-        let index = self.turn.index()?;
-        let (told, greeted) = (index.state_at(self.told), self.greeted);
-        // Its own changes are no news to a laptop that has had their results on this stream.
-        let is_told = |known: &v1::FilesIndex| known.id == told.id && known.sequence >= greeted;
+        self.rescan(Some(&*wire))?;
+        let index = self.tree_lock.index()?;
+        let (reported, hello_sequence) = (index.state_at(self.reported), self.hello_sequence);
+        // Omit the client's own changes if it has received their results on this stream.
+        let is_reported =
+            |known: &v1::FilesIndex| known.id == reported.id && known.sequence >= hello_sequence;
         let known = request.known.as_ref();
-        let since = index.since(if known.is_some_and(is_told) { Some(&told) } else { known });
+        let since =
+            index.since(if known.is_some_and(is_reported) { Some(&reported) } else { known });
         let complete = since.is_none();
         let listed = || index.scan().entries.keys().cloned().collect();
         let changed: Vec<TreePath> =
             since.map_or_else(listed, |paths| paths.into_iter().cloned().collect());
-        self.told = index.sequence();
-        let tell = |page| wire.send(FilesKind::Entries, &page);
-        self.tell(changed, !complete, tell)?;
+        self.reported = index.sequence();
+        let send_page = |page| wire.send(FilesKind::Entries, &page);
+        self.send_entries(changed, !complete, send_page)?;
         let scanned = self.scanned(complete)?;
         wire.send(FilesKind::Scanned, &scanned)?;
         self.watch(wire)
     }
 
-    /// Begins to say by itself what changes, once there is a list that can.
+    /// Starts watching for changes in a live session, once the listing has a watcher.
     fn watch(&mut self, wire: &mut Wire) -> Result<(), Fault> {
         if !self.live || wire.is_watching() {
             return Ok(());
         }
-        let tree = self.turn.index()?.descriptor();
+        let tree = self.tree_lock.index()?.descriptor();
         let watched = tree.map_or(Ok(()), |tree| wire.watch(tree));
         Ok(watched.map_err(|error| Refusal::io("watching the sandbox's folder", &error))?)
     }
 
-    /// Says what has changed although nobody asked. Files that are still being written wait.
-    fn news(&mut self, wire: &mut Wire) -> Result<(), Fault> {
+    /// Pushes changes to the client. Files that are still open for writing are deferred.
+    fn push_changes(&mut self, wire: &mut Wire) -> Result<(), Fault> {
         let began = Instant::now();
-        self.look(None)?;
+        self.rescan(None)?;
         let took = began.elapsed();
-        let index = self.turn.index()?;
-        let known = index.state_at(self.told);
+        let index = self.tree_lock.index()?;
+        let known = index.state_at(self.reported);
         let Some(changed) = index.since(Some(&known)) else {
-            // On the next stream the laptop asks for everything.
-            let text = "more has changed in the sandbox than is remembered";
+            // The client requests a full listing on its next stream.
+            let text = "too many changes in the sandbox; a full scan is needed";
             return Err(Refusal::new(StreamErrorCode::Internal, text).into());
         };
         let changed: Vec<TreePath> = changed.into_iter().cloned().collect();
@@ -246,116 +253,119 @@ impl Session {
         let (unfinished, changed): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|path| self.root.is_open_for_writing(path));
         if !unfinished.is_empty() {
-            wire.look_again();
+            wire.schedule_rescan();
         }
         unfinished.into_iter().for_each(|path| index.note(path));
-        self.told = upto;
-        wire.looked(took, changed.is_empty());
-        if changed.is_empty() && index.scan().git_locked() == self.told_locked {
+        self.reported = upto;
+        wire.scan_done(took, changed.is_empty());
+        if changed.is_empty() && index.scan().git_locked() == self.reported_locked {
             return Ok(());
         }
         let news = |entries, scanned| v1::FilesNews { entries, scanned };
-        self.tell(changed, true, |page| wire.send(FilesKind::News, &news(Some(page), None)))?;
+        self.send_entries(changed, true, |page| {
+            wire.send(FilesKind::News, &news(Some(page), None))
+        })?;
         let scanned = self.scanned(false)?;
         wire.send(FilesKind::News, &news(None, Some(scanned)))
     }
 
-    /// Tells what is at these paths, with what a few small files hold if that is wanted.
-    fn tell(
+    /// Sends the entries at these paths and, with `contents`, the content of a few small files.
+    fn send_entries(
         &mut self,
         changed: Vec<TreePath>,
         contents: bool,
-        tell: impl Fn(v1::FilesEntries) -> Result<(), Fault>,
+        send_page: impl Fn(v1::FilesEntries) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        let entries = &self.turn.index()?.scan().entries;
+        let entries = &self.tree_lock.index()?.scan().entries;
         let mut page = Page::default();
         let mut small = Vec::new();
         for path in changed {
             let Some(entry) = entries.get(&path) else {
-                page.unlisted(wire::path(&path), &tell)?;
+                page.unlisted(wire::path(&path), &send_page)?;
                 continue;
             };
-            page.changed(entry.to_wire(&path), &tell)?;
+            page.changed(entry.to_wire(&path), &send_page)?;
             if contents && entry.kind == Kind::File && entry.stamp.size <= BLOCK as u64 {
                 small.push(path);
             }
         }
-        if self.live && small.len() <= AHEAD {
+        if self.live && small.len() <= PUSHED_CONTENTS_MAX {
             for path in small {
                 let reading = Reading::open(&self.root, &path);
-                page.content(content(reading, &path, no_stream)?, &tell)?;
+                page.content(content(reading, &path, no_stream)?, &send_page)?;
             }
         }
-        page.send(&tell)
+        page.send(&send_page)
     }
 
     fn scanned(&mut self, complete: bool) -> Result<v1::FilesScanned, Fault> {
-        let told = self.told;
-        let index = self.turn.index()?;
+        let reported = self.reported;
+        let index = self.tree_lock.index()?;
         let found = index.scan();
-        self.told_locked = found.git_locked();
+        self.reported_locked = found.git_locked();
         let skipped = |(path, reason): (&TreePath, &str)| v1::FilesSkipped {
             path: path.to_wire(),
             reason: reason.to_owned(),
         };
         Ok(v1::FilesScanned {
-            index: Some(index.state_at(told)),
+            index: Some(index.state_at(reported)),
             complete,
             ignored: found.ignored().count() as u64,
             ignored_paths: found.ignored().take(100).map(wire::path).collect(),
             skipped: found.unfit().take(LISTED_MAX.min(100)).map(skipped).collect(),
-            git_locked: self.told_locked,
-            unwatched: index.is_blind(),
+            git_locked: self.reported_locked,
+            unwatched: index.is_watcher_degraded(),
         })
     }
 
-    /// Looks at the tree; the laptop hears every now and then that it goes on, if it waits.
-    fn look(&mut self, waiting: Option<&Wire>) -> Result<(), Fault> {
+    /// Scans the tree, sending keepalives if the client is waiting.
+    fn rescan(&mut self, waiting: Option<&Wire>) -> Result<(), Fault> {
         let thorough = waiting.is_some();
-        still_at_it(waiting, FilesKind::Entries, || self.refresh_as(thorough).map(|_| ()))
+        with_keepalive(waiting, FilesKind::Entries, || self.refresh_as(thorough).map(|_| ()))
     }
 
-    /// The tree as it is now.
+    /// Rescans and returns the tree.
     pub(super) fn refresh(&mut self) -> Result<&Scan, Fault> {
         self.refresh_as(false)
     }
 
     fn refresh_as(&mut self, thorough: bool) -> Result<&Scan, Fault> {
         let options = ScanOptions { git: self.git, secrets_stay: false, excludes: &self.excludes };
-        let index = self.turn.index()?;
+        let index = self.tree_lock.index()?;
         let looked = index.refresh(&self.root, options, self.layout.clone(), thorough);
         looked.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
         Ok(index.scan())
     }
 
-    /// Records what the laptop's change made of a path.
+    /// Records the result of a client's op.
     pub(super) fn record(&mut self, path: &TreePath, entry: Option<&Entry>) -> Result<(), Fault> {
-        let index: &mut Index = self.turn.index()?;
+        let index: &mut Index = self.tree_lock.index()?;
         let before = index.sequence();
         let after = index.record(path, entry);
-        // The answer tells it, but nothing that came before it.
-        if self.told == before {
-            self.told = after;
+        // The op's result covers this change, but not earlier unreported ones.
+        if self.reported == before {
+            self.reported = after;
         }
         Ok(())
     }
 
-    /// What came on an earlier stream of a file that comes now from this byte on; it is in this stage then.
-    pub(super) fn begun(
+    /// Moves the partial file from an earlier stream into `stage`, for a transfer that resumes at
+    /// `from`.
+    pub(super) fn resume_part(
         &mut self,
         path: &TreePath,
         stamp: Stamp,
         from: u64,
         stage: &mut Stage,
     ) -> Result<Option<Part>, Fault> {
-        let begun = self.turn.index()?.parts.take(path, stamp, from, stage);
-        // Somebody in the sandbox may have removed it.
-        Ok(begun.ok().flatten())
+        let resume_part = self.tree_lock.index()?.parts.take(path, stamp, from, stage);
+        // The workload may have removed it.
+        Ok(resume_part.ok().flatten())
     }
 
-    /// Gives back the room of what came on earlier streams.
+    /// Deletes the partial files from earlier streams.
     pub(super) fn drop_parts(&mut self) -> Result<(), Fault> {
-        self.turn.index()?.parts = Parts::default();
+        self.tree_lock.index()?.parts = Parts::default();
         Ok(())
     }
 
@@ -365,12 +375,13 @@ impl Session {
         for path in wire::paths(request.paths)? {
             let looked = self.root.look(&path);
             let mut entry =
-                looked.map_err(|error| Refusal::io(format!("looking at `{path}`"), &error))?;
+                looked.map_err(|error| Refusal::io(format!("inspecting `{path}`"), &error))?;
             if let Some(entry) =
                 entry.as_mut().filter(|entry| request.contents && entry.kind == Kind::File)
             {
-                let waiting = (self.live && entry.stamp.size > LONG).then_some(wire);
-                let read = still_at_it(waiting, FilesKind::News, || content_of(&self.root, &path));
+                let waiting = (self.live && entry.stamp.size > LARGE_FILE_BYTES).then_some(wire);
+                let read =
+                    with_keepalive(waiting, FilesKind::News, || content_of(&self.root, &path));
                 entry.learn(read.ok().flatten().filter(|_| self.root.is_still(&path, entry)));
             }
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
@@ -392,10 +403,10 @@ impl Session {
     fn get(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesGet = wire::expect(frame, FilesKind::Get, "GET")?;
         let (paths, parts) = (wire::paths(request.paths)?, wire::beginnings(request.parts)?);
-        let alone = paths.len() <= FLUSHED_ALONE;
+        let alone = paths.len() <= FLUSH_EACH_MAX;
         if !alone && !self.flushed && !self.live {
-            // What the laptop takes over must not be lost here by a crash: it would look like an edit.
-            // In a live session it asks for a barrier before it relies on that.
+            // Content that the client receives must survive a guest crash, or its loss would look
+            // like an edit. In a live session the client requests a barrier first.
             self.root.sync().map_err(|error| Refusal::io("flushing the sandbox's disk", &error))?;
             self.flushed = true;
         }
@@ -404,13 +415,14 @@ impl Session {
         for path in paths {
             let mut announced = false;
             let streamed = |entry: &Entry, offset, block: &[u8]| {
-                // Without a block: the laptop has what is before.
+                // An empty block means that the client already has the preceding bytes.
                 let from = if block.is_empty() { offset } else { 0 };
                 announce(wire, &path, entry, from, &mut page, &mut announced)?;
                 if block.is_empty() { Ok(()) } else { wire.send_frame(wire::data(offset, block)) }
             };
             if alone && !self.live {
-                // Best effort: a file that cannot be flushed cannot be read either, and that is said.
+                // Best effort: a file that cannot be flushed cannot be read either, which is
+                // reported.
                 let _ = self.root.flush(&path);
             }
             let reading = open(&self.root, &path, parts.get(&path));
@@ -433,19 +445,18 @@ impl Session {
     fn barrier(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let barrier: v1::FilesBarrier = wire::expect(frame, FilesKind::Barrier, "BARRIER")?;
         self.root.sync().map_err(|error| Refusal::io("flushing the sandbox's disk", &error))?;
-        let index = Some(self.turn.index()?.state_at(self.told));
+        let index = Some(self.tree_lock.index()?.state_at(self.reported));
         wire.send(FilesKind::BarrierDone, &v1::FilesBarrierDone { id: barrier.id, index })
     }
 }
 
-/// Does what may take long in silence. Whoever waits hears every now and then that it goes on, by an empty
-/// frame of this kind.
-fn still_at_it<T>(waiting: Option<&Wire>, kind: FilesKind, work: impl FnOnce() -> T) -> T {
+/// Runs slow work. If a client is waiting, periodically sends it an empty frame of this kind.
+fn with_keepalive<T>(waiting: Option<&Wire>, kind: FilesKind, work: impl FnOnce() -> T) -> T {
     let (done, working) = channel::<()>();
     std::thread::scope(|scope| {
         if let Some(wire) = waiting {
             scope.spawn(move || {
-                while working.recv_timeout(STILL_AT_IT) == Err(RecvTimeoutError::Timeout) {
+                while working.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if wire.send(kind, &()).is_err() {
                         break;
                     }
@@ -458,7 +469,7 @@ fn still_at_it<T>(waiting: Option<&Wire>, kind: FilesKind, work: impl FnOnce() -
     })
 }
 
-/// Opens a file, and passes over what the laptop has of it.
+/// Opens a file and skips the prefix that the client already has.
 fn open(root: &Root, path: &TreePath, has: Option<&Beginning>) -> io::Result<Reading> {
     let mut reading = Reading::open(root, path)?;
     if let Some(has) = has {
@@ -467,7 +478,7 @@ fn open(root: &Root, path: &TreePath, has: Option<&Beginning>) -> io::Result<Rea
     Ok(reading)
 }
 
-/// Reads one file. The blocks of a long one go to `streamed`; a short one is in the answer.
+/// Reads one file. A large file's blocks go to `streamed`; a small file is returned inline.
 fn content(
     reading: io::Result<Reading>,
     path: &TreePath,
@@ -509,12 +520,12 @@ fn content(
     })
 }
 
-/// A file that has become long since it was chosen is asked for.
+/// Discards the blocks of a file that has grown since the scan. The client requests it later.
 fn no_stream(_: &Entry, _: u64, _: &[u8]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Says that blocks follow, once.
+/// Announces a streamed file, once.
 fn announce(
     wire: &Wire,
     path: &TreePath,
@@ -538,30 +549,30 @@ fn announce(
     wire.send(FilesKind::Contents, &v1::FilesContents { contents: vec![head] })
 }
 
-/// Entries on their way, told when there are enough.
+/// A page of entries, sent when it is full.
 #[derive(Default)]
 struct Page {
     entries: v1::FilesEntries,
     bytes: usize,
 }
 
-type Tell<'a> = &'a dyn Fn(v1::FilesEntries) -> Result<(), Fault>;
+type SendPage<'a> = &'a dyn Fn(v1::FilesEntries) -> Result<(), Fault>;
 
 impl Page {
-    fn changed(&mut self, entry: v1::Entry, tell: Tell<'_>) -> Result<(), Fault> {
+    fn changed(&mut self, entry: v1::Entry, send_page: SendPage<'_>) -> Result<(), Fault> {
         self.bytes += entry.encoded_len();
         self.entries.changed.push(entry);
-        self.send_full(tell)
+        self.send_full(send_page)
     }
 
-    fn unlisted(&mut self, path: v1::FilesPath, tell: Tell<'_>) -> Result<(), Fault> {
+    fn unlisted(&mut self, path: v1::FilesPath, send_page: SendPage<'_>) -> Result<(), Fault> {
         self.bytes += path.encoded_len();
         self.entries.unlisted.push(path);
-        self.send_full(tell)
+        self.send_full(send_page)
     }
 
-    fn content(&mut self, content: v1::FilesContent, tell: Tell<'_>) -> Result<(), Fault> {
-        // Only what can be taken as it is: the rest is asked for.
+    fn content(&mut self, content: v1::FilesContent, send_page: SendPage<'_>) -> Result<(), Fault> {
+        // Push only complete, inline content. The client requests the rest.
         let whole = content.outcome() == v1::FilesOutcome::Done
             && content.entry.as_ref().is_some_and(|entry| entry.size <= BLOCK as u64);
         if !whole {
@@ -569,18 +580,22 @@ impl Page {
         }
         self.bytes += content.encoded_len();
         self.entries.contents.push(content);
-        self.send_full(tell)
+        self.send_full(send_page)
     }
 
-    fn send_full(&mut self, tell: Tell<'_>) -> Result<(), Fault> {
+    fn send_full(&mut self, send_page: SendPage<'_>) -> Result<(), Fault> {
         let items = self.entries.changed.len() + self.entries.unlisted.len();
-        if self.bytes < PAGE_BYTES && items < PAGE_ENTRIES_MAX { Ok(()) } else { self.send(tell) }
+        if self.bytes < PAGE_BYTES && items < PAGE_ENTRIES_MAX {
+            Ok(())
+        } else {
+            self.send(send_page)
+        }
     }
 
-    fn send(&mut self, tell: Tell<'_>) -> Result<(), Fault> {
+    fn send(&mut self, send_page: SendPage<'_>) -> Result<(), Fault> {
         self.bytes = 0;
         let entries = std::mem::take(&mut self.entries);
-        if entries == v1::FilesEntries::default() { Ok(()) } else { tell(entries) }
+        if entries == v1::FilesEntries::default() { Ok(()) } else { send_page(entries) }
     }
 }
 
@@ -591,11 +606,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_waits_long_hears_that_it_goes_on() {
+    fn slow_work_sends_keepalives() {
         let (to_session, incoming) = mpsc::channel(1);
-        let (outgoing, mut said) = mpsc::channel(1);
+        let (outgoing, mut sent) = mpsc::channel(1);
         let wire = Wire::new(incoming, to_session.downgrade(), outgoing);
-        let heard = still_at_it(Some(&wire), FilesKind::News, || said.blocking_recv()).unwrap();
+        let heard = with_keepalive(Some(&wire), FilesKind::News, || sent.blocking_recv()).unwrap();
         assert_eq!(heard, wire::frame(FilesKind::News, &v1::FilesNews::default()));
     }
 }

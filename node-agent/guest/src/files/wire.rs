@@ -1,5 +1,5 @@
-//! The two queues between a session's thread and its stream: frames, expanded and compressed, and the
-//! word that something has changed in the tree.
+//! The two queues between a session's thread and its stream. They carry frames, with compression,
+//! and change notifications.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,19 +16,19 @@ use towline_streams::Alarm;
 use super::session::Fault;
 use crate::refusal::Refusal;
 
-/// What a program does with a file comes in several events: they are looked at together.
-const TOGETHER: Duration = Duration::from_micros(500);
+/// Debounce interval that coalesces the events of one file operation.
+const DEBOUNCE: Duration = Duration::from_micros(500);
 
-/// How often a tree is looked at in which nothing but unfinished files changes.
-const UNFINISHED: Duration = Duration::from_millis(100);
+/// Scan interval while only files that are open for writing change.
+const OPEN_FILE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Longest wait for a file whose closing may be under way: ext4 writes out one that replaces another.
-const CLOSING_MAX: Duration = Duration::from_secs(20);
+/// Maximum wait for a file that may be closing: ext4 first writes out a file that replaces another.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a session waits for.
+/// An event for a session.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// The laptop says something.
+    /// A frame from the client.
     Frame(Frame),
     /// Something may have changed in the tree.
     Changed,
@@ -41,20 +41,21 @@ pub(super) struct Wire {
     changes: mpsc::WeakSender<Input>,
     outgoing: mpsc::Sender<Frame>,
     unpacker: Option<Unpacker>,
-    /// Held while a frame goes out: packed frames must stay in order.
+    /// Locked while a frame is sent, because compressed frames must stay in order.
     packer: Mutex<Option<Packer>>,
     alarm: Option<Alarm>,
     unfinished: Unfinished,
-    /// What the last look took.
+    /// Duration of the last scan.
     took: Duration,
 }
 
-/// When there was last a look that found nothing but unfinished files.
+/// The time of the last scan that found only files open for writing.
 #[derive(Debug, Default)]
 struct Unfinished(Option<Instant>);
 
 impl Wire {
-    /// `changes` leads to `incoming`; it does not keep the session alive.
+    /// Creates the wire. `changes` is a weak sender for `incoming`, so it does not keep the session
+    /// alive.
     pub(super) fn new(
         incoming: mpsc::Receiver<Input>,
         changes: mpsc::WeakSender<Input>,
@@ -72,12 +73,12 @@ impl Wire {
         }
     }
 
-    /// Whether nothing waits.
-    pub(super) fn is_quiet(&self) -> bool {
+    /// Returns whether no input is queued.
+    pub(super) fn is_idle(&self) -> bool {
         self.incoming.is_empty()
     }
 
-    /// What comes next; `None` when the laptop ended the stream.
+    /// Waits for the next input. Returns `None` once the client has ended the stream.
     pub(super) fn next(&mut self) -> Result<Option<Input>, Fault> {
         let frame = match self.incoming.blocking_recv() {
             Some(Input::Frame(frame)) if wire::is(&frame, FilesKind::Packed) => frame,
@@ -90,7 +91,7 @@ impl Wire {
         Ok(Some(Input::Frame(self.unpacker.insert(unpacker).unpack(&frame)?)))
     }
 
-    /// Compresses frames from here on.
+    /// Enables compression for subsequent frames.
     pub(super) fn pack(&self, window_log: u32) -> Result<(), Fault> {
         let packer = Packer::new(window_log).map_err(no_memory)?;
         *self.packer.lock().unwrap_or_else(PoisonError::into_inner) = Some(packer);
@@ -107,19 +108,19 @@ impl Wire {
             Some(packer) => packer.pack(&frame).map_err(no_memory)?,
             None => frame,
         };
-        self.outgoing.blocking_send(frame).map_err(|_| Fault::Cut)
+        self.outgoing.blocking_send(frame).map_err(|_| Fault::Disconnected)
     }
 
     pub(super) fn is_watching(&self) -> bool {
         self.alarm.is_some()
     }
 
-    /// Says from now on when the tree may have changed: once, and again after each
-    /// [`Self::looked`].
+    /// Starts change notifications. One is delivered, and then one more after each
+    /// [`Self::scan_done`].
     pub(super) fn watch(&mut self, tree: OwnedFd) -> io::Result<()> {
         let changes = self.changes.clone();
         let _inside = tokio::runtime::Handle::current().enter();
-        self.alarm = Some(Alarm::new(tree, TOGETHER, move || {
+        self.alarm = Some(Alarm::new(tree, DEBOUNCE, move || {
             let changes = changes.upgrade();
             async move {
                 if let Some(changes) = changes {
@@ -130,17 +131,19 @@ impl Wire {
         Ok(())
     }
 
-    /// Says again soon that the tree may have changed, for a file that is open.
-    pub(super) fn look_again(&self) {
+    /// Schedules another notification soon, for a file that is still open.
+    pub(super) fn schedule_rescan(&self) {
         if let Some(alarm) = &self.alarm {
-            alarm.ring_again(CLOSING_MAX);
+            alarm.ring_again(CLOSE_TIMEOUT);
         }
     }
 
-    /// The changes that were told of have been looked at. That took so long: as long again belongs to the
-    /// workload, if the look before did, too. After a single one at a large tree, nothing would be told for
-    /// seconds. `unfinished`: all of them will go on.
-    pub(super) fn looked(&mut self, took: Duration, unfinished: bool) {
+    /// Rearms notifications after a scan that took `took`. `unfinished` is set if it found only
+    /// open files.
+    ///
+    /// The delay is the shorter of the last two scan durations. That leaves the workload half the
+    /// time, without stalling for seconds after a single scan of a large tree.
+    pub(super) fn scan_done(&mut self, took: Duration, unfinished: bool) {
         let rest = if unfinished { self.unfinished.found(Instant::now()) } else { Duration::ZERO };
         let usual = std::mem::replace(&mut self.took, took).min(took);
         if let Some(alarm) = &self.alarm {
@@ -150,12 +153,13 @@ impl Wire {
 }
 
 impl Unfinished {
-    /// There was one now; returns how long they are left alone. What is being saved is finished in a moment:
-    /// only what is found so again and again goes on.
+    /// Records such a scan and returns the delay before the next. An editor's save finishes
+    /// quickly, so only repeated occurrences are throttled.
     fn found(&mut self, now: Instant) -> Duration {
         let before = self.0.replace(now);
-        let goes_on = before.is_some_and(|before| now.duration_since(before) < UNFINISHED * 2);
-        if goes_on { UNFINISHED } else { Duration::ZERO }
+        let goes_on =
+            before.is_some_and(|before| now.duration_since(before) < OPEN_FILE_INTERVAL * 2);
+        if goes_on { OPEN_FILE_INTERVAL } else { Duration::ZERO }
     }
 }
 
@@ -168,11 +172,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_left_alone_only_when_it_is_found_unfinished_again() {
+    fn only_repeatedly_open_files_are_throttled() {
         let begin = Instant::now();
         let mut unfinished = Unfinished::default();
         let mut found = |at_ms| unfinished.found(begin + Duration::from_millis(at_ms));
-        assert_eq!([found(0), found(5), found(110)], [Duration::ZERO, UNFINISHED, UNFINISHED]);
-        assert_eq!(found(1000), Duration::ZERO, "somebody saves another one");
+        assert_eq!(
+            [found(0), found(5), found(110)],
+            [Duration::ZERO, OPEN_FILE_INTERVAL, OPEN_FILE_INTERVAL]
+        );
+        assert_eq!(found(1000), Duration::ZERO, "a later, unrelated save");
     }
 }

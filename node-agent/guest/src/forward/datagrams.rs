@@ -1,7 +1,7 @@
-//! A UDP port of the sandbox's loopbacks that leads to the laptop (`--reverse PORT/udp`).
+//! A loopback UDP port in the sandbox that is forwarded to the client (`--reverse PORT/udp`).
 //!
-//! Each datagram goes with its sender's address, and each answer comes with it, so nothing is remembered
-//! here. What the link does not take waits in the socket, where the kernel bounds it.
+//! Datagrams in both directions carry the peer's address, so no state is needed. Under backpressure
+//! they queue in the socket's bounded kernel buffer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,7 @@ use towline_proto::limits::DATAGRAM_MAX;
 use towline_proto::v1::ForwardDatagram;
 use towline_streams::{FrameReader, FrameWriter};
 
-/// The port on both loopbacks, as far as the kernel has them.
+/// The port on IPv4 loopback and, if available, IPv6 loopback.
 #[derive(Debug)]
 pub(super) struct Datagrams {
     first: UdpSocket,
@@ -38,12 +38,12 @@ impl Datagrams {
     ) -> io::Result<()> {
         tokio::select! {
             biased;
-            left = self.answer(reader) => left,
-            broke = self.tell(writer) => broke,
+            left = self.relay_in(reader) => left,
+            broke = self.relay_out(writer) => broke,
         }
     }
 
-    async fn tell(&self, writer: &mut FrameWriter<impl AsyncWrite + Unpin>) -> io::Result<()> {
+    async fn relay_out(&self, writer: &mut FrameWriter<impl AsyncWrite + Unpin>) -> io::Result<()> {
         let second = self.second.as_ref().unwrap_or(&self.first);
         let (mut one, mut other) = (vec![0; DATAGRAM_MAX], vec![0; DATAGRAM_MAX]);
         loop {
@@ -57,14 +57,14 @@ impl Datagrams {
         }
     }
 
-    async fn answer(&self, reader: &mut FrameReader<impl AsyncRead + Unpin>) -> io::Result<()> {
+    async fn relay_in(&self, reader: &mut FrameReader<impl AsyncRead + Unpin>) -> io::Result<()> {
         while let Some(frame) = reader.next().await? {
             if frame.is(FrameKind::ForwardDatagram)
                 && let Ok(ForwardDatagram { peer, payload }) = frame.decode()
                 && let Ok(peer) = peer.parse::<SocketAddr>()
             {
                 let socket = self.second.as_ref().filter(|_| peer.is_ipv6()).unwrap_or(&self.first);
-                // One too long for the way is lost.
+                // An oversized datagram is dropped.
                 let _ = socket.send_to(&payload, peer).await;
             }
         }

@@ -1,5 +1,5 @@
-//! Which FUSE requests never leave the guest, and their answers: INIT, and what a read-only server
-//! without open files has nothing to say to. Pure bytes, in the kernel's native order.
+//! FUSE requests that are answered in the guest: INIT, and those that a stateless read-only server
+//! does not need. Messages are in native byte order. This module does no IO.
 
 use rustix::io::Errno;
 
@@ -27,7 +27,7 @@ mod op {
 
 mod init {
     pub(super) const MAJOR: u32 = 7;
-    /// What the flags below need; the kernel's, if that is older.
+    /// The minor version that the flags below need. An older kernel's version is used instead.
     pub(super) const MINOR: u32 = 31;
     pub(super) const READAHEAD: u32 = 1 << 20;
     pub(super) const ASYNC_READ: u32 = 1;
@@ -50,23 +50,23 @@ mod init {
     pub(super) const BACKGROUND: u16 = 64;
     pub(super) const CONGESTION: u16 = 48;
     pub(super) const MAX_WRITE: u32 = 4096;
-    /// Pages of one read: 1 MiB, what fits a frame.
+    /// Maximum pages per read: 1 MiB, which fits in a frame.
     pub(super) const PAGES: u16 = 256;
 }
 
-/// What to do with a request.
+/// The handling of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Local {
-    /// Answer so.
+    /// Reply locally with these bytes.
     Answer(Vec<u8>),
-    /// It wants no answer, and the server no notice.
+    /// Drop the request, which needs no reply.
     Nothing,
-    /// The server's; this is its `unique`.
+    /// Forward to the server. Holds the request's `unique` id.
     Forward(u64),
 }
 
-/// Decides by the request's header.
-pub(super) fn look_at(request: &[u8]) -> Local {
+/// Classifies a request by its header.
+pub(super) fn classify(request: &[u8]) -> Local {
     let (Some(opcode), Some(unique)) = (u32_at(request, 4), u64_at(request, 8)) else {
         return Local::Nothing;
     };
@@ -75,7 +75,7 @@ pub(super) fn look_at(request: &[u8]) -> Local {
     }
     match opcode {
         op::INIT => Local::Answer(init(unique, &request[IN_HEADER..])),
-        // Remembered by the kernel as "not needed", which keeps its page cache.
+        // The kernel remembers ENOSYS as "not needed", which also preserves its page cache.
         op::OPEN
         | op::OPENDIR
         | op::FLUSH
@@ -90,12 +90,12 @@ pub(super) fn look_at(request: &[u8]) -> Local {
     }
 }
 
-/// An answer that says only that it failed.
+/// Builds an error reply.
 pub(super) fn error(unique: u64, errno: Errno) -> Vec<u8> {
     out(unique, -errno.raw_os_error(), &[])
 }
 
-/// The request that a server's answer is for, if the answer is well formed.
+/// Returns the request id of a reply, if the reply is well formed.
 pub(super) fn unique_of_answer(answer: &[u8]) -> Option<u64> {
     let (len, error) = (u32_at(answer, 0)?, u32_at(answer, 4)?.cast_signed());
     let whole = usize::try_from(len).is_ok_and(|len| len == answer.len());
@@ -114,7 +114,7 @@ fn init(unique: u64, body: &[u8]) -> Vec<u8> {
         answer.extend_from_slice(&half.to_ne_bytes());
     }
     answer.extend_from_slice(&init::MAX_WRITE.to_ne_bytes());
-    // Times are kept to the nanosecond.
+    // Timestamp granularity: one nanosecond.
     answer.extend_from_slice(&1u32.to_ne_bytes());
     answer.extend_from_slice(&init::PAGES.to_ne_bytes());
     answer.resize(64, 0);
@@ -152,29 +152,29 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_server_can_answer_leaves_the_guest() {
-        assert_eq!(look_at(&request(1, b"name\0")), Local::Forward(77));
-        assert_eq!(look_at(&request(op::FORGET, &[])), Local::Nothing);
-        assert_eq!(look_at(&[1, 2, 3]), Local::Nothing);
-        let Local::Answer(answer) = look_at(&request(op::IOCTL, &[])) else { panic!("answered") };
+    fn only_server_requests_are_forwarded() {
+        assert_eq!(classify(&request(1, b"name\0")), Local::Forward(77));
+        assert_eq!(classify(&request(op::FORGET, &[])), Local::Nothing);
+        assert_eq!(classify(&[1, 2, 3]), Local::Nothing);
+        let Local::Answer(answer) = classify(&request(op::IOCTL, &[])) else { panic!("answered") };
         assert_eq!(u32_at(&answer, 4).unwrap().cast_signed(), -25);
         assert_eq!(unique_of_answer(&answer), Some(77));
     }
 
     #[test]
-    fn init_takes_no_flag_that_was_not_offered() {
+    fn init_accepts_only_offered_flags() {
         let mut body = Vec::new();
         for word in [7u32, 36, 0, init::ASYNC_READ | 1 << 30] {
             body.extend_from_slice(&word.to_ne_bytes());
         }
-        let Local::Answer(answer) = look_at(&request(op::INIT, &body)) else { panic!("answered") };
+        let Local::Answer(answer) = classify(&request(op::INIT, &body)) else { panic!("answered") };
         assert_eq!(answer.len(), OUT_HEADER + 64);
         assert_eq!(u32_at(&answer, OUT_HEADER + 4), Some(init::MINOR));
         assert_eq!(u32_at(&answer, OUT_HEADER + 12), Some(init::ASYNC_READ));
     }
 
     #[test]
-    fn malformed_answers_belong_to_nobody() {
+    fn malformed_replies_are_rejected() {
         let mut good = error(5, Errno::IO);
         assert_eq!(unique_of_answer(&good), Some(5));
         good[4..8].copy_from_slice(&1i32.to_ne_bytes());

@@ -1,8 +1,8 @@
-//! One TCP connection of the workload, answered here: a `smoltcp` stack of its own, fed with packets
-//! and asked for packets. Knows no clock, no device and no stream.
+//! Terminates one TCP connection of the workload in a dedicated `smoltcp` stack. Sans-IO: the
+//! caller supplies packets and the time.
 //!
-//! One stack per connection, found by its addresses and ports, costs the same for the first packet
-//! and with a thousand neighbours; a stack for all would look at each of them.
+//! With one stack per connection, looked up by 4-tuple, the cost per packet is constant. A shared
+//! stack would iterate over all sockets.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,19 +15,19 @@ use smoltcp::wire::{HardwareAddress, IpCidr, IpListenEndpoint};
 
 use super::packet::{FlowKey, PACKET_MAX};
 
-/// Takes a packet of `len` bytes, which `fill` writes.
+/// A sink for outgoing packets.
 pub(super) trait Outgoing {
-    /// Sends one packet.
+    /// Sends one packet of `len` bytes, which `fill` writes.
     fn packet(&mut self, len: usize, fill: &mut dyn FnMut(&mut [u8]));
 }
 
-/// A connection from its first segment on.
+/// One TCP connection.
 pub(super) struct Connection {
     interface: Interface,
     sockets: SocketSet<'static>,
     socket: SocketHandle,
-    /// When the workload's side was last heard.
-    heard: Duration,
+    /// Time of the last segment from the workload.
+    last_received: Duration,
 }
 
 impl std::fmt::Debug for Connection {
@@ -36,13 +36,13 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// How one side of a connection ended, when it was not by its end.
+/// The connection was reset or aborted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Gone;
+pub(super) struct Aborted;
 
 impl Connection {
-    /// Answers the packet that opens a connection. `seed` is random; `buffer` bytes are kept per
-    /// direction, `now` is the time since some moment.
+    /// Accepts the SYN in `opening`. `seed` must be random, `buffer` is the buffer size per
+    /// direction, and `now` is monotonic time.
     pub(super) fn accept(
         key: &FlowKey,
         opening: &[u8],
@@ -61,27 +61,27 @@ impl Connection {
         });
         let new_buffer = || SocketBuffer::new(vec![0; buffer]);
         let mut socket = Socket::new(new_buffer(), new_buffer());
-        // Its bytes come in large pieces from a stream, and the way is short: neither waiting for
-        // more to send nor holding acknowledgements back gains anything.
+        // Data arrives in large chunks and latency is negligible, so Nagle's algorithm and delayed
+        // ACKs gain nothing.
         socket.set_nagle_enabled(false);
         socket.set_ack_delay(None);
         let endpoint = IpListenEndpoint { addr: Some(key.target.into()), port: key.target_port };
-        // Port 0, the only thing it refuses, is no flow.
+        // `listen` fails only for port 0, which the packet parser rejects.
         let _ = socket.listen(endpoint);
         let mut sockets = SocketSet::new(Vec::with_capacity(1));
         let socket = sockets.add(socket);
-        let mut connection = Self { interface, sockets, socket, heard: now };
+        let mut connection = Self { interface, sockets, socket, last_received: now };
         connection.receive(opening, now, out);
         connection
     }
 
-    /// Takes a packet of the workload.
+    /// Handles a packet from the workload.
     pub(super) fn receive(&mut self, packet: &[u8], now: Duration, out: &mut dyn Outgoing) {
-        self.heard = now;
+        self.last_received = now;
         self.run(Some(packet), now, out);
     }
 
-    /// Sends what is due.
+    /// Sends any segments that are due.
     pub(super) fn poll(&mut self, now: Duration, out: &mut dyn Outgoing) {
         self.run(None, now, out);
     }
@@ -91,19 +91,19 @@ impl Connection {
         self.interface.poll(instant(now), &mut pipe, &mut self.sockets);
     }
 
-    /// How long until something is due without a packet or a caller; `None`: nothing ever is.
+    /// Returns the time until the next timer fires, or `None` if none is set.
     pub(super) fn due(&mut self, now: Duration) -> Option<Duration> {
         let delay = self.interface.poll_delay(instant(now), &self.sockets)?;
         Some(Duration::from_micros(delay.total_micros()))
     }
 
-    /// Hands bytes of the workload to `take`, which says how many it took. `Ok(0)`: nothing follows.
-    /// What was taken makes room, so `poll` is due.
+    /// Passes received bytes to `take`, which returns how many it consumed. `Ok(0)` means end of
+    /// stream. Call `poll` afterwards to update the window.
     pub(super) fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
         mut take: impl FnMut(&mut Context<'_>, &[u8]) -> Poll<usize>,
-    ) -> Poll<Result<usize, Gone>> {
+    ) -> Poll<Result<usize, Aborted>> {
         let socket = self.sockets.get_mut::<Socket<'_>>(self.socket);
         let taken = socket.recv(|bytes| {
             if bytes.is_empty() {
@@ -121,21 +121,22 @@ impl Connection {
                 Poll::Pending
             }
             Err(RecvError::Finished) => Poll::Ready(Ok(0)),
-            // Before the handshake is over there is nothing yet.
+            // The handshake is not complete yet.
             Err(RecvError::InvalidState) if socket.state() == State::SynReceived => {
                 socket.register_recv_waker(cx.waker());
                 Poll::Pending
             }
-            Err(RecvError::InvalidState) => Poll::Ready(Err(Gone)),
+            Err(RecvError::InvalidState) => Poll::Ready(Err(Aborted)),
         }
     }
 
-    /// Lets `fill` write bytes for the workload, and says how many. `poll` is due then.
+    /// Lets `fill` write bytes for the workload and returns their count. Call `poll` afterwards to
+    /// send them.
     pub(super) fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
         mut fill: impl FnMut(&mut Context<'_>, &mut [u8]) -> Poll<usize>,
-    ) -> Poll<Result<usize, Gone>> {
+    ) -> Poll<Result<usize, Aborted>> {
         let socket = self.sockets.get_mut::<Socket<'_>>(self.socket);
         if socket.state() == State::SynReceived {
             socket.register_send_waker(cx.waker());
@@ -156,24 +157,24 @@ impl Connection {
                 socket.register_send_waker(cx.waker());
                 Poll::Pending
             }
-            Err(_) => Poll::Ready(Err(Gone)),
+            Err(_) => Poll::Ready(Err(Aborted)),
         }
     }
 
-    /// Says that nothing follows what was sent.
+    /// Closes the sending half.
     pub(super) fn finish(&mut self) {
         self.sockets.get_mut::<Socket<'_>>(self.socket).close();
     }
 
-    /// Gives up: the workload gets a reset with the next `poll`.
+    /// Aborts the connection. The next `poll` sends a reset.
     pub(super) fn abort(&mut self) {
         self.sockets.get_mut::<Socket<'_>>(self.socket).abort();
     }
 
-    /// Waits until nothing has to be said any more. The workload has acknowledged everything then,
-    /// or is gone; a late segment of it is answered by a reset, which does no harm.
-    pub(super) fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_over() {
+    /// Waits until the connection is closed: the workload has acknowledged everything or has reset
+    /// it. A late segment then gets a harmless reset.
+    pub(super) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_closed() {
             return Poll::Ready(());
         }
         let socket = self.sockets.get_mut::<Socket<'_>>(self.socket);
@@ -182,21 +183,21 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Whether it is over.
-    pub(super) fn is_over(&self) -> bool {
+    /// Returns whether the connection is closed.
+    pub(super) fn is_closed(&self) -> bool {
         matches!(self.state(), State::Closed | State::TimeWait)
     }
 
-    /// How long the workload has owed an acknowledgement without any sign of life; zero if it owes
-    /// none.
-    pub(super) fn unheard(&self, now: Duration) -> Duration {
+    /// Returns how long the workload has been silent while an acknowledgement is outstanding, or
+    /// zero if none is.
+    pub(super) fn unacked_for(&self, now: Duration) -> Duration {
         let socket = self.sockets.get::<Socket<'_>>(self.socket);
         let closing = matches!(
             socket.state(),
             State::SynReceived | State::FinWait1 | State::Closing | State::LastAck
         );
         if closing || socket.send_queue() > 0 {
-            now.saturating_sub(self.heard)
+            now.saturating_sub(self.last_received)
         } else {
             Duration::ZERO
         }
@@ -211,7 +212,7 @@ fn instant(now: Duration) -> Instant {
     Instant::from_micros(i64::try_from(now.as_micros()).unwrap_or(i64::MAX))
 }
 
-/// At most one packet in, and packets out.
+/// A `smoltcp` device with at most one incoming packet.
 struct Pipe<'a> {
     incoming: Option<&'a [u8]>,
     out: &'a mut dyn Outgoing,
@@ -243,7 +244,7 @@ impl Device for Pipe<'_> {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ip;
         capabilities.max_transmission_unit = PACKET_MAX;
-        // What comes through the device comes from this kernel's memory, not over a wire.
+        // Skip receive checksums: packets come from this kernel's memory, not from a wire.
         capabilities.checksum.ipv4 = Checksum::Tx;
         capabilities.checksum.tcp = Checksum::Tx;
         capabilities

@@ -1,11 +1,10 @@
-//! The TUN device that all of the workload's packets to the outside go through: made, given its
-//! addresses and routes, and read and written as packets.
+//! The TUN device that carries all outbound packets of the workload.
 //!
-//! Works in whatever network namespace the caller is in. Root in the sandbox may undo all of it, and
-//! gains nothing: nothing else leads out.
+//! It is created in the caller's network namespace. Root in the sandbox can reconfigure it but
+//! gains nothing, because there is no other way out.
 #![expect(
     unsafe_code,
-    reason = "TUNSETIFF has no safe form; tokio asks for a promise about the descriptor"
+    reason = "TUNSETIFF has no safe form; registering a descriptor with tokio is unsafe"
 )]
 
 use std::io;
@@ -17,7 +16,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::netlink::Netlink;
 
-/// What `ip link` in the sandbox shows.
+/// The interface name in the sandbox.
 const NAME: &str = "tow0";
 const TUN: &str = "/dev/net/tun";
 
@@ -28,15 +27,16 @@ pub struct Tun {
 }
 
 impl Tun {
-    /// Makes the device in this network namespace, with its addresses and the default routes. Must
-    /// be called within a tokio runtime with IO.
+    /// Creates the device with its addresses and default routes. Must be called within a tokio
+    /// runtime with IO enabled.
     pub fn create() -> io::Result<Self> {
         let named = |what: &'static str| {
             move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
         };
-        let file = open().map_err(named("cannot make the network device by /dev/net/tun"))?;
+        let file =
+            open().map_err(named("cannot create the network device through /dev/net/tun"))?;
         let mut netlink = Netlink::open(NAME).map_err(named("cannot find the network device"))?;
-        netlink.set_up().map_err(named("cannot set the network device up"))?;
+        netlink.set_up().map_err(named("cannot configure the network device"))?;
         // SAFETY: an `OwnedFd` is one descriptor, which stays the same and open until it is dropped.
         let file = unsafe { AsyncFd::register(file)? };
         Ok(Self { file })
@@ -54,7 +54,7 @@ impl Tun {
         }
     }
 
-    /// Sends one packet. One that the kernel has no room for is lost, as on any link.
+    /// Sends one packet. It is dropped if the kernel's queue is full.
     pub fn send(&self, packet: &[u8]) {
         let _ = rustix::io::write(self.file.get_ref(), packet);
     }

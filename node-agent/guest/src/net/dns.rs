@@ -1,7 +1,6 @@
-//! DNS as messages in and out: what is asked, and the answer from what the node said. Knows no
-//! socket and no time.
+//! Sans-IO DNS handling: parses queries and builds responses from the node's lookup results.
 //!
-//! Addresses of names are made up here; response codes and all other records are the node's.
+//! Address records are synthesised here. Response codes and all other records come from the node.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,21 +12,21 @@ use domain::base::{Message, MessageBuilder, Name, Ttl};
 use domain::rdata::{A, Aaaa, Ptr};
 use towline_proto::v1::LookupAnswer;
 
-use super::addresses::{self, Place};
+use super::addresses::{self, AddressKind};
 use super::names::{NAME_MAX, Names};
 
-/// Short, so that a program asks again rather than trust an answer for long.
+/// A short TTL, so that programs do not cache answers for long.
 const TTL: Ttl = Ttl::from_secs(30);
-/// What a client without EDNS takes by UDP.
+/// Maximum UDP response size without EDNS.
 const UDP_PLAIN: usize = 512;
-/// What is sent by UDP at most, whatever the client offers.
+/// Maximum UDP response size, whatever the client advertises.
 const UDP_MAX: usize = 4096;
 /// Room for an OPT record without options.
 const OPT_LEN: usize = 11;
-/// Records of one answer that are passed on.
+/// Maximum records forwarded in one response.
 const RECORDS_MAX: usize = 256;
 
-/// A question that can be put to the node.
+/// A query to forward to the node.
 #[derive(Debug)]
 pub(super) struct Query<'a> {
     message: Message<&'a [u8]>,
@@ -35,32 +34,32 @@ pub(super) struct Query<'a> {
     edns: bool,
     /// In lower case, without a final dot; `.` is the root.
     pub(super) name: String,
-    /// As IANA numbers them.
+    /// The IANA record type number.
     pub(super) record_type: u16,
 }
 
-/// What to do about a message.
+/// The handling of a message.
 #[derive(Debug)]
-pub(super) enum Asked<'a> {
-    /// The node knows.
+pub(super) enum Parsed<'a> {
+    /// Forward the query to the node.
     Node(Query<'a>),
-    /// It is answered here.
+    /// Respond locally with these bytes.
     Answer(Vec<u8>),
-    /// It is no question.
+    /// Drop the message, which is not a query.
     Nothing,
 }
 
-/// Reads a message. `by_tcp` answers may be as long as they are.
-pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Asked<'a> {
-    let Ok(message) = Message::from_octets(bytes) else { return Asked::Nothing };
+/// Parses a message. With `by_tcp`, the UDP size limit does not apply to the response.
+pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Parsed<'a> {
+    let Ok(message) = Message::from_octets(bytes) else { return Parsed::Nothing };
     if message.header().qr() {
-        return Asked::Nothing;
+        return Parsed::Nothing;
     }
     if message.header().opcode() != Opcode::QUERY {
-        return Asked::Answer(error(&message, Rcode::NOTIMP));
+        return Parsed::Answer(error(&message, Rcode::NOTIMP));
     }
     let Ok(question) = message.sole_question() else {
-        return Asked::Answer(error(&message, Rcode::FORMERR));
+        return Parsed::Answer(error(&message, Rcode::FORMERR));
     };
     let opt = message.opt();
     let offered = opt.as_ref().map_or(UDP_PLAIN, |opt| usize::from(opt.udp_payload_size()));
@@ -73,32 +72,32 @@ pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Asked<'a
         record_type: question.qtype().to_int(),
     };
     if question.qclass() != Class::IN {
-        return Asked::Answer(query.answer_with(Rcode::REFUSED));
+        return Parsed::Answer(query.answer_with(Rcode::REFUSED));
     }
     let Some(name) = host_name(question.qname()) else {
-        return Asked::Answer(query.answer_with(Rcode::REFUSED));
+        return Parsed::Answer(query.answer_with(Rcode::REFUSED));
     };
     let query = Query { name, ..query };
     match question.qtype() {
-        // Zone transfers, and questions for everything at once (RFC 8482).
-        Rtype::AXFR | Rtype::IXFR | Rtype::ANY => Asked::Answer(query.answer_with(Rcode::NOTIMP)),
-        // They hold addresses, which would lead past the name (and the policy's rules for it).
-        Rtype::SVCB | Rtype::HTTPS => Asked::Answer(query.answer_with(Rcode::NOERROR)),
-        Rtype::PTR => match reverse(&query.name).map(addresses::place) {
-            Some(Place::Name(number)) => Asked::Answer(query.pointer(names, number)),
-            Some(Place::Resolver) => Asked::Answer(query.answer_with(Rcode::NXDOMAIN)),
-            Some(Place::Real) | None => Asked::Node(query),
+        // Zone transfers and ANY queries (RFC 8482).
+        Rtype::AXFR | Rtype::IXFR | Rtype::ANY => Parsed::Answer(query.answer_with(Rcode::NOTIMP)),
+        // These records contain address hints, which would bypass the name and its policy rules.
+        Rtype::SVCB | Rtype::HTTPS => Parsed::Answer(query.answer_with(Rcode::NOERROR)),
+        Rtype::PTR => match reverse(&query.name).map(addresses::classify) {
+            Some(AddressKind::Name(number)) => Parsed::Answer(query.pointer(names, number)),
+            Some(AddressKind::Resolver) => Parsed::Answer(query.answer_with(Rcode::NXDOMAIN)),
+            Some(AddressKind::Real) | None => Parsed::Node(query),
         },
-        // RFC 6761: the loopback is this machine's own, whatever the node's is.
-        _ if is_localhost(&query.name) => Asked::Answer(query.localhost()),
-        _ => Asked::Node(query),
+        // RFC 6761: localhost is the sandbox's loopback, not the node's.
+        _ if is_localhost(&query.name) => Parsed::Answer(query.localhost()),
+        _ => Parsed::Node(query),
     }
 }
 
 impl Query<'_> {
-    /// The answer from what the node said.
-    pub(super) fn answer(&self, said: &LookupAnswer, names: &mut Names) -> Vec<u8> {
-        let rcode = match u8::try_from(said.response_code).map(Rcode::checked_from_int) {
+    /// Builds the response from the node's lookup result.
+    pub(super) fn answer(&self, result: &LookupAnswer, names: &mut Names) -> Vec<u8> {
+        let rcode = match u8::try_from(result.response_code).map(Rcode::checked_from_int) {
             Ok(Some(rcode)) => rcode,
             Ok(None) | Err(_) => Rcode::SERVFAIL,
         };
@@ -107,9 +106,9 @@ impl Query<'_> {
         }
         let rtype = Rtype::from_int(self.record_type);
         let exists = match rtype {
-            Rtype::A => said.has_ipv4,
-            Rtype::AAAA => said.has_ipv6,
-            _ => return self.records(said),
+            Rtype::A => result.has_ipv4,
+            Rtype::AAAA => result.has_ipv6,
+            _ => return self.records(result),
         };
         if !exists {
             return self.answer_with(Rcode::NOERROR);
@@ -123,7 +122,7 @@ impl Query<'_> {
         }
     }
 
-    /// The answer when the node could not be asked.
+    /// Builds the response for a failed lookup.
     pub(super) fn failure(&self) -> Vec<u8> {
         self.answer_with(Rcode::SERVFAIL)
     }
@@ -161,13 +160,13 @@ impl Query<'_> {
         })
     }
 
-    fn records(&self, said: &LookupAnswer) -> Vec<u8> {
+    fn records(&self, result: &LookupAnswer) -> Vec<u8> {
         self.build(Rcode::NOERROR, |answer| {
             let Ok(question) = self.message.sole_question() else { return Ok(()) };
-            for record in said.records.iter().take(RECORDS_MAX) {
+            for record in result.records.iter().take(RECORDS_MAX) {
                 let rtype = u16::try_from(record.record_type).map(Rtype::from_int);
                 let Ok(rtype) = rtype else { continue };
-                // Addresses are never told; a record of another type would not be what was asked.
+                // Forward only the requested type, so that real addresses never leak.
                 if rtype.to_int() != self.record_type {
                     continue;
                 }
@@ -180,7 +179,8 @@ impl Query<'_> {
         })
     }
 
-    /// Answers within the limit; what does not fit is left out, and says so.
+    /// Builds a response within the size limit. If the records do not fit, omits them and sets the
+    /// TC bit.
     fn build(
         &self,
         rcode: Rcode,
@@ -189,7 +189,7 @@ impl Query<'_> {
         let Ok(builder) = MessageBuilder::from_target(StaticCompressor::new(Vec::new()));
         let mut answer = builder
             .start_answer(&self.message, rcode)
-            .expect("a sole question was read from it, and a `Vec` takes it");
+            .expect("the message has one valid question and a `Vec` can grow");
         answer.header_mut().set_ra(true);
         answer.set_push_limit(self.limit - OPT_LEN);
         if fill(&mut answer).is_err() {
@@ -212,14 +212,14 @@ impl Query<'_> {
     }
 }
 
-/// An answer to what cannot even be read as a question.
+/// Builds an error response to a malformed or unsupported query.
 fn error(message: &Message<&[u8]>, rcode: Rcode) -> Vec<u8> {
     let mut answer = MessageBuilder::new_vec().start_error(message, rcode);
     answer.header_mut().set_ra(true);
     answer.finish()
 }
 
-/// The name as text. `None`: it has bytes that no name of a service has.
+/// Returns the name as text, or `None` if it is not a valid host or service name.
 fn host_name(name: impl ToLabelIter) -> Option<String> {
     let mut text = String::new();
     for label in name.iter_labels().filter(|label| !label.is_root()) {
@@ -244,7 +244,7 @@ fn is_localhost(name: &str) -> bool {
     name == "localhost" || name.ends_with(".localhost")
 }
 
-/// The address that a name under in-addr.arpa or ip6.arpa stands for.
+/// Parses the address in an in-addr.arpa or ip6.arpa name.
 fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(parts) = name.strip_suffix(".in-addr.arpa") {
         let mut bytes = [0; 4];

@@ -1,5 +1,5 @@
-//! Asks the node: for a connection, a flow of datagrams, or what a name is. Waits a bounded time for
-//! a session where there is none, and asks again where one ended before it answered.
+//! Opens streams to the node for connections, UDP flows and DNS lookups. Waits a bounded time for a
+//! session, and retries if the session ends before the node responds.
 
 use std::io;
 use std::time::Duration;
@@ -14,29 +14,29 @@ use towline_streams::{FrameReader, FrameWriter, MuxHandle, MuxRecv, MuxSend, Pri
 
 use super::network::Shared;
 
-/// How long a node agent that restarts is waited for.
-const SESSION_MAX: Duration = Duration::from_secs(30);
-/// How long the node may take to dial: Linux' own patience with a target that does not answer.
-const OPEN_MAX: Duration = Duration::from_secs(130);
-/// How long a name may take. Clients ask again after 5 s.
-const LOOKUP_MAX: Duration = Duration::from_secs(10);
+/// Time to wait for a restarting node agent.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for the node to connect. Matches Linux's connect timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(130);
+/// Timeout for a DNS lookup. Clients retry after 5 s.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no connection, as the workload is to see it.
+/// A connection failure, as presented to the workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// Connection refused: nobody listens there, or the policy forbids it.
+    /// Connection refused: nothing is listening, or the policy forbids it.
     Reset,
     /// No route to host.
     Unreachable,
-    /// Nobody answers.
+    /// The attempt timed out.
     Silent,
 }
 
 type Stream = (FrameReader<MuxRecv>, FrameWriter<MuxSend>);
 
-/// Asks for a connection or flow.
+/// Opens a connection or flow through the node.
 pub(super) async fn open(shared: &Shared, open: EgressOpen) -> Result<Stream, Refused> {
-    let answered = timeout(OPEN_MAX, ask(shared, Kind::Egress(open), Priority::Bulk));
+    let answered = timeout(OPEN_TIMEOUT, request(shared, Kind::Egress(open), Priority::Bulk));
     let (frame, stream) = answered.await.unwrap_or(Err(Refused::Silent))?;
     if frame.is(FrameKind::EgressOpened) {
         return Ok(stream);
@@ -44,14 +44,15 @@ pub(super) async fn open(shared: &Shared, open: EgressOpen) -> Result<Stream, Re
     Err(refusal(&frame))
 }
 
-/// Asks what a name is.
+/// Resolves a name through the node.
 pub(super) async fn look_up(shared: &Shared, look_up: LookupOpen) -> Option<LookupAnswer> {
-    let answered = timeout(LOOKUP_MAX, ask(shared, Kind::Lookup(look_up), Priority::Demand));
+    let answered =
+        timeout(LOOKUP_TIMEOUT, request(shared, Kind::Lookup(look_up), Priority::Demand));
     let (frame, _) = answered.await.ok()?.ok()?;
     frame.is(FrameKind::LookupAnswer).then(|| frame.decode().ok()).flatten()
 }
 
-/// What an ERROR frame, or anything that should not come, means to the workload.
+/// Maps an ERROR frame, or any unexpected frame, to a connection failure.
 pub(super) fn refusal(frame: &Frame) -> Refused {
     let error: Result<StreamError, _> = frame.decode();
     match error.as_ref().map(StreamError::code) {
@@ -66,15 +67,19 @@ pub(super) fn refusal(frame: &Frame) -> Refused {
 }
 
 /// Opens a stream and waits for its first frame.
-async fn ask(shared: &Shared, kind: Kind, priority: Priority) -> Result<(Frame, Stream), Refused> {
+async fn request(
+    shared: &Shared,
+    kind: Kind,
+    priority: Priority,
+) -> Result<(Frame, Stream), Refused> {
     let open = StreamOpen { kind: Some(kind), ..StreamOpen::default() };
     loop {
         let session = session(shared).await.ok_or(Refused::Unreachable)?;
-        match ask_over(&session, &open, priority).await {
+        match request_on(&session, &open, priority).await {
             Ok(answer) => return Ok(answer),
-            // The node knows nothing of it any more: the next session is asked.
+            // The request was lost with the session. Retry on the next one.
             Err(_) if session.is_ended() => {}
-            // It may not have more streams, or ended this one without a word.
+            // The stream limit was reached, or the node closed the stream without a response.
             Err(_) => return Err(Refused::Reset),
         }
     }
@@ -83,10 +88,10 @@ async fn ask(shared: &Shared, kind: Kind, priority: Priority) -> Result<(Frame, 
 async fn session(shared: &Shared) -> Option<MuxHandle> {
     let mut node = shared.node.subscribe();
     let alive = node.wait_for(|node| node.as_ref().is_some_and(|session| !session.is_ended()));
-    timeout(SESSION_MAX, alive).await.ok()?.ok()?.clone()
+    timeout(SESSION_TIMEOUT, alive).await.ok()?.ok()?.clone()
 }
 
-async fn ask_over(
+async fn request_on(
     session: &MuxHandle,
     open: &StreamOpen,
     priority: Priority,

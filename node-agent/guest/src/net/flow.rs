@@ -1,7 +1,7 @@
-//! A connection of the workload as its packets and its task share it: held back until the node has
-//! decided, then open, or passed over in silence.
+//! The state of one workload connection, shared between the packet loop and the connection's task.
+//! The SYN is held until the node responds, and then the connection is either opened or ignored.
 //!
-//! The lock is held for one short synchronous step.
+//! The lock is held only for short synchronous steps.
 
 use std::sync::Mutex;
 use std::task::{Context, Poll};
@@ -9,29 +9,29 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::connection::{Connection, Gone};
+use super::connection::{Aborted, Connection};
 use super::network::{Shared, lock};
 use super::packet::{FlowKey, Segment};
 
-/// A workload that answers nothing for so long while it should is gone (its network namespace was
-/// removed, say).
-const UNHEARD_MAX: Duration = Duration::from_secs(600);
+/// A workload that acknowledges nothing for this long is considered gone, for example because its
+/// network namespace was removed.
+const ACK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One connection.
 #[derive(Debug)]
 pub(super) struct TcpFlow {
     state: Mutex<State>,
-    /// Something is due earlier than the timer knows.
+    /// Wakes the timer task when a deadline moves earlier.
     earlier: Notify,
-    /// The workload has reset the connection.
+    /// Signals that the workload has reset the connection.
     reset: Notify,
     buffer: usize,
 }
 
-/// Opening -> Open, or Silent. It leaves the table to end.
+/// Opening -> Open or Silent. A flow ends by being removed from the table.
 #[derive(Debug)]
 enum State {
-    /// The newest packet that asks for it.
+    /// Holds the latest SYN.
     Opening(Vec<u8>),
     Open(Box<Open>),
     Silent,
@@ -40,12 +40,12 @@ enum State {
 #[derive(Debug)]
 struct Open {
     connection: Connection,
-    /// When the timer will look next, as time since the start.
+    /// The timer task's next wake-up, as time since the network started.
     armed: Option<Duration>,
 }
 
 impl TcpFlow {
-    /// One that this packet asks for; `buffer` bytes per direction are for it.
+    /// Creates a flow for this SYN, with `buffer` bytes per direction.
     pub(super) fn opening(packet: &[u8], buffer: usize) -> Self {
         Self {
             state: Mutex::new(State::Opening(packet.to_vec())),
@@ -55,11 +55,11 @@ impl TcpFlow {
         }
     }
 
-    /// Takes a packet of the workload.
+    /// Handles a packet from the workload.
     pub(super) fn receive(&self, mut shared: &Shared, segment: &Segment, bytes: &[u8]) {
         let mut state = lock(&self.state);
         match &mut *state {
-            // It asks again, maybe as another socket.
+            // A retransmitted SYN, possibly from a new socket.
             State::Opening(packet) if segment.opens => {
                 packet.clear();
                 packet.extend_from_slice(bytes);
@@ -67,7 +67,7 @@ impl TcpFlow {
             State::Opening(_) | State::Silent => {}
             State::Open(open) => {
                 open.connection.receive(bytes, shared.now(), &mut shared);
-                if segment.resets && open.connection.is_over() {
+                if segment.resets && open.connection.is_closed() {
                     self.reset.notify_one();
                 }
                 self.arm(open, shared);
@@ -75,12 +75,12 @@ impl TcpFlow {
         }
     }
 
-    /// Answers the workload: the node said yes.
+    /// Answers the SYN after the node has connected.
     pub(super) fn accept(&self, mut shared: &Shared, key: &FlowKey) {
         let mut state = lock(&self.state);
         if let State::Opening(packet) = &*state {
             let mut seed = [0; 8];
-            // The kernel's generator is ready long before: the node gives entropy with the settings.
+            // The kernel's generator was seeded during configuration.
             let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty());
             let connection = Connection::accept(
                 key,
@@ -94,12 +94,12 @@ impl TcpFlow {
         }
     }
 
-    /// From now on the workload is not answered.
+    /// Ignores all further packets.
     pub(super) fn silence(&self) {
         *lock(&self.state) = State::Silent;
     }
 
-    /// The packet that asked for it, while it waits.
+    /// Takes the held SYN, if the flow is still opening.
     pub(super) fn waiting(&self) -> Option<Vec<u8>> {
         match &mut *lock(&self.state) {
             State::Opening(packet) => Some(std::mem::take(packet)),
@@ -112,27 +112,27 @@ impl TcpFlow {
         self.reset.notified().await;
     }
 
-    /// As [`Connection::poll_receive`], and tells the workload that there is room.
+    /// Like [`Connection::poll_receive`], and sends the window update.
     pub(super) fn poll_receive(
         &self,
         shared: &Shared,
         cx: &mut Context<'_>,
         take: impl FnMut(&mut Context<'_>, &[u8]) -> Poll<usize>,
-    ) -> Poll<Result<usize, Gone>> {
+    ) -> Poll<Result<usize, Aborted>> {
         self.step(shared, |connection| connection.poll_receive(cx, take))
     }
 
-    /// As [`Connection::poll_send`], and sends.
+    /// Like [`Connection::poll_send`], and sends the data.
     pub(super) fn poll_send(
         &self,
         shared: &Shared,
         cx: &mut Context<'_>,
         fill: impl FnMut(&mut Context<'_>, &mut [u8]) -> Poll<usize>,
-    ) -> Poll<Result<usize, Gone>> {
+    ) -> Poll<Result<usize, Aborted>> {
         self.step(shared, |connection| connection.poll_send(cx, fill))
     }
 
-    /// Says that nothing follows.
+    /// Closes the sending half.
     pub(super) fn finish(&self, mut shared: &Shared) {
         if let State::Open(open) = &mut *lock(&self.state) {
             open.connection.finish();
@@ -141,27 +141,26 @@ impl TcpFlow {
         }
     }
 
-    /// Waits until the connection is over.
-    pub(super) fn poll_over(&self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Waits until the connection is closed.
+    pub(super) fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut *lock(&self.state) {
-            State::Open(open) => open.connection.poll_over(cx),
+            State::Open(open) => open.connection.poll_closed(cx),
             State::Opening(_) | State::Silent => Poll::Ready(()),
         }
     }
 
-    /// Resets what is not over.
+    /// Resets the connection unless it is already closed.
     pub(super) fn abort(&self, mut shared: &Shared) {
         if let State::Open(open) = &mut *lock(&self.state)
-            && !open.connection.is_over()
+            && !open.connection.is_closed()
         {
             open.connection.abort();
             open.connection.poll(shared.now(), &mut shared);
         }
     }
 
-    /// Keeps the connection's time: sends what is due. Ends when the workload was not heard for too
-    /// long.
-    pub(super) async fn keep_time(&self, shared: &Shared) {
+    /// Runs the connection's timers. Returns if the workload is unresponsive for too long.
+    pub(super) async fn run_timers(&self, shared: &Shared) {
         loop {
             let Some(due) = self.tick(shared) else { return };
             match due {
@@ -174,13 +173,14 @@ impl TcpFlow {
         }
     }
 
-    /// Sends what is due, and says how long until something is; `None`: it is stuck.
+    /// Sends due segments and returns the time until the next timer. Returns `None` if the workload
+    /// is unresponsive.
     fn tick(&self, mut shared: &Shared) -> Option<Option<Duration>> {
         let mut state = lock(&self.state);
         let State::Open(open) = &mut *state else { return Some(None) };
         let now = shared.now();
         open.connection.poll(now, &mut shared);
-        if open.connection.unheard(now) > UNHEARD_MAX {
+        if open.connection.unacked_for(now) > ACK_TIMEOUT {
             return None;
         }
         let due = open.connection.due(now);
@@ -191,10 +191,10 @@ impl TcpFlow {
     fn step(
         &self,
         mut shared: &Shared,
-        step: impl FnOnce(&mut Connection) -> Poll<Result<usize, Gone>>,
-    ) -> Poll<Result<usize, Gone>> {
+        step: impl FnOnce(&mut Connection) -> Poll<Result<usize, Aborted>>,
+    ) -> Poll<Result<usize, Aborted>> {
         let mut state = lock(&self.state);
-        let State::Open(open) = &mut *state else { return Poll::Ready(Err(Gone)) };
+        let State::Open(open) = &mut *state else { return Poll::Ready(Err(Aborted)) };
         let result = step(&mut open.connection);
         if matches!(result, Poll::Ready(Ok(len)) if len > 0) {
             open.connection.poll(shared.now(), &mut shared);
@@ -203,7 +203,7 @@ impl TcpFlow {
         result
     }
 
-    /// Wakes the timer if something became due earlier than it looks.
+    /// Wakes the timer task if the next deadline is earlier than its wake-up.
     fn arm(&self, open: &mut Open, shared: &Shared) {
         let now = shared.now();
         if let Some(due) = open.connection.due(now).map(|due| now + due)

@@ -1,4 +1,4 @@
-//! What the workload sends, as functions of bytes: for fuzzing, and for nothing else.
+//! Entry points for fuzzing the code that parses workload traffic.
 
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use towline_proto::v1::{DnsRecord, LookupAnswer};
 
 use super::connection::{Connection, Outgoing};
-use super::dns::{self, Asked};
+use super::dns::{self, Parsed};
 use super::names::Names;
 use super::packet::{self, Content, FlowKey, PACKET_MAX, Unreachable};
 
-/// Checks the packets that a connection makes.
+/// Validates the packets that a connection emits.
 struct Checked(Vec<u8>);
 
 impl Outgoing for Checked {
@@ -22,8 +22,8 @@ impl Outgoing for Checked {
     }
 }
 
-/// Packets, each behind two bytes of length: told apart, answered without a connection, and given to
-/// the connection that the first of them opened.
+/// Processes packets that each have a two-byte length prefix. Each is parsed, rejected statelessly,
+/// and fed to the connection that the first SYN opened.
 pub fn packets(mut bytes: &[u8]) {
     let mut open: Option<(FlowKey, Connection)> = None;
     let mut now = Duration::ZERO;
@@ -86,31 +86,31 @@ fn take(
         connection.finish();
     }
     connection.poll(now, &mut out);
-    let _ = (connection.due(now), connection.unheard(now), connection.is_over());
+    let _ = (connection.due(now), connection.unacked_for(now), connection.is_closed());
 }
 
-/// A message to the resolver, and the answer to it.
+/// Parses a DNS message and builds its response.
 pub fn question(bytes: &[u8]) {
     let mut names = Names::default();
     names.bind("known.example");
     for by_tcp in [false, true] {
         let answer = match dns::read(bytes, by_tcp, &names) {
-            Asked::Node(query) => {
+            Parsed::Node(query) => {
                 let record = DnsRecord {
                     record_type: query.record_type.into(),
                     ttl_s: 1,
                     data: vec![7; 90],
                 };
-                let said = LookupAnswer {
+                let result = LookupAnswer {
                     response_code: 0,
                     has_ipv4: true,
                     has_ipv6: true,
                     records: vec![record; 60],
                 };
-                query.answer(&said, &mut names)
+                query.answer(&result, &mut names)
             }
-            Asked::Answer(answer) => answer,
-            Asked::Nothing => continue,
+            Parsed::Answer(answer) => answer,
+            Parsed::Nothing => continue,
         };
         assert!(answer.len() >= 12 && answer[..2] == bytes[..2], "an answer to this question");
         assert!(by_tcp || answer.len() <= bytes.len().max(4096), "it fits a datagram");

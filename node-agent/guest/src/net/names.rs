@@ -1,5 +1,5 @@
-//! Which name each made-up address stands for. An address is never given to a second name, so that
-//! a program that remembers one never reaches somebody else.
+//! Maps synthetic addresses to DNS names. An address is never reassigned, so a program that caches
+//! one never reaches a different host.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::addresses::{NAMES_FIRST, NAMES_MAX};
 /// Longest name, as text without its final dot.
 pub(super) const NAME_MAX: usize = 253;
 
-/// The names that were asked for and exist, in the order of their numbers.
+/// The successfully resolved names, numbered in order of first lookup.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     by_number: Vec<Arc<str>>,
@@ -17,7 +17,8 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// The number of a name in lower case; a new one gets the next. `None`: no number is left.
+    /// Returns the number of a lower-case name, assigning one if needed. Returns `None` if the
+    /// table is full.
     pub(super) fn bind(&mut self, name: &str) -> Option<u32> {
         if let Some(number) = self.by_name.get(name) {
             return Some(*number);
@@ -32,7 +33,7 @@ impl Names {
         Some(number)
     }
 
-    /// The name with this number.
+    /// Returns the name with this number.
     pub(super) fn name(&self, number: u32) -> Option<Arc<str>> {
         let index = usize::try_from(number.checked_sub(NAMES_FIRST)?).ok()?;
         self.by_number.get(index).cloned()
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_keeps_its_number_and_numbers_run_out() {
+    fn numbers_are_stable_and_never_reused() {
         let mut names = Names::default();
         let first = names.bind("a.example").unwrap();
         assert_eq!(names.bind("b.example"), Some(first + 1));

@@ -1,5 +1,5 @@
-//! The few rtnetlink requests that set the network device up: addresses, routes, size, up. Each is
-//! one message and its acknowledgement.
+//! The rtnetlink requests that configure the network device: MTU, link state, addresses and routes.
+//! Each is one message followed by its acknowledgement.
 
 use std::io;
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ const RTPROT_BOOT: u8 = 3;
 const RT_SCOPE_LINK: u8 = 253;
 const RTN_UNICAST: u8 = 1;
 
-/// A netlink socket about one device.
+/// A netlink socket for configuring one device.
 #[derive(Debug)]
 pub(super) struct Netlink {
     socket: OwnedFd,
@@ -61,21 +61,21 @@ impl Netlink {
         Ok(Self { socket, device })
     }
 
-    /// Gives the device its size, addresses and routes, and switches it on.
+    /// Sets the device's MTU, brings it up and adds its addresses and routes.
     pub(super) fn set_up(&mut self) -> io::Result<()> {
         let mtu = u32::try_from(PACKET_MAX).unwrap_or(u32::MAX).to_ne_bytes();
-        self.ask(RTM_NEWLINK, CHANGE, &self.link(0), &[(IFLA_MTU, &mtu)])?;
-        // No link-local address, so nothing asks for routers. A kernel without IPv6 has no such
-        // setting, and gets no IPv6 addresses either.
+        self.request(RTM_NEWLINK, CHANGE, &self.link(0), &[(IFLA_MTU, &mtu)])?;
+        // Disable the link-local address to avoid router solicitations. This fails on a kernel
+        // without IPv6, which then gets no IPv6 address.
         let mode = attribute(IFLA_INET6_ADDR_GEN_MODE, &[IN6_ADDR_GEN_MODE_NONE]);
         let family = attribute(INET6.into(), &mode);
         let has_v6 =
-            self.ask(RTM_NEWLINK, CHANGE, &self.link(0), &[(IFLA_AF_SPEC, &family)]).is_ok();
-        self.ask(RTM_NEWLINK, CHANGE, &self.link(IFF_UP), &[])?;
+            self.request(RTM_NEWLINK, CHANGE, &self.link(0), &[(IFLA_AF_SPEC, &family)]).is_ok();
+        self.request(RTM_NEWLINK, CHANGE, &self.link(IFF_UP), &[])?;
         self.add(OWN_V4.into())?;
         if has_v6 {
             match self.add(OWN_V6.into()) {
-                // Switched off by the administrator of this network namespace.
+                // IPv6 is disabled in this network namespace.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::ACCESS) => {}
                 result => result?,
             }
@@ -85,7 +85,7 @@ impl Netlink {
 
     /// Adds an address and the default route of its family.
     fn add(&mut self, address: IpAddr) -> io::Result<()> {
-        // Nobody else can have the address: it is good at once.
+        // Skip duplicate address detection: there are no other hosts on the link.
         let (family, octets, flags) = match address {
             IpAddr::V4(address) => (INET, address.octets().to_vec(), 0),
             IpAddr::V6(address) => (INET6, address.octets().to_vec(), IFA_F_NODAD),
@@ -93,10 +93,10 @@ impl Netlink {
         let whole = u8::try_from(octets.len() * 8).unwrap_or(0);
         let mut body = vec![family, whole, flags, 0];
         body.extend(self.device.to_ne_bytes());
-        self.ask(RTM_NEWADDR, PUT, &body, &[(IFA_LOCAL, &octets), (IFA_ADDRESS, &octets)])?;
+        self.request(RTM_NEWADDR, PUT, &body, &[(IFA_LOCAL, &octets), (IFA_ADDRESS, &octets)])?;
         let route =
             [family, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, RT_SCOPE_LINK, RTN_UNICAST, 0, 0, 0, 0];
-        self.ask(RTM_NEWROUTE, PUT, &route, &[(RTA_OIF, &self.device.to_ne_bytes())])
+        self.request(RTM_NEWROUTE, PUT, &route, &[(RTA_OIF, &self.device.to_ne_bytes())])
     }
 
     /// `struct ifinfomsg`.
@@ -108,7 +108,7 @@ impl Netlink {
         body
     }
 
-    fn ask(
+    fn request(
         &self,
         kind: u16,
         flags: u16,
@@ -122,7 +122,7 @@ impl Netlink {
         let mut message = u32::try_from(16 + payload.len()).unwrap_or(0).to_ne_bytes().to_vec();
         message.extend(kind.to_ne_bytes());
         message.extend(flags.to_ne_bytes());
-        // Sequence and port: one question at a time, to the kernel.
+        // Sequence number and port id are zero: only one request is in flight.
         message.extend([0; 8]);
         message.extend(payload);
         rustix::net::send(&self.socket, &message, SendFlags::empty())?;
@@ -134,15 +134,16 @@ impl Netlink {
 
 /// Reads an acknowledgement: a header, and an error number that is negative or zero.
 fn acknowledged(answer: &[u8]) -> io::Result<()> {
-    let strange = || io::Error::new(io::ErrorKind::InvalidData, "a strange answer of the kernel");
+    let unexpected_response =
+        || io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response");
     let kind = answer.get(4..6).and_then(|kind| kind.try_into().ok()).map(u16::from_ne_bytes);
     let error = answer.get(16..20).and_then(|error| error.try_into().ok()).map(i32::from_ne_bytes);
     match (kind, error) {
         (Some(NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(NLMSG_ERROR), Some(error)) => {
-            Err(io::Error::from_raw_os_error(error.checked_neg().ok_or_else(strange)?))
+            Err(io::Error::from_raw_os_error(error.checked_neg().ok_or_else(unexpected_response)?))
         }
-        _ => Err(strange()),
+        _ => Err(unexpected_response()),
     }
 }
 
@@ -160,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_of_the_kernel_are_read() {
+    fn acknowledgements_are_parsed() {
         let answer = |error: i32| {
             let mut bytes = vec![36, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
             bytes.extend(error.to_ne_bytes());
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_are_padded_but_not_counted_so() {
+    fn attribute_length_excludes_padding() {
         assert_eq!(attribute(8, &[1]), [5, 0, 8, 0, 1, 0, 0, 0]);
         assert_eq!(attribute(4, &[1, 2, 3, 4]), [8, 0, 4, 0, 1, 2, 3, 4]);
     }

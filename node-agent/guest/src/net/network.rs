@@ -1,5 +1,5 @@
-//! Takes the workload's packets from the device and hands each to its connection or flow; begins
-//! new ones. Owns the tables, and all tasks that serve what is in them.
+//! Reads the workload's packets from the device and dispatches them to new or existing connections
+//! and flows. Owns the flow tables and their tasks.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use towline_proto::v1::egress_open::Target;
 use towline_streams::MuxHandle;
 
-use super::addresses::{self, Place};
+use super::addresses::{self, AddressKind};
 use super::connection::Outgoing;
 use super::device::Tun;
 use super::flow::TcpFlow;
@@ -25,21 +25,21 @@ use super::packet::{self, Content, FlowKey, PACKET_MAX, Segment, Unreachable};
 use super::udp::UdpFlow;
 use super::{resolver, tcp, udp};
 
-/// Connections at once, waiting ones and closing ones too. The node allows a sandbox fewer; these
-/// are more, so that it is the node that says so.
+/// Maximum TCP connections, including opening and closing ones. Higher than the node's limit per
+/// sandbox, so that the node reports the violation.
 pub(super) const TCP_MAX: usize = 2048;
-/// Flows of datagrams at once; beyond it the one that was silent for longest makes room.
+/// Maximum UDP flows. The least recently used one is evicted.
 pub(super) const UDP_MAX: usize = 512;
-/// Questions to the resolver that wait for the node.
-pub(super) const QUESTIONS_MAX: usize = 256;
-/// Packets taken before the agent's other work gets its turn.
+/// Maximum DNS queries in flight to the node.
+pub(super) const QUERIES_MAX: usize = 256;
+/// Packets handled before yielding to other tasks.
 const BATCH: u32 = 32;
 
-/// Where packets come from and go to.
+/// A packet device.
 pub trait Wire: Debug + Send + Sync {
     /// Reads one packet.
     fn poll_receive(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
-    /// Sends one packet, or loses it.
+    /// Sends one packet, which may be dropped.
     fn send(&self, packet: &[u8]);
 }
 
@@ -53,28 +53,28 @@ impl Wire for Tun {
     }
 }
 
-/// The network of a sandbox. Clones are the same one.
+/// A handle to a sandbox's network. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Network {
     shared: Arc<Shared>,
 }
 
-/// What all connections and flows know.
+/// State shared by all connections and flows.
 #[derive(Debug)]
 pub(super) struct Shared {
     wire: Box<dyn Wire>,
-    /// The packet that is being made: one at a time, so one buffer for all connections.
+    /// The buffer for outgoing packets. They are built one at a time, so all connections share it.
     scratch: Mutex<Vec<u8>>,
     start: Instant,
     pub(super) node: watch::Sender<Option<MuxHandle>>,
     pub(super) names: Mutex<Names>,
     pub(super) tcp: Mutex<HashMap<FlowKey, Arc<TcpFlow>>>,
     pub(super) udp: Mutex<HashMap<FlowKey, UdpFlow>>,
-    pub(super) questions: Arc<Semaphore>,
+    pub(super) queries: Arc<Semaphore>,
 }
 
 impl Network {
-    /// A network over this wire.
+    /// Creates a network on this device.
     pub fn new(wire: Box<dyn Wire>) -> Self {
         let shared = Arc::new(Shared {
             wire,
@@ -84,12 +84,12 @@ impl Network {
             names: Mutex::default(),
             tcp: Mutex::default(),
             udp: Mutex::default(),
-            questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            queries: Arc::new(Semaphore::new(QUERIES_MAX)),
         });
         Self { shared }
     }
 
-    /// From now on the node is asked over this session; what waited for one goes on.
+    /// Sets the session with the node, which releases requests that are waiting for one.
     pub fn set_session(&self, session: MuxHandle) {
         self.shared.node.send_replace(Some(session));
     }
@@ -118,12 +118,12 @@ impl Network {
 }
 
 impl Shared {
-    /// Takes one packet of the workload.
+    /// Handles one packet from the workload.
     fn receive(self: &Arc<Self>, bytes: &[u8], tasks: &mut JoinSet<()>) {
         match packet::read(bytes) {
             Content::Tcp { key, segment } => self.receive_segment(key, &segment, bytes, tasks),
             Content::Udp { key, data } => self.receive_datagram(key, data, bytes, tasks),
-            Content::Prohibited => self.say_unreachable(bytes, Unreachable::Prohibited),
+            Content::Prohibited => self.send_unreachable(bytes, Unreachable::Prohibited),
             Content::Nothing => {}
         }
     }
@@ -142,18 +142,18 @@ impl Shared {
         }
         let target = self.target(key.target);
         let is_resolver = matches!(target, Some(Target::Address(_)))
-            && addresses::place(key.target) == Place::Resolver;
+            && addresses::classify(key.target) == AddressKind::Resolver;
         let known = target.filter(|_| !is_resolver || key.target_port == resolver::PORT);
         match known {
             Some(target) if segment.opens && table.len() < TCP_MAX => {
                 let buffer = tcp::buffer(table.len());
                 let flow = Arc::new(TcpFlow::opening(bytes, buffer));
                 table.insert(key, Arc::clone(&flow));
-                let listed = tcp::Listed { shared: Arc::clone(self), key, flow };
+                let entry = tcp::TableEntry { shared: Arc::clone(self), key, flow };
                 if is_resolver {
-                    tasks.spawn(resolver::serve_connection(listed));
+                    tasks.spawn(resolver::serve_connection(entry));
                 } else {
-                    tasks.spawn(tcp::serve(listed, target));
+                    tasks.spawn(tcp::serve(entry, target));
                 }
             }
             _ => {
@@ -170,12 +170,12 @@ impl Shared {
         bytes: &[u8],
         tasks: &mut JoinSet<()>,
     ) {
-        if addresses::place(key.target) == Place::Resolver {
+        if addresses::classify(key.target) == AddressKind::Resolver {
             if key.target_port != resolver::PORT {
-                return self.say_unreachable(bytes, Unreachable::Port);
+                return self.send_unreachable(bytes, Unreachable::Port);
             }
-            // Beyond the bound a question is lost; the client asks again.
-            if let Ok(permit) = Arc::clone(&self.questions).try_acquire_owned() {
+            // Queries over the limit are dropped, and the client retries.
+            if let Ok(permit) = Arc::clone(&self.queries).try_acquire_owned() {
                 let answer = resolver::answer_datagram(Arc::clone(self), key, data.to_vec());
                 tasks.spawn(async move {
                     answer.await;
@@ -186,37 +186,37 @@ impl Shared {
         }
         match self.target(key.target) {
             Some(target) => udp::receive(self, key, target, bytes, tasks),
-            None => self.say_unreachable(bytes, Unreachable::Port),
+            None => self.send_unreachable(bytes, Unreachable::Port),
         }
     }
 
-    /// What to ask the node for; `None`: the address stands for nothing.
+    /// Returns the egress target for an address, or `None` for an unassigned synthetic address.
     fn target(&self, address: IpAddr) -> Option<Target> {
-        match addresses::place(address) {
-            Place::Name(number) => {
+        match addresses::classify(address) {
+            AddressKind::Name(number) => {
                 lock(&self.names).name(number).map(|name| Target::Name(name.as_ref().into()))
             }
-            Place::Resolver | Place::Real => Some(Target::Address(match address {
+            AddressKind::Resolver | AddressKind::Real => Some(Target::Address(match address {
                 IpAddr::V4(address) => address.octets().to_vec(),
                 IpAddr::V6(address) => address.octets().to_vec(),
             })),
         }
     }
 
-    /// The time, as connections know it.
+    /// Returns the time since the network started.
     pub(super) fn now(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// Sends a packet that was made.
+    /// Sends a packet, if there is one.
     pub(super) fn send_if(&self, packet: Option<Vec<u8>>) {
         if let Some(packet) = packet {
             self.wire.send(&packet);
         }
     }
 
-    /// Tells the sender of a packet that it reaches nobody.
-    pub(super) fn say_unreachable(&self, original: &[u8], why: Unreachable) {
+    /// Replies to a packet with an ICMP destination unreachable message.
+    pub(super) fn send_unreachable(&self, original: &[u8], why: Unreachable) {
         self.send_if(packet::unreachable(original, why));
     }
 }

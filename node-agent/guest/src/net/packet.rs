@@ -1,7 +1,7 @@
-//! What comes from the workload as packets, and the few packets that the guest agent makes without
-//! a connection: resets, "unreachable" messages, datagrams.
+//! Parses the workload's packets and builds stateless replies: resets, ICMP unreachable messages
+//! and datagrams.
 //!
-//! Nothing is trusted: a packet that is not what it says is none.
+//! All input is untrusted. Malformed packets are dropped.
 
 use std::net::IpAddr;
 
@@ -12,65 +12,66 @@ use smoltcp::wire::{
     TcpRepr, TcpSeqNumber, UdpPacket, UdpRepr,
 };
 
-/// Largest packet of an interface, and of IPv4.
+/// The device's MTU, which is the maximum IPv4 packet size.
 pub(super) const PACKET_MAX: usize = 65_535;
 const HOP_LIMIT: u8 = 64;
 const UDP_HEADER: usize = 8;
 const ICMP_HEADER: usize = 8;
-/// What an "unreachable" message quotes, so that it fits every link (RFC 1812, RFC 4443).
+/// Bytes of the original packet quoted in an ICMP error, so that it fits the minimum MTU (RFC 1812,
+/// RFC 4443).
 const QUOTE_V4: usize = 576 - 20 - ICMP_HEADER;
 const QUOTE_V6: usize = 1280 - 40 - ICMP_HEADER;
 
-/// One connection or flow of datagrams, by the workload's end and the other.
+/// The 4-tuple of a connection or UDP flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct FlowKey {
     /// The workload's address.
     pub(super) source: IpAddr,
     /// The workload's port.
     pub(super) source_port: u16,
-    /// Where it wants to.
+    /// The destination address.
     pub(super) target: IpAddr,
-    /// The port there.
+    /// The destination port.
     pub(super) target_port: u16,
 }
 
-/// What a packet carries.
+/// A parsed packet.
 #[derive(Debug)]
 pub(super) enum Content<'a> {
-    /// A segment: its flags and how much of sequence space it takes.
+    /// A TCP segment.
     Tcp { key: FlowKey, segment: Segment },
-    /// A datagram.
+    /// A UDP datagram.
     Udp { key: FlowKey, data: &'a [u8] },
-    /// Something that is not carried to the outside, and that may be answered by "prohibited".
+    /// Traffic that is never forwarded, and may be answered with "administratively prohibited".
     Prohibited,
-    /// Something to pass over in silence.
+    /// A packet to drop silently.
     Nothing,
 }
 
-/// What a connection's beginning and a reset need to know of a segment.
+/// The fields of a segment that are needed to open or reset a connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Segment {
-    /// It begins a connection.
+    /// Whether this is an initial SYN.
     pub(super) opens: bool,
-    /// It resets one.
+    /// Whether RST is set.
     pub(super) resets: bool,
     seq: TcpSeqNumber,
     ack: Option<TcpSeqNumber>,
     len: usize,
 }
 
-/// Why a target cannot be reached, as a packet says it.
+/// The code of an ICMP destination unreachable message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unreachable {
     /// `EHOSTUNREACH`.
     Host,
     /// `ECONNREFUSED` of a datagram.
     Port,
-    /// Not by this kind of packet.
+    /// The protocol is administratively prohibited.
     Prohibited,
 }
 
-/// Reads a packet of the workload.
+/// Parses a packet from the workload.
 pub(super) fn read(bytes: &[u8]) -> Content<'_> {
     let content = match bytes.first().map(|byte| byte >> 4) {
         Some(4) => read_v4(bytes),
@@ -102,7 +103,7 @@ fn read_v6(bytes: &[u8]) -> Option<Content<'_>> {
     Some(read_transport(packet.next_header(), source.into(), target.into(), payload))
 }
 
-/// Whether an address is one machine's, and not many's or nobody's.
+/// Returns whether an address is unicast.
 fn is_host(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
@@ -141,15 +142,15 @@ fn read_transport(
             }
             Content::Udp { key: key(packet.src_port(), packet.dst_port()), data: packet.payload() }
         }
-        // A message about a packet is never answered by another; of the rest only the asking ones.
+        // Reject only echo requests. An ICMP error must never trigger another.
         IpProtocol::Icmp if payload.first() != Some(&8) => Content::Nothing,
         IpProtocol::Icmpv6 if payload.first() != Some(&128) => Content::Nothing,
-        // Membership reports and the like go to no host; what is left wants to go out.
+        // Multicast traffic was dropped earlier, so the rest is outbound.
         _ => Content::Prohibited,
     }
 }
 
-/// The reset that refuses a segment; `None` for one that is a reset itself.
+/// Builds the reset for a segment. Returns `None` if the segment is itself a reset.
 pub(super) fn reset(key: &FlowKey, segment: &Segment) -> Option<Vec<u8>> {
     if segment.resets {
         return None;
@@ -179,7 +180,7 @@ pub(super) fn reset(key: &FlowKey, segment: &Segment) -> Option<Vec<u8>> {
     }))
 }
 
-/// A datagram to the workload; `None` when it is too long for one packet.
+/// Builds a datagram to the workload. Returns `None` if it does not fit in one packet.
 pub(super) fn datagram(key: &FlowKey, data: &[u8]) -> Option<Vec<u8>> {
     let (from, to) = (IpAddress::from(key.target), IpAddress::from(key.source));
     let header = if key.source.is_ipv4() { 20 } else { 40 };
@@ -200,7 +201,7 @@ pub(super) fn datagram(key: &FlowKey, data: &[u8]) -> Option<Vec<u8>> {
     }))
 }
 
-/// The message that this packet of the workload reaches nobody, as if its target had sent it.
+/// Builds an ICMP destination unreachable message for a packet, with its destination as the sender.
 pub(super) fn unreachable(original: &[u8], why: Unreachable) -> Option<Vec<u8>> {
     match original.first()? >> 4 {
         4 => {

@@ -1,5 +1,5 @@
-//! Answers DNS on the resolver's address, by datagrams and by connections. `dns` decides; here are
-//! the waiting for the node, and the bounds.
+//! Serves DNS over UDP and TCP on the resolver's address. `dns` handles the messages; this module
+//! does the IO and enforces timeouts.
 
 use std::io;
 use std::pin::Pin;
@@ -11,35 +11,35 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::timeout;
 use towline_proto::v1::LookupOpen;
 
-use super::connection::Gone;
-use super::dns::{self, Asked};
+use super::connection::Aborted;
+use super::dns::{self, Parsed};
 use super::egress;
 use super::flow::TcpFlow;
 use super::network::{Shared, lock};
 use super::packet::{self, FlowKey};
-use super::tcp::{Listed, close};
+use super::tcp::{TableEntry, close};
 
-/// The port of DNS.
+/// The DNS port.
 pub(super) const PORT: u16 = 53;
-/// How long a client may keep a connection without asking (RFC 7766 wants seconds).
-const IDLE_MAX: Duration = Duration::from_secs(20);
+/// Idle timeout of a TCP connection. RFC 7766 recommends a few seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Answers a question that came by a datagram.
+/// Answers a query received over UDP.
 pub(super) async fn answer_datagram(shared: Arc<Shared>, key: FlowKey, question: Vec<u8>) {
     if let Some(answer) = answer(&shared, &question, false).await {
         shared.send_if(packet::datagram(&key, &answer));
     }
 }
 
-/// Serves a connection to the resolver: questions one after another, each behind its length.
-pub(super) async fn serve_connection(listed: Listed) {
-    let Listed { shared, key, flow } = &listed;
+/// Serves a TCP connection, answering its length-prefixed queries in order.
+pub(super) async fn serve_connection(entry: TableEntry) {
+    let TableEntry { shared, key, flow } = &entry;
     flow.accept(shared, key);
     let mut client = Client { shared, flow };
     let serve = async {
-        while let Ok(Ok(len)) = timeout(IDLE_MAX, client.read_u16()).await {
+        while let Ok(Ok(len)) = timeout(IDLE_TIMEOUT, client.read_u16()).await {
             let mut question = vec![0; usize::from(len)];
-            match timeout(IDLE_MAX, client.read_exact(&mut question)).await {
+            match timeout(IDLE_TIMEOUT, client.read_exact(&mut question)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(_)) | Err(_) => break,
             }
@@ -47,7 +47,7 @@ pub(super) async fn serve_connection(listed: Listed) {
             let Ok(len) = u16::try_from(answer.len()) else { break };
             let mut message = len.to_be_bytes().to_vec();
             message.extend(answer);
-            if !matches!(timeout(IDLE_MAX, client.write_all(&message)).await, Ok(Ok(()))) {
+            if !matches!(timeout(IDLE_TIMEOUT, client.write_all(&message)).await, Ok(Ok(()))) {
                 break;
             }
         }
@@ -57,21 +57,21 @@ pub(super) async fn serve_connection(listed: Listed) {
     tokio::select! {
         () = serve => {}
         () = flow.was_reset() => {}
-        () = flow.keep_time(shared) => {}
+        () = flow.run_timers(shared) => {}
     }
 }
 
-/// The answer to a message; `None`: it is no question.
+/// Returns the response to a message, or `None` if it is not a query.
 async fn answer(shared: &Shared, question: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
     let asked = dns::read(question, by_tcp, &lock(&shared.names));
     let query = match asked {
-        Asked::Node(query) => query,
-        Asked::Answer(answer) => return Some(answer),
-        Asked::Nothing => return None,
+        Parsed::Node(query) => query,
+        Parsed::Answer(answer) => return Some(answer),
+        Parsed::Nothing => return None,
     };
     let look_up = LookupOpen { name: query.name.clone(), record_type: query.record_type.into() };
     Some(match egress::look_up(shared, look_up).await {
-        Some(said) => query.answer(&said, &mut lock(&shared.names)),
+        Some(result) => query.answer(&result, &mut lock(&shared.names)),
         None => query.failure(),
     })
 }
@@ -93,7 +93,7 @@ impl AsyncRead for Client<'_> {
             into.put_slice(&bytes[..len]);
             Poll::Ready(len)
         });
-        read.map(|read| read.map(drop).map_err(gone))
+        read.map(|read| read.map(drop).map_err(aborted))
     }
 }
 
@@ -108,7 +108,7 @@ impl AsyncWrite for Client<'_> {
             room[..len].copy_from_slice(&bytes[..len]);
             Poll::Ready(len)
         });
-        written.map(|written| written.map_err(gone))
+        written.map(|written| written.map_err(aborted))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -121,6 +121,6 @@ impl AsyncWrite for Client<'_> {
     }
 }
 
-fn gone(Gone: Gone) -> io::Error {
+fn aborted(Aborted: Aborted) -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }

@@ -1,6 +1,6 @@
-//! Carries one TCP connection: asks the node, answers the workload accordingly, and passes bytes
-//! both ways until both have ended. Bytes go from the connection's buffer into the stream's without
-//! a stop, so only the two windows hold anything back.
+//! Relays one TCP connection: opens it through the node, answers the workload's SYN accordingly and
+//! copies bytes until both directions have ended. There is no intermediate buffer, so only the TCP
+//! window and the stream's window apply backpressure.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,35 +14,36 @@ use towline_proto::v1::egress_open::Target;
 use towline_proto::v1::{EgressOpen, EgressProtocol};
 use towline_streams::{MuxRecv, MuxSend};
 
-use super::connection::Gone;
+use super::connection::Aborted;
 use super::egress::{self, Refused};
 use super::flow::TcpFlow;
 use super::network::{Shared, lock};
 use super::packet::{self, Content, FlowKey, Unreachable};
 
-/// Buffers per connection and direction, by how many there are: a few are fast, and all together
-/// take at most some 100 MiB.
+/// Buffer size per direction, by number of connections. The first few get large buffers, and the
+/// total stays around 100 MiB at most.
 const BUFFERS: [(usize, usize); 3] = [(32, 256 << 10), (256, 64 << 10), (usize::MAX, 16 << 10)];
-/// How long a workload that asks again and again is not answered after the node's attempt timed out:
-/// Linux gives up after 127 s, and says ETIMEDOUT then.
-const SILENCE: Duration = Duration::from_secs(130);
-/// How long a workload may take to acknowledge the end.
-const CLOSE_MAX: Duration = Duration::from_secs(60);
+/// Time for which retransmitted SYNs are ignored after the node's attempt timed out. Linux fails
+/// the connect with ETIMEDOUT after 127 s.
+const SYN_IGNORE_PERIOD: Duration = Duration::from_secs(130);
+/// Time allowed for the workload to acknowledge the FIN.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The buffer of a connection that comes after so many others.
+/// Returns the buffer size for a new connection, given the number of existing ones.
 pub(super) fn buffer(others: usize) -> usize {
     BUFFERS.iter().find(|(below, _)| others < *below).map_or(16 << 10, |(_, size)| *size)
 }
 
-/// A connection in the table. Dropping it resets what is not over, and takes it out.
+/// A connection's table entry. Dropping it resets the connection if it is open and removes the
+/// entry.
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct TableEntry {
     pub(super) shared: Arc<Shared>,
     pub(super) key: FlowKey,
     pub(super) flow: Arc<TcpFlow>,
 }
 
-impl Drop for Listed {
+impl Drop for TableEntry {
     fn drop(&mut self) {
         self.flow.abort(&self.shared);
         lock(&self.shared.tcp).remove(&self.key);
@@ -50,8 +51,8 @@ impl Drop for Listed {
 }
 
 /// Serves one connection to its end.
-pub(super) async fn serve(listed: Listed, target: Target) {
-    let Listed { shared, key, flow } = &listed;
+pub(super) async fn serve(entry: TableEntry, target: Target) {
+    let TableEntry { shared, key, flow } = &entry;
     let open = EgressOpen {
         protocol: EgressProtocol::Tcp.into(),
         target: Some(target),
@@ -75,10 +76,10 @@ async fn refuse(shared: &Shared, key: &FlowKey, flow: &TcpFlow, refused: Refused
                 shared.send_if(packet::reset(key, &segment));
             }
         }
-        Refused::Unreachable => shared.say_unreachable(&packet, Unreachable::Host),
+        Refused::Unreachable => shared.send_unreachable(&packet, Unreachable::Host),
         Refused::Silent => {
             flow.silence();
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(SYN_IGNORE_PERIOD).await;
         }
     }
 }
@@ -95,26 +96,26 @@ async fn carry(
     };
     tokio::select! {
         both = both => {
-            // Otherwise dropping what is left resets both sides.
+            // On error, dropping the connection and the stream resets both sides.
             if both.is_ok() {
                 close(shared, flow).await;
             }
         }
         () = flow.was_reset() => {}
-        () = flow.keep_time(shared) => {}
+        () = flow.run_timers(shared) => {}
     }
 }
 
-/// Waits for the workload to acknowledge the end.
+/// Waits for the workload to acknowledge the FIN.
 pub(super) async fn close(shared: &Shared, flow: &TcpFlow) {
-    let over = tokio::time::timeout(CLOSE_MAX, poll_fn(|cx| flow.poll_over(cx)));
+    let over = tokio::time::timeout(CLOSE_TIMEOUT, poll_fn(|cx| flow.poll_closed(cx)));
     tokio::select! {
         _ = over => {}
-        () = flow.keep_time(shared) => {}
+        () = flow.run_timers(shared) => {}
     }
 }
 
-async fn up(shared: &Shared, flow: &TcpFlow, send: &mut MuxSend) -> Result<(), Gone> {
+async fn up(shared: &Shared, flow: &TcpFlow, send: &mut MuxSend) -> Result<(), Aborted> {
     loop {
         let mut broken = false;
         let moved = poll_fn(|cx| {
@@ -127,10 +128,10 @@ async fn up(shared: &Shared, flow: &TcpFlow, send: &mut MuxSend) -> Result<(), G
         });
         let moved = moved.await?;
         if broken {
-            return Err(Gone);
+            return Err(Aborted);
         }
         if moved == 0 {
-            return send.shutdown().await.map_err(|_| Gone);
+            return send.shutdown().await.map_err(|_| Aborted);
         }
     }
 }
@@ -140,7 +141,7 @@ async fn down(
     flow: &TcpFlow,
     receive: &mut MuxRecv,
     mut first: BytesMut,
-) -> Result<(), Gone> {
+) -> Result<(), Aborted> {
     loop {
         let mut broken = false;
         let moved = poll_fn(|cx| {
@@ -159,7 +160,7 @@ async fn down(
         });
         let moved = moved.await?;
         if broken {
-            return Err(Gone);
+            return Err(Aborted);
         }
         if moved == 0 {
             flow.finish(shared);

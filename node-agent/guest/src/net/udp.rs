@@ -1,6 +1,6 @@
-//! Carries datagrams: one stream of the node per flow (source and target with their ports), for as
-//! long as something passes. What cannot be carried is lost, as on any way; what is refused is told
-//! by an "unreachable" message, also for the datagrams that follow shortly.
+//! Relays UDP with one stream to the node per 4-tuple, until the flow is idle. Datagrams that
+//! cannot be relayed are dropped. A rejected flow gets an ICMP unreachable message, which is
+//! repeated for a short time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,15 +18,15 @@ use super::egress::{self, Refused};
 use super::network::{Shared, UDP_MAX, lock};
 use super::packet::{self, Content, FlowKey, Unreachable};
 
-/// Datagrams of a flow that wait for the node, and their bytes: more are lost.
+/// Maximum datagrams and bytes queued per flow. Further ones are dropped.
 const WAITING_MAX: usize = 64;
 const WAITING_BYTES_MAX: usize = 256 << 10;
-/// Silence after which a flow is forgotten. The node's own bound is the same.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long a refusal is repeated without asking the node again.
-const REFUSED_FOR: Duration = Duration::from_secs(3);
+/// Idle timeout of a flow. The node uses the same value.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a rejection is cached.
+const REFUSAL_TTL: Duration = Duration::from_secs(3);
 
-/// A flow as the table knows it. Dropping it ends the flow.
+/// A flow's table entry. Dropping it ends the flow.
 #[derive(Debug)]
 pub(super) struct UdpFlow {
     packets: mpsc::Sender<Vec<u8>>,
@@ -35,7 +35,7 @@ pub(super) struct UdpFlow {
 
 #[derive(Debug, Default)]
 struct FlowState {
-    /// When something passed last, in milliseconds since the start.
+    /// Time of the last datagram, in milliseconds since the network started.
     used_ms: AtomicU64,
     waiting_bytes: AtomicUsize,
 }
@@ -47,7 +47,7 @@ struct Flow {
     state: Arc<FlowState>,
 }
 
-/// Takes a packet that holds a datagram: into its flow, or a new one.
+/// Queues a UDP packet on its flow, creating the flow if needed.
 pub(super) fn receive(
     shared: &Arc<Shared>,
     key: FlowKey,
@@ -95,12 +95,12 @@ impl FlowState {
         self.used_ms.store(now, Ordering::Relaxed);
     }
 
-    /// Waits until nothing has passed for long enough.
+    /// Waits until the idle timeout expires.
     async fn idle(&self, shared: &Shared) {
         loop {
             let used = Duration::from_millis(self.used_ms.load(Ordering::Relaxed));
             let silent = shared.now().saturating_sub(used);
-            match IDLE_MAX.checked_sub(silent) {
+            match IDLE_TIMEOUT.checked_sub(silent) {
                 Some(left) if !left.is_zero() => tokio::time::sleep(left).await,
                 _ => return,
             }
@@ -124,10 +124,10 @@ impl Flow {
             Some(Refused::Unreachable) => self.refuse(Unreachable::Host).await,
             Some(Refused::Silent) | None => {}
         }
-        // It closes its end of the table's channel; the entry is taken out when it is met next.
+        // Dropping the receiver closes the channel, and the table entry is removed lazily.
     }
 
-    /// Passes datagrams both ways until the flow is over; says when its target refused it.
+    /// Relays datagrams both ways until the flow ends. Returns the rejection, if any.
     async fn carry(
         &mut self,
         mut reader: FrameReader<MuxRecv>,
@@ -167,9 +167,9 @@ impl Flow {
         let answer = async {
             while let Some(packet) = self.packets.recv().await {
                 self.state.waiting_bytes.fetch_sub(packet.len(), Ordering::Relaxed);
-                self.shared.say_unreachable(&packet, why);
+                self.shared.send_unreachable(&packet, why);
             }
         };
-        let _ = tokio::time::timeout(REFUSED_FOR, answer).await;
+        let _ = tokio::time::timeout(REFUSAL_TTL, answer).await;
     }
 }

@@ -1,5 +1,5 @@
-//! The sandbox's user namespace: its ids are a range of the node's that nobody else has, so that
-//! root in the sandbox is nobody outside, and files on its disks are whose they are on any node.
+//! The sandbox's user namespace. It maps an exclusive range of the node's ids, so root in the
+//! sandbox is unprivileged outside, and file ownership on its disks is the same on every node.
 #![expect(unsafe_code, reason = "clone3, mount_setattr and setresuid have no safe form")]
 
 use std::fs;
@@ -12,21 +12,22 @@ use rustix::process::{Pid, Signal, WaitOptions};
 use rustix::thread::LinkNameSpaceType;
 use towline_proto::process::IDS;
 
-use super::says;
+use super::context;
 
-/// Makes a user namespace whose ids are those from `first` on. `proc` is this pid namespace's.
+/// Creates a user namespace that maps the ids from `first`. `proc` must be this pid namespace's
+/// procfs.
 pub(super) fn namespace(proc: &Path, first: u32) -> io::Result<OwnedFd> {
     let holder = Holder::start()?;
     let folder = proc.join(holder.0.as_raw_nonzero().to_string());
     for map in ["uid_map", "gid_map"] {
         fs::write(folder.join(map), format!("0 {first} {IDS}\n"))
-            .map_err(says("cannot map ids"))?;
+            .map_err(context("cannot map ids"))?;
     }
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(folder.join("ns/user"), flags, Mode::empty())?)
 }
 
-/// A process that only has a user namespace, until something else holds it.
+/// A child process that keeps a user namespace alive until it has been opened.
 struct Holder(Pid);
 
 impl Holder {
@@ -46,7 +47,7 @@ impl Holder {
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
         pid.filter(|pid| pid.as_raw_nonzero().get() > 0)
             .map(Self)
-            .ok_or_else(|| says("cannot make a user namespace")(io::Error::last_os_error()))
+            .ok_or_else(|| context("cannot create a user namespace")(io::Error::last_os_error()))
     }
 }
 
@@ -57,10 +58,10 @@ impl Drop for Holder {
     }
 }
 
-/// Enters it, with all rights over what belongs to it, and none over anything else.
+/// Enters the user namespace, gaining all capabilities in it and losing those outside.
 pub(super) fn enter(users: &OwnedFd) -> io::Result<()> {
     rustix::thread::move_into_link_name_space(users.as_fd(), Some(LinkNameSpaceType::User))
-        .map_err(says("cannot enter the user namespace"))
+        .map_err(context("cannot enter the user namespace"))
 }
 
 /// Becomes the user namespace's root, without any of the node's groups.
@@ -70,13 +71,13 @@ pub(super) fn become_root() -> io::Result<()> {
         libc::setgroups(0, std::ptr::null()) == 0
             && libc::setresgid(0, 0, 0) == 0
             && libc::setresuid(0, 0, 0) == 0
-            // A change of ids takes the rights over its own files in /proc away.
+            // Changing ids clears the dumpable flag, which blocks access to /proc/self.
             && libc::prctl(libc::PR_SET_DUMPABLE, 1, 0, 0, 0) == 0
     };
-    if done { Ok(()) } else { Err(says("cannot become root")(io::Error::last_os_error())) }
+    if done { Ok(()) } else { Err(context("cannot become root")(io::Error::last_os_error())) }
 }
 
-/// Makes the files of a mount, not attached yet, those of the user namespace's ids.
+/// Idmaps a detached mount through the user namespace.
 pub(super) fn map_mount(mount: BorrowedFd<'_>, users: &OwnedFd) -> io::Result<()> {
     const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
     // `struct mount_attr`: attr_set, attr_clr, propagation, userns_fd.

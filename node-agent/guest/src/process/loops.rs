@@ -1,4 +1,4 @@
-//! Loop devices that the kernel frees by itself when their last mount goes.
+//! Loop devices that the kernel frees automatically after their last unmount.
 #![expect(unsafe_code, reason = "the loop driver's ioctls have no safe form")]
 
 use std::fs::{File, OpenOptions};
@@ -6,16 +6,16 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 
-/// Others may take the free device that was found; then the next is tried.
+/// Maximum attempts, because another process may take the free device first.
 const TRIES_MAX: u32 = 64;
 
-/// A loop device; open until it is mounted, or it would be freed at once.
+/// A loop device. It must stay open until it is mounted, or the kernel frees it.
 pub(super) struct Loop {
     pub(super) path: PathBuf,
     _device: File,
 }
 
-/// Puts a loop device before the file.
+/// Attaches a loop device to the file.
 pub(super) fn attach(file: &File, writable: bool) -> io::Result<Loop> {
     const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
     const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;

@@ -1,8 +1,8 @@
-//! What a sandbox's root is made of: images that root mounts, or folders, opened before the node's
-//! file system is left.
+//! The sources of a sandbox's root: disk images (as root) or directories, opened before leaving the
+//! node's file system.
 //!
-//! An image is mounted by a loop device for this mount namespace only: nothing is left behind. The
-//! writable one is locked, and the lock goes with the loop device, so it is never mounted twice.
+//! An image is loop-mounted only in this mount namespace, so nothing leaks. The writable image is
+//! locked for the lifetime of its loop device, so it is never mounted twice.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,13 +15,13 @@ use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use towline_proto::process::ProcessSetup;
 
-use super::{ids, loops, says};
+use super::{context, ids, loops};
 
-/// How long the mount of the run before may take to go.
-const LOCK_MAX: Duration = Duration::from_secs(20);
-const LOCK_LOOK: Duration = Duration::from_millis(10);
+/// Time allowed for the previous run's mount to be released.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Opened, each with what it is for messages.
+/// The opened layers and writable disk.
 pub(super) struct Sources {
     layers: Vec<Source>,
     upper: Source,
@@ -44,7 +44,7 @@ impl Sources {
         Ok(Self { layers, upper: open(&setup.upper, true)? })
     }
 
-    /// Mounts `upper`, and each layer at its number, in the folder.
+    /// Mounts each layer under its index and the writable disk as `upper` in `folder`.
     pub(super) fn mount(&self, folder: &Path, users: Option<&OwnedFd>) -> io::Result<()> {
         for (index, layer) in self.layers.iter().enumerate() {
             layer.mount("squashfs", &folder.join(index.to_string()), users)?;
@@ -59,12 +59,12 @@ fn open(path: &Path, writable: bool) -> io::Result<Source> {
         return Ok(Source::Folder(rustix::fs::open(path, flags, Mode::empty())?));
     }
     let file = OpenOptions::new().read(true).write(writable).open(path)?;
-    let until = Instant::now() + LOCK_MAX;
+    let until = Instant::now() + LOCK_TIMEOUT;
     while writable && flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         if Instant::now() >= until {
             return Err(io::Error::other("the disk is still in use by an earlier run"));
         }
-        std::thread::sleep(LOCK_LOOK);
+        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
     Ok(Source::Image(file))
 }
@@ -77,10 +77,10 @@ impl Source {
             Self::Folder(folder) => {
                 use std::os::fd::AsRawFd;
                 let name = format!("/proc/self/fd/{}", folder.as_raw_fd());
-                rustix::mount::mount_bind(name, at).map_err(says("cannot mount a folder"))
+                rustix::mount::mount_bind(name, at).map_err(context("cannot mount a folder"))
             }
             Self::Image(file) => {
-                let device = loops::attach(file, writable).map_err(says("loop device"))?;
+                let device = loops::attach(file, writable).map_err(context("loop device"))?;
                 let mount = mount_image(kind, &device.path, writable)?;
                 if let Some(users) = users {
                     ids::map_mount(mount.as_fd(), users).map_err(|error| {
@@ -94,13 +94,13 @@ impl Source {
                 }
                 let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
                 rustix::mount::move_mount(&mount, "", rustix::fs::CWD, at, flags)
-                    .map_err(says("cannot attach a disk"))
+                    .map_err(context("cannot attach a disk"))
             }
         }
     }
 }
 
-/// Mounts a device, attached nowhere yet.
+/// Creates a detached mount of a device.
 fn mount_image(kind: &'static str, device: &Path, writable: bool) -> io::Result<OwnedFd> {
     let failed =
         |error: rustix::io::Errno| io::Error::other(format!("cannot mount {kind}: {error}"));
@@ -108,7 +108,7 @@ fn mount_image(kind: &'static str, device: &Path, writable: bool) -> io::Result<
     rustix::mount::fsconfig_set_string(&fs, "source", device).map_err(failed)?;
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
     if writable {
-        // As in a VM: inode tables are written when they are needed.
+        // As in a VM, initialise inode tables on demand.
         rustix::mount::fsconfig_set_flag(&fs, "noinit_itable").map_err(failed)?;
         attributes |= MountAttrFlags::MOUNT_ATTR_NOATIME;
     } else {

@@ -1,9 +1,9 @@
-//! The guest's cgroups: `init` for the workload's init, `workload` with the limits, and in it one
-//! per exec, so that a memory hog ends with its own exec and the exit says why.
+//! The guest's cgroups: `init` for the workload's init, and `workload`, which has the limits and
+//! one child per exec. An OOM kill thus affects only one exec, whose exit status reports it.
 //!
-//! The agent stays in the root cgroup, which has no limits, with the least OOM score. Where the
-//! kernel is the node's, the root is the sandbox's cgroup, whose limits the node has set, and the
-//! agent is in `agent`; controllers may be missing there (they are bound to cgroup v1).
+//! The guest agent stays in the unlimited root cgroup with the lowest OOM score. On a shared
+//! kernel, the root is the sandbox's cgroup, limited by the node, and the guest agent moves to
+//! `agent`. Controllers may then be missing because they are bound to cgroup v1.
 
 use std::fs;
 use std::io;
@@ -20,23 +20,22 @@ use crate::boot::{Kernel, mount};
 use crate::exec::ExecKey;
 use crate::refusal::Refusal;
 
-/// How often the ending of all processes is looked at.
-const LOOK: Duration = Duration::from_millis(20);
-/// How long killed processes may take to go: one in uninterruptible sleep does not.
-const KILLED_MAX: Duration = Duration::from_secs(5);
+/// Polling interval while waiting for processes to exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time allowed for killed processes to exit. One in uninterruptible sleep does not.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const FREEZE: &str = "cgroup.freeze";
-/// How long the workload may take to halt: a process that waits for a disk does not before that has
-/// answered.
-const FREEZE_MAX: Duration = Duration::from_secs(20);
-/// Between two looks whether it has.
-const FREEZE_LOOK: Duration = Duration::from_millis(2);
-/// Where the memory controller is mounted, if it is one of cgroup v1.
+/// Time allowed for freezing. A process blocked on disk IO freezes only once the IO completes.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Polling interval while freezing.
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The mount point of the cgroup v1 memory controller.
 const MEMORY_V1: &str = "/run/towline/memory";
-/// Says of an exec's cgroup, by 0, that the exec has ended.
+/// Set to 0 in an exec's cgroup to mark that the exec has ended.
 const ENDED_MARK: &str = "cgroup.max.descendants";
 
-/// What the workload as a whole may use.
+/// Resource limits of the whole workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Processes and threads.
@@ -50,57 +49,56 @@ pub struct Limits {
 pub struct Cgroups {
     base: PathBuf,
     limits: Limits,
-    memory: Memory,
-    halts: Mutex<Halts>,
+    memory: OomSource,
+    reasons: Mutex<FreezeReasons>,
 }
 
-/// What the workload is halted for.
+/// The reason for freezing the workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Halt {
-    /// A copy of the whole guest. In the copy nothing may run before it has become another one,
-    /// whatever else it was halted for.
+pub(crate) enum FreezeReason {
+    /// A fork. A clone must stay frozen until it has its own identity, whatever other reasons end.
     Fork,
-    /// A look at its files.
+    /// A save, which reads the files.
     Save,
 }
 
-/// For what it is halted now: it goes on when that is nothing any more.
+/// The active freeze reasons. The workload thaws when none is left.
 #[derive(Debug, Default)]
-struct Halts {
+struct FreezeReasons {
     fork: bool,
     saves: u32,
 }
 
-/// Who tells that memory has run out.
+/// The source of OOM kill counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Memory {
+enum OomSource {
     /// Each exec's own cgroup.
-    Own,
-    /// The sandbox's cgroup of version 1, for all execs together.
-    Together,
-    /// Nobody.
-    Untold,
+    PerExec,
+    /// The sandbox's v1 cgroup, shared by all execs.
+    SharedV1,
+    /// None is available.
+    Unavailable,
 }
 
-/// The cgroup of one exec; removed when it is dropped, if nothing lives in it any more.
+/// The cgroup of one exec. Removed on drop if it is empty.
 #[derive(Debug)]
 pub(crate) struct ExecCgroup {
     path: PathBuf,
     limit: u64,
-    memory: Memory,
-    /// How often memory had run out before.
+    memory: OomSource,
+    /// The OOM kill count when the exec started.
     before: u64,
 }
 
 impl Cgroups {
-    /// Makes the tree in the cgroup2 file system mounted at `base`.
+    /// Creates the tree in the cgroup2 file system mounted at `base`.
     pub fn make_tree(base: &Path, limits: Limits, kernel: Kernel) -> io::Result<Self> {
         let workload = base.join("workload");
         for path in [base.join("init"), workload.clone()] {
             make_folder(&path)?;
         }
         if kernel == Kernel::Shared {
-            // Only the root of all may hold processes beside cgroups with limits.
+            // Only the real root cgroup may have both processes and child controllers.
             let agents = base.join("agent");
             make_folder(&agents)?;
             fs::write(agents.join("cgroup.procs"), "0")?;
@@ -113,13 +111,13 @@ impl Cgroups {
                 }
                 fs::write(workload.join("pids.max"), limits.processes.to_string())?;
                 fs::write(workload.join("memory.max"), limits.memory.to_string())?;
-                Memory::Own
+                OomSource::PerExec
             }
         };
-        Ok(Self { base: base.to_owned(), limits, memory, halts: Mutex::default() })
+        Ok(Self { base: base.to_owned(), limits, memory, reasons: Mutex::default() })
     }
 
-    /// The cgroup of the workload's init.
+    /// Returns the cgroup of the workload's init.
     pub(crate) fn of_init(&self) -> PathBuf {
         self.base.join("init")
     }
@@ -128,52 +126,52 @@ impl Cgroups {
         self.base.join("workload")
     }
 
-    /// Halts all processes of the workload, and those that are started meanwhile.
-    pub(crate) async fn freeze(&self, halt: Halt) -> io::Result<()> {
+    /// Freezes all processes of the workload, including any started later.
+    pub(crate) async fn freeze(&self, reason: FreezeReason) -> io::Result<()> {
         {
-            let mut halts = self.halts();
-            match halt {
-                Halt::Fork => halts.fork = true,
-                Halt::Save => halts.saves += 1,
+            let mut reasons = self.reasons();
+            match reason {
+                FreezeReason::Fork => reasons.fork = true,
+                FreezeReason::Save => reasons.saves += 1,
             }
         }
-        // Whoever does not wait to the end has not halted it.
-        let mut given_up = Thaw { cgroups: self, halt, armed: true };
+        // Undo the freeze on error or cancellation.
+        let mut guard = Thaw { cgroups: self, reason, armed: true };
         fs::write(self.workload().join(FREEZE), "1")?;
-        let until = Instant::now() + FREEZE_MAX;
+        let until = Instant::now() + FREEZE_TIMEOUT;
         loop {
             let events = fs::read_to_string(self.workload().join("cgroup.events"))?;
             if events.lines().any(|line| line == "frozen 1") {
-                given_up.armed = false;
+                guard.armed = false;
                 return Ok(());
             }
             if Instant::now() >= until {
-                let bound = FREEZE_MAX.as_secs();
-                let what = format!("a process of it did not halt within {bound} s");
+                let bound = FREEZE_TIMEOUT.as_secs();
+                let what = format!("a process did not freeze within {bound} s");
                 return Err(io::Error::other(what));
             }
-            sleep(FREEZE_LOOK).await;
+            sleep(FREEZE_POLL_INTERVAL).await;
         }
     }
 
-    /// Lets them go on, unless they are halted for something else too.
-    pub(crate) fn thaw(&self, halt: Halt) -> io::Result<()> {
-        let mut halts = self.halts();
-        match halt {
-            Halt::Fork => halts.fork = false,
-            Halt::Save => halts.saves = halts.saves.saturating_sub(1),
+    /// Thaws the workload, unless it is also frozen for another reason.
+    pub(crate) fn thaw(&self, reason: FreezeReason) -> io::Result<()> {
+        let mut reasons = self.reasons();
+        match reason {
+            FreezeReason::Fork => reasons.fork = false,
+            FreezeReason::Save => reasons.saves = reasons.saves.saturating_sub(1),
         }
-        match halts.fork || halts.saves > 0 {
+        match reasons.fork || reasons.saves > 0 {
             true => Ok(()),
             false => fs::write(self.workload().join(FREEZE), "0"),
         }
     }
 
-    fn halts(&self) -> std::sync::MutexGuard<'_, Halts> {
-        self.halts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reasons(&self) -> std::sync::MutexGuard<'_, FreezeReasons> {
+        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A cgroup for one exec.
+    /// Creates a cgroup for one exec.
     pub(crate) fn make(&self, key: &ExecKey) -> io::Result<ExecCgroup> {
         let name: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
         self.sweep();
@@ -181,7 +179,7 @@ impl Cgroups {
         fs::create_dir(&path)?;
         let (limit, memory) = (self.limits.memory, self.memory);
         let mut cgroup = ExecCgroup { path, limit, memory, before: 0 };
-        if memory == Memory::Own {
+        if memory == OomSource::PerExec {
             fs::write(cgroup.path.join("memory.oom.group"), "1")?;
         }
         cgroup.before = cgroup.kills().unwrap_or(0);
@@ -190,7 +188,7 @@ impl Cgroups {
 
     /// Removes cgroups of ended execs whose last process has gone since.
     fn sweep(&self) {
-        // Never one that a child is about to be cloned into: only what an ended exec has marked.
+        // Remove only marked cgroups, never one that a child is about to be cloned into.
         for path in self.exec_paths() {
             if fs::read(path.join(ENDED_MARK)).is_ok_and(|value| value == b"0\n") {
                 let _ = fs::remove_dir(path);
@@ -203,21 +201,22 @@ impl Cgroups {
         entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
     }
 
-    /// TERM to all, KILL after the grace; returns when all are gone or will not go.
+    /// Sends SIGTERM to all processes, then SIGKILL after the grace period. Returns once all have
+    /// exited or a timeout expires.
     pub(crate) async fn end_all(&self, grace: Duration) {
         for path in self.exec_paths() {
             for pid in fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default().lines() {
                 let pid = pid.parse().ok().and_then(rustix::process::Pid::from_raw);
                 if let Some(pid) = pid {
                     let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-                    // A stopped process sees TERM only when it goes on.
+                    // A stopped process handles SIGTERM only after it continues.
                     let _ = rustix::process::kill_process(pid, rustix::process::Signal::CONT);
                 }
             }
         }
         if !self.is_empty_within(grace).await {
             let _ = fs::write(self.workload().join("cgroup.kill"), "1");
-            self.is_empty_within(KILLED_MAX).await;
+            self.is_empty_within(KILL_TIMEOUT).await;
         }
     }
 
@@ -231,35 +230,35 @@ impl Cgroups {
             if Instant::now() >= until {
                 return false;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Lets the workload go on when it is dropped.
+/// Thaws the workload on drop, if armed.
 struct Thaw<'a> {
     cgroups: &'a Cgroups,
-    halt: Halt,
+    reason: FreezeReason,
     armed: bool,
 }
 
 impl Drop for Thaw<'_> {
     fn drop(&mut self) {
         if self.armed {
-            let _ = self.cgroups.thaw(self.halt);
+            let _ = self.cgroups.thaw(self.reason);
         }
     }
 }
 
 impl ExecCgroup {
-    /// Its directory, to clone a process into.
+    /// Opens the cgroup's directory, for `CLONE_INTO_CGROUP`.
     pub(crate) fn open(&self) -> Result<OwnedFd, Refusal> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         rustix::fs::open(&self.path, flags, Mode::empty())
             .map_err(|error| Refusal::io("cannot open the command's cgroup", &error.into()))
     }
 
-    /// Says so if the kernel has killed processes of it for want of memory.
+    /// Returns a message if the OOM killer has killed a process since the exec started.
     pub(crate) fn out_of_memory(&self) -> Option<String> {
         let again = self.kills()? > self.before;
         again.then(|| format!("killed: out of memory (limit {})", human(self.limit)))
@@ -267,9 +266,9 @@ impl ExecCgroup {
 
     fn kills(&self) -> Option<u64> {
         let events = match self.memory {
-            Memory::Own => self.path.join("memory.events"),
-            Memory::Together => Path::new(MEMORY_V1).join("memory.oom_control"),
-            Memory::Untold => return None,
+            OomSource::PerExec => self.path.join("memory.events"),
+            OomSource::SharedV1 => Path::new(MEMORY_V1).join("memory.oom_control"),
+            OomSource::Unavailable => return None,
         };
         let events = fs::read_to_string(events).ok()?;
         events.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
@@ -279,7 +278,7 @@ impl ExecCgroup {
 impl Drop for ExecCgroup {
     fn drop(&mut self) {
         if fs::remove_dir(&self.path).is_err() {
-            // Background processes live on; the mark says that a sweep may remove it later.
+            // Background processes remain. Mark the cgroup for a later sweep.
             let _ = fs::write(self.path.join(ENDED_MARK), "0");
         }
     }
@@ -292,22 +291,22 @@ fn make_folder(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether memory and processes can be limited here.
+/// Returns whether the memory and pids controllers are available.
 fn has_controllers(base: &Path) -> bool {
     let controllers = fs::read_to_string(base.join("cgroup.controllers")).unwrap_or_default();
     ["memory", "pids"].iter().all(|wanted| controllers.split_whitespace().any(|c| c == *wanted))
 }
 
-/// The sandbox's own cgroup of version 1 tells when it was out of memory, if there is one.
-fn memory_v1() -> Memory {
+/// Mounts the sandbox's v1 memory cgroup, if there is one, for its OOM kill count.
+fn memory_v1() -> OomSource {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC | MountFlags::RDONLY;
     match mount("cgroup", Path::new(MEMORY_V1), "cgroup", flags, "memory") {
-        Ok(()) => Memory::Together,
-        Err(_) => Memory::Untold,
+        Ok(()) => OomSource::SharedV1,
+        Err(_) => OomSource::Unavailable,
     }
 }
 
-/// As people read sizes: `1.9 GiB`.
+/// Formats a size, such as `1.9 GiB`.
 #[expect(clippy::cast_precision_loss, reason = "one decimal is shown")]
 fn human(bytes: u64) -> String {
     const MIB: f64 = 1024.0 * 1024.0;
@@ -319,9 +318,9 @@ fn human(bytes: u64) -> String {
 mod tests {
     use super::*;
 
-    /// The kernel's part, done by the test: a workload that halts as soon as it is told to.
+    /// Uses a fake cgroup that always reports itself as frozen.
     #[tokio::test]
-    async fn what_is_halted_for_two_reasons_goes_on_after_both() {
+    async fn workload_thaws_only_when_all_reasons_end() {
         let dir = tempfile::tempdir().unwrap();
         let workload = dir.path().join("workload");
         fs::create_dir(&workload).unwrap();
@@ -329,29 +328,29 @@ mod tests {
         let cgroups = Cgroups {
             base: dir.path().to_owned(),
             limits: Limits { processes: 1, memory: 1 },
-            memory: Memory::Untold,
-            halts: Mutex::default(),
+            memory: OomSource::Unavailable,
+            reasons: Mutex::default(),
         };
-        let is_halted = || fs::read(workload.join(FREEZE)).unwrap() == b"1";
-        cgroups.freeze(Halt::Save).await.unwrap();
-        cgroups.freeze(Halt::Fork).await.unwrap();
-        // A copy: the one who saved has gone, and it has not become another one yet.
-        cgroups.thaw(Halt::Save).unwrap();
-        assert!(is_halted());
-        cgroups.thaw(Halt::Fork).unwrap();
-        assert!(!is_halted());
+        let is_frozen = || fs::read(workload.join(FREEZE)).unwrap() == b"1";
+        cgroups.freeze(FreezeReason::Save).await.unwrap();
+        cgroups.freeze(FreezeReason::Fork).await.unwrap();
+        // As in a clone: the save has ended, but the clone does not have its own identity yet.
+        cgroups.thaw(FreezeReason::Save).unwrap();
+        assert!(is_frozen());
+        cgroups.thaw(FreezeReason::Fork).unwrap();
+        assert!(!is_frozen());
         for _ in 0..2 {
-            cgroups.freeze(Halt::Save).await.unwrap();
+            cgroups.freeze(FreezeReason::Save).await.unwrap();
         }
-        cgroups.thaw(Halt::Fork).unwrap();
-        cgroups.thaw(Halt::Save).unwrap();
-        assert!(is_halted());
-        cgroups.thaw(Halt::Save).unwrap();
-        assert!(!is_halted());
+        cgroups.thaw(FreezeReason::Fork).unwrap();
+        cgroups.thaw(FreezeReason::Save).unwrap();
+        assert!(is_frozen());
+        cgroups.thaw(FreezeReason::Save).unwrap();
+        assert!(!is_frozen());
     }
 
     #[test]
-    fn sizes_read_well() {
+    fn sizes_are_formatted() {
         assert_eq!(human(2_040_109_465), "1.9 GiB");
         assert_eq!(human(256 << 20), "256 MiB");
     }

@@ -1,7 +1,7 @@
-//! The workload's init: the agent's own program, started again under another name as process 1 of a
-//! new pid namespace. It makes the sandbox's root its own, mounts /proc, and reaps orphans.
+//! The workload's init: the guest agent's binary, re-executed under another name as PID 1 of a new
+//! pid namespace. It enters the sandbox's root, mounts /proc and reaps orphans.
 //!
-//! It has no descriptors of the agent and takes no orders; when it ends, all of the workload ends.
+//! It inherits no descriptors and accepts no commands. When it exits, the whole workload is killed.
 #![expect(unsafe_code, reason = "clone3 has no safe form")]
 
 use std::ffi::CString;
@@ -19,12 +19,12 @@ use tokio::io::AsyncReadExt;
 
 use crate::nonblocking::NonBlocking;
 
-/// `argv[0]` by which `main` knows that it should be the init.
+/// The `argv[0]` that makes `main` run as the workload's init.
 pub const INIT_NAME: &str = "towline-workload-init";
-/// The descriptor on which it says that it is ready, or why not.
+/// The descriptor on which the init reports readiness or an error.
 const READY_FD: RawFd = 3;
-/// How long it may take: it only mounts.
-const READY_MAX: Duration = Duration::from_secs(130);
+/// Time allowed for the init to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// A running init.
 #[derive(Debug)]
@@ -34,17 +34,17 @@ pub(crate) struct Init {
 }
 
 impl Init {
-    /// Starts it in new namespaces on the root file system mounted at `root`.
+    /// Starts the init in new namespaces on the root file system mounted at `root`.
     pub(crate) async fn start(root: &Path, cgroup: PathBuf) -> io::Result<Self> {
-        let (ready, says) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-        let (pid, pidfd) = clone_init(root, &says)?;
-        drop(says);
+        let (ready, ready_pipe) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+        let (pid, pidfd) = clone_init(root, &ready_pipe)?;
+        drop(ready_pipe);
         std::fs::write(cgroup.join("cgroup.procs"), pid.as_raw_nonzero().to_string())?;
         let init = Self { pid, pidfd: Arc::new(pidfd) };
         let mut message = String::new();
         let mut pipe = tokio::net::unix::pipe::Receiver::from_owned_fd(ready)?.take(4096);
-        let heard = tokio::time::timeout(READY_MAX, pipe.read_to_string(&mut message));
-        match heard.await {
+        let read = tokio::time::timeout(READY_TIMEOUT, pipe.read_to_string(&mut message));
+        match read.await {
             Ok(Ok(_)) if message == "ready" => Ok(init),
             Ok(Ok(_)) => Err(io::Error::other(format!("the workload's init failed: {message}"))),
             Ok(Err(error)) => Err(error),
@@ -52,18 +52,18 @@ impl Init {
         }
     }
 
-    /// A descriptor that stands for its namespaces.
+    /// Returns the init's pidfd, for joining its namespaces.
     pub(crate) fn pidfd(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.pidfd)
     }
 
-    /// Whether it still runs; one that does not is reaped.
+    /// Returns whether the init is running, and reaps it if not.
     pub(crate) fn is_alive(&self) -> bool {
         let options = rustix::process::WaitOptions::NOHANG;
         matches!(rustix::process::waitpid(Some(self.pid), options), Ok(None))
     }
 
-    /// Kills it, and with it whatever is left in its namespace.
+    /// Kills the init and with it all processes in its namespace.
     pub(crate) async fn kill(self) {
         let _ = rustix::process::pidfd_send_signal(&self.pidfd, Signal::KILL);
         if let Ok(exit) = self.pidfd.try_clone().and_then(NonBlocking::new) {
@@ -73,7 +73,7 @@ impl Init {
     }
 }
 
-fn clone_init(root: &Path, says: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
+fn clone_init(root: &Path, ready_pipe: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
     let name = CString::new(INIT_NAME)?;
     let root = CString::new(root.as_os_str().as_bytes())?;
     let argv = [name.as_ptr(), root.as_ptr(), ptr::null()];
@@ -86,7 +86,7 @@ fn clone_init(root: &Path, says: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
     args[0] = u64::from((libc::CLONE_PIDFD | namespaces).cast_unsigned());
     args[1] = ptr::from_mut(&mut pidfd) as u64;
     args[4] = u64::from(libc::SIGCHLD.cast_unsigned());
-    let fd = says.as_raw_fd();
+    let fd = ready_pipe.as_raw_fd();
     // SAFETY: without CLONE_VM this is fork(2); the child only makes system calls. All pointers are
     // valid, the arrays end with NULL.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, args.as_mut_ptr(), size_of_val(&args)) };
@@ -107,25 +107,25 @@ fn clone_init(root: &Path, says: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
     }
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| io::Error::other("clone3 returned no pid"))?;
-    // SAFETY: clone3 has put a new descriptor there, which nobody else owns.
+    // SAFETY: clone3 returned a new descriptor that has no other owner.
     Ok((pid, unsafe { OwnedFd::from_raw_fd(pidfd) }))
 }
 
-/// What the init does; returns only if it cannot begin.
+/// Runs the init. Returns only if its setup fails.
 pub fn run_init(root: &Path) -> io::Result<()> {
     // SAFETY: `clone_init` has put the pipe there, and nothing else owns it.
-    let says = unsafe { OwnedFd::from_raw_fd(READY_FD) };
-    rustix::io::fcntl_setfd(&says, rustix::io::FdFlags::CLOEXEC)?;
-    // What `ps` in the sandbox shows.
+    let ready_pipe = unsafe { OwnedFd::from_raw_fd(READY_FD) };
+    rustix::io::fcntl_setfd(&ready_pipe, rustix::io::FdFlags::CLOEXEC)?;
+    // The name that `ps` shows in the sandbox.
     rustix::thread::set_name(c"towline-init")?;
     match enter_root(root) {
-        Ok(()) => rustix::io::write(&says, b"ready")?,
+        Ok(()) => rustix::io::write(&ready_pipe, b"ready")?,
         Err(error) => {
-            let _ = rustix::io::write(&says, error.to_string().as_bytes());
+            let _ = rustix::io::write(&ready_pipe, error.to_string().as_bytes());
             return Err(error);
         }
     };
-    drop(says);
+    drop(ready_pipe);
     reap_for_ever()
 }
 
@@ -136,7 +136,7 @@ fn enter_root(root: &Path) -> io::Result<()> {
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(step("cannot make mounts private"))?;
     rustix::process::chdir(root).map_err(step("cannot enter the sandbox's root"))?;
-    // The initial ramfs cannot be pivoted away; it is covered instead.
+    // The initramfs does not support pivot_root, so mount over it.
     rustix::mount::mount_move(".", "/").map_err(step("cannot move the sandbox's root"))?;
     rustix::process::chroot(".").map_err(step("cannot change to the sandbox's root"))?;
     rustix::process::chdir("/").map_err(step("cannot enter the sandbox's root"))?;

@@ -1,5 +1,4 @@
-//! Copies as the guest agent does them: beneath the root whatever links say, with the user's rights,
-//! and whole or refused.
+//! Tests that copies stay inside the root, use the user's permissions and leave no partial files.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "tests")]
 
@@ -13,7 +12,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{CopyDirection, CopyDone, CopyOpen, StreamError, StreamErrorCode, User};
 use towline_streams::{FrameReader, FrameWriter};
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn me() -> User {
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
@@ -30,7 +29,7 @@ fn to(path: &str, name: &str) -> CopyOpen {
     CopyOpen { direction, path: path.into(), name: name.into(), ..CopyOpen::default() }
 }
 
-/// One copy: what is sent, and what came back: an archive, and the last word.
+/// Runs one copy that sends `send`. Returns the received archive and the final frame.
 async fn copy(
     root: &Path,
     user: User,
@@ -57,7 +56,7 @@ async fn copy(
         let receiving = async {
             let mut archive = Vec::new();
             loop {
-                let frame = reader.next().await.unwrap().expect("a last word");
+                let frame = reader.next().await.unwrap().expect("a final frame");
                 if frame.is(FrameKind::CopyData) {
                     archive.extend_from_slice(&frame.body);
                 } else if frame.is(FrameKind::CopyDone) {
@@ -71,11 +70,11 @@ async fn copy(
         tokio::join!(sending, receiving).1
     };
     let both = async { tokio::join!(guest, laptop).1 };
-    tokio::time::timeout(BOUND, both).await.expect("an end in time")
+    tokio::time::timeout(TIMEOUT, both).await.expect("an end in time")
 }
 
 #[tokio::test]
-async fn what_goes_out_comes_in_again_with_modes_and_owner() {
+async fn round_trip_preserves_mode_and_owner() {
     let root = tempfile::tempdir().unwrap();
     fs::create_dir_all(root.path().join("work/tree")).unwrap();
     let bytes: Vec<u8> = (0..500_000u32).flat_map(u32::to_le_bytes).collect();
@@ -91,7 +90,7 @@ async fn what_goes_out_comes_in_again_with_modes_and_owner() {
     assert!(fs::read(root.path().join("copy/file")).unwrap() == bytes);
     let made = fs::metadata(root.path().join("copy/file")).unwrap();
     assert_eq!((made.mode() & 0o777, made.uid()), (0o751, me().uid));
-    // Cut in the middle: nothing half-written.
+    // A truncated archive leaves no partial file.
     let half = &archive[..archive.len() / 2];
     let (_, done) = copy(root.path(), me(), to("/half", "tree"), half).await;
     done.unwrap_err();
@@ -99,7 +98,7 @@ async fn what_goes_out_comes_in_again_with_modes_and_owner() {
 }
 
 #[tokio::test]
-async fn links_lead_nowhere_outside_and_refusals_say_why() {
+async fn paths_cannot_escape_the_root() {
     let (root, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::write(outside.path().join("secret"), "secret").unwrap();
     fs::create_dir(root.path().join("work")).unwrap();
@@ -120,7 +119,7 @@ async fn links_lead_nowhere_outside_and_refusals_say_why() {
 }
 
 #[tokio::test]
-async fn the_users_rights_count() {
+async fn user_permissions_are_enforced() {
     if !rustix::process::getuid().is_root() {
         eprintln!("SKIPPED: needs root to become another user");
         return;
@@ -142,6 +141,6 @@ async fn the_users_rights_count() {
     done.unwrap();
     let made = fs::metadata(root.path().join("theirs/private")).unwrap();
     assert_eq!((made.uid(), made.gid(), made.mode() & 0o777), (4242, 4242, 0o600));
-    // Only the copies' threads became somebody else.
+    // Only the copy threads changed their user.
     assert!(rustix::process::geteuid().is_root());
 }

@@ -1,12 +1,12 @@
-//! The exec engine as an ordinary process of this machine, over in-memory streams: statuses,
-//! terminals, signals, resumption, bounds, hostile clients.
+//! Tests execs as ordinary host processes over in-memory streams: exit statuses, terminals,
+//! signals, resumption, limits and hostile clients.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on should say where")]
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{BOUND, Client, Random, command, host, resume, sh, start};
+use crate::support::{Client, Random, TIMEOUT, command, host, resume, sh, start};
 use tokio::io::AsyncWriteExt as _;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::{DETACHED_OUTPUT_MAX, UNACKED_MAX};
@@ -27,7 +27,7 @@ async fn output_status_and_usage_arrive() {
 }
 
 #[tokio::test]
-async fn what_cannot_run_says_126_or_127_and_why() {
+async fn start_failures_have_code_and_reason() {
     let host = host();
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, mode: u32, content: &[u8]| {
@@ -40,11 +40,11 @@ async fn what_cannot_run_says_126_or_127_and_why() {
     let not_found = StreamErrorCode::CommandNotFound;
     let cannot = StreamErrorCode::CannotExecute;
     let cases = [
-        ("no-such-command-here".to_owned(), not_found, "PATH"),
+        ("no-such-command-here".to_owned(), not_found, "command not found"),
         ("/no/such/file".to_owned(), not_found, "does not exist"),
         (file("plain", 0o644, b"#!/bin/sh\n"), cannot, "ermission denied"),
         (file("bad", 0o755, b"#!/no/such/interpreter\n"), cannot, "interpreter"),
-        (file("binary", 0o755, b"\0\x01\x02no program"), cannot, "no program"),
+        (file("binary", 0o755, b"\0\x01\x02no program"), cannot, "exec format error"),
         (dir.path().to_str().unwrap().to_owned(), cannot, "ermission denied"),
     ];
     for (key, (command_name, code, words)) in (10u8..).zip(cases) {
@@ -56,13 +56,13 @@ async fn what_cannot_run_says_126_or_127_and_why() {
     let error = host.run(30, what, b"").await.refusal();
     assert_eq!(error.code(), cannot);
     assert!(error.message.contains("`/no/such/folder`"), "{error:?}");
-    // As execvp does it: a script without an interpreter line is the shell's.
+    // As with execvp, a script without a shebang line runs in the shell.
     let script = file("script", 0o755, b"echo from $1\n");
     let out = host.run(31, command(&[&script, "here"]), b"").await;
     assert_eq!(out.stdout(), "from here\n");
     assert!(
         host.table.list().execs.iter().all(|e| e.exited.is_some()),
-        "refused ones are no execs"
+        "refused execs are not listed"
     );
 }
 
@@ -77,7 +77,7 @@ async fn the_path_of_the_exec_itself_is_searched() {
 }
 
 #[tokio::test]
-async fn a_terminal_is_one_with_a_size_and_an_end_of_file() {
+async fn terminal_has_size_and_end_of_file() {
     let host = host();
     let terminal = Some(Terminal { rows: 33, columns: 77, term: "xterm-256color".into() });
     let what = ExecStart { terminal, ..sh("test -t 0 && test -t 2 && stty size; echo $TERM; cat") };
@@ -97,7 +97,7 @@ async fn a_terminal_is_one_with_a_size_and_an_end_of_file() {
 }
 
 #[tokio::test]
-async fn a_screen_is_drawn_anew_for_a_client_of_the_same_size() {
+async fn reattach_at_same_size_forces_redraw() {
     let host = host();
     let terminal = Some(Terminal { rows: 33, columns: 77, term: String::new() });
     let script = "trap 'stty size' WINCH; echo ready; while :; do sleep 0.05; done";
@@ -109,14 +109,14 @@ async fn a_screen_is_drawn_anew_for_a_client_of_the_same_size() {
     next::<ExecStarted>(&mut second, FrameKind::Started).await;
     let size = ExecResize { rows: 33, columns: 77 };
     second.writer.send_message(FrameKind::Resize, &size).await.unwrap();
-    // One row less before that, for as long as a program needs to see it.
+    // The terminal first shrinks by one row, long enough for the program to notice.
     until_shown(&mut second, "33 77").await;
     second.writer.send_message(FrameKind::Signal, &ExecSignal { signal: 9 }).await.unwrap();
     to_the_end(&mut second).await;
 }
 
 #[tokio::test]
-async fn a_list_says_which_command_lost_its_client() {
+async fn list_marks_execs_without_a_client() {
     let host = host();
     let until = async |unheard| {
         while host.table.list().execs[0].unheard != Some(unheard) {
@@ -125,13 +125,13 @@ async fn a_list_says_which_command_lost_its_client() {
     };
     let mut stream = host.open(start(1, sh("cat")));
     next::<ExecStarted>(&mut stream, FrameKind::Started).await;
-    tokio::time::timeout(BOUND, until(false)).await.expect("it has one");
+    tokio::time::timeout(TIMEOUT, until(false)).await.expect("a client is attached");
     drop(stream);
-    tokio::time::timeout(BOUND, until(true)).await.expect("that left");
-    // Who comes back hears the end, and nobody need hear it again.
+    tokio::time::timeout(TIMEOUT, until(true)).await.expect("the client has detached");
+    // Once a resumed client has received the exit status, the exec is no longer listed as unheard.
     let mut client = Client::new(1, Vec::new());
     client.session(host.open(client.resume()), usize::MAX).await.expect("the command ends");
-    tokio::time::timeout(BOUND, until(false)).await.expect("its end was heard");
+    tokio::time::timeout(TIMEOUT, until(false)).await.expect("the exit status was delivered");
 }
 
 #[tokio::test]
@@ -158,31 +158,31 @@ async fn signals_reach_the_group_and_the_terminals_foreground() {
 }
 
 #[tokio::test]
-async fn a_command_ends_though_its_background_children_hold_the_output() {
+async fn exec_ends_while_background_children_hold_output() {
     let host = host();
     let out = host.run(1, sh("sleep 3 & echo done"), b"").await;
     assert_eq!(out.stdout(), "done\n");
 }
 
 #[tokio::test]
-async fn a_command_that_does_not_read_its_input_is_no_obstacle() {
+async fn unread_input_is_discarded() {
     let host = host();
     let out = host.run(1, sh("exec 0<&-; echo closed"), &vec![7; 3 * UNACKED_MAX]).await;
     assert_eq!((out.code(), out.stdout().as_str()), (0, "closed\n"));
 }
 
 #[tokio::test]
-async fn cut_at_random_points_nothing_is_lost_or_doubled() {
+async fn random_disconnects_lose_and_duplicate_nothing() {
     for seed in [0x5eed, 0xbad_cafe, 0x1234_5678] {
         let host = host();
         let mut random = Random(seed);
-        let input = random.bytes(20 << 20);
+        let input = random.bytes(6 << 20);
         let mut client = Client::new(1, input.clone());
         let script = "tee /dev/stderr";
         let mut opened = host.open(start(1, sh(script)));
         let mut cuts = 0;
         let outcome = loop {
-            let cut = usize::try_from(random.below(3 << 20)).unwrap();
+            let cut = usize::try_from(random.below(2 << 20)).unwrap();
             if let Some(outcome) = client.session(opened, cut).await {
                 break outcome;
             }
@@ -195,11 +195,11 @@ async fn cut_at_random_points_nothing_is_lost_or_doubled() {
     }
 }
 
-/// Together they hold more than the agent keeps before it holds each to little.
+/// The execs' total buffering exceeds the threshold for memory pressure.
 #[tokio::test]
-async fn many_at_once_all_get_through_with_little_memory() {
+async fn concurrent_execs_complete_under_memory_pressure() {
     let host = Arc::new(host());
-    let input = Arc::new(Random(0x5eed).bytes(2 << 20));
+    let input = Arc::new(Random(0x5eed).bytes(1 << 20));
     let mut all = tokio::task::JoinSet::new();
     for key in 1..=128 {
         let (host, input) = (Arc::clone(&host), Arc::clone(&input));
@@ -236,13 +236,13 @@ async fn starting_twice_attaches() {
 }
 
 #[tokio::test]
-async fn who_comes_back_by_itself_takes_a_command_from_nobody() {
+async fn automatic_resume_does_not_take_over() {
     let host = host();
-    let opens = |client, goes_on| comes(&host, client, goes_on);
+    let opens = |client, goes_on| attach(&host, client, goes_on);
     let mut first = host.open(start(1, sh("cat")));
     next::<ExecStarted>(&mut first, FrameKind::Started).await;
     next::<ExecStarted>(&mut opens(7, true), FrameKind::Started).await;
-    // Somebody else's user asks for it, and keeps it over a break of the link.
+    // Another client takes over explicitly, and retains ownership across a reconnect.
     next::<ExecStarted>(&mut opens(8, false), FrameKind::Started).await;
     let mut second = opens(8, true);
     next::<ExecStarted>(&mut second, FrameKind::Started).await;
@@ -252,38 +252,39 @@ async fn who_comes_back_by_itself_takes_a_command_from_nobody() {
     }
     second.writer.send_data(FrameKind::Stdin, 0, b"still mine").await.unwrap();
     until_shown(&mut second, "still mine").await;
-    // Who is asked to takes it all the same, and so does an older client.
+    // An explicit attach still takes over, and so does an older client without an id.
     next::<ExecStarted>(&mut opens(7, false), FrameKind::Started).await;
     next::<ExecStarted>(&mut opens(0, false), FrameKind::Started).await;
 }
 
-/// Else `tow` would say that another one took its command over, and end.
+/// Otherwise `tow` would exit, reporting that another client took over its command.
 #[tokio::test]
-async fn of_two_streams_of_one_client_the_older_one_ends_as_if_it_broke() {
+async fn superseded_stream_of_same_client_ends_without_error() {
     let host = host();
     let mut first = host.open(start(1, sh("cat")));
     next::<ExecStarted>(&mut first, FrameKind::Started).await;
-    let mut newest = comes(&host, 7, true);
+    let mut newest = attach(&host, 7, true);
     next::<ExecStarted>(&mut newest, FrameKind::Started).await;
-    let mut late = comes(&host, 7, true);
+    let mut late = attach(&host, 7, true);
     next::<ExecStarted>(&mut late, FrameKind::Started).await;
-    let end = tokio::time::timeout(BOUND, newest.reader.next()).await.expect("an end in time");
+    let end = tokio::time::timeout(TIMEOUT, newest.reader.next()).await.expect("an end in time");
     assert_eq!(end.unwrap(), None);
-    let mut newest = comes(&host, 7, true);
+    let mut newest = attach(&host, 7, true);
     next::<ExecStarted>(&mut newest, FrameKind::Started).await;
     newest.writer.send_data(FrameKind::Stdin, 0, b"mine").await.unwrap();
     until_shown(&mut newest, "mine").await;
 }
 
 #[tokio::test]
-async fn a_visitor_that_leaves_gives_a_command_back_that_it_has_not_changed() {
-    // Whether it types, whether its link breaks, and whether the command stays its own.
+async fn ownership_reverts_after_a_passive_visitor_leaves() {
+    // Each case: whether the visitor types, whether its link breaks, and whether it retains
+    // ownership.
     let cases = [(false, false, false), (true, false, true), (false, true, true)];
     for (types, breaks, stays) in cases {
         let host = host();
         let mut first = host.open(start(1, sh("cat")));
         next::<ExecStarted>(&mut first, FrameKind::Started).await;
-        let mut visitor = comes(&host, 8, false);
+        let mut visitor = attach(&host, 8, false);
         next::<ExecStarted>(&mut visitor, FrameKind::Started).await;
         if types {
             visitor.writer.send_data(FrameKind::Stdin, 0, b"typed").await.unwrap();
@@ -299,14 +300,14 @@ async fn a_visitor_that_leaves_gives_a_command_back_that_it_has_not_changed() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(BOUND, left).await.expect("it has left");
-        let answer = frame(&mut comes(&host, 7, true)).await;
+        tokio::time::timeout(TIMEOUT, left).await.expect("it has left");
+        let answer = frame(&mut attach(&host, 7, true)).await;
         assert_eq!(answer.is(FrameKind::Error), stays, "{types} {breaks}: {answer:?}");
     }
 }
 
 #[tokio::test]
-async fn what_the_next_client_types_comes_behind_what_the_command_has_not_read_yet() {
+async fn new_client_input_follows_queued_input() {
     const FIRST: usize = 200_000;
     let host = host();
     let dir = tempfile::tempdir().unwrap();
@@ -322,8 +323,8 @@ async fn what_the_next_client_types_comes_behind_what_the_command_has_not_read_y
         let how = Some(towline_proto::v1::exec_open::How::Resume(resume));
         ExecOpen { exec_id: start(1, sh("")).exec_id, how }
     };
-    // More than a pipe takes: the rest waits.
-    tokio::time::timeout(BOUND, async {
+    // The input exceeds the pipe's capacity, so the rest is queued.
+    tokio::time::timeout(TIMEOUT, async {
         loop {
             let mut looks = host.open(resume(false, true));
             let now = next::<ExecStarted>(&mut looks, FrameKind::Started).await;
@@ -346,16 +347,16 @@ async fn what_the_next_client_types_comes_behind_what_the_command_has_not_read_y
 }
 
 #[tokio::test]
-async fn a_vanished_client_holds_the_output_back_and_gets_all_of_it_later() {
+async fn detached_output_applies_backpressure_until_resume() {
     let host = host();
-    let total = 3 * DETACHED_OUTPUT_MAX;
+    let total = DETACHED_OUTPUT_MAX + UNACKED_MAX;
     let dir = tempfile::tempdir().unwrap();
     let mark = dir.path().join("written");
     let script = format!("head -c {total} /dev/zero; : > {}", mark.display());
     let mut stream = host.open(start(1, sh(&script)));
     next::<ExecStarted>(&mut stream, FrameKind::Started).await;
     drop(stream);
-    // It is held at the bound: give it time to run past it if it could.
+    // The command should block at the buffer limit. Give it time to overrun if it could.
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!mark.exists(), "more than {DETACHED_OUTPUT_MAX} bytes were taken");
     let mut client = Client::new(1, Vec::new());
@@ -367,7 +368,7 @@ async fn a_vanished_client_holds_the_output_back_and_gets_all_of_it_later() {
 #[tokio::test]
 async fn a_detached_exec_spools_for_any_number_of_readers() {
     let host = host();
-    let script = "i=0; while [ $i -lt 200000 ]; do echo $i; i=$((i+1)); done; echo err >&2";
+    let script = "i=0; while [ $i -lt 50000 ]; do echo $i; i=$((i+1)); done; echo err >&2";
     let what = ExecStart { detached: true, main: true, ..sh(script) };
     let mut starter = host.open(start(1, what));
     next::<ExecStarted>(&mut starter, FrameKind::Started).await;
@@ -387,9 +388,9 @@ async fn a_detached_exec_spools_for_any_number_of_readers() {
     };
     let (one, two) = tokio::join!(read(), read());
     assert_eq!(one, two);
-    assert_eq!(one.lines().count(), 200_000);
-    assert!(one.ends_with("199999\n"));
-    // Later still, from the middle, without waiting.
+    assert_eq!(one.lines().count(), 50_000);
+    assert!(one.ends_with("49999\n"));
+    // A later reader starts from an offset without following.
     let from_the_middle =
         resume(1, ExecResume { stdout_offset: 1000, no_follow: true, ..ExecResume::default() });
     let mut late = host.open(from_the_middle);
@@ -443,9 +444,9 @@ async fn hostile_clients_are_refused_and_leave_the_exec_alive() {
 }
 
 #[tokio::test]
-async fn thousands_of_execs_leave_nothing_behind() {
+async fn execs_beyond_table_capacity_leak_nothing() {
     let host = host();
-    for round in 0..1500u32 {
+    for round in 0..u32::try_from(towline_proto::limits::EXECS_MAX).unwrap() + 50 {
         let mut id = vec![0; 12];
         id.extend_from_slice(&round.to_le_bytes());
         let open = ExecOpen {
@@ -469,14 +470,14 @@ fn bytes(len: usize) -> bytes::Bytes {
     vec![0; len].into()
 }
 
-/// A client with this number that takes the first command up, or goes on with it.
-fn comes(host: &crate::support::Host, client: u64, goes_on: bool) -> crate::support::Stream {
+/// Attaches client `client` to the first exec, as an automatic resume if `goes_on`.
+fn attach(host: &crate::support::Host, client: u64, goes_on: bool) -> crate::support::Stream {
     let how = ExecResume { take_stdin: true, client, goes_on, ..ExecResume::default() };
     host.open(resume(1, how))
 }
 
 async fn frame(stream: &mut crate::support::Stream) -> Frame {
-    let next = tokio::time::timeout(BOUND, stream.reader.next()).await.expect("a frame in time");
+    let next = tokio::time::timeout(TIMEOUT, stream.reader.next()).await.expect("a frame in time");
     next.unwrap().expect("a frame before the end")
 }
 

@@ -1,9 +1,9 @@
-//! The guest's side of the network against a node that the test plays: over a made-up wire, and, as
-//! root, over a real TUN device with this machine's own TCP as the workload.
+//! Tests the guest's network against a fake node: over a fake device and, as root, over a real TUN
+//! device with the host's TCP stack as the workload.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stderr,
-    reason = "a test that cannot go on should say where"
+    reason = "tests panic on failure and print skip reasons"
 )]
 
 mod node;

@@ -1,4 +1,4 @@
-//! Trees as overlayfs would have written them, and what the walk tells of them.
+//! Tests the walk on trees laid out as overlayfs would write them.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -11,43 +11,46 @@ use rustix::fs::{FileType, Mode};
 
 use super::*;
 
-/// What was told: a letter, what differs, the path.
+/// Records each change as a letter, the path and the differing attributes.
 #[derive(Debug, Default)]
-struct Told {
+struct Recorder {
     changes: Vec<String>,
-    left_out: Vec<LeftOut>,
-    looked: u64,
+    excluded: Vec<Excluded>,
+    progress: u64,
     /// All paths so far.
     known: BTreeSet<Vec<u8>>,
-    /// Directories that were told because of what comes next.
-    around: Vec<Vec<u8>>,
+    /// Unchanged ancestors visited for the next change.
+    ancestors: Vec<Vec<u8>>,
 }
 
-impl Told {
-    /// Each path comes once, and after the directory that it is in.
-    fn know(&mut self, path: &[u8]) {
+impl Recorder {
+    /// Checks that each path is visited once, after its parent.
+    fn check_order(&mut self, path: &[u8]) {
         let folder = path.iter().rposition(|&byte| byte == b'/').map(|slash| &path[..slash]);
         assert!(folder.is_none_or(|folder| self.known.contains(folder)), "{path:?}");
         assert!(self.known.insert(path.to_vec()), "{path:?}");
     }
 }
 
-impl Visitor for Told {
+impl Visitor for Recorder {
     fn change(
         &mut self,
         Change { path, what }: Change,
-        _: Option<&Found>,
+        _: Option<&OpenFile>,
     ) -> Result<(), WalkError> {
-        self.know(&path);
-        for folder in self.around.drain(..) {
-            assert!(path.starts_with(&[&folder[..], b"/"].concat()), "{folder:?} for nothing");
+        self.check_order(&path);
+        for folder in self.ancestors.drain(..) {
+            assert!(
+                path.starts_with(&[&folder[..], b"/"].concat()),
+                "{folder:?} has no change inside"
+            );
         }
         let path = String::from_utf8_lossy(&path);
         self.changes.push(match what {
-            What::Added(_) => format!("A {path}"),
-            What::Removed(_) => format!("D {path}"),
-            What::Changed { differs, .. } => {
-                let Differs { kind, content, mode, owner, xattrs, links } = differs;
+            ChangeKind::Added(_) => format!("A {path}"),
+            ChangeKind::Removed(_) => format!("D {path}"),
+            ChangeKind::Changed { differs, .. } => {
+                let Differences { kind, content, mode, owner, xattrs, links } = differs;
                 let names = [
                     (kind, "kind"),
                     (content, "content"),
@@ -63,20 +66,20 @@ impl Visitor for Told {
         Ok(())
     }
 
-    fn around(&mut self, path: &[u8], folder: &Found) -> Result<(), WalkError> {
+    fn ancestor(&mut self, path: &[u8], folder: &OpenFile) -> Result<(), WalkError> {
         assert_eq!(folder.meta.kind, Kind::Directory);
-        self.know(path);
-        self.around.push(path.to_vec());
+        self.check_order(path);
+        self.ancestors.push(path.to_vec());
         Ok(())
     }
 
-    fn looked(&mut self, new: bool) -> Result<(), WalkError> {
-        self.looked += u64::from(new);
+    fn progress(&mut self, new: bool) -> Result<(), WalkError> {
+        self.progress += u64::from(new);
         Ok(())
     }
 
-    fn left_out(&mut self, why: LeftOut) {
-        self.left_out.push(why);
+    fn excluded(&mut self, why: Excluded) {
+        self.excluded.push(why);
     }
 }
 
@@ -84,15 +87,15 @@ fn open(path: &Path) -> OwnedFd {
     fs::File::open(path).unwrap().into()
 }
 
-fn told(upper: &Path, below: &Path) -> Told {
-    told_wanted(upper, below, &Wanted::default())
+fn record(upper: &Path, below: &Path) -> Recorder {
+    record_with(upper, below, &WalkOptions::default())
 }
 
-fn told_wanted(upper: &Path, below: &Path, wanted: &Wanted) -> Told {
-    let own = OwnPaths::new([&b"/home/ann/work"[..]]);
-    let mut told = Told::default();
-    walk_wanted(&open(upper), &open(below), &own, wanted, &mut told).unwrap();
-    told
+fn record_with(upper: &Path, below: &Path, options: &WalkOptions) -> Recorder {
+    let own = AgentPaths::new([&b"/home/ann/work"[..]]);
+    let mut record = Recorder::default();
+    walk_with(&open(upper), &open(below), &own, options, &mut record).unwrap();
+    record
 }
 
 fn whiteout(path: &Path) {
@@ -100,14 +103,14 @@ fn whiteout(path: &Path) {
     rustix::fs::mknodat(CWD, path, FileType::CharacterDevice, mode, 0).unwrap();
 }
 
-/// Whether this file system lets it be done.
+/// Marks a directory opaque. Returns false if the file system does not support that.
 fn make_opaque(path: &Path) -> bool {
     let flags = XattrFlags::empty();
     rustix::fs::setxattr(path, "user.overlay.opaque", b"y", flags).is_ok()
 }
 
 #[test]
-fn every_kind_of_change_is_told_once_in_the_order_of_bytes() {
+fn each_change_is_visited_once_in_byte_order() {
     let dir = tempfile::tempdir().unwrap();
     let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
     for path in ["a", "gone/deep", "replaced", "home", "tmp", "etc"] {
@@ -138,9 +141,9 @@ fn every_kind_of_change_is_told_once_in_the_order_of_bytes() {
         .unwrap();
     let _socket = UnixListener::bind(upper.join("a/socket")).unwrap();
 
-    let told = told(&upper, &below);
+    let record = record(&upper, &below);
     assert_eq!(
-        told.changes,
+        record.changes,
         [
             "A a/deep",
             "A a/pipe",
@@ -155,13 +158,13 @@ fn every_kind_of_change_is_told_once_in_the_order_of_bytes() {
             "C replaced kind",
         ]
     );
-    use LeftOut::{Socket, Volatile};
-    assert_eq!(told.left_out, [Socket, Volatile, Volatile, Volatile]);
-    assert!(told.looked > 15);
+    use Excluded::{Socket, Volatile};
+    assert_eq!(record.excluded, [Socket, Volatile, Volatile, Volatile]);
+    assert!(record.progress > 15);
 }
 
 #[test]
-fn attributes_count_but_not_those_of_overlayfs() {
+fn xattrs_are_compared_except_overlayfs_ones() {
     let dir = tempfile::tempdir().unwrap();
     let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
     for tree in [&upper, &below] {
@@ -177,14 +180,14 @@ fn attributes_count_but_not_those_of_overlayfs() {
         return;
     }
     assert!(set("user.overlay.impure", &upper.join("b")));
-    assert_eq!(told(&upper, &below).changes, ["C a xattrs"]);
+    assert_eq!(record(&upper, &below).changes, ["C a xattrs"]);
     assert!(set("user.x", &below.join("a")));
-    assert_eq!(told(&upper, &below).changes, [""; 0]);
+    assert_eq!(record(&upper, &below).changes, [""; 0]);
 }
 
-/// `ln same other` copies the file up as it is: only its names are new.
+/// `ln same other` copies the file up unchanged, so only its links differ.
 #[test]
-fn a_file_whose_names_are_others_is_told_with_all_of_them() {
+fn changed_hard_links_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
     for tree in [&upper, &below] {
@@ -200,14 +203,14 @@ fn a_file_whose_names_are_others_is_told_with_all_of_them() {
     fs::write(below.join("d/f"), "f").unwrap();
     fs::remove_file(below.join("d/e")).unwrap();
     fs::write(below.join("d/e"), "e").unwrap();
-    // As below; one more name; two that were two files; one that nobody looks at.
+    // Cases: `a` has the same links, `b` gains one, `e` joins two files, `f` gains a volatile one.
     fs::hard_link(upper.join("b"), upper.join("d/b")).unwrap();
     fs::hard_link(upper.join("f"), upper.join("tmp/f")).unwrap();
-    assert_eq!(told(&upper, &below).changes, ["C b links", "A d/b", "C d/e links", "C e links"]);
+    assert_eq!(record(&upper, &below).changes, ["C b links", "A d/b", "C d/e links", "C e links"]);
 }
 
 #[test]
-fn a_whole_tree_is_what_is_there_and_of_the_image_what_is_no_change() {
+fn whole_tree_merges_upper_and_image() {
     let dir = tempfile::tempdir().unwrap();
     let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
     for path in ["a", "etc", "gone", "home", "kept/deep", "proc", "run/lock", "tmp"] {
@@ -225,7 +228,7 @@ fn a_whole_tree_is_what_is_there_and_of_the_image_what_is_no_change() {
     fs::write(below.join("a/hidden"), "").unwrap();
     whiteout(&upper.join("a/hidden"));
     whiteout(&upper.join("gone"));
-    let wanted = Wanted { whole: true, project: None };
+    let options = WalkOptions { whole: true, project: None };
     let expected = [
         "A a",
         "A a.new",
@@ -241,47 +244,52 @@ fn a_whole_tree_is_what_is_there_and_of_the_image_what_is_no_change() {
         "A run/lock",
         "A tmp",
     ];
-    assert_eq!(told_wanted(&upper, &below, &wanted).changes, expected);
+    assert_eq!(record_with(&upper, &below, &options).changes, expected);
     fs::remove_dir_all(upper.join("etc")).unwrap();
-    assert_eq!(told_wanted(&upper, &below, &wanted).changes, expected, "nothing is above it");
+    assert_eq!(
+        record_with(&upper, &below, &options).changes,
+        expected,
+        "without an upper directory"
+    );
 }
 
-/// Whatever of the way to it was made, by whom ever; and it hides what the image has there.
+/// The folder is reported wherever its ancestors come from, and hides the image's files at its
+/// mount point.
 #[test]
-fn the_project_folder_is_told_at_its_place() {
+fn project_folder_is_reported_at_its_mount_point() {
     let dir = tempfile::tempdir().unwrap();
     let [upper, below, folder] = ["upper", "below", "folder"].map(|name| dir.path().join(name));
     fs::create_dir_all(folder.join("src")).unwrap();
     fs::write(folder.join("src/main"), "m").unwrap();
     fs::write(folder.join("kept"), "k").unwrap();
-    // Names around the slash in the order of bytes.
+    // Names that sort on either side of the slash.
     for tree in [&upper, &below] {
         fs::create_dir_all(tree.join("home/ann-2")).unwrap();
     }
     fs::write(upper.join("home/ann-2/new"), "").unwrap();
-    let wanted = || {
+    let options = || {
         let (path, folder) = (b"home/ann/work".to_vec(), open(&folder));
-        Wanted { whole: false, project: Some(super::super::Project { path, folder }) }
+        WalkOptions { whole: false, project: Some(super::super::Project { path, folder }) }
     };
     let inside = ["A home/ann/work", "A home/ann/work/kept", "A home/ann/work/src"];
     let [new, main] = ["A home/ann-2/new", "A home/ann/work/src/main"];
     let [place, kept, src] = inside;
     fs::create_dir_all(upper.join("home/ann/work")).unwrap();
-    let changes = told_wanted(&upper, &below, &wanted()).changes;
+    let changes = record_with(&upper, &below, &options()).changes;
     assert_eq!(changes, ["A home/ann", new, place, kept, src, main]);
-    // The image has the place, and overlayfs nothing of it above.
+    // The mount point exists only in the image.
     fs::remove_dir_all(upper.join("home/ann")).unwrap();
     fs::create_dir_all(below.join("home/ann/work")).unwrap();
     fs::write(below.join("home/ann/work/hidden"), "").unwrap();
     fs::write(below.join("home/ann/work/kept"), "k").unwrap();
-    let changes = told_wanted(&upper, &below, &wanted()).changes;
+    let changes = record_with(&upper, &below, &options()).changes;
     assert_eq!(changes, [new, "D home/ann/work/hidden", src, main]);
-    let whole = Wanted { whole: true, ..wanted() };
-    let changes = told_wanted(&upper, &below, &whole).changes;
+    let whole = WalkOptions { whole: true, ..options() };
+    let changes = record_with(&upper, &below, &whole).changes;
     assert_eq!(changes[3..], [new, place, kept, src, main]);
 }
 
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints its reason")]
 fn writeln_skipped(why: &str) {
     eprintln!("SKIPPED: {why}");
 }
@@ -292,15 +300,15 @@ fn a_tree_that_is_too_deep_is_an_error() {
     let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
     fs::create_dir(&below).unwrap();
     fs::create_dir_all(upper.join("d/".repeat(PATH_DEPTH_MAX + 2))).unwrap();
-    let mut told = Told::default();
-    let ended = walk(&open(&upper), &open(&below), &OwnPaths::default(), &mut told);
+    let mut record = Recorder::default();
+    let ended = walk(&open(&upper), &open(&below), &AgentPaths::default(), &mut record);
     assert!(matches!(ended, Err(WalkError::TooDeep { .. })), "{ended:?}");
 }
 
-/// A tree as a list: content, or a directory.
+/// Maps each path to a file's content, or to `None` for a directory.
 type Tree = BTreeMap<String, Option<u8>>;
 
-/// Paths of at most three names, of letters around the slash in the order of bytes.
+/// Generates paths of up to three components that sort on either side of the slash.
 fn tree() -> impl Strategy<Value = Tree> {
     let name = prop_oneof!["a", "a-", "a0", "b"];
     let path = proptest::collection::vec(name, 1..4);
@@ -326,8 +334,8 @@ fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
-/// Writes `now` over `before` as overlayfs would; `copied` of what is equal is there too, and
-/// directories hide what is below them by attribute where `opaque`.
+/// Writes `now` over `before` as overlayfs would. `copied` selects unchanged files to copy up as
+/// well. With `opaque`, directories are marked opaque instead of containing whiteouts.
 fn make_upper(upper: &Path, before: &Tree, now: &Tree, copied: u8, opaque: bool) {
     for (number, (path, node)) in now.iter().enumerate() {
         let is_dir = node.is_none();
@@ -343,8 +351,8 @@ fn make_upper(upper: &Path, before: &Tree, now: &Tree, copied: u8, opaque: bool)
             None => {
                 fs::create_dir_all(&place).unwrap();
                 if opaque && was_dir {
-                    // All that stays is here, copied or not. The mark of a directory around it
-                    // is enough: overlayfs makes no other.
+                    // An opaque directory must contain every remaining entry. Like overlayfs, mark
+                    // only the outermost one.
                     assert!(!parent(path).is_empty() || make_opaque(&place));
                     for (inside, node) in now.iter().filter(|(p, _)| parent(p) == path) {
                         match node {
@@ -372,8 +380,8 @@ fn expected(before: &Tree, now: &Tree) -> Vec<String> {
         (None, _) => Some(format!("A {path}")),
         (Some(_), None) => {
             let above = parent(path);
-            let told = above.is_empty() || now.get(above) == Some(&None);
-            told.then(|| format!("D {path}"))
+            let record = above.is_empty() || now.get(above) == Some(&None);
+            record.then(|| format!("D {path}"))
         }
         (Some(was), Some(is)) if was.is_some() != is.is_some() => Some(format!("C {path} kind")),
         (Some(was), Some(is)) => (was != is).then(|| format!("C {path} content")),
@@ -384,7 +392,7 @@ fn expected(before: &Tree, now: &Tree) -> Vec<String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn the_same_state_gives_the_same_changes_however_it_was_written(
+    fn changes_depend_only_on_the_final_state(
         before in tree(), now in tree(), copied in 0..3u8, opaque: bool,
     ) {
         let dir = tempfile::tempdir().unwrap();
@@ -400,9 +408,9 @@ proptest! {
             }
         }
         make_upper(&upper, &before, &now, copied, opaque);
-        prop_assert_eq!(told(&upper, &below).changes, expected(&before, &now));
-        let whole = Wanted { whole: true, project: None };
+        prop_assert_eq!(record(&upper, &below).changes, expected(&before, &now));
+        let whole = WalkOptions { whole: true, project: None };
         let all: Vec<_> = now.keys().map(|path| format!("A {path}")).collect();
-        prop_assert_eq!(told_wanted(&upper, &below, &whole).changes, all);
+        prop_assert_eq!(record_with(&upper, &below, &whole).changes, all);
     }
 }

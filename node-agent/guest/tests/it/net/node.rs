@@ -1,4 +1,4 @@
-//! A node that decides by port and by name, and notes what it was asked.
+//! A fake node whose behaviour depends on the port or name, and which records requests.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,21 +19,21 @@ pub(crate) const BLOCKED: u16 = 1;
 pub(crate) const REFUSED: u16 = 2;
 pub(crate) const UNREACHABLE: u16 = 3;
 pub(crate) const TIMED_OUT: u16 = 4;
-/// Sends back what comes.
+/// Echoes all data.
 pub(crate) const ECHO: u16 = 7;
-/// Reads to the end, then says how much it was and a checksum of it.
+/// Reads to the end, then replies with the length and checksum.
 pub(crate) const COUNT: u16 = 9;
-/// Says "bye" and ends; then reads to the end and notes how much came.
+/// Sends "bye" and half-closes, then reads to the end and records the length and checksum.
 pub(crate) const BYE: u16 = 10;
 /// Resets after the first byte.
 pub(crate) const RESET: u16 = 11;
-/// Reads until an error, and notes it.
+/// Reads to the end and records how the stream ended.
 pub(crate) const WATCH: u16 = 12;
 /// Sends `SOURCE_LEN` bytes and ends.
 pub(crate) const SOURCE: u16 = 19;
 pub(crate) const SOURCE_LEN: usize = 20 << 20;
 
-/// What it was asked and what it saw.
+/// The requests and results that the node recorded.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     pub(crate) opened: Mutex<Vec<EgressOpen>>,
@@ -47,7 +47,7 @@ pub(crate) struct Session {
     _sessions: GuestSessions,
 }
 
-/// Gives the network a session with a new node.
+/// Connects the network to a new fake node.
 pub(crate) async fn connect(network: &Network, notes: &Arc<Notes>) -> Session {
     let (near, far) = tokio::io::duplex(256 << 10);
     let (mut sessions, guest) = MuxDriver::guest(near, Marker::BOOT);
@@ -73,7 +73,7 @@ fn rand_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Some bytes, different everywhere.
+/// Returns deterministic pseudo-random bytes.
 pub(crate) fn pattern(len: usize) -> Vec<u8> {
     let mut state = 1u64;
     let next = || {
@@ -84,7 +84,7 @@ pub(crate) fn pattern(len: usize) -> Vec<u8> {
     std::iter::repeat_with(next).take(len).collect()
 }
 
-/// A checksum that knows the order.
+/// Updates an order-sensitive checksum.
 pub(crate) fn checksum(state: u64, bytes: &[u8]) -> u64 {
     bytes
         .iter()
@@ -219,7 +219,7 @@ async fn datagrams(mut reader: FrameReader<MuxRecv>, mut writer: FrameWriter<Mux
     let _ = writer.finish().await;
 }
 
-/// Waits until the node has noted something.
+/// Waits for the node to record a result.
 pub(crate) async fn seen(notes: &Notes) -> String {
     let found = async {
         loop {

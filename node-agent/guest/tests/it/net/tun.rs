@@ -1,5 +1,5 @@
-//! Over a real TUN device in a network namespace of its own, with this machine's TCP as the
-//! workload: what `connect()` and sockets tell. Needs root.
+//! Tests socket behaviour over a real TUN device in a private network namespace, with the host's
+//! TCP stack as the workload. Needs root.
 #![expect(unsafe_code, reason = "a thread of its own enters a new network namespace")]
 
 use std::io::{ErrorKind, Read, Write};
@@ -23,8 +23,8 @@ use crate::net::node::{
 
 const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 9));
 const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9));
-/// A bound for what should take no time, on a machine where everything else runs too.
-const BOUND: Duration = Duration::from_secs(60);
+/// A generous timeout for instant operations on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Sandbox {
     network: Network,
@@ -63,7 +63,7 @@ fn in_sandbox(test: impl AsyncFnOnce(&mut Sandbox) + Send + 'static) {
     }
 }
 
-/// The kernel gives a new IPv6 address free a moment after it was set; on a busy machine that shows.
+/// Waits until the IPv6 address is usable, which can take a moment on a busy machine.
 async fn wait_for_address() {
     let connect = || UdpSocket::bind("[::]:0")?.connect((RESOLVER_V6, 53));
     for _ in 0..1000 {
@@ -75,9 +75,9 @@ async fn wait_for_address() {
     }
 }
 
-/// False, with a word why, where this process may not.
+/// Enters a new network namespace. If not permitted, prints the skip reason and returns false.
 fn enter_namespace() -> bool {
-    // SAFETY: no file descriptor is shared anew or lost; only this thread's network changes.
+    // SAFETY: the descriptor table is not unshared; only this thread's network namespace changes.
     match unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) } {
         Ok(()) => true,
         Err(error) => {
@@ -87,15 +87,15 @@ fn enter_namespace() -> bool {
     }
 }
 
-/// Runs what blocks, in the same namespace.
+/// Runs blocking work in the same namespace.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     spawn_blocking(work).await.unwrap()
 }
 
 fn connect(address: IpAddr, port: u16) -> std::io::Result<TcpStream> {
     let stream = TcpStream::connect((address, port))?;
-    stream.set_read_timeout(Some(BOUND))?;
-    stream.set_write_timeout(Some(BOUND))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
@@ -105,8 +105,8 @@ fn to_the_end(mut stream: TcpStream) -> Vec<u8> {
     bytes
 }
 
-/// What every kind of target tells `connect()`.
-fn check_truth(address: IpAddr) {
+/// Checks the result of `connect()` for each kind of target.
+fn check_connect_results(address: IpAddr) {
     let error = |port| connect(address, port).unwrap_err().kind();
     assert_eq!(error(BLOCKED), ErrorKind::ConnectionRefused);
     assert_eq!(error(REFUSED), ErrorKind::ConnectionRefused);
@@ -133,15 +133,15 @@ fn check_echo(address: IpAddr, len: usize) {
 }
 
 #[test]
-fn connect_tells_the_truth() {
+fn connect_reports_the_nodes_result() {
     in_sandbox(async |sandbox| {
-        blocking(|| check_truth(V4)).await;
-        blocking(|| check_truth(V6)).await;
+        blocking(|| check_connect_results(V4)).await;
+        blocking(|| check_connect_results(V6)).await;
         let nobody = Ipv4Addr::new(198, 19, 200, 200).into();
         let refused = blocking(move || connect(nobody, 80).unwrap_err()).await;
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         let opened = sandbox.notes.opened.lock().unwrap();
-        assert_eq!(opened.len(), 10, "each connection is asked for once: {opened:?}");
+        assert_eq!(opened.len(), 10, "each connection is requested once: {opened:?}");
         assert_eq!(opened[0].target, Some(Target::Address(vec![203, 0, 113, 9])));
         assert!(matches!(&opened[9].target, Some(Target::Address(bytes)) if bytes.len() == 16));
     });
@@ -202,7 +202,7 @@ fn many_bytes_and_many_connections_pass() {
         assert_eq!(sum, format!("{SOURCE_LEN} {sent}"));
         let got = blocking(|| checksum(0, &to_the_end(connect(V6, SOURCE).unwrap()))).await;
         assert_eq!(got, sent);
-        // As many at once as a node allows a guest to open, with a little room.
+        // Nearly as many connections as a guest may open at once.
         let count = 200.min(towline_proto::mux::GUEST_OPENED_MAX - 8);
         blocking(move || {
             let all: Vec<TcpStream> = (0..count).map(|_| connect(V4, ECHO).unwrap()).collect();
@@ -220,12 +220,12 @@ fn many_bytes_and_many_connections_pass() {
 }
 
 #[test]
-fn datagrams_tell_the_truth() {
+fn datagrams_are_relayed_or_refused() {
     in_sandbox(async |sandbox| {
         blocking(|| {
             for (own, address) in [("0.0.0.0:0", V4), ("[::]:0", V6)] {
                 let socket = UdpSocket::bind(own).unwrap();
-                socket.set_read_timeout(Some(BOUND)).unwrap();
+                socket.set_read_timeout(Some(TIMEOUT)).unwrap();
                 socket.connect((address, ECHO)).unwrap();
                 for len in [0, 1, 1400, 9000, 65_000] {
                     let sent = pattern(len);
@@ -234,9 +234,9 @@ fn datagrams_tell_the_truth() {
                     let received = socket.recv(&mut got).unwrap();
                     assert!(got[..received] == sent, "{received} of {len}");
                 }
-                // What else is unreachable, Linux tells only those who ask for it (IP_RECVERR).
+                // Linux reports other ICMP errors only with IP_RECVERR.
                 let socket = UdpSocket::bind(own).unwrap();
-                socket.set_read_timeout(Some(BOUND)).unwrap();
+                socket.set_read_timeout(Some(TIMEOUT)).unwrap();
                 socket.connect((address, BLOCKED)).unwrap();
                 socket.send(b"x").unwrap();
                 let error = socket.recv(&mut [0; 8]).unwrap_err();
@@ -258,7 +258,7 @@ fn question(name: &str, rtype: Rtype) -> Vec<u8> {
 fn ask_by_udp(resolver: IpAddr, name: &str, rtype: Rtype) -> Message<Vec<u8>> {
     let own = if resolver.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(own).unwrap();
-    socket.set_read_timeout(Some(BOUND)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.connect((resolver, 53)).unwrap();
     socket.send(&question(name, rtype)).unwrap();
     let mut answer = vec![0; 4096];
@@ -267,7 +267,7 @@ fn ask_by_udp(resolver: IpAddr, name: &str, rtype: Rtype) -> Message<Vec<u8>> {
     Message::from_octets(answer).unwrap()
 }
 
-/// Two questions over one connection.
+/// Sends two queries over one connection.
 fn ask_by_tcp(resolver: IpAddr, name: &str, rtypes: [Rtype; 2]) -> [Message<Vec<u8>>; 2] {
     let mut stream = connect(resolver, 53).unwrap();
     rtypes.map(|rtype| {
@@ -290,7 +290,7 @@ fn address_in(answer: &Message<Vec<u8>>) -> Option<IpAddr> {
 }
 
 #[test]
-fn names_lead_to_the_node_by_name() {
+fn resolved_names_are_opened_by_name() {
     in_sandbox(async |sandbox| {
         let (v4, v6) = blocking(|| {
             let v4 = address_in(&ask_by_udp(RESOLVER_V4.into(), "web.test.", Rtype::A)).unwrap();
@@ -315,7 +315,7 @@ fn names_lead_to_the_node_by_name() {
         for opened in sandbox.notes.opened.lock().unwrap().iter() {
             assert_eq!(opened.target, Some(Target::Name("web.test".into())));
         }
-        // A new node knows nothing; the guest's table stays.
+        // The guest's name table survives a node restart.
         drop(sandbox.session.take());
         let _session = node::connect(&sandbox.network, &sandbox.notes).await;
         blocking(move || {
@@ -328,7 +328,7 @@ fn names_lead_to_the_node_by_name() {
 }
 
 #[test]
-fn a_node_that_dies_resets_connections_and_new_ones_wait_for_the_next() {
+fn node_loss_resets_connections_and_new_ones_wait() {
     in_sandbox(async |sandbox| {
         let (opened, is_open) = mpsc::channel();
         let reading = spawn_blocking(move || {
@@ -336,7 +336,7 @@ fn a_node_that_dies_resets_connections_and_new_ones_wait_for_the_next() {
             opened.send(()).unwrap();
             stream.read(&mut [0; 8]).unwrap_err().kind()
         });
-        blocking(move || is_open.recv_timeout(BOUND).unwrap()).await;
+        blocking(move || is_open.recv_timeout(TIMEOUT).unwrap()).await;
         let session = sandbox.session.take().unwrap();
         session.handle.close();
         drop(session);
@@ -358,7 +358,7 @@ fn a_nested_namespace_is_served_the_same() {
         run("ip", &["-6", "addr", "add", "fd00:7::1/64", "dev", "veth-out", "nodad"]);
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
         std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap();
-        // The inner one's own addresses arrive at the device, without translation.
+        // The inner namespace's addresses reach the device without NAT.
         inner.send(Box::new(check_nested)).unwrap();
         blocking({
             let inner = inner.clone();
@@ -371,19 +371,19 @@ fn a_nested_namespace_is_served_the_same() {
             eprintln!("SKIPPED: this kernel has no address translation (iptables)");
             return;
         }
-        inner.send(Box::new(|| check_truth(V4))).unwrap();
+        inner.send(Box::new(|| check_connect_results(V4))).unwrap();
         blocking(move || inner.finish()).await;
     });
 }
 
 fn check_nested() {
-    check_truth(V4);
-    check_truth(V6);
+    check_connect_results(V4);
+    check_connect_results(V6);
     check_echo(V4, 1_000_000);
     let answer = ask_by_udp(RESOLVER_V4.into(), "web.test.", Rtype::A);
     check_echo(address_in(&answer).unwrap(), 1000);
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    socket.set_read_timeout(Some(BOUND)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.connect((V4, ECHO)).unwrap();
     socket.send(b"ping").unwrap();
     let mut got = [0; 8];
@@ -392,7 +392,7 @@ fn check_nested() {
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// A thread in a namespace behind a pair of Ethernet devices.
+/// A thread in a nested namespace behind a veth pair.
 #[derive(Clone)]
 struct Inner {
     work: mpsc::Sender<Work>,
@@ -412,7 +412,7 @@ impl Inner {
 
 fn nested() -> Option<Inner> {
     let (work, todo) = mpsc::channel::<Work>();
-    let (says, done) = mpsc::channel();
+    let (results, done) = mpsc::channel();
     let (ready, thread) = mpsc::channel();
     std::thread::spawn(move || {
         if !enter_namespace() {
@@ -421,10 +421,10 @@ fn nested() -> Option<Inner> {
         ready.send(rustix::thread::gettid().as_raw_nonzero().get()).unwrap();
         let set_up: Work = todo.recv().unwrap();
         set_up();
-        says.send(true).unwrap();
+        results.send(true).unwrap();
         for work in todo {
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-            says.send(result.is_ok()).unwrap();
+            results.send(result.is_ok()).unwrap();
         }
     });
     let thread = thread.recv().ok()?.to_string();

@@ -1,4 +1,4 @@
-//! Over a made-up wire: what packets the workload gets for its packets.
+//! Packet-level tests over a fake device.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
@@ -128,7 +128,7 @@ fn ip(
     bytes
 }
 
-/// Reads a segment to the workload; its checksums must be right.
+/// Parses a segment sent to the workload and verifies its checksums.
 fn segment(packet: &[u8]) -> TcpRepr<'_> {
     let ip = Ipv4Packet::new_checked(packet).unwrap();
     assert!(ip.verify_checksum());
@@ -147,7 +147,7 @@ fn unreachable_code(packet: &[u8]) -> u8 {
 }
 
 #[tokio::test]
-async fn connections_get_the_nodes_answer() {
+async fn syn_replies_reflect_the_nodes_result() {
     let mut workload = Workload::new();
     let _session = workload.session().await;
     for port in [BLOCKED, REFUSED] {
@@ -158,7 +158,7 @@ async fn connections_get_the_nodes_answer() {
     }
     workload.tcp(UNREACHABLE, TcpControl::Syn, 100, None, &[]);
     assert_eq!(unreachable_code(&workload.next().await), 1, "no route to host");
-    // Not answered at all, however often it is asked; the next answer is another one's.
+    // These SYNs get no reply, so the next packet answers a different segment.
     for _ in 0..3 {
         workload.tcp(TIMED_OUT, TcpControl::Syn, 100, None, &[]);
     }
@@ -168,17 +168,17 @@ async fn connections_get_the_nodes_answer() {
     assert_eq!((reset.src_port, reset.control), (ECHO, TcpControl::Rst), "no such connection");
     assert_eq!(reset.seq_number, TcpSeqNumber(77));
     workload.tcp_to(Ipv4Addr::new(198, 19, 7, 7), 80, TcpControl::Syn, 1, None, &[]);
-    assert_eq!(segment(&workload.next().await).control, TcpControl::Rst, "no name has it");
+    assert_eq!(segment(&workload.next().await).control, TcpControl::Rst, "unassigned address");
     let opened = workload.notes.opened.lock().unwrap();
-    assert_eq!(opened.len(), 4, "each is asked once: {opened:?}");
+    assert_eq!(opened.len(), 4, "each is requested once: {opened:?}");
 }
 
 #[tokio::test]
-async fn a_connection_opens_when_the_node_is_there_and_carries_bytes() {
+async fn connection_waits_for_session_and_carries_data() {
     let mut workload = Workload::new();
     workload.tcp(ECHO, TcpControl::Syn, 100, None, &[]);
     tokio::time::sleep(Duration::from_millis(20)).await;
-    assert!(workload.sent.try_recv().is_err(), "nothing is answered before the node has said so");
+    assert!(workload.sent.try_recv().is_err(), "no reply before the node has connected");
     let session = workload.session().await;
     let packet = workload.next().await;
     let answer = segment(&packet);
@@ -194,7 +194,7 @@ async fn a_connection_opens_when_the_node_is_there_and_carries_bytes() {
         acknowledged = answer.ack_number.unwrap().0;
     }
     assert_eq!(got, b"hello");
-    // The node dies: so does the connection.
+    // Losing the node resets the connection.
     workload.tcp(ECHO, TcpControl::None, 106, Some(ours.wrapping_add(5)), &[]);
     session.handle.close();
     drop(session);
@@ -228,7 +228,7 @@ async fn datagrams_pass_and_are_refused() {
 }
 
 #[tokio::test]
-async fn other_packets_are_prohibited_or_passed_over() {
+async fn other_packets_are_prohibited_or_dropped() {
     let mut workload = Workload::new();
     let _session = workload.session().await;
     let (from, to) = (IpAddress::from(OWN), IpAddress::from(TARGET));
@@ -246,5 +246,5 @@ async fn other_packets_are_prohibited_or_passed_over() {
         workload.packets.send(packet).unwrap();
     }
     workload.udp(TARGET, ECHO, b"last");
-    assert_eq!(&workload.next().await[28..], b"last", "nothing was said about the others");
+    assert_eq!(&workload.next().await[28..], b"last", "the others got no reply");
 }

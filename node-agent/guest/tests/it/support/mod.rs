@@ -1,4 +1,5 @@
-//! A durable client of execs for tests: what `tow` does, over in-memory streams that can be cut.
+//! A resumable exec client for tests. It behaves like `tow`, over in-memory streams that can be
+//! dropped.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use towline_proto::v1::{
 };
 use towline_streams::{FrameReader, FrameWriter};
 
-/// Nothing here takes longer, however busy the machine is.
-pub(crate) const BOUND: Duration = Duration::from_secs(120);
+/// A generous timeout for any operation, even on a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Host {
     pub(crate) table: Arc<ExecTable>,
@@ -74,7 +75,7 @@ impl Host {
     }
 }
 
-/// How an exec went.
+/// The result of an exec.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Exit(ExecExit, Vec<u8>, Vec<u8>),
@@ -120,15 +121,15 @@ pub(crate) struct Client {
     pub(crate) key: u8,
     input: Vec<u8>,
     acked: usize,
-    /// Output of both kinds that was acknowledged.
-    told: usize,
+    /// Acknowledged bytes of stdout and stderr together.
+    output_acked: usize,
     pub(crate) stdout: Vec<u8>,
     pub(crate) stderr: Vec<u8>,
 }
 
 impl Client {
     pub(crate) fn new(key: u8, input: Vec<u8>) -> Self {
-        Self { key, input, acked: 0, told: 0, stdout: Vec::new(), stderr: Vec::new() }
+        Self { key, input, acked: 0, output_acked: 0, stdout: Vec::new(), stderr: Vec::new() }
     }
 
     pub(crate) fn resume(&self) -> ExecOpen {
@@ -143,10 +144,10 @@ impl Client {
         )
     }
 
-    /// Goes on until the end, or until `cut` bytes have passed here: then the stream is dropped in
-    /// the middle of whatever it was doing.
+    /// Runs until the exec ends, or drops the stream abruptly once `cut` bytes have been
+    /// transferred.
     pub(crate) async fn session(&mut self, stream: Stream, cut: usize) -> Option<Outcome> {
-        tokio::time::timeout(BOUND, self.session_unbounded(stream, cut)).await.expect("in time")
+        tokio::time::timeout(TIMEOUT, self.session_unbounded(stream, cut)).await.expect("in time")
     }
 
     async fn session_unbounded(&mut self, stream: Stream, cut: usize) -> Option<Outcome> {
@@ -157,11 +158,11 @@ impl Client {
         }
         let started: ExecStarted = first.decode().unwrap();
         let wanted = usize::try_from(started.stdin_offset).unwrap();
-        assert!(wanted >= self.acked, "asked for what was acknowledged");
+        assert!(wanted >= self.acked, "acknowledged input was requested again");
         assert_eq!(started.stdout_offset, self.stdout.len() as u64);
         assert_eq!(started.stderr_offset, self.stderr.len() as u64);
         self.acked = wanted;
-        // What was acknowledged before may have been lost with its stream.
+        // Earlier ACKs may have been lost with their stream.
         self.send_ack(&mut writer).await;
         let (mut sent, mut passed, mut eof_sent) = (wanted, 0, false);
         loop {
@@ -172,14 +173,14 @@ impl Client {
             if room > 0 {
                 let len = room.min(DATA_CHUNK_MAX).min(cut - passed);
                 let piece = self.input[sent..sent + len].to_vec();
-                // Reading goes on meanwhile: both directions are full at once.
+                // Read while writing, because both directions may be full.
                 let mut frames = Vec::new();
                 {
                     let write = writer.send_data(FrameKind::Stdin, sent as u64, &piece);
                     tokio::pin!(write);
                     loop {
                         tokio::select! {
-                            // It fails when the guest has said its last word meanwhile.
+                            // The write fails if the guest has already sent its final frame.
                             _ = &mut write => break,
                             frame = reader.next() => match frame.unwrap() {
                                 Some(frame) => frames.push(frame),
@@ -211,9 +212,9 @@ impl Client {
         }
     }
 
-    /// In steps, as `tow` does.
+    /// Acknowledges output in steps, as `tow` does.
     async fn ack_steps(&mut self, writer: &mut FrameWriter<WriteHalf<DuplexStream>>) {
-        if self.received() >= self.told + OUTPUT_ACK_STEP {
+        if self.received() >= self.output_acked + OUTPUT_ACK_STEP {
             self.send_ack(writer).await;
         }
     }
@@ -223,7 +224,7 @@ impl Client {
     }
 
     async fn send_ack(&mut self, writer: &mut FrameWriter<WriteHalf<DuplexStream>>) {
-        self.told = self.received();
+        self.output_acked = self.received();
         let ack = ExecAck {
             stdout_offset: self.stdout.len() as u64,
             stderr_offset: self.stderr.len() as u64,

@@ -1,20 +1,20 @@
-//! What is no change of the workload's, by a stated list with reasons.
+//! Paths that are excluded from a sandbox's changes.
 
 use std::collections::BTreeSet;
 
 use super::{Kind, Meta};
 
-/// Why a file is left out.
+/// The reason for excluding a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum LeftOut {
-    /// It is only while whoever made it runs.
+pub(crate) enum Excluded {
+    /// A socket, which is useful only while its creator runs.
     Socket,
-    /// Beneath a directory whose content does not outlive a start, or is the kernel's.
+    /// A path whose content does not survive a restart or is provided by the kernel.
     Volatile,
 }
 
-/// Directories that are mounted over or emptied at every start, and files under /etc that belong to
-/// the machine: bound over the image's, whose own stay what they were.
+/// Directories that are mounted over or emptied at each start, and machine-specific files in /etc,
+/// which are bind-mounted over the image's unmodified ones.
 const VOLATILE: [&[u8]; 9] = [
     b"dev",
     b"etc/hostname",
@@ -24,22 +24,22 @@ const VOLATILE: [&[u8]; 9] = [
     b"proc",
     b"run",
     b"sys",
-    // By the Filesystem Hierarchy Standard programs expect nothing to stay there.
+    // The Filesystem Hierarchy Standard lets programs assume nothing about its content.
     b"tmp",
 ];
-/// Where else the guest agent makes something to mount over.
+/// Other mount points that the guest agent creates.
 const MADE: [&[u8]; 6] =
     [b"etc", b"etc/gitconfig", b"lib", b"lib/modules", b"usr/lib", b"usr/lib/modules"];
 
-/// Paths of the sandbox itself, rather than of what it runs.
+/// Paths that the guest agent, rather than the workload, may have created.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct OwnPaths {
+pub(crate) struct AgentPaths {
     made: BTreeSet<Vec<u8>>,
 }
 
-impl OwnPaths {
-    /// Those that every sandbox has, and what was made for these: the project folder, the user's home
-    /// and the working directory, with their parents.
+impl AgentPaths {
+    /// Creates the set from the fixed mount points and `folders` with their parents: the project
+    /// folder, the user's home and the working directory.
     pub(crate) fn new<'a>(folders: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut made: BTreeSet<Vec<u8>> = MADE.iter().map(|path| path.to_vec()).collect();
         for folder in folders {
@@ -55,19 +55,20 @@ impl OwnPaths {
         Self { made }
     }
 
-    /// Whether all that is there is left out.
+    /// Returns whether this path is excluded with everything under it.
     pub(crate) fn is_volatile(path: &[u8]) -> bool {
         VOLATILE.contains(&path)
     }
 
-    /// Whether this, or a directory that it is in, is left out with all that is there.
+    /// Returns whether this path or one of its ancestors is volatile.
     pub(crate) fn is_beneath_volatile(path: &[u8]) -> bool {
         let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
         ends.chain([path.len()]).any(|end| Self::is_volatile(&path[..end]))
     }
 
-    /// Whether the guest agent could have made this, as it is; a directory must be empty for it.
-    pub(crate) fn could_have_made(&self, path: &[u8], meta: &Meta) -> bool {
+    /// Returns whether the guest agent could have created this file as it is. The caller must check
+    /// a directory's content.
+    pub(crate) fn could_have_created(&self, path: &[u8], meta: &Meta) -> bool {
         let as_made = match meta.kind {
             Kind::Directory => meta.mode == 0o755,
             Kind::Regular => meta.mode == 0o644 && meta.size == 0,
@@ -82,24 +83,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_agent_makes_is_known_with_its_parents() {
-        let own = OwnPaths::new([&b"/home/ann//work"[..], b"/"]);
+    fn agent_paths_include_their_parents() {
+        let own = AgentPaths::new([&b"/home/ann//work"[..], b"/"]);
         let meta = |kind, mode| {
             let (uid, gid, size, device, links, modified_s) = (7, 7, 0, 0, 1, 0);
             Meta { kind, mode, uid, gid, size, device, links, modified_s }
         };
         let folder = meta(Kind::Directory, 0o755);
         for path in ["home", "home/ann", "home/ann/work", "etc", "usr/lib/modules"] {
-            assert!(own.could_have_made(path.as_bytes(), &folder), "{path}");
+            assert!(own.could_have_created(path.as_bytes(), &folder), "{path}");
         }
-        assert!(!own.could_have_made(b"home/ann/other", &folder));
-        assert!(!own.could_have_made(b"home/ann", &meta(Kind::Directory, 0o700)));
-        assert!(own.could_have_made(b"etc/gitconfig", &meta(Kind::Regular, 0o644)));
+        assert!(!own.could_have_created(b"home/ann/other", &folder));
+        assert!(!own.could_have_created(b"home/ann", &meta(Kind::Directory, 0o700)));
+        assert!(own.could_have_created(b"etc/gitconfig", &meta(Kind::Regular, 0o644)));
         assert!(
-            !own.could_have_made(b"etc/gitconfig", &Meta { size: 1, ..meta(Kind::Regular, 0o644) })
+            !own.could_have_created(
+                b"etc/gitconfig",
+                &Meta { size: 1, ..meta(Kind::Regular, 0o644) }
+            )
         );
-        assert!(OwnPaths::is_beneath_volatile(b"tmp/a/b") && OwnPaths::is_beneath_volatile(b"run"));
-        assert!(!OwnPaths::is_beneath_volatile(b"home/tmp"));
-        assert!(OwnPaths::is_volatile(b"etc/hosts") && !OwnPaths::is_volatile(b"etc/hosts.allow"));
+        assert!(
+            AgentPaths::is_beneath_volatile(b"tmp/a/b") && AgentPaths::is_beneath_volatile(b"run")
+        );
+        assert!(!AgentPaths::is_beneath_volatile(b"home/tmp"));
+        assert!(
+            AgentPaths::is_volatile(b"etc/hosts") && !AgentPaths::is_volatile(b"etc/hosts.allow")
+        );
     }
 }

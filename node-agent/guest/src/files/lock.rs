@@ -1,4 +1,5 @@
-//! Whose turn a tree is: one session at a time changes it, and a saving holds it as it is.
+//! The lock on a synced tree. One session at a time modifies the tree, and a save holds the lock to
+//! keep it unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,30 +13,32 @@ use towline_proto::v1::StreamErrorCode;
 use super::index::Index;
 use crate::refusal::Refusal;
 
-/// How long a session waits for another one.
-const TURN_MAX: Duration = Duration::from_secs(30);
+/// Time for which a session waits for the lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A tree's index, held while there is something to do.
+/// A lazily acquired lock on a tree's index, held while the session has work.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct TreeLock {
     tree: Arc<Mutex<Index>>,
     held: Option<OwnedMutexGuard<Index>>,
 }
 
-impl Turn {
+impl TreeLock {
     pub(super) fn new(tree: Arc<Mutex<Index>>) -> Self {
         Self { tree, held: None }
     }
 
-    /// The index, waited for if another session has it. Blocks.
+    /// Returns the index, blocking until the lock is acquired.
     pub(super) fn index(&mut self) -> Result<&mut Index, Refusal> {
         let held = match self.held.take() {
             Some(held) => held,
             None => {
-                let turn = tokio::time::timeout(TURN_MAX, Arc::clone(&self.tree).lock_owned());
-                let turn = Handle::current().block_on(turn);
-                turn.map_err(|_| {
-                    let text = format!("something else has held the folder for {TURN_MAX:?}");
+                let tree_lock =
+                    tokio::time::timeout(LOCK_TIMEOUT, Arc::clone(&self.tree).lock_owned());
+                let tree_lock = Handle::current().block_on(tree_lock);
+                tree_lock.map_err(|_| {
+                    let text =
+                        format!("timed out waiting for the folder's lock after {LOCK_TIMEOUT:?}");
                     Refusal::new(StreamErrorCode::Limit, text)
                 })?
             }
@@ -43,7 +46,7 @@ impl Turn {
         Ok(self.held.insert(held))
     }
 
-    /// Keeps what came of a file whose stream broke, for a session that comes soon.
+    /// Retains the partial file of an interrupted transfer for a limited time.
     pub(super) fn keep(&mut self, path: TreePath, stamp: Stamp, part: Part, stage: Stage) {
         let tree = Arc::clone(&self.tree);
         let Ok(index) = self.index() else { return };
@@ -52,13 +55,13 @@ impl Turn {
             tokio::time::sleep(PARTS_KEPT_MAX).await;
             tree.lock().await.parts = Parts::default();
         });
-        if let Some(earlier) = index.forgetting.replace(forget.abort_handle()) {
+        if let Some(earlier) = index.parts_expiry.replace(forget.abort_handle()) {
             earlier.abort();
         }
     }
 
-    /// Lets others have it.
-    pub(super) fn pass(&mut self) {
+    /// Releases the lock.
+    pub(super) fn release(&mut self) {
         self.held = None;
     }
 }
