@@ -83,9 +83,7 @@ pub enum AssignmentError {
         source: IdError,
     },
     /// The desired state is unknown.
-    #[error(
-        "the desired record of {sandbox} has state {desired}, which this node agent does not support"
-    )]
+    #[error("the desired record of {sandbox} has unsupported state {desired}")]
     Desired {
         /// The sandbox.
         sandbox: SandboxId,

@@ -161,7 +161,8 @@ async fn serve_control(
                     handle_command(agent, decode(&frame)?, services.as_ref());
                 } else {
                     let kind = frame.kind;
-                    return Err(invalid(format!("unexpected frame kind {kind} on the control stream")));
+                    let message = format!("unexpected frame kind {kind} on the control stream");
+                    return Err(invalid(message));
                 }
             }
             changed = stage.changed() => {

@@ -197,9 +197,7 @@ fn cannot(what: &str, path: &[u8], error: &io::Error) -> Refusal {
         ),
         io::ErrorKind::PermissionDenied => Refusal::new(
             StreamErrorCode::Invalid,
-            format!(
-                "cannot {what} `{shown}`: permission denied for the sandbox's user; try `tow cp -u root`"
-            ),
+            format!("cannot {what} `{shown}`: permission denied; try `tow cp -u root`"),
         ),
         _ => Refusal::io(format!("cannot {what} `{shown}`"), error),
     }

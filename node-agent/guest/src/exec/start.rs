@@ -209,9 +209,9 @@ fn explain(stage: Stage, errno: i32, description: &Description) -> Refusal {
         Stage::Interpreter if errno == libc::ENOENT => {
             cannot(format!("cannot execute `{command}`: its interpreter or loader does not exist"))
         }
-        Stage::Interpreter => cannot(format!(
-            "cannot execute `{command}`: exec format error (not a script or a binary for this machine)"
-        )),
+        Stage::Interpreter => {
+            cannot(format!("cannot execute `{command}`: exec format error; check its architecture"))
+        }
         Stage::WorkingDirectory => {
             cannot(format!("cannot enter the working directory `{cwd}` as `{user}`: {error}"))
         }

@@ -1,5 +1,5 @@
-//! Applies the ops on a database and its sidecar files together: all are staged and checked before the first
-//! file changes.
+//! Applies the ops on a database and its sidecar files together: all are staged and checked before
+//! the first file changes.
 
 use std::io;
 

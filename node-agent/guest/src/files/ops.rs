@@ -128,14 +128,15 @@ impl Ops {
         Ok((stage, &mut self.group))
     }
 
-    /// Returns the results that are due: an op's own may follow its blocks, or the rest of its group.
+    /// Handles one op and returns the results that are ready. Its own may have to wait for its
+    /// blocks or the rest of its group.
     fn op(&mut self, session: &mut Session, op: Op) -> Result<Vec<v1::FilesResult>, Fault> {
         let (stage, group) = self.stage(session)?;
         let expected = op.expected.as_ref();
         let outcome = match &op.change {
             Change::Put(new, Payload::Streamed(from)) => {
                 let file = match session.resume_part(&op.path, new.stamp, *from, stage)? {
-                    Some(resume_part) => Ok(resume_part),
+                    Some(part) => Ok(part),
                     None if *from == 0 => stage.part(new.stamp.size),
                     None => Err(io::ErrorKind::NotFound.into()),
                 };

@@ -358,9 +358,9 @@ impl Session {
         from: u64,
         stage: &mut Stage,
     ) -> Result<Option<Part>, Fault> {
-        let resume_part = self.tree_lock.index()?.parts.take(path, stamp, from, stage);
+        let part = self.tree_lock.index()?.parts.take(path, stamp, from, stage);
         // The workload may have removed it.
-        Ok(resume_part.ok().flatten())
+        Ok(part.ok().flatten())
     }
 
     /// Deletes the partial files from earlier streams.

@@ -93,9 +93,9 @@ fn record(upper: &Path, below: &Path) -> Recorder {
 
 fn record_with(upper: &Path, below: &Path, options: &WalkOptions) -> Recorder {
     let own = AgentPaths::new([&b"/home/ann/work"[..]]);
-    let mut record = Recorder::default();
-    walk_with(&open(upper), &open(below), &own, options, &mut record).unwrap();
-    record
+    let mut recorder = Recorder::default();
+    walk_with(&open(upper), &open(below), &own, options, &mut recorder).unwrap();
+    recorder
 }
 
 fn whiteout(path: &Path) {
@@ -141,9 +141,9 @@ fn each_change_is_visited_once_in_byte_order() {
         .unwrap();
     let _socket = UnixListener::bind(upper.join("a/socket")).unwrap();
 
-    let record = record(&upper, &below);
+    let recorder = record(&upper, &below);
     assert_eq!(
-        record.changes,
+        recorder.changes,
         [
             "A a/deep",
             "A a/pipe",
@@ -159,8 +159,8 @@ fn each_change_is_visited_once_in_byte_order() {
         ]
     );
     use Excluded::{Socket, Volatile};
-    assert_eq!(record.excluded, [Socket, Volatile, Volatile, Volatile]);
-    assert!(record.progress > 15);
+    assert_eq!(recorder.excluded, [Socket, Volatile, Volatile, Volatile]);
+    assert!(recorder.progress > 15);
 }
 
 #[test]
@@ -300,8 +300,8 @@ fn a_tree_that_is_too_deep_is_an_error() {
     let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
     fs::create_dir(&below).unwrap();
     fs::create_dir_all(upper.join("d/".repeat(PATH_DEPTH_MAX + 2))).unwrap();
-    let mut record = Recorder::default();
-    let ended = walk(&open(&upper), &open(&below), &AgentPaths::default(), &mut record);
+    let mut recorder = Recorder::default();
+    let ended = walk(&open(&upper), &open(&below), &AgentPaths::default(), &mut recorder);
     assert!(matches!(ended, Err(WalkError::TooDeep { .. })), "{ended:?}");
 }
 
@@ -380,8 +380,8 @@ fn expected(before: &Tree, now: &Tree) -> Vec<String> {
         (None, _) => Some(format!("A {path}")),
         (Some(_), None) => {
             let above = parent(path);
-            let record = above.is_empty() || now.get(above) == Some(&None);
-            record.then(|| format!("D {path}"))
+            let is_reported = above.is_empty() || now.get(above) == Some(&None);
+            is_reported.then(|| format!("D {path}"))
         }
         (Some(was), Some(is)) if was.is_some() != is.is_some() => Some(format!("C {path} kind")),
         (Some(was), Some(is)) => (was != is).then(|| format!("C {path} content")),
