@@ -113,7 +113,7 @@ pub struct ControlPlane {
     /// Creations that wait for preemption.
     pub(crate) waiting: Vec<PendingPreemption>,
     /// Sandboxes with a pending eviction proposal, and the number of their drain.
-    pub(crate) leaving: BTreeMap<SandboxId, u64>,
+    pub(crate) evicting: BTreeMap<SandboxId, u64>,
     /// Whether the last scan found a drained node, or nodes have changed since.
     pub(crate) may_drain: bool,
     led: bool,
@@ -222,7 +222,7 @@ impl ControlPlane {
             liveness: Liveness::default(),
             replacing: BTreeMap::new(),
             waiting: Vec::new(),
-            leaving: BTreeMap::new(),
+            evicting: BTreeMap::new(),
             may_drain: true,
             led: false,
             ready: false,
@@ -646,8 +646,8 @@ impl ControlPlane {
                 self.sessions.close(session);
                 effects.push(Effect::EndSession(session, refusal.clone()));
             }
-            Waiter::Replace(replacement) => self.replaced(&replacement),
-            Waiter::Leave(id, room) => self.left(id, room),
+            Waiter::Replace(replacement) => self.replacement_settled(&replacement),
+            Waiter::Leave(id, room) => self.eviction_settled(id, room),
             Waiter::Internal => {}
         }
     }

@@ -95,13 +95,13 @@ async fn acknowledged_changes_survive_kills_exactly_once() {
     let mut server = Server::start().await;
     let node = FakeNode::start(server.socket(), 1 << 40);
     let mut first = server.client().await;
-    let there = async {
+    let present = async {
         while first.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes.is_empty()
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, there).await.expect("the node registers");
+    tokio::time::timeout(TEST_TIMEOUT, present).await.expect("the node registers");
     let stop = Arc::new(AtomicBool::new(false));
     let done = Arc::new(AtomicUsize::new(0));
     let clients: Vec<_> = (0..CLIENTS)
@@ -151,8 +151,8 @@ async fn check(
     assert!(wanted.len() > 5, "the workload made progress");
     let on_node = async {
         loop {
-            let there: Vec<_> = node.has.lock().unwrap().keys().cloned().collect();
-            if there.len() == wanted.len() {
+            let present: Vec<_> = node.has.lock().unwrap().keys().cloned().collect();
+            if present.len() == wanted.len() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

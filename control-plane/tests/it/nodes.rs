@@ -31,7 +31,7 @@ impl Session {
 
     /// Waits for a directive that `wanted` accepts.
     async fn next<T>(&mut self, wanted: impl Fn(Directive) -> Option<T>) -> T {
-        let told = async {
+        let received = async {
             loop {
                 let next =
                     self.directives.message().await.unwrap().expect("the session stays open");
@@ -40,12 +40,12 @@ impl Session {
                 }
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, told).await.expect("the directive arrives")
+        tokio::time::timeout(TEST_TIMEOUT, received).await.expect("the directive arrives")
     }
 
     async fn revoked_names(&mut self) -> Vec<String> {
         let revocations = |directive: Directive| match directive {
-            Directive::Revoked(told) => Some(told.revocations),
+            Directive::Revoked(received) => Some(received.revocations),
             _ => None,
         };
         self.next(revocations).await.into_iter().map(|one| one.name).collect()

@@ -32,9 +32,9 @@ async fn breaking_proxy(listener: TcpListener, endpoint: PathBuf, broken: Arc<At
         connections.spawn(async move {
             let (near_reads, mut near_writes) = near.into_split();
             let (mut far_reads, mut far_writes) = far.into_split();
-            let mut there = near_reads.take(BREAKS_AFTER);
+            let mut upstream = near_reads.take(BREAKS_AFTER);
             tokio::select! {
-                carried = copy(&mut there, &mut far_writes) => {
+                carried = copy(&mut upstream, &mut far_writes) => {
                     let broke = carried.is_ok_and(|bytes| bytes == BREAKS_AFTER);
                     broken.fetch_add(usize::from(broke), Ordering::Relaxed);
                 }

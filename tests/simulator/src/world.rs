@@ -640,7 +640,7 @@ impl World {
         if self.members[member].paused_until > self.now {
             return Ok(());
         }
-        let caller = Caller { role: Role::Operator, name: "onlooker".to_owned() };
+        let caller = Caller { role: Role::Operator, name: "watcher".to_owned() };
         let watch = WatchId(self.watcher.watch);
         self.member_input(member, Input::WatchAll(watch, caller, self.watcher.revision))
     }
@@ -669,8 +669,8 @@ impl World {
 
     fn ask(&mut self, member: usize, client: usize, request: Request) -> Result<(), String> {
         let id = RequestId(self.next_request);
-        let looks = matches!(request, Request::GetSandbox(_));
-        if looks && !self.setup.reads_anywhere && self.follows(member) {
+        let is_read = matches!(request, Request::GetSandbox(_));
+        if is_read && !self.setup.reads_anywhere && self.follows(member) {
             let kind = RefusalKind::NotLeader { leader: 0 };
             let refusal = Refusal::new(kind, "another member is the leader");
             return self.member_effect(member, Effect::Answer(id, Err(refusal)));

@@ -24,7 +24,7 @@ impl ControlPlane {
     pub(super) fn drive(&mut self, effects: &mut Vec<Effect>) -> Result<(), Halt> {
         while let Some(round) = self.replica.round()? {
             effects.extend(round.effects);
-            self.notice_leadership(effects);
+            self.handle_role_change(effects);
             if let Some(record) = round.snapshot {
                 self.install(&record)?;
             }
@@ -42,13 +42,13 @@ impl ControlPlane {
             self.answer_reads(effects);
             self.offer_snapshot(effects);
         }
-        self.notice_leadership(effects);
+        self.handle_role_change(effects);
         self.note_changed_nodes();
         self.save_snapshot(effects);
         Ok(())
     }
 
-    fn notice_leadership(&mut self, effects: &mut Vec<Effect>) {
+    fn handle_role_change(&mut self, effects: &mut Vec<Effect>) {
         let leads = self.replica.leads();
         if leads && !self.led {
             self.liveness.lead(self.now.mono_ms);
@@ -151,8 +151,8 @@ impl ControlPlane {
                 }
             },
             Waiter::Open(session) => self.opened(session, result, effects),
-            Waiter::Replace(replacement) => self.replaced(&replacement),
-            Waiter::Leave(id, room) => self.left(id, room),
+            Waiter::Replace(replacement) => self.replacement_settled(&replacement),
+            Waiter::Leave(id, room) => self.eviction_settled(id, room),
             Waiter::Internal => {}
         }
     }

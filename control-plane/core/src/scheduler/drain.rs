@@ -21,7 +21,7 @@ use crate::state::sandboxes::has_ended;
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 3;
 /// Maximum number of evictions per node in one scan.
-const LEAVING_MAX: usize = 100;
+const EVICTIONS_MAX: usize = 100;
 
 impl ControlPlane {
     pub(crate) fn drain(&mut self) {
@@ -36,7 +36,7 @@ impl ControlPlane {
         self.may_drain = !drained.is_empty();
         for (node, drain) in drained {
             let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
-            let mut left = LEAVING_MAX;
+            let mut left = EVICTIONS_MAX;
             for sandbox in on_node {
                 if left == 0 {
                     break;
@@ -50,12 +50,13 @@ impl ControlPlane {
     fn propose_eviction(&mut self, id: SandboxId, drain: &Drain) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
-        if self.leaving.contains_key(&id) || record.r#move.is_some() {
+        if self.evicting.contains_key(&id) || record.r#move.is_some() {
             return false;
         }
         let expect_epoch = sandbox.epoch;
         let (node_id, room) = if may_be_replaced(record) {
-            let under_way = self.leaving.values().filter(|number| **number == drain.number).count();
+            let under_way =
+                self.evicting.values().filter(|number| **number == drain.number).count();
             let moving = self.state.sandboxes.moving_by(drain.number) + under_way;
             let full = moving >= usize::try_from(drain.at_once).unwrap_or(usize::MAX);
             if full && !is_planted(Planted::DrainUnbounded) {
@@ -80,14 +81,14 @@ impl ControlPlane {
             (Vec::new(), None)
         };
         let leave = v1::LeaveNodeCommand { id: id.to_vec(), expect_epoch, node_id };
-        self.leaving.insert(id, drain.number);
+        self.evicting.insert(id, drain.number);
         self.pending.push((Waiter::Leave(id, room), internal(What::LeaveNode(leave))));
         true
     }
 
     /// Releases the soft state of an eviction whose proposal was applied or failed.
-    pub(crate) fn left(&mut self, id: SandboxId, room: Option<(NodeId, Resources)>) {
-        self.leaving.remove(&id);
+    pub(crate) fn eviction_settled(&mut self, id: SandboxId, room: Option<(NodeId, Resources)>) {
+        self.evicting.remove(&id);
         if let Some(room) = room {
             self.proposals.release(room);
         }

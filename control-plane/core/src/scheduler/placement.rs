@@ -285,8 +285,8 @@ fn refusal(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejec
         .or_else(|| describe_shortage(want, rejected, Shortage::Memory))
         .or_else(|| describe_shortage(want, rejected, Shortage::Disk))
         .or_else(|| describe_shortage(want, rejected, Shortage::Cpus))
-        .or_else(|| smaller(want, rejected))
-        .map_or_else(|| other(want, rejected), Refusal::no_capacity)
+        .or_else(|| describe_cpu_limit(want, rejected))
+        .map_or_else(|| refusal_without_shortage(want, rejected), Refusal::no_capacity)
 }
 
 /// Describes a shortage: "no node has 64 GiB of memory free; the largest has 18 GiB on node_…".
@@ -307,7 +307,7 @@ fn describe_shortage(
         .max_by_key(|(free, ..)| *free)?;
     let wanted = pick(Resources::of_shape(&complete(&want.shape, cpus_of(node))));
     let (display, what) = measure(short);
-    let hint = at_most(wanted, total, free, display);
+    let hint = shortage_hint(wanted, total, free, display);
     Some(format!(
         "no node has {} of {what} free; the largest has {} on {id} (`{}`, {} in total): {hint}",
         display(wanted),
@@ -377,7 +377,7 @@ fn measure(short: Shortage) -> (fn(u64) -> String, &'static str) {
     }
 }
 
-fn at_most(wanted: u64, total: u64, free: u64, display: fn(u64) -> String) -> String {
+fn shortage_hint(wanted: u64, total: u64, free: u64, display: fn(u64) -> String) -> String {
     if total < wanted {
         format!("request at most {}", display(total))
     } else {
@@ -460,7 +460,7 @@ fn verdict(
             // The shortfall is in thousandths of the request, so that different resources are
             // comparable.
             let missing = wanted.saturating_sub(free).saturating_mul(1000) / wanted.max(1);
-            ((1, missing), reason, at_most(wanted, total, free, display))
+            ((1, missing), reason, shortage_hint(wanted, total, free, display))
         }
         Rejection::Smaller(cpus) => {
             let reason = format!("has {cpus} CPUs; {} requested", want.shape.cpus);
@@ -512,7 +512,7 @@ fn verdict(
     }
 }
 
-fn smaller(
+fn describe_cpu_limit(
     want: &Requirements,
     rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
 ) -> Option<String> {
@@ -524,7 +524,10 @@ fn smaller(
     Some(format!("no node has {} CPUs; the largest has {most}: request fewer", want.shape.cpus))
 }
 
-fn other(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejection)]) -> Refusal {
+fn refusal_without_shortage(
+    want: &Requirements,
+    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
+) -> Refusal {
     if rejected.iter().all(|(.., why)| *why == Rejection::OtherPool) {
         return no_pool(want, rejected);
     }

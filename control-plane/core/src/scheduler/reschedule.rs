@@ -71,7 +71,7 @@ impl ControlPlane {
     }
 
     /// Releases the soft state of a replacement whose proposal was applied or failed.
-    pub(crate) fn replaced(&mut self, replacement: &Replacement) {
+    pub(crate) fn replacement_settled(&mut self, replacement: &Replacement) {
         self.proposals.release(replacement.room);
         if let Some(moving) = self.replacing.get_mut(&replacement.from) {
             moving.remove(&replacement.sandbox);

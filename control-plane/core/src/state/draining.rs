@@ -155,7 +155,7 @@ impl State {
         if !may_be_replaced(record) || (full && !is_planted(Planted::DrainUnbounded)) {
             return Err(Refusal::precondition(format!("{id} cannot move now")));
         }
-        let gpus = self.reserve_elsewhere(to, &sandbox)?;
+        let gpus = self.reserve_on_target(to, &sandbox)?;
         self.revision += 1;
         let revision = self.revision;
         let moves = Move { to: to.to_vec(), drain: drain.number, gpus };
@@ -175,7 +175,7 @@ impl State {
     }
 
     /// Reserves a sandbox's resources on another node and returns the GPUs assigned there.
-    pub(super) fn reserve_elsewhere(
+    pub(super) fn reserve_on_target(
         &mut self,
         to: NodeId,
         sandbox: &v1::Sandbox,
@@ -252,11 +252,11 @@ impl State {
     /// Clears a move because the sandbox is running, has exited or has a new desired state.
     pub(super) fn end_move(&mut self, id: SandboxId) {
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else { return };
-        let there = move_reservation(record);
+        let reservation = move_reservation(record);
         if record.r#move.take().is_some() {
             self.sandboxes.moving.remove(&id);
         }
-        if let Some((to, held)) = there {
+        if let Some((to, held)) = reservation {
             self.nodes.release(to, held);
         }
     }

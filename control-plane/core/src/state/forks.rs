@@ -43,8 +43,8 @@ impl State {
             )));
         }
         self.can_be_forked(&origin)?;
-        let names = self.names_of_copies(&origin.project, &fork.name, &ids)?;
-        self.reserve_copies(&origin, ids.len())?;
+        let names = self.clone_names(&origin.project, &fork.name, &ids)?;
+        self.reserve_clones(&origin, ids.len())?;
         let mut created = Vec::new();
         for (id, name) in ids.into_iter().zip(names) {
             let spec = v1::SandboxSpec {
@@ -124,7 +124,7 @@ impl State {
         self.view(&record).observed.as_ref().map_or(Phase::Placed, v1::Observed::phase)
     }
 
-    fn reserve_copies(&mut self, origin: &v1::Sandbox, count: usize) -> Result<(), Refusal> {
+    fn reserve_clones(&mut self, origin: &v1::Sandbox, count: usize) -> Result<(), Refusal> {
         let node = node_id(&origin.node_id)?;
         let each = shape_of(origin);
         let all = (0..count).fold(Resources::default(), |sum, _| sum.plus(each));
@@ -154,7 +154,7 @@ impl State {
     }
 
     /// Chooses the names of all clones. Refuses the whole fork if one is taken.
-    fn names_of_copies(
+    fn clone_names(
         &self,
         project: &str,
         wanted: &str,

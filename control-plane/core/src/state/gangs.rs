@@ -17,9 +17,9 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let revision = self.revision;
-        let (mut created, mut told) = (Vec::new(), Changes::default());
+        let (mut created, mut gang_changes) = (Vec::new(), Changes::default());
         for create in &gang.sandboxes {
-            match self.create_sandbox(create, &mut told) {
+            match self.create_sandbox(create, &mut gang_changes) {
                 Ok(ApplyResult::Sandbox(sandbox)) => created.push(*sandbox),
                 Ok(_) => {}
                 Err(_) if is_planted(Planted::GangPartial) => {}
@@ -30,8 +30,8 @@ impl State {
                 }
             }
         }
-        changes.sandboxes.extend(told.sandboxes);
-        changes.desired.extend(told.desired);
+        changes.sandboxes.extend(gang_changes.sandboxes);
+        changes.desired.extend(gang_changes.desired);
         Ok(ApplyResult::Several(created))
     }
 

@@ -141,8 +141,8 @@ impl State {
                 usable.map_err(|_| not_uploaded(&image.digest))?.bytes
             }
         };
-        let kept = self.images.owned_by(&project).filter(|other| other.name != image.name);
-        let more = disk_mib(kept.chain([&image])).saturating_sub(self.images.disk_mib(&project));
+        let others = self.images.owned_by(&project).filter(|other| other.name != image.name);
+        let more = disk_mib(others.chain([&image])).saturating_sub(self.images.disk_mib(&project));
         self.within_quota(&project, Usage::disk(more))?;
         self.images.uploads.remove(&upload);
         Ok(self.put_image(image))

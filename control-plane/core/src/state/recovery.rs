@@ -66,9 +66,9 @@ impl State {
         let desired = offered.desired.unwrap_or_default();
         let mut observed = offered.observed.unwrap_or_default();
         let id = sandbox_id(&desired.sandbox_id)?;
-        let goes = desired.desired() == Desired::Deleted
+        let is_deleted = desired.desired() == Desired::Deleted
             || matches!(observed.phase(), Phase::Deleting | Phase::Gone);
-        if goes || !self.may_have_forgotten(id) {
+        if is_deleted || !self.may_have_forgotten(id) {
             return Err(Refusal::precondition(format!("{id} cannot be adopted")));
         }
         if let Some(known) = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref()) {

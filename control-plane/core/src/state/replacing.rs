@@ -46,7 +46,7 @@ impl State {
         let gpus = if move_target(record) == Some(to) {
             self.sandboxes.move_gpus(id)
         } else {
-            let gpus = self.reserve_elsewhere(to, &sandbox)?;
+            let gpus = self.reserve_on_target(to, &sandbox)?;
             self.end_move(id);
             gpus
         };
@@ -119,13 +119,13 @@ impl State {
         self.sandboxes.set_computing(id, false, Vec::new());
         let record = self.sandboxes.by_id.get_mut(&id)?;
         let freed = held.minus(held_by(record));
-        let kept = record.sandbox.get_or_insert_default();
-        kept.since_ms = now_ms;
-        let observed = kept.observed.get_or_insert_default();
+        let stored = record.sandbox.get_or_insert_default();
+        stored.since_ms = now_ms;
+        let observed = stored.observed.get_or_insert_default();
         observed.generation = generation;
         observed.set_phase(Phase::Lost);
         observed.reason = format!("{reason}, and its disk with it");
-        let lost = kept.clone();
+        let lost = stored.clone();
         if let Ok(node) = node_id(&lost.node_id) {
             self.nodes.release(node, freed);
         }

@@ -415,7 +415,7 @@ fn labels_wait_until_every_member_knows_them() {
         record.node.as_ref().unwrap().labels.len()
     };
     assert_eq!(register(&mut world, 7), 0, "the new member has advertised no version");
-    let heard = v1::RaftMessage {
+    let response = v1::RaftMessage {
         kind: 9, // MsgHeartbeatResponse
         to: 1,
         from: member.id,
@@ -423,7 +423,7 @@ fn labels_wait_until_every_member_knows_them() {
         understands: u32::MAX,
         ..Default::default()
     };
-    world.input(Input::Received(heard));
+    world.input(Input::Received(response));
     world.pass(2000);
     let ended = |effect: &Effect| matches!(effect, Effect::EndSession(SessionId(7), _));
     assert!(world.seen.iter().any(ended), "the node must register again");

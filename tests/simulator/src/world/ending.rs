@@ -21,8 +21,8 @@ fn could_leave(state: &State) -> Option<SandboxId> {
         .filter(|(_, record)| record.node.as_ref().is_some_and(|node| node.drain.is_some()));
     let (in_flight, demand) = (BTreeMap::new(), Demand::default());
     let view = View { nodes: &state.nodes, in_flight: &in_flight, demand: &demand };
-    let mut there = drained.flat_map(|(node, _)| state.sandboxes.on_node(node));
-    there.find(|id| {
+    let mut candidate = drained.flat_map(|(node, _)| state.sandboxes.on_node(node));
+    candidate.find(|id| {
         let sandbox = state.sandboxes.get(*id).and_then(|record| record.sandbox.clone());
         let Some(sandbox) = sandbox else { return false };
         let runs = sandbox.observed.as_ref().is_some_and(|it| it.phase() == Phase::Running);
@@ -56,8 +56,8 @@ impl World {
         }
         for client in &self.clients {
             for (mark, known) in &client.acknowledged {
-                let there = found.remove(mark);
-                let right = match (there, known.desired) {
+                let candidate = found.remove(mark);
+                let right = match (candidate, known.desired) {
                     _ if known.unsure => true,
                     (None, Desired::Deleted) => true,
                     (Some(sandbox), desired) => {
@@ -69,7 +69,7 @@ impl World {
                 };
                 if !right {
                     return Err(format!(
-                        "{mark}: {known:?} was acknowledged, but the state has {there:?}"
+                        "{mark}: {known:?} was acknowledged, but the state has {candidate:?}"
                     ));
                 }
             }
