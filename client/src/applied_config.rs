@@ -8,18 +8,19 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use towline_daemon::client::DaemonClient;
 use towline_proto::v1;
+use towline_sdk::config;
+use towline_sync;
 
-use crate::commands::Env;
-use crate::daemon::client::DaemonClient;
+use crate::env::Env;
 use crate::error::{Failure, TOWLINE_FAILED};
 use crate::folder::{self, FolderConfig, ProjectFolder};
 use crate::ports::PortArgs;
+use crate::sandbox;
 use crate::spec::SpecArgs;
 use crate::spec::edits::{self, Mismatch};
-use crate::tunnel::files;
 use crate::tunnel::guest::open_failed;
-use crate::{config, sandbox};
 
 /// The record's name in a sandbox's state directory.
 pub(crate) const FILE: &str = "config.toml";
@@ -32,7 +33,7 @@ struct Record {
 }
 
 fn path(found: &v1::Sandbox) -> anyhow::Result<PathBuf> {
-    Ok(files::state_directory(&found.id)?.join(FILE))
+    Ok(towline_sync::state_directory(&found.id)?.join(FILE))
 }
 
 /// Records the settings that a sandbox follows.

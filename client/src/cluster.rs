@@ -4,22 +4,25 @@
 //! died is started again by whoever needs it; one that was taken down by `tow down` is started
 //! only by verbs that create.
 
-use std::sync::Arc;
+use std::ops::Deref;
 
 use tonic::{Response, Status, Streaming};
-use towline_link::status::RpcError;
 use towline_proto::v1;
+use towline_rpc::status::RpcError;
+use towline_sdk::Client;
+use towline_sdk::config::{Config, EMBEDDED};
+use towline_sdk::session::RpcClient;
 
-use crate::commands::Env;
-use crate::config::{Config, EMBEDDED};
 use crate::embedded::{self, Holder, Layout};
+use crate::env::Env;
 use crate::error::Failure;
-use crate::session::{Client, Session, SessionError};
+
+pub use towline_sdk::config::is_down;
 
 /// A cluster in reach.
 #[derive(Debug, Clone)]
 pub struct Cluster {
-    session: Arc<Session>,
+    client: Client,
 }
 
 /// When an embedded cluster may be started.
@@ -73,52 +76,34 @@ pub fn was_taken_down(env: &Env) -> bool {
     matches!(selected, Ok(Some((name, _))) if is_down(&name))
 }
 
-/// Whether a context is that of this machine's own cluster, and that was taken down.
-pub fn is_down(context: &str) -> bool {
-    context == EMBEDDED && Layout::new().is_ok_and(|layout| layout.down_mark().exists())
-}
-
 impl Cluster {
     /// Opens the cluster that is meant, starting the embedded one where that is right.
     pub async fn open(env: &Env, start: Start) -> anyhow::Result<Self> {
         let name = ensure(env, start).await?;
-        let session = Session::selected(Some(&name)).await.map_err(no_session)?;
-        let session =
-            session.ok_or_else(|| Failure::new("the embedded cluster wrote no context"))?;
-        Ok(Self { session: Arc::new(session) })
+        Ok(Self { client: Client::open(Some(&name)).await? })
     }
 
-    /// Name of its context.
+    /// Returns the name of the context.
     pub fn context(&self) -> &str {
-        self.session.name()
-    }
-
-    /// The caller's name in this cluster, as its certificate has it.
-    pub fn user(&self) -> String {
-        self.session.store().info().identity.name().to_owned()
-    }
-
-    /// Whether the caller's certificate is an operator's.
-    pub fn is_operator(&self) -> bool {
-        self.session.store().info().identity.role() == towline_link::identity::Role::Operator
+        self.client.context()
     }
 
     /// Makes a call, again where that may help.
     pub async fn call<T, F, Fut>(&self, call: F) -> anyhow::Result<T>
     where
-        F: FnMut(Client) -> Fut,
+        F: FnMut(RpcClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        self.try_call(call).await.map_err(|error| self.explain(error))
+        Ok(self.client.call(call).await?)
     }
 
     /// As [`Self::call`], with the error as it came.
     pub async fn try_call<T, F, Fut>(&self, call: F) -> Result<T, RpcError>
     where
-        F: FnMut(Client) -> Fut,
+        F: FnMut(RpcClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        self.session.call(call).await
+        self.session().call(call).await
     }
 
     /// The sandbox as it is and each change of it, until the stream is cut.
@@ -126,36 +111,24 @@ impl Cluster {
         &self,
         which: v1::GetSandboxRequest,
     ) -> Result<Streaming<v1::Sandbox>, RpcError> {
-        self.session.watch(which).await
+        self.session().watch(which).await
     }
 
     /// All sandboxes and each change after a revision, until the stream is cut.
     pub async fn watch_all(&self, after: u64) -> Result<Streaming<v1::WatchEvent>, RpcError> {
-        self.session.watch_all(after).await
+        self.session().watch_all(after).await
     }
 
     /// Turns a call's failure into ours, with the other side's own words.
     pub fn explain(&self, error: RpcError) -> anyhow::Error {
-        match error {
-            RpcError::Unreachable(_) => {
-                let endpoint = &self.session.context().endpoint;
-                Failure::new(format!("could not reach the control plane at `{endpoint}`"))
-                    .hint("`tow status` says how it is, `tow doctor` checks this machine")
-                    .because(error)
-            }
-            RpcError::Unauthenticated(text) => Failure::new(text).hint(
-                "`tow down` and `tow up --detach` renew your identity in an embedded cluster",
-            ),
-            other => Failure::new(other.to_string()),
-        }
-        .into()
+        towline_sdk::Error::from_rpc(&self.session().context().endpoint, error, None).into()
     }
 }
 
-/// Adds what to type next where that is known.
-fn no_session(error: SessionError) -> anyhow::Error {
-    match error {
-        SessionError::NotTakenBack(why) => Failure::new(why.to_string()).hint(why.hint()).into(),
-        error => error.into(),
+impl Deref for Cluster {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
     }
 }

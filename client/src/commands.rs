@@ -44,17 +44,9 @@ pub mod version;
 pub mod why;
 
 use crate::cli::{Cli, Verb};
+#[doc(hidden)]
+pub use crate::env::Env;
 use crate::error::Outcome;
-use crate::output::Printer;
-
-/// What every verb may use.
-#[derive(Debug)]
-pub struct Env {
-    /// Where answers, hints and errors go.
-    pub printer: Printer,
-    /// `--context`.
-    pub context: Option<String>,
-}
 
 /// Runs what was typed.
 pub async fn run(cli: Cli, env: Env) -> Outcome {

@@ -7,6 +7,10 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use towline_sdk::ErrorKind;
+
+use crate::hints;
+
 /// Exit code of arguments that cannot be parsed.
 pub const USAGE: u8 = 2;
 /// Exit code of `run`, `exec`, `shell`, `attach` when Towline itself failed.
@@ -88,7 +92,11 @@ impl StdError for Failure {
 
 /// Returns the exit code that the failure itself asks for.
 pub fn wanted_code(error: &anyhow::Error) -> Option<u8> {
-    error.chain().find_map(|cause| cause.downcast_ref::<Failure>()?.code)
+    let is_usage = |error: &towline_sdk::Error| error.kind() == ErrorKind::InvalidInput;
+    error.chain().find_map(|cause| match cause.downcast_ref::<Failure>() {
+        Some(failure) => failure.code,
+        None => cause.downcast_ref().is_some_and(is_usage).then_some(USAGE),
+    })
 }
 
 /// Whether whoever read our stdout went away: nothing to say, nobody to say it to.
@@ -116,9 +124,10 @@ pub fn render(error: &anyhow::Error) -> String {
         text.push_str(line.trim_end());
         last = line;
     }
-    if let Some(hint) = hint(error) {
+    let sdk_hint = || error.chain().find_map(|cause| hints::for_error(cause.downcast_ref()?));
+    if let Some(hint) = hint(error).map(str::to_owned).or_else(sdk_hint) {
         text.push_str("\nhint: ");
-        text.push_str(hint);
+        text.push_str(&hint);
     }
     text
 }

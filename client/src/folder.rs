@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use towline_proto::v1;
+use towline_sdk::{small_file, suggest};
 
 use crate::error::Failure;
-use crate::{nearest, small_file};
 
 /// Name of the folder's file.
 pub const FILE: &str = "towline.toml";
@@ -192,7 +192,7 @@ impl ProjectFolder {
         };
         let invalid = |why: String| Failure::usage(format!("`{}`: {why}", path.display()));
         let config: FolderConfig =
-            toml::from_str(&text).map_err(|error| invalid(nearest::explain_toml(&error)))?;
+            toml::from_str(&text).map_err(|error| invalid(suggest::explain_toml(&error)))?;
         match config.too_long() {
             Some(key) => Err(invalid(format!("{key}: longer than {VALUE_MAX} bytes")).into()),
             None => Ok(config),

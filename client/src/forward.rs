@@ -18,20 +18,19 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use towline_daemon::client::OpenError;
+use towline_daemon::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, ForwardOpen, PortListener, SshAgentListener, StreamErrorCode};
+use towline_sdk::network::ReconnectBackoff;
+use towline_sdk::{env_vars, human, ids};
 use towline_streams::{FrameReader, FrameWriter, Memory};
 
-use crate::daemon::client::OpenError;
-use crate::env_vars;
 use crate::error::Failure;
-use crate::ids;
-use crate::network::Pauses;
-use crate::output::{Printer, human};
+use crate::output::Printer;
 use crate::tunnel::guest::{Guest, Opener, open_failed};
-use crate::tunnel::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
 use datagrams::Datagrams;
 
 /// The variable by which programs find the agent, here and in the sandbox.
@@ -205,7 +204,7 @@ async fn begin(
     service: Service,
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<Vec<u8>> {
-    let (id, listener) = (ids::random::<16>()?.to_vec(), Some(service.listener()));
+    let (id, listener) = (ids::random::<16>().to_vec(), Some(service.listener()));
     let open = ForwardOpen { forward_id: id, listener };
     let (link, path) = listen(&opener, &open, service).await?;
     match service {
@@ -296,7 +295,7 @@ async fn serve_datagrams(opener: Opener, open: ForwardOpen, port: Reverse, mut l
 }
 
 async fn listen_again(opener: &Opener, open: &ForwardOpen, service: Service) -> Link {
-    let (mut pauses, mut began) = (Pauses::up_to(PAUSE_MAX), Instant::now());
+    let (mut pauses, mut began) = (ReconnectBackoff::up_to(PAUSE_MAX), Instant::now());
     loop {
         pauses.after(began).await;
         began = Instant::now();
@@ -308,7 +307,7 @@ async fn listen_again(opener: &Opener, open: &ForwardOpen, service: Service) -> 
 }
 
 async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &Arc<Memory>) {
-    let Ok(id) = ids::random() else { return };
+    let id = ids::random();
     let target = Target::Announced(connection);
     let refused = |error: &dyn std::fmt::Display| {
         tracing::debug!(%error, service = service.name(), "does not answer here");

@@ -8,28 +8,22 @@ mod applied_config;
 pub mod cli;
 pub mod cluster;
 pub mod commands;
-pub mod config;
-pub mod daemon;
+#[doc(hidden)]
+mod compat;
 pub mod embedded;
-pub mod env_vars;
+pub mod env;
 pub mod error;
 pub mod folder;
 pub mod forward;
-pub mod git;
-pub mod ids;
+mod hints;
 pub mod local_image;
-mod memory;
-pub mod nearest;
-mod network;
 pub mod operator;
 pub mod output;
 pub mod parse;
 pub mod ports;
 pub mod registry_login;
 pub mod sandbox;
-pub mod session;
 mod signal;
-mod small_file;
 pub mod spec;
 pub mod sync;
 pub mod tunnel;
@@ -38,12 +32,16 @@ pub mod user;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use towline_link::trace::{self, Step};
+use towline_sdk::env_vars;
+use towline_telemetry::trace::{self, Span};
 
 use crate::cli::{Cli, Verb};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::{Printer, Style};
+
+#[doc(hidden)]
+pub use crate::compat::root::*;
 
 /// Runs `tow` with these arguments.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -73,7 +71,7 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
     // that it does not use would only make it start later.
     let mut builder = match cli.verb {
         Verb::Daemon(_) => {
-            memory::be_frugal();
+            towline_sync::memory::tune_malloc();
             tokio::runtime::Builder::new_multi_thread()
         }
         _ => tokio::runtime::Builder::new_current_thread(),
@@ -84,12 +82,12 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
     let outcome = runtime.block_on(async {
         let own = matches!(cli.verb, Verb::Daemon(_) | Verb::Up(_));
         let level = if verbose || own { "info" } else { "off" };
-        let telemetry = towline_link::telemetry::init_at("tow", level);
+        let telemetry = towline_telemetry::logging::init_at("tow", level);
         // What goes on for long is no step of anything.
-        let step = if own { Step::default() } else { step_of(&cli.verb) };
-        let outcome = step.of(commands::run(cli, env)).await;
+        let step = if own { Span::default() } else { step_of(&cli.verb) };
+        let outcome = step.instrument(commands::run(cli, env)).await;
         if let Err(error) = &outcome {
-            step.failed(error);
+            step.set_error(error);
         }
         (outcome, telemetry)
     });
@@ -100,12 +98,12 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
 }
 
 /// The step of a trace that a command is, where traces are exported.
-fn step_of(verb: &Verb) -> Step {
+fn step_of(verb: &Verb) -> Span {
     if !trace::is_recorded() {
-        return Step::default();
+        return Span::default();
     }
     let typed = format!("{verb:?}").to_lowercase();
     let name = typed.split('(').next().unwrap_or_default();
     let asker = env_vars::get(env_vars::TRACEPARENT).unwrap_or_default();
-    Step::asked(&format!("tow {name}"), &asker.to_string_lossy())
+    Span::with_remote_parent(&format!("tow {name}"), &asker.to_string_lossy())
 }

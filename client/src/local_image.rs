@@ -11,22 +11,21 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+pub use towline_daemon::MANIFEST;
+use towline_daemon::client::DaemonClient;
+use towline_daemon::runtime_dir::RuntimeDir;
 use towline_images::local;
 use towline_proto::v1::{self, image_ref::Source};
+use towline_sdk::config::{self, EMBEDDED};
+use towline_sdk::env_vars;
+use towline_sdk::session::RpcClient;
+use towline_sync;
 
 use crate::cluster::Cluster;
-use crate::config::{self, EMBEDDED};
-use crate::daemon::client::DaemonClient;
-use crate::daemon::place::Place;
-use crate::env_vars;
 use crate::output::Printer;
-use crate::session::Client;
-use crate::tunnel::files;
 use crate::tunnel::guest::open_failed;
 use crate::user;
 
-/// Beside what is known of a sandbox's folder, and forgotten with that.
-pub const MANIFEST: &str = "local.manifest";
 /// There as well if its user has said that it may have this system.
 const ALLOWED: &str = "local.allowed";
 
@@ -46,7 +45,7 @@ pub fn allow(
         return Ok(());
     }
     for sandbox in made {
-        let folder = files::state_directory(&sandbox.id)?;
+        let folder = towline_sync::state_directory(&sandbox.id)?;
         config::ensure_private_dir(&folder)
             .and_then(|()| fs::write(folder.join(ALLOWED), b""))
             .with_context(|| format!("could not write in `{}`", folder.display()))?;
@@ -79,14 +78,14 @@ pub async fn lend(
                 .with_context(|| format!("could not write `{}`", manifest.display()))?;
         }
         let (sandbox_id, manifest) = (sandbox.id.clone(), manifest.into_os_string().into_vec());
-        let daemon = DaemonClient::new(Place::discover()?, cluster.context())?;
+        let daemon = DaemonClient::new(RuntimeDir::discover()?, cluster.context())?;
         daemon.lend(v1::LendSystem { sandbox_id, manifest }).await.map_err(open_failed)?;
     }
     Ok(())
 }
 
 fn manifest_of(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
-    Ok(files::state_directory(sandbox_id)?.join(MANIFEST))
+    Ok(towline_sync::state_directory(sandbox_id)?.join(MANIFEST))
 }
 
 /// Returns the manifest for a sandbox that has none yet; `None` where it gets none of this machine.
@@ -103,12 +102,12 @@ async fn write_down(
     // One that has an image already has another machine's, or is on this one.
     let observed = sandbox.observed.as_ref();
     let has_one = observed.is_some_and(|observed| !observed.image_digest.is_empty());
-    if has_one || !files::state_directory(&sandbox.id)?.join(ALLOWED).exists() {
+    if has_one || !towline_sync::state_directory(&sandbox.id)?.join(ALLOWED).exists() {
         return Ok(None);
     }
     if written.is_none() {
         let call =
-            |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+            |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
         let nodes = cluster.call(call).await?.nodes;
         if nodes.iter().any(|node| node.embedded && node.id == sandbox.node_id) {
             return Ok(None);

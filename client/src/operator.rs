@@ -5,15 +5,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use tonic::{Response, Status};
-use towline_link::rpc;
-use towline_link::status::RpcError;
+use towline_rpc::grpc;
+use towline_rpc::status::RpcError;
+use towline_sdk::config::EMBEDDED;
+use towline_sdk::session::RpcClient;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
-use crate::config::EMBEDDED;
 use crate::embedded::Layout;
+use crate::env::Env;
 use crate::error::Failure;
-use crate::session::Client;
 
 /// How the control plane is asked.
 #[derive(Debug, Clone, Args)]
@@ -29,7 +29,7 @@ pub enum Operator {
     /// By one's own identity.
     Cluster(Cluster),
     /// By who one is on this machine.
-    Socket(Client),
+    Socket(RpcClient),
 }
 
 impl Operator {
@@ -46,18 +46,18 @@ impl Operator {
     }
 
     async fn at(socket: PathBuf) -> anyhow::Result<Self> {
-        let channel = rpc::connect_unix(&socket).await.map_err(|error| {
+        let channel = grpc::connect_unix(&socket).await.map_err(|error| {
             Failure::new(format!("no member answers at `{}`", socket.display()))
                 .hint("is towline-control-plane running here, and are you its user or root?")
                 .because(error)
         })?;
-        Ok(Self::Socket(rpc::control_plane(channel)))
+        Ok(Self::Socket(grpc::control_plane(channel)))
     }
 
     /// Makes a call.
     pub async fn call<T, F, Fut>(&self, mut call: F) -> anyhow::Result<T>
     where
-        F: FnMut(Client) -> Fut,
+        F: FnMut(RpcClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         match self {

@@ -6,14 +6,15 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use crate::env_vars;
+use towline_sdk::env_vars;
 
 pub mod events;
-pub mod human;
 pub mod json;
 pub mod progress;
 
 pub use progress::Progress;
+#[doc(hidden)]
+pub use towline_sdk::human;
 
 /// What was asked of the output.
 #[derive(Debug, Clone, Copy, Default)]

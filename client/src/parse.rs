@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
-use crate::output::human;
+use towline_sdk::human;
 
 /// Parses a size as docker takes it (`512m`, `2g`, bytes without a unit; also `2GiB`) and returns
 /// mebibytes, rounded up.

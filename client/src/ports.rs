@@ -11,16 +11,19 @@ use clap::Args;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use towline_daemon::client::{DaemonClient, Lease, OpenError};
+pub use towline_daemon::port_label as inside;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, ListPorts, PortMapping, PublishPorts, PublishedPort};
+use towline_sdk::human;
+use towline_sdk::transport::OpenedStream;
 
-use crate::commands::Env;
-use crate::daemon::client::{DaemonClient, Lease, OpenError, OpenedStream};
+use crate::env::Env;
 use crate::error::Failure;
 use crate::folder::{self, FolderConfig};
-use crate::output::{human, json as objects};
+use crate::output::json as objects;
 use crate::sandbox;
 use crate::tunnel::guest::{Guest, open_failed};
 
@@ -376,11 +379,6 @@ fn understood(
         return Err(Failure::new(text).hint(hint).into());
     }
     Ok(ports)
-}
-
-/// Names a port of the sandbox as it is typed.
-pub fn inside(port: u32, udp: bool) -> String {
-    if udp { format!("{port}/udp") } else { port.to_string() }
 }
 
 /// Names the port of the sandbox that is published.

@@ -16,8 +16,9 @@ use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use towline_proto::v1::RegistryCredentials;
+use towline_sdk::{env_vars, small_file};
 
-use crate::{env_vars, small_file, user};
+use crate::user;
 
 /// Bytes of a configuration file.
 const CONFIG_MAX: u64 = 4 << 20;

@@ -11,12 +11,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use towline_proto::{labels, v1};
+use towline_sdk::{env_vars, human, small_file};
 
-use crate::env_vars;
 use crate::error::Failure;
 use crate::folder::{FolderConfig, ProjectFolder};
-use crate::output::human;
-use crate::{parse, small_file, user};
+use crate::{parse, user};
 
 /// Name that means the laptop's own system as the image.
 pub const LOCAL: &str = "local";

@@ -15,16 +15,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use towline_daemon::client::{DaemonClient, OpenError};
 use towline_proto::v1;
+use towline_sdk::{config, env_vars, human};
+use towline_sync;
 
-use crate::commands::Env;
-use crate::daemon::client::{DaemonClient, OpenError};
+use crate::env::Env;
 use crate::folder::ProjectFolder;
-use crate::output::human;
 use crate::tunnel::exec::{Dialer as _, Verdict, patience};
 use crate::tunnel::guest::{Guest, open_failed};
-use crate::tunnel::{files, terminal};
-use crate::{config, env_vars};
+use crate::tunnel::terminal;
 
 /// How many daemons are tried.
 const ATTEMPTS: u32 = 3;
@@ -68,7 +68,7 @@ impl Leased {
         keeping.spawn(async move {
             loop {
                 tokio::time::sleep(PAUSE).await;
-                if files::pause_mark(&request.sandbox_id).is_ok_and(|mark| mark.exists()) {
+                if towline_sync::pause_mark(&request.sandbox_id).is_ok_and(|mark| mark.exists()) {
                     continue;
                 }
                 match daemon.sync(request.clone(), |_| {}).await {
@@ -130,14 +130,14 @@ fn address(
     Ok(v1::SyncFolder {
         sandbox_id: found.id.clone(),
         folder: folder.path.as_os_str().as_bytes().to_vec(),
-        state: files::state_directory(&found.id)?.into_os_string().into_vec(),
+        state: towline_sync::state_directory(&found.id)?.into_os_string().into_vec(),
         ..wish
     })
 }
 
 /// Whether the user has paused the folder of a sandbox.
 pub fn is_paused(found: &v1::Sandbox) -> anyhow::Result<bool> {
-    Ok(files::pause_mark(&found.id)?.exists())
+    Ok(towline_sync::pause_mark(&found.id)?.exists())
 }
 
 /// Keeps the folder no longer, and has commands make no barrier.
@@ -148,7 +148,7 @@ pub async fn pause(
     env: &Env,
 ) -> anyhow::Result<()> {
     let request = request(found, folder, v1::SyncFolder { pause: true, ..Default::default() })?;
-    let mark = files::pause_mark(&found.id)?;
+    let mark = towline_sync::pause_mark(&found.id)?;
     config::write_private(&mark, b"")
         .with_context(|| format!("could not write `{}`", mark.display()))?;
     send(Duration::ZERO, guest, request, env).await?;
@@ -157,7 +157,7 @@ pub async fn pause(
 
 /// Has the folder be kept again, from the next barrier on.
 pub fn resume(found: &v1::Sandbox) -> anyhow::Result<()> {
-    let mark = files::pause_mark(&found.id)?;
+    let mark = towline_sync::pause_mark(&found.id)?;
     match std::fs::remove_file(&mark) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other.with_context(|| format!("could not remove `{}`", mark.display())),

@@ -8,12 +8,12 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{getgid, getgroups, getuid};
 use towline_proto::v1;
+use towline_sdk::env_vars;
 
-use crate::env_vars;
 use crate::error::Failure;
 
 /// Longest name that an identity may have (`towline_link::identity::NAME_MAX`).
-const NAME_MAX: usize = towline_link::identity::NAME_MAX;
+const NAME_MAX: usize = towline_rpc::identity::NAME_MAX;
 
 /// Returns the user that runs `tow`.
 pub fn current() -> anyhow::Result<v1::User> {
@@ -57,7 +57,7 @@ pub fn identity_name() -> String {
         .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') { c } else { '-' })
         .take(NAME_MAX)
         .collect();
-    match towline_link::identity::check_name(&clean) {
+    match towline_rpc::identity::check_name(&clean) {
         Ok(()) => clean,
         Err(_) => format!("uid-{}", getuid().as_raw()),
     }
@@ -120,6 +120,6 @@ mod tests {
 
     #[test]
     fn the_identity_name_is_always_allowed() {
-        towline_link::identity::check_name(&identity_name()).unwrap();
+        towline_rpc::identity::check_name(&identity_name()).unwrap();
     }
 }

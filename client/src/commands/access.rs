@@ -3,12 +3,12 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use towline_proto::v1::{self, TokenRole};
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::human;
-use crate::session::{Client, new_key};
 use crate::user;
 
 /// Verbs of `tow access`.
@@ -62,7 +62,7 @@ pub(super) async fn run(verb: AccessVerb, env: &Env) -> Outcome {
 async fn list(args: &AccessLsArgs, env: &Env) -> Outcome {
     let operator = Operator::open(env, &args.operator).await?;
     let call =
-        |mut client: Client| async move { client.list_access(v1::ListAccessRequest {}).await };
+        |mut client: RpcClient| async move { client.list_access(v1::ListAccessRequest {}).await };
     let all = operator.call(call).await?.access;
     match env.printer.json() {
         true => all.iter().try_for_each(|access| env.printer.object(&object(access)))?,
@@ -87,7 +87,7 @@ async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
         name: args.name,
         force: args.force,
     };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.revoke_access(request).await }
     };

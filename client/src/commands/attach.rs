@@ -9,18 +9,19 @@ use std::time::Duration;
 use clap::Args;
 use towline_proto::ids::ExecId;
 use towline_proto::v1;
+use towline_sdk::exec::{ExecClient, ExecMode};
 
 use super::back;
 use super::exec::finish;
 use super::run::named_or_here;
 use super::why;
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Failure, Outcome};
 use crate::folder::ProjectFolder;
 use crate::ports::{self, AppearArgs};
 use crate::sync;
-use crate::tunnel::exec::{self, Dialer as _, ExecClient, How, Io};
+use crate::tunnel::exec::{self, Dialer as _, Io};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::DetachKeys;
 
@@ -77,7 +78,7 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     // When the command ends, the control plane may be away.
     let known = tokio::time::timeout(LOOK_MAX, Box::pin(guest.record())).await;
     let known = known.ok().and_then(Result::ok).flatten();
-    let follow = exec::run(&guest, ExecClient::new(exec_id, How::Attach(resume)), io);
+    let follow = exec::run(&guest, ExecClient::new(exec_id, ExecMode::Attach(resume)), io);
     let appear = !args.appear.no_auto_publish;
     let follow = ports::appear_around(appear, &guest, env, BTreeSet::new(), follow);
     let ended = Box::pin(follow).await?;

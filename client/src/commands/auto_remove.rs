@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use towline_proto::v1;
+use towline_sdk::human;
 
 use crate::cluster::Cluster;
-use crate::commands::Env;
-use crate::output::human;
+use crate::env::Env;
 use crate::signal::Termination;
 use crate::{sandbox, sync};
 

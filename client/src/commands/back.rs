@@ -6,7 +6,7 @@
 use anyhow::Context as _;
 use towline_proto::v1;
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::Exit;
 use crate::folder::ProjectFolder;
 use crate::output::Printer;

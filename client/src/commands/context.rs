@@ -2,11 +2,11 @@
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use towline_sdk::config::{self, Config, EMBEDDED};
+use towline_sdk::human;
 
-use crate::commands::Env;
-use crate::config::{self, Config, EMBEDDED};
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::human;
 
 /// Verbs of `tow context`.
 #[derive(Debug, Subcommand)]

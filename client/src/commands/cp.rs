@@ -2,20 +2,19 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 
 use anyhow::Context as _;
 use clap::Args;
-use rustix::fs::{Mode, OFlags, ResolveFlags};
-use towline_filesync::copy::{Base, Totals, pack, source_name, unpack};
 use towline_proto::v1::{self, CopyDirection, CopyOpen};
+use towline_sdk::files::{self, Totals};
+use towline_sdk::human;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{Progress, human};
-use crate::tunnel::copy::{from_sandbox, to_sandbox};
+use crate::output::Progress;
 use crate::tunnel::guest::Guest;
 use crate::{sandbox, user};
 
@@ -104,16 +103,12 @@ async fn bring(
     user: Option<v1::User>,
     shown: &Progress,
 ) -> anyhow::Result<Totals> {
-    let name = source_name(&path).map(<[u8]>::to_vec);
-    let direction = CopyDirection::FromSandbox.into();
-    let open = CopyOpen { direction, path, user, ..Default::default() };
-    let Side::Here(to) = to else {
-        return from_sandbox(guest, open, |archive| Ok(to_stdout(archive)?), shown).await;
-    };
-    // Looked at before anything is sent: a wrong destination costs nothing.
-    let place = base()?.place(&to, name.as_deref(), true);
-    let place = place.map_err(|error| cannot("write to", &to, error))?;
-    from_sandbox(guest, open, move |archive| Ok(unpack(archive, &place, None)?), shown).await
+    let from = as_path(&path);
+    if let Side::Here(to) = to {
+        return Ok(files::download(guest, from, as_path(&to), user, shown).await?);
+    }
+    let open = files::request(CopyDirection::FromSandbox, from, user);
+    Ok(files::receive_archive(guest, open, |archive| Ok(to_stdout(archive)?), shown).await?)
 }
 
 /// To the sandbox.
@@ -124,40 +119,27 @@ async fn send(
     user: Option<v1::User>,
     shown: &Progress,
 ) -> anyhow::Result<Totals> {
-    let direction = CopyDirection::ToSandbox.into();
-    let open = CopyOpen { direction, path, user, ..Default::default() };
-    let Side::Here(from) = from else {
-        let open = CopyOpen { must_exist: true, ..open };
-        let from_stdin = |archive: &mut towline_streams::ArchiveWriter| {
-            io::copy(&mut io::stdin().lock(), archive).context("reading standard input")?;
-            Ok(Totals::default())
-        };
-        return to_sandbox(guest, open, from_stdin, shown).await;
+    let to = as_path(&path);
+    if let Side::Here(from) = from {
+        return Ok(files::upload(guest, as_path(&from), to, user, shown).await?);
+    }
+    let open = CopyOpen { must_exist: true, ..files::request(CopyDirection::ToSandbox, to, user) };
+    let from_stdin = |archive: &mut files::ArchiveWriter| {
+        io::copy(&mut io::stdin().lock(), archive).context("reading standard input")?;
+        Ok(Totals::default())
     };
-    let source = base()?.source(&from).map_err(|error| cannot("read", &from, error))?;
-    let name = source.name.clone().unwrap_or_default();
-    let open = CopyOpen { name, ..open };
-    to_sandbox(guest, open, move |archive| Ok(pack(&source, archive)?), shown).await
+    Ok(files::send_archive(guest, open, from_stdin, shown).await?)
 }
 
-fn to_stdout(archive: &mut towline_streams::ArchiveReader) -> io::Result<Totals> {
+fn to_stdout(archive: &mut files::ArchiveReader) -> io::Result<Totals> {
     let mut out = io::stdout().lock();
     io::copy(archive, &mut out)?;
     out.flush()?;
     Ok(Totals::default())
 }
 
-/// Paths of this machine are the user's: they begin where `tow` was typed and lead anywhere.
-fn base() -> anyhow::Result<Base> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let directory: OwnedFd =
-        rustix::fs::open(".", flags, Mode::empty()).context("opening the working directory")?;
-    Ok(Base { directory, resolve: ResolveFlags::empty() })
-}
-
-fn cannot(what: &str, path: &[u8], error: io::Error) -> anyhow::Error {
-    let path = OsString::from_vec(path.to_vec());
-    Failure::new(format!("cannot {what} `{}`", path.display())).because(error).into()
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
 }
 
 #[cfg(test)]

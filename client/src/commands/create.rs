@@ -5,16 +5,17 @@ use std::slice::from_ref;
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sync::git;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::output::json;
 use crate::ports::{self, PortArgs};
 use crate::spec::SpecArgs;
 use crate::tunnel::guest::Guest;
-use crate::{applied_config, git, local_image, sandbox, user};
+use crate::{applied_config, local_image, sandbox, user};
 
 /// Arguments of `tow create`.
 #[derive(Debug, Args)]

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 
 /// Arguments of `tow daemon`.
@@ -10,6 +10,6 @@ use crate::error::{Exit, Outcome};
 pub struct DaemonArgs {}
 
 pub(super) async fn run(_: DaemonArgs, _: &Env) -> Outcome {
-    crate::daemon::run().await?;
+    towline_daemon::run().await?;
     Ok(Exit::OK)
 }

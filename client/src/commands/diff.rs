@@ -6,13 +6,14 @@ use clap::Args;
 use serde_json::json;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, DiffDone, FileChange, FileChangeKind, FileType, PackageChange};
+use towline_sdk::diff::diff;
+use towline_sdk::human;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{human, json as objects};
+use crate::output::json as objects;
 use crate::sandbox;
-use crate::tunnel::diff::diff;
 use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow diff`.

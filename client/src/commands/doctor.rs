@@ -8,16 +8,15 @@ use std::time::SystemTime;
 
 use clap::Args;
 use serde_json::json;
-use towline_link::identity::CertificateInfo;
+use towline_daemon::client::DaemonClient;
+use towline_daemon::runtime_dir::{RuntimeDir, RuntimeDirError};
+use towline_rpc::identity::CertificateInfo;
+use towline_sdk::config::{Config, EMBEDDED};
+use towline_sdk::{env_vars, human};
 
-use crate::commands::Env;
-use crate::config::{Config, EMBEDDED};
-use crate::daemon::client::DaemonClient;
-use crate::daemon::place::{Place, PlaceError};
 use crate::embedded::{self, Holder, Layout};
-use crate::env_vars;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::human;
 use fix::Fix;
 
 /// Arguments of `tow doctor`.
@@ -188,7 +187,7 @@ fn certificate(layout: &Layout) -> Check {
         },
         Err(error) => return Check::missing(NAME, error.to_string(), "mend or remove that file"),
     };
-    let wrong = match crate::small_file::read_config(&context.cert_file) {
+    let wrong = match towline_sdk::small_file::read_config(&context.cert_file) {
         Err(error) => format!("`{}`: {error}", context.cert_file.display()),
         Ok(pem) => match CertificateInfo::from_pem(&pem) {
             Err(error) => format!("`{}`: {error}", context.cert_file.display()),
@@ -389,11 +388,11 @@ fn memory() -> Check {
 async fn daemon() -> Check {
     const NAME: &str = "daemon";
     let ask = async {
-        let place = Place::discover()?;
+        let place = RuntimeDir::discover()?;
         DaemonClient::new(place, EMBEDDED)?.status().await
     };
     match ask.await {
-        Ok(Some(status)) if status.version == crate::daemon::VERSION => Check::ok(
+        Ok(Some(status)) if status.version == towline_daemon::VERSION => Check::ok(
             NAME,
             format!(
                 "version {}, pid {}, {} links, {} streams",
@@ -402,7 +401,7 @@ async fn daemon() -> Check {
         ),
         Ok(Some(status)) => Check::note(
             NAME,
-            format!("version {} runs; this is {}", status.version, crate::daemon::VERSION),
+            format!("version {} runs; this is {}", status.version, towline_daemon::VERSION),
             "the next `tow run` or `tow exec` replaces it",
         ),
         Ok(None) => match stale_socket() {
@@ -414,9 +413,9 @@ async fn daemon() -> Check {
             }
         },
         Err(error) => {
-            let fix = match error.downcast_ref::<PlaceError>() {
+            let fix = match error.downcast_ref::<RuntimeDirError>() {
                 // Of another user's folder nothing is changed.
-                Some(PlaceError::NotPrivate { path, .. }) if is_our_folder(path) => {
+                Some(RuntimeDirError::NotPrivate { path, .. }) if is_our_folder(path) => {
                     Some(Fix::Mode(path.clone(), 0o700))
                 }
                 _ => None,
@@ -438,7 +437,7 @@ fn is_our_folder(path: &Path) -> bool {
 
 /// The daemon's socket, if there is one that refuses.
 fn stale_socket() -> Option<PathBuf> {
-    let path = Place::discover().ok()?.socket();
+    let path = RuntimeDir::discover().ok()?.socket();
     let refused = std::os::unix::net::UnixStream::connect(&path).err()?;
     (refused.kind() == std::io::ErrorKind::ConnectionRefused).then_some(path)
 }

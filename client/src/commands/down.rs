@@ -2,8 +2,8 @@
 
 use clap::Args;
 
-use crate::commands::Env;
 use crate::embedded::{self, Layout, Stopped};
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 
 /// Arguments of `tow down`.

@@ -5,14 +5,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::feed;
 
 use super::run::named_or_here;
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::{Printer, events, json};
 use crate::sandbox;
-use crate::tunnel::feed;
 use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow events`.
@@ -42,7 +42,7 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
         return Ok(Exit::OK);
     }
     let mut last = None;
-    let phases = sandbox::changes(&cluster, &found, |now| {
+    let phases = cluster.watch_sandbox(&found, |now| {
         let state = (json::phase(now), json::desired(now), sandbox::reason(now));
         if last.as_ref() == Some(&state) {
             return Ok(());

@@ -9,21 +9,21 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::{feed, human, ids};
 
 use super::back;
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{self, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
-use crate::output::human;
 use crate::ports::{self, AppearArgs};
 use crate::spec::{self, EnvArgs};
-use crate::tunnel::exec::{self, Dialer as _, Ended, ExecClient, How, Io};
-use crate::tunnel::feed;
+use crate::tunnel::exec::{self, Dialer as _, Ended, Io};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{applied_config, ids, sandbox, sync, user};
+use crate::{applied_config, sandbox, sync, user};
 
 /// Arguments of `tow exec`.
 #[derive(Debug, Args)]
@@ -83,7 +83,7 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
     let (guest, synced) = Box::pin(reach(&args.name, args.no_sync, &mut start, env)).await?;
     let synced = synced.as_ref().map(|both| (&both.0, &both.1));
-    let exec_id = ids::exec_id()?;
+    let exec_id = ids::exec_id();
     let _kept = back::bring_in(&guest, synced, env).await?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
@@ -91,7 +91,8 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     let appear = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
     let given = args.forward.ports_here();
     let follow = ports::appear_around(appear, &guest, env, given, follow);
-    let (ended, blocked) = Box::pin(feed::around(&guest, &env.printer, follow)).await;
+    let (ended, blocked) =
+        Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
     let ended = ended?;
     if args.detach {
         env.printer.answer(exec_id.to_string())?;
@@ -167,7 +168,7 @@ pub(super) async fn start_and_follow(
     start: v1::ExecStart,
     io: Io,
 ) -> anyhow::Result<Ended> {
-    exec::run(guest, ExecClient::new(exec_id.to_vec(), How::Start(start)), io).await
+    exec::run(guest, ExecClient::new(exec_id.to_vec(), ExecMode::Start(start)), io).await
 }
 
 /// After a command that failed without saying why, says what was said of its sandbox meanwhile:

@@ -5,7 +5,7 @@ use clap::Args;
 use towline_proto::v1::{Desired, Phase};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::Outcome;
 use crate::folder::ProjectFolder;
 use crate::sandbox;
@@ -48,7 +48,7 @@ pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
         _ => Inheritance::read(&source)?,
     };
     let name = args.new_name.unwrap_or_default();
-    let copies = sandbox::fork(&cluster, &source, args.count, name).await?;
+    let copies = cluster.fork_sandbox(&source, args.count, name).await?;
     if folder.is_some() {
         copies.iter().try_for_each(|copy| inheritance.pass_to(copy))?;
         env.printer.hint(

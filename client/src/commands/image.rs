@@ -16,16 +16,16 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use oci_spec::distribution::Reference;
 use towline_proto::v1;
+use towline_sdk::config::EMBEDDED;
+use towline_sdk::human;
+use towline_sdk::images::import::{self, Source};
+use towline_sdk::session::RpcClient;
 
 use crate::cluster::{self, Cluster, Start};
-use crate::commands::Env;
-use crate::config::EMBEDDED;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{human, json};
-use crate::session::Client;
-use crate::tunnel::export::NotHere;
+use crate::output::json;
 use crate::tunnel::guest::Guest;
-use crate::tunnel::import::{self, Source};
 
 /// Verbs of `tow image`.
 #[derive(Debug, Subcommand)]
@@ -153,7 +153,7 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     let progress = env.printer.progress(format!("importing {}", args.name));
     let show =
         |step: &v1::ImageImportProgress| progress.set(describe("importing", &args.name, step));
-    let imported = import::run(&guest, &args.name, source, show).await?;
+    let imported = import::run(&guest, &args.name, source, &show).await?;
     drop(progress);
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let image = names::put(&cluster, (&args.name, args.shared), &imported, env).await?;
@@ -199,14 +199,15 @@ async fn where_it_is<T>(
     env: &Env,
     work: impl AsyncFn(&Guest<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let call = |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+    let call =
+        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     let mut nodes = cluster.call(call).await?.nodes;
     nodes.retain(|node| node.state() == v1::NodeState::Ready);
     let mut missing = None;
     for node in nodes {
         let guest = Guest::image_store_of(env, cluster.context(), node.id)?;
         match work(&guest).await {
-            Err(error) if error.is::<NotHere>() => missing = Some(error),
+            Err(error) if is_missing_on_node(&error) => missing = Some(error),
             done => return done,
         }
     }
@@ -288,6 +289,11 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
         }
     }
     Ok(Exit::OK)
+}
+
+fn is_missing_on_node(error: &anyhow::Error) -> bool {
+    let missing = towline_sdk::ErrorKind::Stream(v1::StreamErrorCode::NotFound);
+    error.downcast_ref::<towline_sdk::Error>().is_some_and(|error| error.kind() == missing)
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! `tow inspect`: everything known about sandboxes.
 
 use clap::Args;
+use towline_sdk::human;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{human, json};
+use crate::output::json;
 use crate::sandbox;
 
 /// Arguments of `tow inspect`.

@@ -4,13 +4,13 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
 use clap::Args;
-use towline_link::enroll::{self, EnrollError, JoinToken};
-use towline_link::identity::check_name;
+use towline_rpc::enroll::{self, EnrollError, JoinToken};
+use towline_rpc::identity::check_name;
+use towline_sdk::config::{self, Config, EMBEDDED};
+use towline_sdk::session::store_enrolled;
 
-use crate::commands::Env;
-use crate::config::{self, Config, EMBEDDED};
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::session::store_enrolled;
 use crate::user;
 
 /// Longest text that is read as a token.

@@ -2,13 +2,14 @@
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::feed;
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::events;
 use crate::sandbox;
-use crate::tunnel::exec::{self, ExecClient, How, Io};
-use crate::tunnel::feed;
+use crate::tunnel::exec::{self, Io};
 use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow logs`.
@@ -47,7 +48,7 @@ pub(super) async fn run(args: LogsArgs, env: &Env) -> Outcome {
         detach_keys: Vec::new(),
         only_start: false,
     };
-    let shown = exec::run(&guest, ExecClient::new(Vec::new(), How::Attach(resume)), io).await;
+    let shown = exec::run(&guest, ExecClient::new(Vec::new(), ExecMode::Attach(resume)), io).await;
     let why = match &shown {
         Ok(_) => None,
         Err(_) => guest.record().await.ok().flatten().filter(ended),

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use clap::Args;
 use tokio_stream::StreamExt as _;
-use towline_link::status::RpcError;
 use towline_proto::v1::{self, watch_event::Event};
+use towline_rpc::status::RpcError;
+use towline_sdk::human;
+use towline_sdk::sandboxes::AsOf;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{human, json};
-use crate::sandbox::{self, AsOf};
+use crate::output::json;
+use crate::sandbox;
 
 /// Arguments of `tow ls`.
 #[derive(Debug, Args)]
@@ -51,8 +53,8 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
         return watch(&cluster, env).await;
     }
     let (all, as_of) = match args.stale {
-        true => sandbox::list_stale(&cluster).await.map(|(all, as_of)| (all, Some(as_of)))?,
-        false => (sandbox::list(&cluster, None).await?, None),
+        true => cluster.list_sandboxes_stale().await.map(|(all, as_of)| (all, Some(as_of)))?,
+        false => (cluster.list_sandboxes(None).await?, None),
     };
     if let Some(as_of) = as_of {
         match env.printer.json() || args.names {

@@ -5,13 +5,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::human;
 use crate::parse;
-use crate::session::{Client, new_key};
 
 /// Bound on a change of the group: a member that lacks much of the log takes its time.
 const CHANGE_MAX: Duration = Duration::from_secs(120);
@@ -84,7 +84,7 @@ pub(super) async fn run(verb: MemberVerb, env: &Env) -> Outcome {
 
 async fn members(operator: &Operator) -> anyhow::Result<Vec<v1::Member>> {
     let call =
-        |mut client: Client| async move { client.list_members(v1::ListMembersRequest {}).await };
+        |mut client: RpcClient| async move { client.list_members(v1::ListMembersRequest {}).await };
     Ok(operator.call(call).await?.members)
 }
 
@@ -174,7 +174,7 @@ async fn change(args: MemberNameArgs, env: &Env, change: MemberChange) -> Outcom
         name: args.name.clone(),
         change: change.into(),
     };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.change_member(request).await }
     };

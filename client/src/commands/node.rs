@@ -5,13 +5,14 @@ mod label;
 
 use clap::{Args, Subcommand};
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::{human, json};
-use crate::session::{Client, new_key};
+use crate::output::json;
 
 /// Verbs of `tow node`.
 #[derive(Debug, Subcommand)]
@@ -92,7 +93,7 @@ async fn cordon(args: NodeNameArgs, env: &Env, cordoned: bool) -> Outcome {
     let operator = Operator::open(env, &args.operator).await?;
     let (idempotency_key, name) = (new_key(), args.name);
     let request = v1::CordonNodeRequest { idempotency_key, name, cordoned };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.cordon_node(request).await }
     };
@@ -103,7 +104,7 @@ async fn cordon(args: NodeNameArgs, env: &Env, cordoned: bool) -> Outcome {
 async fn declare_lost(args: NodeNameArgs, env: &Env) -> Outcome {
     let operator = Operator::open(env, &args.operator).await?;
     let request = v1::DeclareNodeLostRequest { idempotency_key: new_key(), name: args.name };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.declare_node_lost(request).await }
     };
@@ -114,7 +115,7 @@ async fn declare_lost(args: NodeNameArgs, env: &Env) -> Outcome {
 async fn remove(args: NodeNameArgs, env: &Env) -> Outcome {
     let operator = Operator::open(env, &args.operator).await?;
     let request = v1::RemoveNodeRequest { idempotency_key: new_key(), name: args.name };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.remove_node(request).await }
     };
@@ -125,7 +126,8 @@ async fn remove(args: NodeNameArgs, env: &Env) -> Outcome {
 /// All nodes of the cluster.
 pub(super) async fn all(env: &Env) -> anyhow::Result<Vec<v1::Node>> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let call = |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+    let call =
+        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     Ok(cluster.call(call).await?.nodes)
 }
 

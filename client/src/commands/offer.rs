@@ -3,14 +3,14 @@
 use clap::Args;
 use serde_json::{Value, json};
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::session::RpcClient;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
-use crate::output::human;
 use crate::output::json::capacity;
-use crate::session::Client;
 use crate::spec::SpecArgs;
 use crate::user;
 
@@ -32,7 +32,7 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
     let spec = args.spec.to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let request = v1::ListOffersRequest { spec: Some(spec) };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.list_offers(request).await }
     };

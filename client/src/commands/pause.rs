@@ -5,7 +5,7 @@ use clap::Args;
 use towline_proto::v1::Desired;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
 use crate::sandbox;
@@ -25,7 +25,7 @@ pub(super) async fn pause(args: PauseArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
-        let wanted = sandbox::set_desired(&cluster, &found, Desired::Paused).await?;
+        let wanted = cluster.set_desired(&found, Desired::Paused).await?;
         let paused = sandbox::wait_paused(&cluster, &wanted, &env.printer).await?;
         match env.printer.json() {
             true => env.printer.object(&json::sandbox(&paused))?,

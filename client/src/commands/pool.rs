@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use towline_proto::v1::{self, Capacity, NodeState};
+use towline_sdk::human;
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::human;
 use crate::output::json::capacity;
 
 /// Verbs of `tow pool`.

@@ -11,13 +11,14 @@ use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, ListPorts, ListeningPort, Phase, PortMapping, PublishedPort};
+use towline_sdk::human;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
 use crate::commands::run::folder_sandbox;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::output::{human, json as objects};
+use crate::output::json as objects;
 use crate::ports::{self, PortSpec};
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::{sandbox, user};

@@ -11,13 +11,14 @@ use serde_json::json;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Desired, NodeState, Phase, stream_open::Kind};
+use towline_sdk::human;
+use towline_sdk::session::RpcClient;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
 use crate::commands::image::names;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{human, json as objects};
-use crate::session::Client;
+use crate::output::json as objects;
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::{commands::rm, sandbox};
 
@@ -81,7 +82,7 @@ impl Plan {
     async fn new(cluster: &Cluster, args: &PruneArgs, env: &Env) -> anyhow::Result<Self> {
         let mut plan = Self::default();
         if !args.images {
-            plan.sandboxes = sandbox::list(cluster, None).await?;
+            plan.sandboxes = cluster.list_sandboxes(None).await?;
             let user = cluster.user();
             plan.sandboxes.retain(|it| is_at_rest(it) && (args.all_projects || it.owner == user));
         }
@@ -194,7 +195,8 @@ async fn remove_image(
 
 /// Has each node remove what no image needs any more; returns what that freed, and whether all did.
 async fn collect(cluster: &Cluster, env: &Env) -> anyhow::Result<(u64, bool)> {
-    let call = |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+    let call =
+        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     let (mut freed, mut all) = (0, true);
     for node in cluster.call(call).await?.nodes {
         let name = human::printable(&node.name);
@@ -236,7 +238,7 @@ async fn collect_on(
 ) -> anyhow::Result<v1::ImagesCollected> {
     let request =
         v1::IssueTicketRequest { node_id: node.id.clone(), collect: true, ..Default::default() };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.issue_ticket(request).await }
     };

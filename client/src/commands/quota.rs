@@ -3,14 +3,14 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use towline_proto::v1::{self, Amounts};
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::human;
 use crate::parse;
-use crate::session::{Client, new_key};
 
 /// Verbs of `tow quota`.
 #[derive(Debug, Subcommand)]
@@ -66,8 +66,9 @@ pub(super) async fn run(verb: QuotaVerb, env: &Env) -> Outcome {
 
 async fn list(env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let call =
-        |mut client: Client| async move { client.list_projects(v1::ListProjectsRequest {}).await };
+    let call = |mut client: RpcClient| async move {
+        client.list_projects(v1::ListProjectsRequest {}).await
+    };
     let projects = cluster.call(call).await?.projects;
     match env.printer.json() {
         true => projects.iter().try_for_each(|project| env.printer.object(&object(project)))?,
@@ -91,7 +92,7 @@ async fn set(args: QuotaSetArgs, env: &Env) -> Outcome {
     let operator = Operator::open(env, &args.operator).await?;
     let (idempotency_key, project) = (new_key(), args.project);
     let request = v1::SetQuotaRequest { idempotency_key, project, quota: Some(quota) };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.set_quota(request).await }
     };

@@ -2,12 +2,13 @@
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{human, json};
-use crate::session::{Client, new_key};
+use crate::output::json;
 use crate::{parse, sandbox};
 
 /// Arguments of `tow resize`.
@@ -37,7 +38,7 @@ pub(super) async fn run(args: ResizeArgs, env: &Env) -> Outcome {
         cpus: args.cpus.unwrap_or_default(),
         memory_mib: args.memory.unwrap_or_default(),
     };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.resize_sandbox(request).await }
     };

@@ -2,13 +2,14 @@
 
 use clap::Args;
 use towline_proto::v1::{self, Desired};
+use towline_sdk::human;
+use towline_sync;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{human, json};
+use crate::output::json;
 use crate::sandbox;
-use crate::tunnel::files;
 
 /// Arguments of `tow rm`.
 #[derive(Debug, Args)]
@@ -49,9 +50,9 @@ pub(super) async fn remove(
     found: &v1::Sandbox,
     env: &Env,
 ) -> anyhow::Result<Option<u64>> {
-    let wanted = sandbox::set_desired(cluster, found, Desired::Deleted).await?;
+    let wanted = cluster.set_desired(found, Desired::Deleted).await?;
     let freed = sandbox::wait_gone(cluster, &wanted, &env.printer).await?;
-    files::forget(&found.id)?;
+    towline_sync::forget(&found.id)?;
     Ok(freed)
 }
 

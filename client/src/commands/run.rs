@@ -13,25 +13,27 @@ use anyhow::Context as _;
 use clap::Args;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::v1::{self, Desired};
+use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::{feed, ids};
+use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
 use super::back;
 use super::exec::{check, finish, say_news};
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
-use crate::daemon::place::Place;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
 use crate::ports::{self, AppearArgs, PortArgs};
 use crate::signal::Termination;
 use crate::spec::{self, EnvArgs, SpecArgs};
-use crate::tunnel::exec::{self, Ended, ExecClient, Fate, How};
-use crate::tunnel::feed;
+use crate::tunnel::exec::{self, Ended, Fate};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{applied_config, git, ids, sandbox, sync, user};
+use crate::{applied_config, sandbox, sync, user};
 
 /// Arguments of `tow run`.
 #[derive(Debug, Args)]
@@ -230,7 +232,7 @@ async fn run_in(
         true => tty::detached(),
         false => plan.tty.io(plan.start.terminal.is_some()),
     };
-    let client = ExecClient::new(ids::exec_id()?.to_vec(), How::Start(start));
+    let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(start));
     let follow = forwarding.during(async {
         let followed = exec::follow(&guest, client, io).await;
         // The signals until now were the command's.
@@ -241,7 +243,8 @@ async fn run_in(
     });
     let given = plan.forward.ports_here();
     let follow = ports::appear_around(plan.ports_appear, &guest, env, given, follow);
-    let ((ended, fate), blocked) = Box::pin(feed::around(&guest, &env.printer, follow)).await;
+    let ((ended, fate), blocked) =
+        Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
     // Whoever ends `tow` by a signal, or no longer reads, has no use for the command any more.
     let is_given_up = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
     *disposal = disposal_without_sync(fate, is_given_up, folder.is_some());
@@ -281,7 +284,7 @@ async fn say_started(
     env: &Env,
 ) -> anyhow::Result<()> {
     if env.printer.json() {
-        let now = sandbox::by_id(cluster, &found.id).await?.unwrap_or_else(|| found.clone());
+        let now = cluster.sandbox_by_id(&found.id).await?.unwrap_or_else(|| found.clone());
         return Ok(env
             .printer
             .object(&crate::output::json::sandbox_with_ports(&now, published))?);
@@ -360,7 +363,7 @@ async fn existing(cluster: &Cluster, plan: &RunPlan) -> anyhow::Result<Option<v1
         (Some(folder), false) => folder_sandbox(cluster, folder, plan.args.name.as_deref()).await,
         (None, false) => match &plan.args.name {
             Some(name) => {
-                let all = sandbox::list(cluster, None).await?;
+                let all = cluster.list_sandboxes(None).await?;
                 let same = |s: &v1::Sandbox| s.spec.as_ref().is_some_and(|spec| spec.name == *name);
                 Ok(all.into_iter().filter(usable).find(same))
             }
@@ -375,7 +378,7 @@ pub(super) async fn folder_sandbox(
     folder: &ProjectFolder,
     name: Option<&str>,
 ) -> anyhow::Result<Option<v1::Sandbox>> {
-    let all = sandbox::list(cluster, Some(folder)).await?;
+    let all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
     // A fork is entered by name only.
     let named = |s: &v1::Sandbox| match name {
         Some(name) => s.spec.as_ref().is_some_and(|spec| spec.name == name),
@@ -413,7 +416,7 @@ const TURN_MAX: Duration = Duration::from_secs(60);
 async fn turn(folder: &ProjectFolder) -> anyhow::Result<File> {
     let key = blake3::hash(folder.path.as_os_str().as_bytes()).to_hex();
     let name = format!("folder-{}.lock", &key.as_str()[..16]);
-    let path = Place::discover()?.lock().with_file_name(name);
+    let path = RuntimeDir::discover()?.lock().with_file_name(name);
     let file = File::options().create(true).append(true).open(&path);
     let file = file.with_context(|| format!("could not open `{}`", path.display()))?;
     let deadline = Instant::now() + TURN_MAX;

@@ -11,19 +11,20 @@ use towline_proto::v1::{
     self, AllowedSecret, ArgumentList, ImageImported, ImageSettings, LayerCompression, SaveOpen,
     SaveSecrets, Saved,
 };
+use towline_sdk::config::EMBEDDED;
+use towline_sdk::images::export::Destination;
+use towline_sdk::{env_vars, human};
 
 use super::image;
 use super::image::second_copy::{self, SecondCopy};
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
-use crate::config::EMBEDDED;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::output::{human, json as objects};
-use crate::tunnel::export::Destination;
+use crate::output::json as objects;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::save;
-use crate::{env_vars, sandbox, sync};
+use crate::{sandbox, sync};
 
 /// Arguments of `tow save`.
 #[derive(Debug, Args)]
@@ -123,11 +124,13 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     let show = |step: &v1::ImageImportProgress| {
         progress.set(image::describe("saving", &args.name, step));
     };
-    let outcome = save::run(&guest, open, show).await?;
+    let outcome = towline_sdk::images::save(&guest, open, &show).await?;
     drop(progress);
     let saved = match outcome {
-        save::Outcome::Saved(saved) => saved,
-        save::Outcome::Secrets(secrets) => return Err(refused(&secrets, &args, env)?.into()),
+        towline_sdk::images::SaveOutcome::Saved(saved) => saved,
+        towline_sdk::images::SaveOutcome::Secrets(secrets) => {
+            return Err(refused(&secrets, &args, env)?.into());
+        }
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let imported =
@@ -179,7 +182,7 @@ fn destination(path: &Path) -> anyhow::Result<Destination> {
         let text = "the image's digest goes to stdout: the image cannot go there too";
         return Err(Failure::usage(text).hint("`tow image export NAME -` writes it there").into());
     }
-    Destination::at(path)
+    Ok(Destination::at(path)?)
 }
 
 impl SaveArgs {

@@ -2,12 +2,13 @@
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::ids;
 
 use super::back;
 use super::exec::{apply_config, finish, start_and_follow};
 use super::run::named_or_here;
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::Outcome;
 use crate::folder::ProjectFolder;
 use crate::forward::ForwardArgs;
@@ -16,7 +17,7 @@ use crate::spec::EnvArgs;
 use crate::tunnel::exec::Dialer as _;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::TtyArgs;
-use crate::{ids, sandbox, user};
+use crate::{sandbox, user};
 
 /// Arguments of `tow shell`.
 #[derive(Debug, Args)]
@@ -68,7 +69,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _kept = back::bring_in(&guest, synced, env).await?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
-    let exec_id = ids::exec_id()?;
+    let exec_id = ids::exec_id();
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
     let given = args.forward.ports_here();
     let appear = !args.appear.no_auto_publish;

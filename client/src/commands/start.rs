@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
 use crate::sandbox;

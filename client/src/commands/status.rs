@@ -4,14 +4,15 @@ use clap::Args;
 use serde_json::json;
 use towline_link::relay::Relayed;
 use towline_proto::v1;
+use towline_sdk::config::{Config, EMBEDDED};
+use towline_sdk::human;
+use towline_sdk::session::RpcClient;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
-use crate::config::{Config, EMBEDDED};
 use crate::embedded::{self, Holder, Layout};
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{human, json as objects};
-use crate::session::Client;
+use crate::output::json as objects;
 
 /// Arguments of `tow status`.
 #[derive(Debug, Args)]
@@ -81,12 +82,12 @@ async fn ask_embedded(status: &mut Status) -> anyhow::Result<()> {
 
 async fn ask(env: &Env, status: &mut Status) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let asking = |mut client: Client| async move {
+    let asking = |mut client: RpcClient| async move {
         client.get_cluster_status(v1::GetClusterStatusRequest {}).await
     };
     status.cluster = Some(cluster.call(asking).await?);
     let asking =
-        |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     status.nodes = cluster.call(asking).await?.nodes;
     Ok(())
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use towline_proto::v1::{Desired, Phase};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
 use crate::sandbox;
@@ -24,7 +24,7 @@ pub(super) async fn run(args: StopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
-        let wanted = sandbox::set_desired(&cluster, &found, Desired::Stopped).await?;
+        let wanted = cluster.set_desired(&found, Desired::Stopped).await?;
         if !matches!(sandbox::phase(&wanted), Phase::Stopped | Phase::Failed | Phase::Lost) {
             sandbox::wait_stopped(&cluster, &wanted, &env.printer).await?;
         }

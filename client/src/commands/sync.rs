@@ -13,13 +13,14 @@ use serde_json::json;
 use towline_filesync::TreePath;
 use towline_filesync::reconcile::groups::database_of;
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sync::{Aside, CONFLICTS, conflict_reason};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::output::{human, json as objects};
-use crate::tunnel::files::{Aside, CONFLICTS, conflict_reason};
+use crate::output::json as objects;
 use crate::tunnel::guest::Guest;
 use crate::{sandbox, sync, user};
 
@@ -187,7 +188,7 @@ async fn choose(
         sandbox::must_run(&found, "synchronised")?;
         return Ok(found);
     }
-    let mut running = sandbox::list(cluster, Some(folder)).await?;
+    let mut running = cluster.list_sandboxes(Some(folder.to_proto())).await?;
     running.retain(|found| sandbox::phase(found) == v1::Phase::Running);
     running.retain(|found| !sync::fork::is_fork(found));
     match &running[..] {

@@ -4,13 +4,13 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, TokenRole};
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::human;
 use crate::parse;
-use crate::session::{Client, new_key};
 
 /// Verbs of `tow token`.
 #[derive(Debug, Subcommand)]
@@ -138,7 +138,7 @@ async fn project_of(operator: &Operator, name: &str) -> anyhow::Result<Option<St
         return Ok(None);
     }
     let call =
-        |mut client: Client| async move { client.list_access(v1::ListAccessRequest {}).await };
+        |mut client: RpcClient| async move { client.list_access(v1::ListAccessRequest {}).await };
     let all = operator.call(call).await?.access;
     let user = all.into_iter().find(|it| it.role() == TokenRole::User && it.name == name);
     Ok(user.map(|user| user.project).filter(|project| !project.is_empty()))
@@ -163,7 +163,7 @@ pub(super) async fn make(
     operator: &Operator,
     request: v1::CreateTokenRequest,
 ) -> anyhow::Result<v1::CreateTokenResponse> {
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.create_token(request).await }
     };
@@ -173,7 +173,7 @@ pub(super) async fn make(
 async fn list(args: &TokenLsArgs, env: &Env) -> Outcome {
     let operator = Operator::open(env, &args.operator).await?;
     let call =
-        |mut client: Client| async move { client.list_tokens(v1::ListTokensRequest {}).await };
+        |mut client: RpcClient| async move { client.list_tokens(v1::ListTokensRequest {}).await };
     let tokens = operator.call(call).await?.tokens;
     if env.printer.json() {
         tokens.iter().try_for_each(|token| env.printer.object(&object(token)))?;
@@ -230,7 +230,7 @@ async fn revoke(args: TokenRevokeArgs, env: &Env) -> Outcome {
         .parse()
         .map_err(|_| Failure::usage("this is neither a join token nor its id (`token_…`)"))?;
     let request = v1::RevokeTokenRequest { idempotency_key: new_key(), token_id: id.to_vec() };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.revoke_token(request).await }
     };

@@ -2,12 +2,13 @@
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{human, json};
-use crate::session::{Client, new_key};
+use crate::output::json;
 use crate::{parse, sandbox};
 
 /// Arguments of `tow ttl`.
@@ -30,7 +31,7 @@ pub(super) async fn run(args: TtlArgs, env: &Env) -> Outcome {
     if let Some(ttl_s) = args.duration {
         let (idempotency_key, id) = (new_key(), found.id.clone());
         let request = v1::SetExpiryRequest { idempotency_key, id, ttl_s };
-        let call = |mut client: Client| {
+        let call = |mut client: RpcClient| {
             let request = request.clone();
             async move { client.set_expiry(request).await }
         };

@@ -2,8 +2,8 @@
 
 use clap::Args;
 
-use crate::commands::Env;
 use crate::embedded::{self, Holder, Layout, Reporter};
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
 /// Arguments of `tow up`.

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 
 /// Arguments of `tow version`.

@@ -15,16 +15,16 @@ use serde_json::{Value, json};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, EgressDecision, Phase, stream_open::Kind};
+use towline_sdk::session::RpcClient;
+use towline_sdk::{feed, human};
 
 use super::run::named_or_here;
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{events, human, json};
+use crate::output::{events, json};
 use crate::sandbox;
-use crate::session::Client;
 use crate::spec::SpecArgs;
-use crate::tunnel::feed;
 use crate::tunnel::guest::{Guest, open_failed};
 
 /// Bound on asking the guest for its commands.
@@ -99,7 +99,8 @@ fn logged(error: anyhow::Error) -> anyhow::Error {
 }
 
 async fn node_of(cluster: &Cluster, found: &v1::Sandbox) -> Option<v1::Node> {
-    let call = |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+    let call =
+        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     let nodes = cluster.call(call).await.map_err(logged).ok()?.nodes;
     nodes.into_iter().find(|node| node.id == found.node_id)
 }

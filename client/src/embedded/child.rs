@@ -120,7 +120,7 @@ async fn stop(spec: &Spec, child: &mut Child) -> anyhow::Result<()> {
 pub(super) fn open_log(path: &Path) -> anyhow::Result<File> {
     let open = || -> io::Result<File> {
         if let Some(dir) = path.parent() {
-            crate::config::ensure_private_dir(dir)?;
+            towline_sdk::config::ensure_private_dir(dir)?;
         }
         if path.metadata().is_ok_and(|meta| meta.len() > LOG_MAX) {
             std::fs::rename(path, path.with_extension("log.old"))?;

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use towline_sdk::config::write_private;
+use towline_sdk::env_vars;
 
 use super::layout::Layout;
-use crate::config::write_private;
-use crate::env_vars;
 use crate::error::Failure;
 
 /// Name of the only member.
@@ -129,7 +129,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
 
 fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {
     let path = layout.user_node_config();
-    let text = match crate::small_file::read_config(&path) {
+    let text = match towline_sdk::small_file::read_config(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
         Err(error) => {
@@ -138,7 +138,7 @@ fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {
         }
     };
     toml::from_str(&text).map_err(|error| {
-        let reason = crate::nearest::explain_toml(&error);
+        let reason = towline_sdk::suggest::explain_toml(&error);
         Failure::usage(format!("`{}`: {reason}", path.display())).into()
     })
 }

@@ -7,16 +7,16 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use towline_link::enroll::{self, JoinToken};
-use towline_link::identity::CertificateInfo;
-use towline_link::rpc::{self, ControlPlaneClient};
-use towline_link::status::RpcError;
 use towline_proto::v1;
+use towline_rpc::enroll::{self, JoinToken};
+use towline_rpc::grpc::{self, ControlPlaneClient};
+use towline_rpc::identity::CertificateInfo;
+use towline_rpc::status::RpcError;
+use towline_sdk::config::{Config, Context, EMBEDDED, write_private};
+use towline_sdk::session::{new_key, store_enrolled};
 
 use super::configs::NODE;
 use super::layout::Layout;
-use crate::config::{Config, Context, EMBEDDED, write_private};
-use crate::session::{new_key, store_enrolled};
 
 /// Life of a token that is used at once.
 const USER_TOKEN_LIFE: Duration = Duration::from_secs(600);
@@ -30,8 +30,8 @@ pub(super) type Admin = ControlPlaneClient<tonic::transport::Channel>;
 
 /// Connects to the admin socket.
 pub(super) async fn connect(layout: &Layout) -> anyhow::Result<Admin> {
-    let channel = rpc::connect_unix(&layout.admin_socket()).await?;
-    Ok(rpc::control_plane(channel))
+    let channel = grpc::connect_unix(&layout.admin_socket()).await?;
+    Ok(grpc::control_plane(channel))
 }
 
 async fn create_token(
@@ -91,7 +91,7 @@ async fn cluster_id(admin: &mut Admin) -> anyhow::Result<String> {
 }
 
 fn is_fresh(context: &Context, cluster_id: &str) -> bool {
-    let Ok(pem) = crate::small_file::read_config(&context.cert_file) else { return false };
+    let Ok(pem) = towline_sdk::small_file::read_config(&context.cert_file) else { return false };
     let fresh = CertificateInfo::from_pem(&pem).is_ok_and(|info| {
         SystemTime::now() < info.half_life() && info.identity.cluster() == cluster_id
     });

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-
-use crate::env_vars;
+use towline_sdk::env_vars;
 
 /// The paths of one user's embedded cluster.
 #[derive(Debug, Clone)]
@@ -69,7 +68,7 @@ impl Layout {
 
     /// Exists after `tow down`, until the next start.
     pub fn down_mark(&self) -> PathBuf {
-        self.data.join("down")
+        towline_sdk::config::down_marker(&self.data)
     }
 
     /// A log: `supervisor`, `control-plane` or `node-agent`.

@@ -13,8 +13,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-
-use crate::config::ensure_private_dir;
+use towline_sdk::config::ensure_private_dir;
 
 /// The lock, held until dropped.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use towline_link::status::RpcError;
 use towline_proto::v1;
+use towline_rpc::status::RpcError;
 
 use super::enrol::{self, Admin};
 use super::layout::Layout;

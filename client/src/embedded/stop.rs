@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use towline_link::status::RpcError;
 use towline_proto::v1;
+use towline_rpc::status::RpcError;
+use towline_sdk::session::new_key;
 
 use super::enrol::{self, Admin};
 use super::layout::Layout;
 use super::lock::Holder;
 use crate::error::Failure;
 use crate::output::Printer;
-use crate::session::new_key;
 
 /// Bound on the sandboxes' stopping.
 const SANDBOXES_MAX: Duration = Duration::from_secs(60);

@@ -8,6 +8,7 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::{labels, v1};
+pub use towline_sdk::ids::id_text;
 
 /// Returns a sandbox as `tow ls --json` and `tow inspect --json` print it.
 pub fn sandbox(sandbox: &v1::Sandbox) -> Value {
@@ -218,11 +219,6 @@ pub fn isolation(spec: &v1::SandboxSpec, observed: &v1::Observed) -> String {
         true => word(spec.isolation().as_str_name(), "ISOLATION_"),
         false => observed.isolation.clone(),
     }
-}
-
-/// Returns an id with its prefix, or nothing for bytes that are none.
-pub fn id_text<Id: for<'a> TryFrom<&'a [u8]> + ToString>(bytes: &[u8]) -> String {
-    Id::try_from(bytes).map(|id| id.to_string()).unwrap_or_default()
 }
 
 /// Returns bytes as text, for showing.

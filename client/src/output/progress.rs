@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use towline_sdk::{human, sandboxes, v1};
 
 /// A line of progress; dropping it removes it.
 #[derive(Debug)]
@@ -29,6 +30,16 @@ impl Progress {
         if let Some(bar) = &self.0 {
             bar.set_message(text.into());
         }
+    }
+}
+
+impl towline_sdk::Progress for Progress {
+    fn sandbox(&self, sandbox: &v1::Sandbox) {
+        self.set(sandboxes::describe(sandbox));
+    }
+
+    fn copied(&self, bytes: u64) {
+        self.set(format!("copying: {}", human::bytes(bytes)));
     }
 }
 

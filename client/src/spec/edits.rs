@@ -4,10 +4,11 @@
 //! `tow ttl` may have given the sandbox other values than an unedited file has.
 
 use towline_proto::{limits, v1};
+use towline_sdk::human;
 
 use super::{LOCAL, SpecArgs, TOOLCHAIN_VARIABLES};
 use crate::folder::{FolderConfig, ShapeConfig};
-use crate::output::{human, json};
+use crate::output::json;
 
 /// The control plane's default for `shape.disk`.
 const DISK_DEFAULT_MIB: u64 = 20 << 10;

@@ -9,17 +9,14 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use towline_proto::v1;
+use towline_sdk::config::write_private;
+use towline_sync;
 
-use crate::commands::Env;
-use crate::config::write_private;
+use crate::env::Env;
 use crate::error::Failure;
 use crate::folder::ProjectFolder;
-use crate::tunnel::files;
 use crate::tunnel::guest::Guest;
 use crate::{applied_config, sandbox};
-
-/// An empty file in the state directory of a fork.
-const MARKER: &str = "fork";
 
 /// Files of a state directory that a fork inherits.
 const INHERITED: [&str; 2] = [SYNC_STATE, applied_config::FILE];
@@ -31,22 +28,12 @@ const NO_SYNC_MARKER: &str = "no-sync";
 /// Whether a sandbox is a fork. The marker also covers one whose origin a recovery has lost.
 pub fn is_fork(found: &v1::Sandbox) -> bool {
     found.forked_from.is_some()
-        || files::state_directory(&found.id).is_ok_and(|state| is_marked(&state))
-}
-
-/// Whether a state directory belongs to a fork.
-pub(crate) fn is_marked(state: &Path) -> bool {
-    state.join(MARKER).exists()
-}
-
-/// Marks a state directory as a fork's.
-pub(crate) fn mark(state: &Path) -> anyhow::Result<()> {
-    write(&state.join(MARKER), b"")
+        || towline_sync::state_directory(&found.id).is_ok_and(|state| towline_sync::is_fork(&state))
 }
 
 /// Notes that a sandbox was made without the folder's files, so that forking it uploads none.
 pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> anyhow::Result<()> {
-    write(&files::state_directory(&found.id)?.join(NO_SYNC_MARKER), b"")
+    write(&towline_sync::state_directory(&found.id)?.join(NO_SYNC_MARKER), b"")
 }
 
 fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
@@ -70,7 +57,7 @@ pub async fn merge(
     env: &Env,
     wish: v1::SyncFolder,
 ) -> anyhow::Result<v1::FolderSynced> {
-    mark(&files::state_directory(&fork.id)?)?;
+    towline_sync::mark_fork(&towline_sync::state_directory(&fork.id)?)?;
     // This also replaces a daemon of an older version, which would ignore the marker.
     let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
     super::send(Duration::ZERO, guest, super::address(fork, folder, end)?, env).await?;
@@ -90,7 +77,7 @@ impl Inheritance {
         folder: &ProjectFolder,
         env: &Env,
     ) -> anyhow::Result<Self> {
-        let state = files::state_directory(&source.id)?;
+        let state = towline_sync::state_directory(&source.id)?;
         let has_no_files = state.join(NO_SYNC_MARKER).exists() && !state.join(SYNC_STATE).exists();
         if has_no_files || super::before(guest, source, folder, env).await?.is_empty() {
             return Self::read(source);
@@ -106,7 +93,7 @@ impl Inheritance {
 
     /// Reads the state as it was last saved.
     pub fn read(source: &v1::Sandbox) -> anyhow::Result<Self> {
-        let state = files::state_directory(&source.id)?;
+        let state = towline_sync::state_directory(&source.id)?;
         let mut found = Vec::new();
         for name in INHERITED {
             let path = state.join(name);
@@ -123,8 +110,8 @@ impl Inheritance {
 
     /// Writes the state directory of a new fork.
     pub fn pass_to(&self, fork: &v1::Sandbox) -> anyhow::Result<()> {
-        let state = files::state_directory(&fork.id)?;
-        mark(&state)?;
+        let state = towline_sync::state_directory(&fork.id)?;
+        towline_sync::mark_fork(&state)?;
         self.0.iter().try_for_each(|(name, bytes)| write(&state.join(name), bytes))
     }
 }

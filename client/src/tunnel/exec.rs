@@ -5,7 +5,6 @@
 //! descriptors. Whatever breaks in between, each byte of input and output passes exactly once.
 
 mod away;
-mod client;
 mod detach;
 mod driver;
 mod output;
@@ -13,5 +12,7 @@ mod signals;
 mod stdin;
 
 pub use away::patience;
-pub use client::{Event, ExecClient, How, Outgoing, ProtocolError, Stream};
 pub use driver::{DialError, Dialer, Ended, Fate, Io, Verdict, Wire, follow, run};
+
+#[doc(hidden)]
+pub use crate::compat::exec::*;

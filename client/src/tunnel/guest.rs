@@ -7,18 +7,21 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
+use towline_daemon::client::{DaemonClient, OpenError};
+use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::{ExecId, SandboxId};
 use towline_proto::v1::{self, Desired, Phase, StreamErrorCode, stream_open::Kind};
+use towline_sdk::human;
+use towline_sdk::transport::{OpenedStream, TransportError};
+
+use towline_sdk::transport::Transport;
 
 use super::exec::{DialError, Dialer, Verdict, Wire};
 use crate::cluster::{self, Cluster, Start};
-use crate::commands::Env;
-use crate::daemon::DaemonFailure;
-use crate::daemon::client::{DaemonClient, OpenError, OpenedStream};
-use crate::daemon::place::Place;
+use crate::env::Env;
 use crate::error::Failure;
-use crate::output::{human, json};
+use crate::output::json;
 use crate::sandbox;
 
 /// Bound on asking the control plane about a sandbox.
@@ -49,7 +52,7 @@ impl<'a> Guest<'a> {
     /// A sandbox by name or id as typed; starts the embedded cluster if it should run.
     pub async fn named(env: &'a Env, text: &str) -> anyhow::Result<Self> {
         use v1::get_sandbox_request::Which;
-        let sandbox = match sandbox::which(text).which {
+        let sandbox = match towline_sdk::sandboxes::selector(text).which {
             Some(Which::Id(sandbox_id)) => {
                 v1::OpenSandboxStream { sandbox_id, ..Default::default() }
             }
@@ -78,7 +81,7 @@ impl<'a> Guest<'a> {
     }
 
     fn new(env: &'a Env, context: &str, sandbox: v1::OpenSandboxStream) -> anyhow::Result<Self> {
-        let daemon = DaemonClient::new(Place::discover()?, context)?;
+        let daemon = DaemonClient::new(RuntimeDir::discover()?, context)?;
         Ok(Self { env, daemon, sandbox, found: OnceCell::new(), cluster: OnceCell::new() })
     }
 
@@ -145,7 +148,7 @@ impl<'a> Guest<'a> {
         let look = async {
             let which = self.which();
             match which.sandbox_id.is_empty() {
-                false => sandbox::by_id(cluster, &which.sandbox_id).await,
+                false => cluster.sandbox_by_id(&which.sandbox_id).await,
                 true => sandbox::find(cluster, &which.sandbox_name).await.map(Some),
             }
         };
@@ -153,7 +156,7 @@ impl<'a> Guest<'a> {
     }
 
     /// Why a sandbox does not run, as its record says it, else as its node did: the node knows first.
-    async fn not_running(&self, refused: DaemonFailure) -> anyhow::Error {
+    async fn not_running(&self, refused: TransportError) -> anyhow::Error {
         let mut name = self.name();
         for _ in 0..REPORT_LOOKS {
             match self.record().await {
@@ -174,7 +177,7 @@ impl<'a> Guest<'a> {
     /// What was said of the running sandbox since it was as in `before`, where the control plane
     /// was reached already and answers at once.
     pub async fn news(&self, before: &v1::Sandbox) -> Option<String> {
-        let look = sandbox::by_id(self.cluster.get()?, &before.id);
+        let look = self.cluster.get()?.sandbox_by_id(&before.id);
         let now = tokio::time::timeout(NEWS_MAX, look).await.ok()?.ok()??;
         let news = sandbox::reason(&now);
         let told = news.is_empty() || news == sandbox::reason(before);
@@ -203,6 +206,12 @@ async fn open(
 ) -> Result<OpenedStream, OpenError> {
     let open = Some(v1::StreamOpen { kind: Some(kind), ..Default::default() });
     daemon.open(v1::OpenSandboxStream { open, ..sandbox.clone() }).await
+}
+
+impl Transport for Guest<'_> {
+    async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
+        Ok(self.open(kind).await?)
+    }
 }
 
 impl Dialer for Guest<'_> {
@@ -290,19 +299,7 @@ fn judge(found: &v1::Sandbox) -> Verdict {
     }
 }
 
-/// Says why no stream was opened, with what to type next.
+/// Converts a failure to open a stream into an error with a hint.
 pub fn open_failed(error: OpenError) -> anyhow::Error {
-    match error {
-        OpenError::Refused(failure) => {
-            let hint = match failure.hint.split_once(' ') {
-                Some(("tow", _)) => format!("`{}`", failure.hint),
-                _ => failure.hint.clone(),
-            };
-            let text = Failure::new(human::printable(&failure.message));
-            if hint.is_empty() { text.into() } else { text.hint(hint).into() }
-        }
-        OpenError::Daemon(error) => {
-            Failure::new("the daemon could not be used").hint("`tow doctor`").because(error).into()
-        }
-    }
+    towline_sdk::Error::from(error).into()
 }

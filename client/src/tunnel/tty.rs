@@ -2,10 +2,10 @@
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::env_vars;
 
 use super::exec::Io;
 use super::terminal;
-use crate::env_vars;
 use crate::parse;
 
 /// The flags.

@@ -6,21 +6,22 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::daemon_fakes::{Cluster, TestDaemon};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
-use towline_client::daemon::DaemonFailure;
-use towline_client::daemon::client::{OpenError, OpenedStream};
-use towline_client::session::Session;
+use towline_daemon::client::OpenError;
 use towline_link::endpoint::CLOSE_GOING_AWAY;
-use towline_link::status::RpcError;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{
     ImageImportOpen, ListPorts, OpenSandboxStream, PingOpen, PortMapping, PublishPorts,
     PublishedPort, StreamErrorCode, StreamOpen, UnpublishPorts, stream_open::Kind,
 };
+use towline_rpc::status::RpcError;
+use towline_sdk::session::Session;
+use towline_sdk::transport::{OpenedStream, TransportError};
+
+use crate::daemon_fakes::{Cluster, TestDaemon};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -83,7 +84,7 @@ async fn broke(stream: &mut OpenedStream) -> bool {
     matches!(next.await.expect("an end within a minute"), Ok(None) | Err(_))
 }
 
-fn refused(result: Result<OpenedStream, OpenError>) -> DaemonFailure {
+fn refused(result: Result<OpenedStream, OpenError>) -> TransportError {
     match result {
         Err(OpenError::Refused(failure)) => failure,
         other => panic!("{other:?}"),
@@ -371,14 +372,14 @@ async fn a_certificate_is_renewed_at_half_its_life_with_the_same_key() {
     let dir = tempfile::tempdir().unwrap();
     // Issued five minutes back (for slow clocks), so a life of a minute is past its half.
     let config = cluster.context(dir.path(), &endpoint, Duration::from_secs(60));
-    let config: towline_client::config::Config =
+    let config: towline_sdk::config::Config =
         toml::from_str(&std::fs::read_to_string(config).unwrap()).unwrap();
     let context = &config.context["c"];
     let before = std::fs::read_to_string(&context.cert_file).unwrap();
     let session = Session::open("c", context).await.unwrap();
     let after = std::fs::read_to_string(&context.cert_file).unwrap();
     assert_ne!(before, after);
-    let spki = towline_link::identity::spki_sha256;
+    let spki = towline_rpc::identity::spki_sha256;
     assert_eq!(spki(&before).unwrap(), spki(&after).unwrap());
     let left = session.store().info().not_after.duration_since(std::time::SystemTime::now());
     assert!(left.unwrap() > DAY / 2);
@@ -386,7 +387,7 @@ async fn a_certificate_is_renewed_at_half_its_life_with_the_same_key() {
     Session::open("c", context).await.unwrap();
     assert_eq!(std::fs::read_to_string(&context.cert_file).unwrap(), after);
     cluster.context(dir.path(), &endpoint, Duration::ZERO);
-    let failure = DaemonFailure::from(Session::open("c", context).await.unwrap_err());
+    let failure = TransportError::from(Session::open("c", context).await.unwrap_err());
     assert!(failure.message.contains("has expired"), "{failure}");
     assert!(failure.message.ends_with(": not served by the fake"), "{failure}");
     assert!(!failure.retry && failure.hint.contains("`tow login"), "{failure:?}");
@@ -444,10 +445,10 @@ async fn measure_pings() {
         writeln!(std::io::stderr(), "SKIPPED: TOWLINE_MEASURE_SANDBOX is not set").unwrap();
         return;
     };
-    let place = towline_client::daemon::place::Place::discover().unwrap();
+    let place = towline_daemon::runtime_dir::RuntimeDir::discover().unwrap();
     let program = vec![env!("CARGO_BIN_EXE_tow").into(), "daemon".into()];
     let client =
-        towline_client::daemon::client::DaemonClient::new(place, "").unwrap().with_program(program);
+        towline_daemon::client::DaemonClient::new(place, "").unwrap().with_program(program);
     for guest in [false, true] {
         let mut took = Vec::new();
         for _ in 0..200 {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use towline_client::tunnel::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
+use towline_daemon::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
 use towline_guest_agent::forward::Forwards;
 use towline_guest_agent::tcp::{TcpTable, serve};
 use towline_proto::frame::{Frame, FrameKind};

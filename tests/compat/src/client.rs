@@ -206,7 +206,6 @@ methods! { towline_client::tunnel::export::Destination: at }
 methods! { towline_client::tunnel::files::Aside: at }
 methods! { towline_client::tunnel::files::Asker: ask }
 methods! { towline_client::tunnel::files::Live: asker, end, has_ended }
-methods! { towline_client::tunnel::files::Opener: open }
 methods! { towline_client::tunnel::files::Report: lines }
 methods! { towline_client::tunnel::files::SyncError: may_retry }
 methods! { towline_client::tunnel::files::Target: is_paused, new }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::human;
 
-use crate::commands::Env;
-use crate::output::human;
+use crate::env::Env;
 use crate::sandbox;
 use crate::tunnel::exec::Ended;
 use crate::tunnel::guest::Guest;

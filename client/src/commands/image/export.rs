@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::images::export::{self, Destination};
 
 use crate::cluster::Cluster;
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{human, json};
-use crate::tunnel::export::{self, Destination};
+use crate::output::json;
 
 /// Arguments of `tow image export`.
 #[derive(Debug, Args)]
@@ -33,7 +34,7 @@ pub(in crate::commands) async fn write(
     let progress = env.printer.progress(format!("exporting {}", image.name));
     let show = |step: &_| progress.set(super::describe("exporting", &image.name, step));
     super::where_it_is(cluster, env, async |guest| {
-        export::run(guest, &image.digest, &image.name, to, show).await
+        Ok(export::run(guest, &image.digest, &image.name, to, &show).await?)
     })
     .await
 }

@@ -4,16 +4,16 @@
 //! operator over the admin socket, so these calls use that socket there.
 
 use tonic::{Response, Status};
-use towline_link::status::RpcError;
 use towline_proto::v1;
+use towline_rpc::status::RpcError;
+use towline_sdk::config::EMBEDDED;
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::Cluster;
-use crate::commands::Env;
-use crate::config::EMBEDDED;
+use crate::env::Env;
 use crate::error::Failure;
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::human;
-use crate::session::{Client, new_key};
 
 /// The images that the caller's project can use, or every image.
 pub(in crate::commands) async fn list(
@@ -22,7 +22,7 @@ pub(in crate::commands) async fn list(
     env: &Env,
 ) -> anyhow::Result<Vec<v1::Image>> {
     let request = v1::ListImagesRequest { all_projects };
-    let list = |mut client: Client| async move { client.list_images(request).await };
+    let list = |mut client: RpcClient| async move { client.list_images(request).await };
     Ok(call(cluster, all_projects, env, list).await?.images)
 }
 
@@ -43,7 +43,7 @@ pub(in crate::commands) async fn put(
         image: Some(v1::Image { name: name.to_owned(), digest, bytes, ..Default::default() }),
         shared: shared || updates_shared,
     };
-    let put = |mut client: Client| {
+    let put = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.put_image(request).await }
     };
@@ -71,7 +71,7 @@ pub(in crate::commands) async fn delete(
         name: image.name.clone(),
         project: Some(image.project.clone()),
     };
-    let delete = |mut client: Client| {
+    let delete = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.delete_image(request).await }
     };
@@ -85,8 +85,9 @@ pub(in crate::commands) async fn prunable(
     all_projects: bool,
     env: &Env,
 ) -> anyhow::Result<Vec<v1::Image>> {
-    let projects =
-        |mut client: Client| async move { client.list_projects(v1::ListProjectsRequest {}).await };
+    let projects = |mut client: RpcClient| async move {
+        client.list_projects(v1::ListProjectsRequest {}).await
+    };
     let all = if cluster.context() == EMBEDDED {
         all_projects || call(cluster, true, env, projects).await?.projects.len() == 1
     } else {
@@ -113,7 +114,7 @@ async fn call<T, F, Fut>(
     call: F,
 ) -> anyhow::Result<T>
 where
-    F: FnMut(Client) -> Fut,
+    F: FnMut(RpcClient) -> Fut,
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
     if needs_operator && cluster.context() == EMBEDDED {

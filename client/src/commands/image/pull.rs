@@ -9,7 +9,7 @@ use towline_proto::v1::{self, image_ref::Source};
 
 use super::names;
 use crate::cluster::{self, Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 use crate::registry_login;
@@ -92,7 +92,7 @@ async fn fetch(
     let show =
         |step: &v1::ImageImportProgress| progress.set(super::describe("pulling", name, step));
     let open = v1::ImagePullOpen { reference: name.to_owned(), credentials, insecure };
-    pull::run(&guest, open, show).await
+    Ok(towline_sdk::images::pull(&guest, open, &show).await?)
 }
 
 /// What was typed, as docker reads it.

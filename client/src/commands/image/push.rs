@@ -6,12 +6,13 @@
 use clap::Args;
 use oci_spec::distribution::Reference;
 use towline_proto::v1;
+use towline_sdk::human;
 
 use super::pull;
 use crate::cluster::Cluster;
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{human, json};
+use crate::output::json;
 use crate::tunnel::push;
 
 /// Names that a registry is told as places where it may have layers.
@@ -65,7 +66,10 @@ pub(in crate::commands) async fn send(
     };
     let progress = env.printer.progress(format!("pushing {target}"));
     let show = |step: &_| progress.set(super::describe("pushing", target, step));
-    super::where_it_is(cluster, env, async |guest| push::run(guest, open.clone(), show).await).await
+    super::where_it_is(cluster, env, async |guest| {
+        Ok(towline_sdk::images::push(guest, open.clone(), &show).await?)
+    })
+    .await
 }
 
 pub(in crate::commands) fn said(pushed: &v1::ImagePushed) -> String {

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::images::export;
+use towline_sdk::session::RpcClient;
 
 use super::names;
 use crate::cluster::Cluster;
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::Failure;
-use crate::output::human;
-use crate::session::Client;
-use crate::tunnel::export;
 use crate::tunnel::guest::Guest;
 
 /// Bound on the whole wait.
@@ -64,7 +64,7 @@ async fn poll(
     loop {
         // Asked anew in each round: nodes fail, and the image is then assigned to others.
         let call =
-            |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+            |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
         let nodes = cluster.call(call).await?.nodes;
         let listed = names::list(cluster, false, env).await?;
         let listed = listed.into_iter().find(|other| other.digest == image.digest);

@@ -9,12 +9,13 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::session::{RpcClient, new_key};
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::{Operator, OperatorArgs};
-use crate::output::{human, json as output};
-use crate::session::{Client, new_key};
+use crate::output::json as output;
 use crate::{parse, sandbox};
 
 /// Between two looks.
@@ -62,7 +63,7 @@ pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
         at_once: args.at_once,
         stop_after_s: args.stop_after.unwrap_or(0),
     };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.drain_nodes(request).await }
     };
@@ -159,7 +160,8 @@ async fn nodes(
     operator: &Operator,
     wanted: impl Fn(&v1::Node) -> bool,
 ) -> anyhow::Result<Vec<v1::Node>> {
-    let call = |mut client: Client| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+    let call =
+        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     let mut nodes = operator.call(call).await?.nodes;
     nodes.retain(wanted);
     Ok(nodes)
@@ -183,7 +185,7 @@ async fn there(operator: &Operator, nodes: &[&v1::Node]) -> anyhow::Result<There
     let mut page = Vec::new();
     loop {
         let request = v1::ListSandboxesRequest { page, ..Default::default() };
-        let call = |mut client: Client| {
+        let call = |mut client: RpcClient| {
             let request = request.clone();
             async move { client.list_sandboxes(request).await }
         };

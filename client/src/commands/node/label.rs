@@ -2,12 +2,12 @@
 
 use clap::Args;
 use towline_proto::{labels, v1};
+use towline_sdk::session::{RpcClient, new_key};
 
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::operator::{Operator, OperatorArgs};
 use crate::output::json;
-use crate::session::{Client, new_key};
 
 /// Arguments of `tow node label`.
 #[derive(Debug, Args)]
@@ -53,7 +53,7 @@ pub(super) async fn run(args: NodeLabelArgs, env: &Env) -> Outcome {
             Change::Gone(key) => request.removed_keys.push(key),
         }
     }
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.label_node(request).await }
     };

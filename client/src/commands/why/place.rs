@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 use towline_proto::labels;
 use towline_proto::v1::{self, image_ref::Source};
-
-use crate::output::human::printable;
+use towline_sdk::human::printable;
 
 /// As a line for a person.
 pub(super) fn line(node: &v1::Node, sandbox: &v1::Sandbox) -> String {

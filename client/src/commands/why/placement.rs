@@ -3,13 +3,13 @@
 
 use serde_json::json;
 use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::session::RpcClient;
 
 use crate::cluster::{Cluster, Start};
-use crate::commands::Env;
+use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
-use crate::output::human;
-use crate::session::Client;
 use crate::spec::SpecArgs;
 use crate::user;
 
@@ -21,7 +21,7 @@ pub(super) async fn run(args: &SpecArgs, env: &Env) -> Outcome {
     let spec = args.to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let request = v1::ExplainPlacementRequest { spec: Some(spec) };
-    let call = |mut client: Client| {
+    let call = |mut client: RpcClient| {
         let request = request.clone();
         async move { client.explain_placement(request).await }
     };

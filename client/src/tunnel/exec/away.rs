@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-use crate::output::human;
+use towline_sdk::human;
 
 /// How long a command that runs is waited for. The guest agent keeps it and what it writes for as
 /// long as its sandbox runs; our certificate, renewed at half of its life, may have ended then.

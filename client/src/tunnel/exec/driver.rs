@@ -14,16 +14,16 @@ use tokio::time::Instant;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
+use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, write_queue};
+use towline_sdk::network;
 use towline_streams::{FrameReader, FrameWriter};
 
 use super::away::{Away, interrupts};
-use super::client::{Event, ExecClient, Outgoing, Stream};
 use super::detach::DetachKeys;
 use super::output::{Output, Written};
 use super::signals::{Received, Signals};
 use super::stdin;
 use crate::error::{Exit, Failure};
-use crate::network;
 use crate::signal::Termination;
 use crate::tunnel::terminal::{self, RawMode};
 
@@ -200,7 +200,7 @@ struct Session<'a, D> {
 
 impl<'a, D: Dialer> Session<'a, D> {
     fn new(dialer: &'a D, mut client: ExecClient, io: Io) -> anyhow::Result<Self> {
-        client.identify(u64::from_le_bytes(crate::ids::random()?));
+        client.identify(u64::from_le_bytes(towline_sdk::ids::random()));
         if !io.stdin {
             client.on_input_end();
         }
@@ -405,7 +405,7 @@ impl<'a, D: Dialer> Session<'a, D> {
     async fn pump(&mut self, wire: Wire) -> Stop {
         let Wire { mut reader, writer } = wire;
         let (send, queue) = mpsc::channel(SEND_QUEUE);
-        let mut writing = std::pin::pin!(write_all(writer, queue));
+        let mut writing = std::pin::pin!(write_queue(writer, queue));
         let mut writer_failed = false;
         let mut probe = None;
         let stop = loop {
@@ -572,7 +572,7 @@ impl<'a, D: Dialer> Session<'a, D> {
     /// Turns a refusal of the node or guest into what the user sees and the exit code says.
     fn refusal(&self, error: &v1::StreamError) -> Stop {
         use v1::StreamErrorCode as Code;
-        let failure = Failure::new(crate::output::human::printable(&error.message));
+        let failure = Failure::new(towline_sdk::human::printable(&error.message));
         match error.code() {
             Code::CommandNotFound => Stop::Failed(failure.code(crate::error::NOT_FOUND).into()),
             Code::CannotExecute => Stop::Failed(failure.code(crate::error::CANNOT_EXECUTE).into()),
@@ -710,21 +710,6 @@ async fn sleep_until(deadline: Option<Instant>) {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
-}
-
-async fn write_all(
-    mut writer: FrameWriter<OwnedWriteHalf>,
-    mut queue: mpsc::Receiver<Outgoing>,
-) -> std::io::Result<()> {
-    while let Some(outgoing) = queue.recv().await {
-        match outgoing {
-            Outgoing::Frame(frame) => writer.send(&frame).await?,
-            Outgoing::Stdin(offset, bytes) => {
-                writer.send_data(FrameKind::Stdin, offset, &bytes).await?;
-            }
-        }
-    }
-    writer.finish().await
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
-use super::client::Stream;
+use towline_sdk::exec::Stream;
 
 /// What became of one piece.
 #[derive(Debug)]

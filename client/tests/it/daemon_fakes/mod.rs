@@ -11,24 +11,24 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use towline_client::config::Context;
-use towline_client::daemon::client::DaemonClient;
-use towline_client::daemon::place::Place;
+use towline_daemon::client::DaemonClient;
+use towline_daemon::runtime_dir::RuntimeDir;
 use towline_guest_agent::forward::Forwards;
 use towline_guest_agent::tcp::{self, TcpTable};
 use towline_guest_agent::udp::{self, Flows};
-use towline_link::authority::CertificateAuthority;
 use towline_link::endpoint::{LinkConnection, LinkServer};
-use towline_link::identity::{Identity, LeafKey, Role};
-use towline_link::peer::Peer;
-use towline_link::rpc::{self, Listener, Routes};
-use towline_link::status::RpcError;
 use towline_link::stream::LinkStream;
-use towline_link::ticket::{TicketContext, TicketSigner, TicketVerifier};
-use towline_link::tls::{self, ALPN_H2, CertStore, ClientAuth};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::*;
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::grpc::{self, Listener, Routes};
+use towline_rpc::identity::{Identity, LeafKey, Role};
+use towline_rpc::peer::Peer;
+use towline_rpc::status::RpcError;
+use towline_rpc::ticket::{TicketContext, TicketSigner, TicketVerifier};
+use towline_rpc::tls::{self, ALPN_H2, CertStore, ClientAuth};
+use towline_sdk::config::Context;
 
 pub(crate) const CLUSTER: &str = "cluster_fake";
 
@@ -124,9 +124,9 @@ impl Cluster {
             world: Arc::clone(&self.world),
         };
         tasks.spawn(async move {
-            let routes = Routes::new(rpc::control_plane_server(fake));
+            let routes = Routes::new(grpc::control_plane_server(fake));
             let listener = Listener::Tcp(listener, config);
-            rpc::serve(listener, routes, std::future::pending()).await.unwrap();
+            grpc::serve(listener, routes, std::future::pending()).await.unwrap();
         });
         endpoint
     }
@@ -215,14 +215,14 @@ impl Cluster {
 /// otherwise.
 pub(crate) struct TestDaemon {
     pub(crate) client: DaemonClient,
-    pub(crate) place: Place,
+    pub(crate) place: RuntimeDir,
     dir: tempfile::TempDir,
 }
 
 impl TestDaemon {
     pub(crate) fn new(config: &Path) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::at(dir.path().join("towline")).unwrap();
+        let place = RuntimeDir::at(dir.path().join("towline")).unwrap();
         let client = DaemonClient::new(place.clone(), "c").unwrap().with_config(config.into());
         let mut daemon = Self { client, place, dir };
         daemon.client = daemon.client_with(&[]);
@@ -367,7 +367,7 @@ macro_rules! unserved {
 }
 
 #[tonic::async_trait]
-impl rpc::ControlPlane for FakeControlPlane {
+impl grpc::ControlPlane for FakeControlPlane {
     type WatchSandboxStream = tokio_stream::Empty<Result<Sandbox, tonic::Status>>;
     type WatchStream = tokio_stream::Empty<Result<WatchEvent, tonic::Status>>;
 

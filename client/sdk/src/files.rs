@@ -1,0 +1,178 @@
+//! Copying files to and from a running sandbox as a tar archive, with the semantics of `docker cp`.
+//!
+//! A sandbox is untrusted: `towline_filesync::copy` validates each entry that it sends.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::timeout;
+pub use towline_filesync::copy::Totals;
+use towline_filesync::copy::{Base, pack, source_name, unpack};
+use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::v1::{self, CopyDirection, CopyDone, CopyOpen, stream_open::Kind};
+pub use towline_streams::{ArchiveReader, ArchiveWriter};
+use towline_streams::{archive_reader, archive_writer};
+
+use crate::transport::{
+    OpenedStream, Transport, disconnected, receive, receive_within, stalled, unexpected,
+};
+use crate::{BoxError, Error, ErrorKind, Progress, Result};
+
+/// Longest wait for a frame. The guest may be walking a large directory.
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+const OPERATION: &str = "copy";
+
+/// Copies a local file or directory into a sandbox, as `user` or else as the sandbox's user.
+pub async fn upload(
+    sandbox: &impl Transport,
+    from: &Path,
+    to: &Path,
+    user: Option<v1::User>,
+    progress: &impl Progress,
+) -> Result<Totals> {
+    let source = working_directory()?.source(from.as_os_str().as_bytes());
+    let source = source.map_err(|e| Error::io(format!("cannot read `{}`", from.display()), e))?;
+    let name = source.name.clone().unwrap_or_default();
+    let open = CopyOpen { name, ..request(CopyDirection::ToSandbox, to, user) };
+    send_archive(sandbox, open, move |archive| Ok(pack(&source, archive)?), progress).await
+}
+
+/// Copies a file or directory out of a sandbox, as `user` or else as the sandbox's user.
+pub async fn download(
+    sandbox: &impl Transport,
+    from: &Path,
+    to: &Path,
+    user: Option<v1::User>,
+    progress: &impl Progress,
+) -> Result<Totals> {
+    let open = request(CopyDirection::FromSandbox, from, user);
+    // Check the destination before anything is transferred.
+    let place =
+        working_directory()?.place(to.as_os_str().as_bytes(), source_name(&open.path), true);
+    let place = place.map_err(|e| Error::io(format!("cannot write to `{}`", to.display()), e))?;
+    receive_archive(sandbox, open, move |archive| Ok(unpack(archive, &place, None)?), progress)
+        .await
+}
+
+/// Returns the request for a copy to or from `path` in the sandbox.
+pub fn request(direction: CopyDirection, path: &Path, user: Option<v1::User>) -> CopyOpen {
+    let path = path.as_os_str().as_bytes().to_vec();
+    CopyOpen { direction: direction.into(), path, user, ..Default::default() }
+}
+
+/// Sends the archive that `write` produces on a blocking thread. Returns the guest's totals.
+pub async fn send_archive(
+    sandbox: &impl Transport,
+    open: CopyOpen,
+    write: impl FnOnce(&mut ArchiveWriter) -> Result<Totals, BoxError> + Send + 'static,
+    progress: &impl Progress,
+) -> Result<Totals> {
+    let OpenedStream { mut reader, mut writer, .. } = sandbox.open_stream(Kind::Copy(open)).await?;
+    let (mut archive, mut chunks) = archive_writer();
+    let writing = spawn_blocking(move || {
+        let totals = write(&mut archive)?;
+        archive.finish()?;
+        Ok(totals)
+    });
+    let send = async {
+        let mut sent = 0;
+        while let Some(chunk) = chunks.recv().await {
+            sent += chunk.len() as u64;
+            progress.copied(sent);
+            let is_last = chunk.is_empty();
+            timeout(STALL_TIMEOUT, writer.send(&Frame::raw(FrameKind::CopyData, chunk)))
+                .await
+                .map_err(|_| stalled(OPERATION, STALL_TIMEOUT))?
+                .map_err(|error| disconnected(OPERATION).with_source(error))?;
+            if is_last {
+                return Result::<_>::Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    let is_complete = tokio::select! {
+        is_complete = send => is_complete?,
+        // The guest may refuse the copy at any point.
+        frame = receive(&mut reader, OPERATION) => return Err(unexpected(&frame?, OPERATION)),
+    };
+    drop(chunks);
+    let skipped = local_result(writing.await)?.skipped;
+    if !is_complete {
+        return Err(truncated());
+    }
+    let totals = totals(&receive_within(&mut reader, OPERATION, STALL_TIMEOUT).await?)?;
+    Ok(Totals { skipped, ..totals })
+}
+
+/// Passes the guest's archive to `read` on a blocking thread. Returns the totals of `read`.
+pub async fn receive_archive(
+    sandbox: &impl Transport,
+    open: CopyOpen,
+    read: impl FnOnce(&mut ArchiveReader) -> Result<Totals, BoxError> + Send + 'static,
+    progress: &impl Progress,
+) -> Result<Totals> {
+    let mut stream = sandbox.open_stream(Kind::Copy(open)).await?;
+    let (chunks, mut archive) = archive_reader();
+    let reading = spawn_blocking(move || {
+        let totals = read(&mut archive)?;
+        archive.drain()?;
+        Ok(totals)
+    });
+    let mut received = 0;
+    let is_complete = loop {
+        let frame = match receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await {
+            Ok(frame) if frame.is(FrameKind::CopyData) => frame,
+            Ok(frame) => break Err(unexpected(&frame, OPERATION)),
+            Err(error) => break Err(error),
+        };
+        received += frame.body.len() as u64;
+        progress.copied(received);
+        let is_last = frame.body.is_empty();
+        // If the reader has stopped, its result has the cause.
+        if chunks.send(frame.body).await.is_err() {
+            break Ok(false);
+        }
+        if is_last {
+            break Ok(true);
+        }
+    };
+    drop(chunks);
+    let read = local_result(reading.await);
+    // A broken stream makes the reader fail too, so report the stream first.
+    let (is_complete, read) = (is_complete?, read?);
+    if !is_complete {
+        return Err(truncated());
+    }
+    let frame = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await?;
+    Ok(Totals { skipped: totals(&frame)?.skipped, ..read })
+}
+
+/// Returns the base of local paths. They are the caller's own, so they may lead anywhere.
+fn working_directory() -> Result<Base> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let directory = rustix::fs::open(".", flags, Mode::empty()).map_err(|error| {
+        Error::io("could not open the working directory", io::Error::from(error))
+    })?;
+    Ok(Base { directory, resolve: ResolveFlags::empty() })
+}
+
+fn local_result(joined: Result<Result<Totals, BoxError>, JoinError>) -> Result<Totals> {
+    let result = joined.unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|error| Error::new(ErrorKind::Io, error.to_string()).with_source(error))
+}
+
+fn totals(frame: &Frame) -> Result<Totals> {
+    if !frame.is(FrameKind::CopyDone) {
+        return Err(unexpected(frame, OPERATION));
+    }
+    let CopyDone { files, bytes, skipped } = frame.decode()?;
+    Ok(Totals { files, bytes, skipped })
+}
+
+fn truncated() -> Error {
+    Error::new(ErrorKind::Io, "the archive is truncated")
+}

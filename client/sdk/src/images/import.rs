@@ -1,0 +1,172 @@
+//! Sends an OCI image layout to a node's image store, as a tar archive.
+//!
+//! The node checks all of it; here it is only read. A folder is packed on the way, with what it
+//! holds by name and nothing through links.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::v1::{self, stream_open::Kind};
+
+use crate::transport::{Transport, receive};
+use crate::{Error, ErrorKind, Progress, Result};
+
+/// Bytes in one frame.
+const PIECE: usize = 256 << 10;
+/// Pieces that wait for the link.
+const QUEUE: usize = 8;
+
+/// Where the layout comes from.
+#[derive(Debug)]
+pub enum Source {
+    /// A folder with `oci-layout`, `index.json` and `blobs`.
+    Folder(PathBuf),
+    /// A tar archive of one.
+    Archive(File),
+    /// The same on standard input.
+    Stdin,
+}
+
+impl Source {
+    /// Looks at what was named.
+    pub fn open(path: &Path) -> Result<Self> {
+        if path == Path::new("-") {
+            return Ok(Self::Stdin);
+        }
+        let failed = |error| Error::io(format!("could not read `{}`", path.display()), error);
+        if !path.metadata().map_err(failed)?.is_dir() {
+            return Ok(Self::Archive(File::open(path).map_err(failed)?));
+        }
+        if !path.join("oci-layout").is_file() {
+            let message = format!(
+                "`{}` is not an OCI image layout: it has no `oci-layout` file; \
+                 `skopeo copy docker://debian:12 oci:DIR` writes one",
+                path.display()
+            );
+            return Err(Error::new(ErrorKind::Io, message));
+        }
+        Ok(Self::Folder(path.to_owned()))
+    }
+
+    fn read_into(self, queue: mpsc::Sender<Bytes>) -> io::Result<()> {
+        let mut out = Pieces { queue, piece: Vec::with_capacity(PIECE) };
+        match self {
+            Self::Folder(path) => pack(&path, &mut out)?,
+            Self::Archive(mut file) => copy(&mut file, &mut out)?,
+            Self::Stdin => copy(&mut io::stdin().lock(), &mut out)?,
+        }
+        out.flush()
+    }
+}
+
+fn copy(from: &mut impl io::Read, out: &mut Pieces) -> io::Result<()> {
+    let mut buffer = vec![0; PIECE];
+    loop {
+        match from.read(&mut buffer)? {
+            0 => return Ok(()),
+            len => out.write_all(&buffer[..len])?,
+        }
+    }
+}
+
+fn pack(path: &Path, out: &mut Pieces) -> io::Result<()> {
+    let mut tar = tar::Builder::new(out);
+    for name in ["oci-layout", "index.json"] {
+        append(&mut tar, &path.join(name), Path::new(name))?;
+    }
+    for algorithm in std::fs::read_dir(path.join("blobs"))? {
+        let algorithm = algorithm?;
+        for blob in std::fs::read_dir(algorithm.path())? {
+            let blob = blob?;
+            let name = Path::new("blobs").join(algorithm.file_name()).join(blob.file_name());
+            append(&mut tar, &blob.path(), &name)?;
+        }
+    }
+    tar.finish()
+}
+
+fn append(tar: &mut tar::Builder<&mut Pieces>, path: &Path, name: &Path) -> io::Result<()> {
+    let named =
+        |error: io::Error| io::Error::new(error.kind(), format!("`{}`: {error}", path.display()));
+    let file = File::open(path).map_err(named)?;
+    let size = file.metadata().map_err(named)?.len();
+    let mut header = tar::Header::new_ustar();
+    header.set_size(size);
+    header.set_mode(0o644);
+    header.set_entry_type(tar::EntryType::Regular);
+    // A file that grows or shrinks while it is read gives a clear error on the other side.
+    tar.append_data(&mut header, name, file.take(size)).map_err(named)
+}
+
+/// Cuts what is written into pieces for the link.
+struct Pieces {
+    queue: mpsc::Sender<Bytes>,
+    piece: Vec<u8>,
+}
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let len = bytes.len().min(PIECE - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..len]);
+        if self.piece.len() == PIECE {
+            self.flush()?;
+        }
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.piece.is_empty() {
+            return Ok(());
+        }
+        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE));
+        self.queue.blocking_send(piece.into()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+/// Sends the layout; returns what the node made of it.
+pub async fn run(
+    store: &impl Transport,
+    name: &str,
+    source: Source,
+    progress: &impl Progress,
+) -> Result<v1::ImageImported> {
+    let open = Kind::ImageImport(v1::ImageImportOpen { name: name.to_owned() });
+    let opened = store.open_stream(open).await?;
+    let (mut reader, mut writer) = (opened.reader, opened.writer);
+    let (queue, mut pieces) = mpsc::channel(QUEUE);
+    let reading = tokio::task::spawn_blocking(move || source.read_into(queue));
+    let sending = async {
+        while let Some(piece) = pieces.recv().await {
+            writer.send(&Frame::raw(FrameKind::ImportData, piece)).await?;
+        }
+        // Only a layout that was read to its end may look complete.
+        reading.await.map_err(io::Error::other)??;
+        writer.send(&Frame::raw(FrameKind::ImportData, Bytes::new())).await?;
+        io::Result::Ok(())
+    };
+    let mut sending = std::pin::pin!(sending);
+    let mut is_sent = false;
+    loop {
+        tokio::select! {
+            frame = receive(&mut reader, "import") => {
+                let frame = frame?;
+                if frame.is(FrameKind::ImportProgress) {
+                    progress.image(&frame.decode()?);
+                } else if frame.is(FrameKind::Imported) {
+                    return Ok(frame.decode()?);
+                }
+            }
+            sent = &mut sending, if !is_sent => match sent {
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                    return Err(Error::io("could not read the image", error));
+                }
+                // After a broken pipe, keep reading: the node's refusal is the better error.
+                _ => is_sent = true,
+            },
+        }
+    }
+}

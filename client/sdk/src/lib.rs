@@ -1,0 +1,35 @@
+//! The client library of Towline: contexts, sandboxes, commands, files, images and administration.
+//!
+//! Start with [`Client`]. The library prints nothing and starts no process. Failures are an
+//! [`Error`] with an [`ErrorKind`], and long operations report to a [`Progress`].
+//!
+//! ```no_run
+#![doc = include_str!("../examples/run.rs")]
+//! ```
+
+mod client;
+pub mod config;
+pub mod diff;
+pub mod env_vars;
+mod error;
+pub mod exec;
+pub mod feed;
+pub mod files;
+pub mod human;
+pub mod ids;
+pub mod images;
+pub mod network;
+mod progress;
+mod rpc;
+pub mod sandboxes;
+pub mod session;
+pub mod small_file;
+pub mod suggest;
+pub mod transport;
+mod watch;
+
+pub use client::Client;
+pub use error::{BoxError, Error, ErrorKind, Result};
+pub use progress::Progress;
+pub use towline_proto::reason::Reason;
+pub use towline_proto::v1;

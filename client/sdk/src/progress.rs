@@ -1,0 +1,24 @@
+//! Progress reporting for long operations.
+
+use towline_proto::v1;
+
+/// Receives progress updates. Every method does nothing by default; pass `&()` to ignore them all.
+pub trait Progress {
+    /// Called with each new state of a sandbox that is being waited for.
+    fn sandbox(&self, _sandbox: &v1::Sandbox) {}
+
+    /// Called with the total number of bytes that a file copy has transferred.
+    fn copied(&self, _bytes: u64) {}
+
+    /// Called while a node pulls, pushes, imports, exports or saves an image.
+    fn image(&self, _progress: &v1::ImageImportProgress) {}
+}
+
+impl Progress for () {}
+
+/// A closure receives image progress only.
+impl<F: Fn(&v1::ImageImportProgress)> Progress for F {
+    fn image(&self, progress: &v1::ImageImportProgress) {
+        self(progress);
+    }
+}

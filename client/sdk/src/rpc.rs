@@ -1,0 +1,63 @@
+//! Unary calls to the control plane, with retries and typed errors.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tonic::{Response, Status};
+use towline_rpc::details::ErrorDetails;
+
+use crate::session::{RpcClient, Session};
+use crate::{Error, Result};
+
+/// Calls `$method` on a [`ControlPlane`]. Every attempt sends a clone of `$request`, so a retried
+/// write repeats its idempotency key.
+macro_rules! call {
+    ($control_plane:expr, $method:ident, $request:expr) => {{
+        let request = $request;
+        $control_plane.call(move |mut rpc: $crate::session::RpcClient| {
+            let request = Clone::clone(&request);
+            async move { rpc.$method(request).await }
+        })
+    }};
+}
+pub(crate) use call;
+
+/// A connection to the control plane.
+#[derive(Debug, Clone)]
+pub(crate) enum ControlPlane {
+    /// Mutual TLS to any member. Calls follow the leader and are retried.
+    Session(Arc<Session>),
+    /// The admin socket of one local member. Calls are not retried.
+    AdminSocket { path: String, rpc: RpcClient },
+}
+
+impl ControlPlane {
+    pub(crate) async fn call<T, F, Fut>(self, mut call: F) -> Result<T>
+    where
+        F: FnMut(RpcClient) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        match self {
+            Self::Session(session) => {
+                // `RpcError` has no room for details, so those of the last attempt are kept here.
+                let last = Mutex::new(None);
+                let record = |status: &Status| {
+                    *last.lock().unwrap_or_else(PoisonError::into_inner) =
+                        ErrorDetails::from_status(status);
+                };
+                let attempt = |rpc| {
+                    let response = call(rpc);
+                    async move { response.await.inspect_err(record) }
+                };
+                let result = Box::pin(session.call(attempt)).await;
+                let details = last.into_inner().unwrap_or_else(PoisonError::into_inner);
+                result.map_err(|error| Error::from_rpc(&session.context().endpoint, error, details))
+            }
+            Self::AdminSocket { path, rpc } => {
+                Box::pin(call(rpc)).await.map(Response::into_inner).map_err(|status| {
+                    let details = ErrorDetails::from_status(&status);
+                    Error::from_rpc(&path, status.into(), details)
+                })
+            }
+        }
+    }
+}

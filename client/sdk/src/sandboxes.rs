@@ -1,0 +1,197 @@
+//! Creating, finding and changing sandboxes.
+//!
+//! A write returns once the control plane has committed it. Use [`Client::wait_running`] and its
+//! siblings to wait until the node has acted on it.
+
+use towline_proto::ids::SandboxId;
+use towline_proto::reason::Reason;
+use towline_proto::v1::get_sandbox_request::Which;
+use towline_proto::v1::{self, Desired, Phase};
+
+use crate::rpc::call;
+use crate::session::new_key;
+use crate::{Client, ErrorKind, Progress, Result, human, ids};
+
+/// Returns a request for the sandbox with this id or name.
+pub fn selector(id_or_name: &str) -> v1::GetSandboxRequest {
+    let which = match id_or_name.parse::<SandboxId>() {
+        Ok(id) => Which::Id(id.to_vec()),
+        Err(_) => Which::Name(id_or_name.to_owned()),
+    };
+    v1::GetSandboxRequest { which: Some(which) }
+}
+
+pub(crate) fn id_selector(id: &[u8]) -> v1::GetSandboxRequest {
+    v1::GetSandboxRequest { which: Some(Which::Id(id.to_vec())) }
+}
+
+/// Returns the sandbox's printable name, or its id if it has no name.
+pub fn name(sandbox: &v1::Sandbox) -> String {
+    match sandbox.spec.as_ref().map_or("", |spec| &spec.name) {
+        "" => ids::id_text::<SandboxId>(&sandbox.id),
+        name => human::printable(name),
+    }
+}
+
+/// Returns the phase that the node last reported.
+pub fn phase(sandbox: &v1::Sandbox) -> Phase {
+    sandbox.observed.as_ref().map_or(Phase::Placed, v1::Observed::phase)
+}
+
+/// Returns the node's printable explanation of the current phase, which may be empty.
+pub fn reason(sandbox: &v1::Sandbox) -> String {
+    human::printable(sandbox.observed.as_ref().map_or("", |observed| &observed.reason))
+}
+
+/// Returns a one-line status, such as `web: preparing image`.
+pub fn describe(sandbox: &v1::Sandbox) -> String {
+    let status = match phase(sandbox) {
+        Phase::Unspecified | Phase::Placed => "waiting for the node",
+        Phase::Preparing => "preparing image",
+        Phase::Booting => "booting",
+        Phase::Running => "running",
+        Phase::Paused => "paused",
+        Phase::Stopping => "stopping",
+        Phase::Stopped => "stopped",
+        Phase::Failed => "failed",
+        Phase::Unknown => "state unknown",
+        Phase::Lost => "lost",
+        Phase::Deleting | Phase::Gone => "removing",
+    };
+    match reason(sandbox).as_str() {
+        "" => format!("{}: {status}", name(sandbox)),
+        reason => format!("{}: {status}: {reason}", name(sandbox)),
+    }
+}
+
+/// Returns the spec of a sandbox that runs an OCI image with the cluster's defaults.
+pub fn spec(image: &str) -> v1::SandboxSpec {
+    let source = Some(v1::image_ref::Source::Oci(image.to_owned()));
+    v1::SandboxSpec { image: Some(v1::ImageRef { source }), ..Default::default() }
+}
+
+/// The point in the log at which a possibly stale read was served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AsOf {
+    /// The revision of the state.
+    pub revision: u64,
+    /// Time of the latest change that the member had applied; 0 if unknown.
+    pub unix_ms: u64,
+}
+
+impl Client {
+    /// Creates a sandbox, which then starts.
+    pub async fn create_sandbox(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox> {
+        let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
+        call!(self.control_plane(), create_sandbox, request).await
+    }
+
+    /// Creates `count` sandboxes atomically. A named spec yields `NAME-1`, `NAME-2` and so on.
+    pub async fn create_gang(
+        &self,
+        spec: &v1::SandboxSpec,
+        count: u32,
+    ) -> Result<Vec<v1::Sandbox>> {
+        let numbered = |number: u32| match spec.name.as_str() {
+            "" => spec.clone(),
+            name => v1::SandboxSpec { name: format!("{name}-{number}"), ..spec.clone() },
+        };
+        let specs = (1..=count).map(numbered).collect();
+        let request = v1::CreateGangRequest { idempotency_key: new_key(), specs };
+        Ok(call!(self.control_plane(), create_gang, request).await?.sandboxes)
+    }
+
+    /// Creates `count` copies of a running sandbox's memory and disk. An empty `name` is generated.
+    pub async fn fork_sandbox(
+        &self,
+        sandbox: &v1::Sandbox,
+        count: u32,
+        name: String,
+    ) -> Result<Vec<v1::Sandbox>> {
+        let id = sandbox.id.clone();
+        let request = v1::ForkSandboxRequest { idempotency_key: new_key(), id, count, name };
+        Ok(call!(self.control_plane(), fork_sandbox, request).await?.sandboxes)
+    }
+
+    /// Returns the sandbox with this id or name, if it exists.
+    pub async fn find_sandbox(&self, id_or_name: &str) -> Result<Option<v1::Sandbox>> {
+        self.get_sandbox(selector(id_or_name)).await
+    }
+
+    /// Returns the sandbox with this id, if it exists.
+    pub async fn sandbox_by_id(&self, id: &[u8]) -> Result<Option<v1::Sandbox>> {
+        self.get_sandbox(id_selector(id)).await
+    }
+
+    async fn get_sandbox(&self, request: v1::GetSandboxRequest) -> Result<Option<v1::Sandbox>> {
+        match call!(self.control_plane(), get_sandbox, request).await {
+            Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Lists the sandboxes that the caller may see, or only those of one project folder.
+    pub async fn list_sandboxes(&self, folder: Option<v1::Folder>) -> Result<Vec<v1::Sandbox>> {
+        Ok(self.list_pages(folder, None).await?.0)
+    }
+
+    /// Lists sandboxes from any member's local state. Works without a quorum, and may be stale.
+    pub async fn list_sandboxes_stale(&self) -> Result<(Vec<v1::Sandbox>, AsOf)> {
+        self.list_pages(None, Some(0)).await
+    }
+
+    /// Reads all pages. The returned revision is that of the first.
+    async fn list_pages(
+        &self,
+        folder: Option<v1::Folder>,
+        mut minimum_revision: Option<u64>,
+    ) -> Result<(Vec<v1::Sandbox>, AsOf)> {
+        let (mut sandboxes, mut page, mut first) = (Vec::new(), Vec::new(), None);
+        loop {
+            let folder = folder.clone();
+            let request = v1::ListSandboxesRequest { limit: 0, page, folder, minimum_revision };
+            let response = call!(self.control_plane(), list_sandboxes, request).await?;
+            sandboxes.extend(response.sandboxes);
+            let as_of = AsOf { revision: response.revision, unix_ms: response.as_of_ms };
+            let first = *first.get_or_insert(as_of);
+            if response.next_page.is_empty() {
+                return Ok((sandboxes, first));
+            }
+            page = response.next_page;
+            // Another member may serve the next page, and must not be behind the first.
+            minimum_revision = minimum_revision.map(|_| first.revision);
+        }
+    }
+
+    /// Requests that a sandbox run, pause, stop or be deleted.
+    pub async fn set_desired(
+        &self,
+        sandbox: &v1::Sandbox,
+        desired: Desired,
+    ) -> Result<v1::Sandbox> {
+        let request = v1::SetDesiredRequest {
+            idempotency_key: new_key(),
+            id: sandbox.id.clone(),
+            desired: desired.into(),
+            expect_generation: 0,
+        };
+        call!(self.control_plane(), set_desired, request).await
+    }
+
+    /// Deletes a sandbox with its disk and waits until it is gone. Returns the freed bytes, if known.
+    pub async fn remove_sandbox(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<Option<u64>> {
+        let deleting = self.set_desired(sandbox, Desired::Deleted).await?;
+        self.wait_removed(&deleting, progress).await
+    }
+}
+
+/// Returns the error for an operation on a sandbox whose node is lost.
+pub fn lost(sandbox: &v1::Sandbox) -> crate::Error {
+    let name = name(sandbox);
+    let message = format!("sandbox {name} is lost: its node and its disk are gone");
+    crate::Error::new(ErrorKind::SandboxLost, message).with_sandbox(name)
+}

@@ -1,0 +1,102 @@
+//! Reads a configuration file whole, within limits of size and time.
+//!
+//! The path may be a pipe (`--env-file <(command)`), a FIFO or a device, so the size is counted while
+//! reading, and no open or read blocks.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use crate::human;
+
+/// Bytes of `towline.toml`, `config.toml` and the files of a context.
+pub const CONFIG_MAX: u64 = 1 << 20;
+/// How long a FIFO may have no writer.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a writer may take: a password manager may ask its user first.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reads a text file of at most [`CONFIG_MAX`] bytes.
+pub fn read_config(path: &Path) -> io::Result<String> {
+    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
+    String::from_utf8(read(path, CONFIG_MAX)?).map_err(not_text)
+}
+
+/// Reads a file of at most `max` bytes.
+pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+    let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
+    let file = File::options().read(true).custom_flags(flags).open(path)?;
+    let began = Instant::now();
+    // A FIFO without a writer reads as empty.
+    let mut may_lack_writer =
+        file.metadata()?.file_type().is_fifo() && !is_readable(&file, began + WRITER_TIMEOUT)?;
+    let mut bytes = Vec::new();
+    let mut limited = (&file).take(max + 1);
+    while let Err(error) = limited.read_to_end(&mut bytes) {
+        if error.kind() != io::ErrorKind::WouldBlock {
+            return Err(error);
+        }
+        may_lack_writer = false;
+        if !is_readable(&file, began + READ_TIMEOUT)? {
+            let text = format!("it did not end within {}", human::duration(READ_TIMEOUT));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
+    }
+    if may_lack_writer && bytes.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::TimedOut, "it is a FIFO without a writer"));
+    }
+    if limited.limit() == 0 {
+        let text = format!("it is larger than the limit of {}", human::bytes(max));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(bytes)
+}
+
+/// Waits until a read would not block; false once the deadline has passed.
+fn is_readable(file: &File, deadline: Instant) -> io::Result<bool> {
+    while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+        let left = Timespec::try_from(left).map_err(io::Error::other)?;
+        match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&left)) {
+            Err(Errno::INTR) => {}
+            ready => return Ok(ready? > 0),
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
+
+    use super::*;
+
+    #[test]
+    fn files_and_devices_are_read_up_to_the_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "1234").unwrap();
+        assert_eq!(read(file.path(), 4).unwrap(), b"1234");
+        assert_eq!(read(Path::new("/dev/null"), 4).unwrap(), b"");
+        for path in [file.path(), Path::new("/dev/zero")] {
+            assert_eq!(read(path, 3).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        }
+    }
+
+    #[test]
+    fn a_fifo_is_read_if_it_has_a_writer() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("fifo");
+        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+        assert!(read(&path, 4).unwrap_err().to_string().contains("without a writer"));
+        let writer = std::thread::spawn({
+            let path = path.clone();
+            move || std::fs::write(path, "A=1")
+        });
+        assert_eq!(read(&path, 4).unwrap(), b"A=1");
+        writer.join().unwrap().unwrap();
+    }
+}

@@ -1,0 +1,209 @@
+//! Watching a sandbox and waiting for it to reach a state.
+//!
+//! Watches are level-triggered: each message is the whole record, so an interrupted watch is simply
+//! restarted. A report for an older generation than the awaited one is ignored.
+
+use std::time::Duration;
+
+use tokio_stream::StreamExt as _;
+use towline_proto::v1::{self, Desired, Phase};
+use towline_rpc::status::RpcError;
+
+use crate::sandboxes::{describe, id_selector, lost, name, phase, reason};
+use crate::{Client, Error, ErrorKind, Progress, Result, human};
+
+/// Longest wait without any change. An emulated boot on a busy machine takes tens of seconds. A
+/// large image takes minutes, but reports progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+/// Number of times that an interrupted watch is restarted.
+const MAX_RESTARTS: u32 = 60;
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+
+/// The end of one watch stream.
+enum WatchEnd {
+    Done(Box<v1::Sandbox>),
+    Interrupted(Error),
+}
+
+impl Client {
+    /// Waits until a sandbox is running. `sandbox` is the record that the request returned.
+    pub async fn wait_running(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<v1::Sandbox> {
+        self.wait(sandbox, progress, |now, is_current| match phase(now) {
+            Phase::Running if is_current => Ok(true),
+            Phase::Failed | Phase::Stopped if is_current => Err(failed(now)),
+            Phase::Lost => Err(lost(now)),
+            _ if now.desired() != Desired::Running => {
+                let cause = match now.desired_reason.as_str() {
+                    "" => "another client requested it".into(),
+                    cause => human::printable(cause),
+                };
+                let message =
+                    format!("sandbox {} was stopped while it was starting: {cause}", name(now));
+                Err(Error::new(ErrorKind::SandboxChanged, message))
+            }
+            _ => Ok(false),
+        })
+        .await
+    }
+
+    /// Waits until a sandbox is paused.
+    pub async fn wait_paused(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<v1::Sandbox> {
+        self.wait(sandbox, progress, |now, is_current| {
+            let not_paused = |cause: &str| {
+                let message = format!("sandbox {} was not paused: {cause}", name(now));
+                Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
+            };
+            match phase(now) {
+                Phase::Paused if is_current => Ok(true),
+                Phase::Lost => Err(lost(now)),
+                _ if now.desired() != Desired::Paused => {
+                    not_paused("another client requested a different state")
+                }
+                Phase::Running if is_current => {
+                    not_paused(&format!("it is running: {}", reason(now)))
+                }
+                Phase::Stopped if is_current => {
+                    not_paused(&format!("it is stopped: {}", reason(now)))
+                }
+                Phase::Failed if is_current => not_paused(&format!("it failed: {}", reason(now))),
+                _ => Ok(false),
+            }
+        })
+        .await
+    }
+
+    /// Waits until a sandbox is stopped, has failed or is lost.
+    pub async fn wait_stopped(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<v1::Sandbox> {
+        self.wait(sandbox, progress, |now, is_current| {
+            Ok(is_current && matches!(phase(now), Phase::Stopped | Phase::Failed | Phase::Lost))
+        })
+        .await
+    }
+
+    /// Waits until a deleted sandbox is gone. Returns the freed bytes if the node reported them.
+    pub async fn wait_removed(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<Option<u64>> {
+        match self.wait(sandbox, progress, |now, _| Ok(phase(now) == Phase::Gone)).await {
+            Ok(last) => Ok(last.observed.map(|observed| observed.freed_bytes)),
+            Err(error) if error.kind() == ErrorKind::SandboxRemoved => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Calls `on_change` with a sandbox's current state and each later one, until the sandbox is
+    /// removed or `on_change` fails.
+    pub async fn watch_sandbox<E: From<Error>>(
+        &self,
+        sandbox: &v1::Sandbox,
+        mut on_change: impl FnMut(&v1::Sandbox) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut restarts = 0;
+        while restarts <= MAX_RESTARTS {
+            match self.session().watch(id_selector(&sandbox.id)).await {
+                Ok(mut changes) => {
+                    while let Some(Ok(now)) = changes.next().await {
+                        restarts = 0;
+                        on_change(&now)?;
+                    }
+                }
+                Err(RpcError::NotFound(_)) => return Ok(()),
+                Err(error) if error.may_retry() => {}
+                Err(error) => return Err(self.rpc_error(error).into()),
+            }
+            restarts += 1;
+            tokio::time::sleep(RESTART_DELAY).await;
+        }
+        Err(Error::new(ErrorKind::Unreachable, "lost the watch on the control plane").into())
+    }
+
+    /// Watches a sandbox until `is_done` returns true or fails. Its second argument is whether the
+    /// node's report is for the generation of `sandbox` or a later one.
+    async fn wait(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+        is_done: impl Fn(&v1::Sandbox, bool) -> Result<bool>,
+    ) -> Result<v1::Sandbox> {
+        let check = |now: &v1::Sandbox| {
+            progress.sandbox(now);
+            let observed = now.observed.as_ref().map_or(0, |observed| observed.generation);
+            is_done(now, observed >= sandbox.generation)
+        };
+        let mut restarts = 0;
+        loop {
+            match self.watch_once(sandbox, &check).await? {
+                WatchEnd::Done(now) => return Ok(*now),
+                WatchEnd::Interrupted(error) if restarts == MAX_RESTARTS => return Err(error),
+                WatchEnd::Interrupted(error) => tracing::debug!(%error, "watch interrupted"),
+            }
+            restarts += 1;
+            tokio::time::sleep(RESTART_DELAY).await;
+        }
+    }
+
+    async fn watch_once(
+        &self,
+        sandbox: &v1::Sandbox,
+        is_done: &impl Fn(&v1::Sandbox) -> Result<bool>,
+    ) -> Result<WatchEnd> {
+        let removed = || {
+            Error::new(ErrorKind::SandboxRemoved, format!("sandbox {} was removed", name(sandbox)))
+        };
+        let mut changes = match self.session().watch(id_selector(&sandbox.id)).await {
+            Ok(changes) => changes,
+            Err(RpcError::NotFound(_)) => return Err(removed()),
+            Err(e) if e.may_retry() => return Ok(WatchEnd::Interrupted(self.rpc_error(e))),
+            Err(error) => return Err(self.rpc_error(error)),
+        };
+        let mut last: Option<v1::Sandbox> = None;
+        loop {
+            let next = tokio::time::timeout(STALL_TIMEOUT, changes.next()).await;
+            let next = next.map_err(|_| stalled(last.as_ref().unwrap_or(sandbox)))?;
+            match next.map(|next| next.map_err(RpcError::from)) {
+                Some(Ok(now)) if is_done(&now)? => return Ok(WatchEnd::Done(Box::new(now))),
+                Some(Ok(now)) => last = Some(now),
+                Some(Err(RpcError::NotFound(_))) => return Err(removed()),
+                Some(Err(error)) => return Ok(WatchEnd::Interrupted(self.rpc_error(error))),
+                None if last.as_ref().is_some_and(|now| now.desired() == Desired::Deleted) => {
+                    return Err(removed());
+                }
+                None => {
+                    let ended = Error::new(ErrorKind::Unreachable, "the watch ended");
+                    return Ok(WatchEnd::Interrupted(ended));
+                }
+            }
+        }
+    }
+
+    fn rpc_error(&self, error: RpcError) -> Error {
+        Error::from_rpc(&self.session().context().endpoint, error, None)
+    }
+}
+
+fn stalled(sandbox: &v1::Sandbox) -> Error {
+    let (seconds, name, status) = (STALL_TIMEOUT.as_secs(), name(sandbox), describe(sandbox));
+    let message = format!("sandbox {name} made no progress for {seconds} s ({status})");
+    Error::new(ErrorKind::TimedOut, message).with_sandbox(name)
+}
+
+fn failed(sandbox: &v1::Sandbox) -> Error {
+    let (name, reason) = (name(sandbox), reason(sandbox));
+    let reason = if reason.is_empty() { "the node gave no reason" } else { &reason };
+    let message = format!("sandbox {name} could not be started: {reason}");
+    Error::new(ErrorKind::SandboxFailed, message).with_sandbox(name)
+}

@@ -1,0 +1,43 @@
+//! The `hint:` line for an SDK error: the `tow` command to run next.
+
+use std::error::Error as _;
+
+use towline_sdk::session::SessionError;
+use towline_sdk::transport::TransportError;
+use towline_sdk::v1::StreamErrorCode;
+use towline_sdk::{Error, ErrorKind, Reason, human};
+
+const STATUS: &str = "`tow status` shows the cluster's health";
+
+/// Returns the hint for `error`, if there is one.
+pub(crate) fn for_error(error: &Error) -> Option<String> {
+    if let Some(transport) = error.source().and_then(|e| e.downcast_ref::<TransportError>()) {
+        let hint = human::printable(&transport.hint);
+        let is_command = hint.starts_with("tow ");
+        return (!hint.is_empty()).then(|| if is_command { format!("`{hint}`") } else { hint });
+    }
+    if let Some(SessionError::NotTakenBack(renewal)) = error.source().and_then(|e| e.downcast_ref())
+    {
+        return Some(renewal.hint());
+    }
+    Some(match (error.kind(), error.sandbox()) {
+        (ErrorKind::Unreachable, _) => format!("{STATUS}; `tow doctor` checks this machine"),
+        (ErrorKind::Refused(Reason::NotLoggedIn), _) => {
+            "`tow login` renews your identity; in an embedded cluster, `tow down` and `tow up --detach` do".into()
+        }
+        (ErrorKind::TimedOut, Some(name)) => format!("{STATUS}, `tow inspect {name}` the sandbox's"),
+        (ErrorKind::TimedOut | ErrorKind::Disconnected, _) => format!("it is safe to try again; {STATUS}"),
+        (ErrorKind::SandboxFailed, Some(name)) => {
+            format!("`tow start {name}` tries again, `tow rm {name}` removes it")
+        }
+        (ErrorKind::SandboxLost, Some(name)) => {
+            format!("`tow rm {name}` removes its record; `tow run` then creates a new sandbox")
+        }
+        (ErrorKind::SandboxChanged, Some(name)) => format!("`tow why {name}`"),
+        (ErrorKind::Stream(StreamErrorCode::Unsupported), _) => {
+            "an older version started the sandbox: stop and start it".into()
+        }
+        (ErrorKind::Stream(StreamErrorCode::NoSpace), _) => "`tow prune` frees unused space".into(),
+        _ => return None,
+    })
+}

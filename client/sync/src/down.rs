@@ -1,0 +1,779 @@
+//! What comes down: removals, directories, links and contents from the sandbox, and its versions
+//! that are kept aside. Everything is put in place beneath the root by compare-and-swap.
+//!
+//! A guest may say anything: an answer counts only for the path that was asked, blocks only within
+//! the size that was announced, and the disk is never filled to the brim.
+
+mod groups;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+
+use rustix::io::Errno;
+use towline_filesync::decide::Side;
+use towline_filesync::reconcile::Step;
+use towline_filesync::tree::{Outcome, Part, Scan, Stage, StagedFile};
+use towline_filesync::ways::Way;
+use towline_filesync::wire::{self, FilesKind};
+use towline_filesync::{BLOCK, ContentId, Entry, Kind, TreePath, guard};
+use towline_proto::frame::Frame;
+use towline_proto::v1;
+
+use super::aside;
+use super::engine::{Engine, REQUEST, ancestors};
+use super::link::{Receiver, Sender, SyncError};
+use super::moving::Moving;
+use super::state::Base;
+
+/// Room that is left on the laptop's disk whatever a sandbox sends.
+const DISK_RESERVE: u64 = 64 << 20;
+
+/// Bytes between two looks at the room left.
+const DISK_CHECK: u64 = 8 << 20;
+
+/// Names tried for a version that is kept aside.
+const ASIDE_MAX: u32 = 1000;
+
+/// A file to fetch.
+#[derive(Debug)]
+struct Wanted {
+    path: TreePath,
+    place: Place,
+    /// As the sandbox said when it listed it.
+    size: u64,
+}
+
+/// Where a fetched file goes.
+#[derive(Debug)]
+enum Place {
+    /// Into the folder.
+    Folder(Modes),
+    /// Beside it: both sides changed it.
+    Aside,
+}
+
+/// The mode of a file that is fetched.
+#[derive(Debug, Clone, Copy)]
+struct Modes {
+    /// What both sides get.
+    merged: u32,
+    /// The sandbox's, which that came of: as the ancestor's, it shows who has changed it.
+    listed: u32,
+}
+
+impl Engine {
+    /// Carries out all steps that change the laptop.
+    pub(super) fn bring_down(
+        &mut self,
+        steps: &BTreeMap<TreePath, Step>,
+        here: &Scan,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let wanted = self.wanted(steps, here);
+        let changes = |step: &Step| {
+            matches!(
+                step,
+                Step::ToLaptop(_)
+                    | Step::RemoveLaptop
+                    | Step::Mode(_)
+                    | Step::Conflict
+                    | Step::Adopt
+            )
+        };
+        let transfers = self.groups.transfers.values();
+        let aside: Vec<TreePath> = transfers.flat_map(|it| it.aside.iter().cloned()).collect();
+        if wanted.is_empty() && aside.is_empty() && !steps.values().any(changes) {
+            return Ok(());
+        }
+        if let Some(why) = self.root.why_unwritable() {
+            // Commands go on all the same, and see what is here.
+            let comes = |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
+            for path in steps.iter().filter(comes).map(|(path, _)| path).chain(&aside) {
+                self.fail(path, format!("this folder cannot be written to: {why}"));
+            }
+            return Ok(());
+        }
+        let mut stage = LazyStage(None);
+        let done = self
+            .remove_here(steps, here, &mut stage)
+            .and_then(|()| self.shape_here(steps, here, &mut stage))
+            .and_then(|()| {
+                self.fetch_all(
+                    wanted,
+                    &mut stage,
+                    out,
+                    incoming,
+                    |this, it, fetched, stage, asked| this.place(it, fetched, here, stage, asked),
+                )
+            })
+            .and_then(|()| self.fetch_groups(steps, here, &mut stage, out, incoming));
+        let Some(open) = stage.0 else { return done };
+        done.and(open.close().map_err(SyncError::local("finish changes in the folder")))
+    }
+
+    /// Removals, from the leaves up.
+    fn remove_here(
+        &mut self,
+        steps: &BTreeMap<TreePath, Step>,
+        here: &Scan,
+        stage: &mut LazyStage,
+    ) -> Result<(), SyncError> {
+        for (path, _) in steps.iter().rev().filter(|(_, step)| **step == Step::RemoveLaptop) {
+            if self.groups.moves(path) {
+                continue;
+            }
+            let outcome = stage.get(self)?.remove(path, here.entries.get(path));
+            match self.judge(path, outcome)? {
+                Some(Outcome::Done(_)) => {
+                    self.state.bases.remove(path);
+                    self.report.removed_here += 1;
+                    let is_file = |entry: &Entry| entry.kind != Kind::Directory;
+                    let is_asked = self.accepts(path) || self.is_kept_by_git(path);
+                    let counts = here.entries.get(path).is_some_and(is_file) && !is_asked;
+                    self.files_removed += usize::from(counts);
+                }
+                // Ignored files of the user's are in it: it stays, and is no longer synced.
+                Some(Outcome::NotEmpty) => {
+                    self.state.bases.remove(path);
+                }
+                Some(Outcome::Changed(_)) | None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Directories, links, modes and times: what needs no content.
+    fn shape_here(
+        &mut self,
+        steps: &BTreeMap<TreePath, Step>,
+        here: &Scan,
+        stage: &mut LazyStage,
+    ) -> Result<(), SyncError> {
+        for (path, step) in steps {
+            let now = here.entries.get(path);
+            let Some(there) = self.state.guest.get(path).cloned() else { continue };
+            if *step == Step::Conflict && there.kind == Kind::Symlink {
+                self.link_aside(path, &there, stage)?;
+                continue;
+            }
+            let outcome = match step {
+                Step::ToLaptop(mode) if there.kind == Kind::Directory => {
+                    stage.get(self)?.directory(path, *mode | 0o700, now)
+                }
+                Step::ToLaptop(_) if there.kind == Kind::Symlink => {
+                    let stage = stage.get(self)?;
+                    stage.symlink(there.target()).and_then(|link| stage.put(path, link, now))
+                }
+                Step::Mode(mode) => match now {
+                    Some(now) if now.mode != *mode => {
+                        stage.get(self)?.set(path, *mode, now.stamp.mtime_ns, now)
+                    }
+                    _ => continue,
+                },
+                Step::Adopt => match now {
+                    // Touched there: builds go by times.
+                    Some(now)
+                        if self.news_time(path, now, &there)
+                            && here.ways.of(path, false) != Some(Way::Up) =>
+                    {
+                        stage.get(self)?.set(path, now.mode, there.stamp.mtime_ns, now)
+                    }
+                    _ => continue,
+                },
+                _ => continue,
+            };
+            if let Some(done) = self.placed(path, outcome)? {
+                if matches!(step, Step::ToLaptop(_)) {
+                    self.report.came_down += 1;
+                }
+                let content = self.state.bases.get(path).and_then(|base| base.laptop.content());
+                self.record(path, done.with_content(content), there);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether only the sandbox's version of an unchanged file has a new time.
+    fn news_time(&self, path: &TreePath, now: &Entry, there: &Entry) -> bool {
+        now.kind == Kind::File
+            && now.stamp.mtime_ns != there.stamp.mtime_ns
+            && self.is_news(path)
+            && !guard::goes_up_only(path)
+    }
+
+    fn wanted(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) -> Vec<Wanted> {
+        let mut wanted = Vec::new();
+        for (path, step) in steps {
+            let there = self.state.guest.get(path).filter(|there| there.kind == Kind::File);
+            let Some((size, listed)) = there.map(|there| (there.stamp.size, there.mode)) else {
+                continue;
+            };
+            let place = match step {
+                _ if self.groups.moves(path) => continue,
+                Step::ToLaptop(merged) => Place::Folder(Modes { merged: *merged, listed }),
+                Step::Conflict => Place::Aside,
+                _ => continue,
+            };
+            let is_here = here.entries.get(path).is_some_and(|now| now.kind == Kind::File);
+            if matches!(place, Place::Folder(_)) && is_here && self.root.is_open_for_writing(path) {
+                // It would not be replaced: its content need not come.
+                self.raced.insert(path.clone());
+                continue;
+            }
+            wanted.push(Wanted { path: path.clone(), place, size });
+        }
+        // Objects before the branches that name them.
+        wanted.sort_by_key(|wanted| guard::waits_for_git(&wanted.path));
+        wanted
+    }
+
+    /// Fetches files and gives each to `take`, with the stream unless it came unasked.
+    fn fetch_all(
+        &mut self,
+        wanted: Vec<Wanted>,
+        stage: &mut LazyStage,
+        out: &Sender,
+        incoming: &mut Receiver,
+        mut take: impl FnMut(
+            &mut Self,
+            &Wanted,
+            Fetched,
+            &mut LazyStage,
+            Option<&Receiver>,
+        ) -> Result<(), SyncError>,
+    ) -> Result<(), SyncError> {
+        let bytes = wanted.iter().map(|wanted| wanted.size).fold(0, u64::saturating_add);
+        let moving = Moving::new(&self.progress, wanted.len(), bytes);
+        let ahead = std::mem::take(&mut self.ahead);
+        let asked: Vec<v1::FilesPath> = wanted
+            .iter()
+            .filter(|wanted| !ahead.contains_key(&wanted.path))
+            .map(|wanted| wire::path(&wanted.path))
+            .collect();
+        let parts = self.parts.to_wire();
+        let request =
+            |paths: &[v1::FilesPath]| v1::FilesGet { paths: paths.to_vec(), parts: parts.clone() };
+        let requests: Vec<v1::FilesGet> = asked.chunks(REQUEST).map(request).collect();
+        std::thread::scope(|scope| {
+            let out = out.clone();
+            // An edit has most often come with its content, and nothing is asked for.
+            let asking = (!requests.is_empty()).then(|| {
+                scope.spawn(move || {
+                    requests.iter().try_for_each(|request| out.send(FilesKind::Get, request))
+                })
+            });
+            let mut answers = Answers { incoming, ahead, page: Vec::new().into_iter(), moving };
+            for wanted in wanted {
+                let was_asked = !answers.ahead.contains_key(&wanted.path);
+                let fetched = answers.next(&wanted.path, self, stage)?;
+                take(self, &wanted, fetched, stage, was_asked.then_some(&*answers.incoming))?;
+                answers.moving.finished(wanted.size);
+            }
+            match asking.map_or(Ok(Ok(())), |asking| asking.join()) {
+                Ok(asked) => asked,
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        })
+    }
+
+    /// Puts a fetched file in its place.
+    fn place(
+        &mut self,
+        wanted: &Wanted,
+        fetched: Fetched,
+        here: &Scan,
+        stage: &mut LazyStage,
+        asked: Option<&Receiver>,
+    ) -> Result<(), SyncError> {
+        let path = &wanted.path;
+        let (there, file, content) = match fetched {
+            Fetched::File { entry, file, content } => (entry, file, content),
+            Fetched::Changed => {
+                self.raced.insert(path.clone());
+                return Ok(());
+            }
+            Fetched::Failed(message) => {
+                self.fail(path, format!("in the sandbox: {message}"));
+                return Ok(());
+            }
+        };
+        if let Some(incoming) = asked {
+            self.answered(path, Some(&there), incoming);
+        }
+        self.report.bytes += there.stamp.size;
+        match wanted.place {
+            Place::Folder(modes) => self.put(path, modes, there, content, file, here, stage),
+            Place::Aside => self.put_aside(path, &there, file, stage),
+        }
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "what was fetched, and where it goes")]
+    fn put(
+        &mut self,
+        path: &TreePath,
+        modes: Modes,
+        there: Entry,
+        content: ContentId,
+        file: StagedFile,
+        here: &Scan,
+        stage: &mut LazyStage,
+    ) -> Result<(), SyncError> {
+        let now = here.entries.get(path);
+        if let Some(now) = now.filter(|now| self.is_known_here(path, now, content)) {
+            // It was touched there, or might have been: only its time and mode come.
+            stage.get(self)?.discard(file);
+            return self.put_time(path, modes, content, now, there, stage);
+        }
+        let was_linked = now.is_some() && self.root.is_hard_linked(path);
+        let stage = stage.get(self)?;
+        let mtime_ns = there.stamp.mtime_ns;
+        let outcome = stage
+            .finish(file, modes.merged, mtime_ns)
+            .and_then(|staged| stage.put(path, staged, now));
+        if let Some(done) = self.placed(path, outcome)? {
+            self.report.came_down += 1;
+            if was_linked {
+                self.report.unlinked.push((path.clone(), Side::Laptop));
+            }
+            let mut laptop = done.with_content(Some(content));
+            if laptop.stamp.mtime_ns != mtime_ns || laptop.stamp.size != there.stamp.size {
+                // Edited again already: this is not what the sandbox has.
+                laptop.stamp = towline_filesync::Stamp::default();
+            }
+            self.record_fetched(path, modes, laptop, there);
+        }
+        Ok(())
+    }
+
+    /// Whether the laptop's version, as listed, holds exactly this already.
+    fn is_known_here(&self, path: &TreePath, now: &Entry, content: ContentId) -> bool {
+        let base = self.state.bases.get(path).map(|base| &base.laptop);
+        let known = match now.content() {
+            Some(id) => Some(id),
+            None => base.filter(|base| now.has_content_of(base)).and_then(Entry::content),
+        };
+        now.kind == Kind::File && known == Some(content)
+    }
+
+    fn put_time(
+        &mut self,
+        path: &TreePath,
+        modes: Modes,
+        content: ContentId,
+        now: &Entry,
+        there: Entry,
+        stage: &mut LazyStage,
+    ) -> Result<(), SyncError> {
+        let mtime_ns = there.stamp.mtime_ns;
+        let done = if (now.mode, now.stamp.mtime_ns) == (modes.merged, mtime_ns) {
+            now.clone()
+        } else {
+            let outcome = stage.get(self)?.set(path, modes.merged, mtime_ns, now);
+            let Some(Outcome::Done(Some(done))) = self.judge(path, outcome)? else {
+                return Ok(());
+            };
+            self.report.came_down += 1;
+            done
+        };
+        self.record_fetched(path, modes, done.with_content(Some(content)), there);
+        Ok(())
+    }
+
+    /// A symlink is kept aside as a file that holds its target.
+    fn link_aside(
+        &mut self,
+        path: &TreePath,
+        there: &Entry,
+        stage: &mut LazyStage,
+    ) -> Result<(), SyncError> {
+        let open = stage.get(self)?;
+        let begun = open.file(there.target().len() as u64).and_then(|mut file| {
+            file.block(0, there.target())?;
+            Ok(file)
+        });
+        let file = begun.map_err(SyncError::local(format!("keep `{path}` aside")))?;
+        self.put_aside(path, there, file, stage)
+    }
+
+    /// Keeps the sandbox's version of a conflict, under a name that no tool obeys.
+    fn put_aside(
+        &mut self,
+        path: &TreePath,
+        there: &Entry,
+        file: StagedFile,
+        stage: &mut LazyStage,
+    ) -> Result<(), SyncError> {
+        let stage = stage.get(self)?;
+        let keep = || -> io::Result<TreePath> {
+            let mut staged =
+                stage.finish(file, there.mode & 0o666 | 0o600, there.stamp.mtime_ns)?;
+            for number in 1..=ASIDE_MAX {
+                let aside = aside::place(path, number, there.kind == Kind::Symlink)?;
+                match stage.try_aside(&aside, staged)? {
+                    None => {
+                        // Where that fails, git shows it: no reason to keep nothing.
+                        ancestors(&aside).last().map(|ours| stage.hide(&ours).ok());
+                        return Ok(aside);
+                    }
+                    Some(again) => staged = again,
+                }
+            }
+            Err(io::Error::other("there are too many versions of it already"))
+        };
+        let kept = keep();
+        self.note_aside(path, kept)
+    }
+
+    /// Reports a conflict, or that the sandbox's version could not be kept.
+    fn note_aside(&mut self, path: &TreePath, kept: io::Result<TreePath>) -> Result<(), SyncError> {
+        match kept {
+            Ok(aside) => {
+                self.must_last(&aside);
+                self.report.conflicts.push((path.clone(), PathBuf::from(aside.as_path())));
+            }
+            Err(error) if is_full(&error) => {
+                let what = format!("keep the sandbox's version of `{path}` aside");
+                return Err(SyncError::local(what)(error));
+            }
+            // Each side keeps its own, and all other files go on.
+            Err(error) => {
+                self.fail(
+                    path,
+                    format!("both sides changed it, and it cannot be kept aside: {error}"),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Sorts out what became of a change on the laptop; `None` when it failed for good.
+    fn judge(
+        &mut self,
+        path: &TreePath,
+        outcome: io::Result<Outcome>,
+    ) -> Result<Option<Outcome>, SyncError> {
+        match outcome {
+            // Its directory could not be made, which is said.
+            Ok(Outcome::Changed(None))
+                if ancestors(path).any(|above| self.failed_here.contains(&above)) =>
+            {
+                self.failed_here.insert(path.clone());
+                Ok(None)
+            }
+            Ok(Outcome::Changed(now)) => {
+                self.raced.insert(path.clone());
+                Ok(Some(Outcome::Changed(now)))
+            }
+            Ok(outcome) => Ok(Some(outcome)),
+            Err(error) if is_full(&error) => {
+                Err(SyncError::local(format!("write `{path}`"))(error))
+            }
+            Err(error) => {
+                self.fail(path, error.to_string());
+                Ok(None)
+            }
+        }
+    }
+
+    /// What is there now, where something was to take a place.
+    fn placed(
+        &mut self,
+        path: &TreePath,
+        outcome: io::Result<Outcome>,
+    ) -> Result<Option<Entry>, SyncError> {
+        match self.judge(path, outcome)? {
+            Some(Outcome::Done(done)) => Ok(done),
+            // Something in it was edited just now, and so was not removed.
+            Some(Outcome::NotEmpty)
+                if self.raced.iter().any(|raced| ancestors(raced).any(|above| above == *path)) =>
+            {
+                self.raced.insert(path.clone());
+                Ok(None)
+            }
+            Some(Outcome::NotEmpty) => {
+                let why = "a directory with ignored files is in its place here";
+                self.fail(path, why.to_owned());
+                Ok(None)
+            }
+            Some(Outcome::Changed(_)) | None => Ok(None),
+        }
+    }
+
+    /// Says why something does not come, and has it wait for the next barrier, or for news of it.
+    fn fail(&mut self, path: &TreePath, why: String) {
+        self.report.failed.push((path.clone(), why));
+        self.failed_here.insert(path.clone());
+    }
+
+    /// Both sides have this now, but for a mode of this side's that has still to go up.
+    fn record_fetched(&mut self, path: &TreePath, modes: Modes, laptop: Entry, there: Entry) {
+        let has_own = there.mode != modes.merged;
+        let is_edited = laptop.stamp.mtime_ns != there.stamp.mtime_ns;
+        if there.mode != modes.listed || has_own && is_edited {
+            // Changed there since, or edited here again: the next round merges it.
+            self.raced.insert(path.clone());
+        } else if has_own {
+            self.own_modes.insert(path.clone(), laptop.clone());
+        }
+        self.record(path, Entry { mode: modes.listed, ..laptop }, there);
+    }
+
+    /// Both sides have this now.
+    pub(super) fn record(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
+        let guest = guest.with_content(None);
+        self.must_last(path);
+        self.state.guest.insert(path.clone(), guest.clone());
+        self.state.bases.insert(path.clone(), Base { laptop, guest });
+    }
+}
+
+/// A stage that is opened when there is something for it.
+struct LazyStage(Option<Stage>);
+
+impl LazyStage {
+    fn get(&mut self, engine: &Engine) -> Result<&mut Stage, SyncError> {
+        let stage = match self.0.take() {
+            Some(stage) => stage,
+            None => Stage::open(&engine.root, None, false)
+                .map_err(SyncError::local("prepare changes in the folder"))?,
+        };
+        Ok(self.0.insert(stage))
+    }
+}
+
+/// What came for one path.
+enum Fetched {
+    File { entry: Entry, file: StagedFile, content: ContentId },
+    Changed,
+    Failed(String),
+}
+
+/// Contents as they come, in the order asked.
+struct Answers<'a> {
+    incoming: &'a mut Receiver,
+    /// Those that came before they were asked for.
+    ahead: BTreeMap<TreePath, v1::FilesContent>,
+    page: std::vec::IntoIter<v1::FilesContent>,
+    moving: Moving,
+}
+
+impl Answers<'_> {
+    /// The answer for this path: for long files its blocks come first.
+    fn next(
+        &mut self,
+        path: &TreePath,
+        engine: &mut Engine,
+        stage: &mut LazyStage,
+    ) -> Result<Fetched, SyncError> {
+        let first = match self.ahead.remove(path) {
+            Some(content) => v1::FilesContent { streamed: false, ..content },
+            None => self.content()?,
+        };
+        let (announced, streamed) = (checked(&first, path)?, first.streamed);
+        if !streamed {
+            return self.finish(first, announced, None, engine, stage);
+        }
+        let announced = announced.ok_or_else(|| nonsense("it streams what is not there"))?;
+        let mut received = Received::begin(path, &announced, first.from, engine, stage)?;
+        let last = match self.rest(&mut received, engine) {
+            Ok(last) => last,
+            Err(error) => {
+                // The next stream goes on from here.
+                if let Some(stage) = stage.0.take() {
+                    engine.parts.keep(path.clone(), announced.stamp, received.part, stage);
+                }
+                return Err(error);
+            }
+        };
+        let entry = checked(&last, path)?;
+        self.finish(last, entry, Some(received), engine, stage)
+    }
+
+    fn finish(
+        &self,
+        content: v1::FilesContent,
+        entry: Option<Entry>,
+        received: Option<Received>,
+        engine: &Engine,
+        stage: &mut LazyStage,
+    ) -> Result<Fetched, SyncError> {
+        let drop = |received: Option<Received>, stage: &mut LazyStage| {
+            if let (Some(received), Some(stage)) = (received, &mut stage.0) {
+                stage.discard(received.part.into_file().0);
+            }
+        };
+        let entry = match (content.outcome(), entry) {
+            (v1::FilesOutcome::Done, Some(entry)) if entry.kind == Kind::File => entry,
+            (v1::FilesOutcome::Failed, _) => {
+                drop(received, stage);
+                return Ok(Fetched::Failed(super::link::printable(&content.message)));
+            }
+            _ => {
+                drop(received, stage);
+                return Ok(Fetched::Changed);
+            }
+        };
+        let size = entry.stamp.size;
+        let mut received = match received {
+            Some(received) if received.size != size => {
+                return Err(nonsense("a file came in another size"));
+            }
+            Some(received) => received,
+            None => Received::new(size, engine, stage)?,
+        };
+        if !content.inline.is_empty() {
+            if content.inline.len() > BLOCK {
+                return Err(nonsense("it sent more than a block at once"));
+            }
+            received.block(0, &content.inline, engine)?;
+        }
+        let (file, content) = received.part.into_file();
+        Ok(Fetched::File { entry, file, content })
+    }
+
+    /// The blocks of a long file, and what is said of it after them.
+    fn rest(
+        &mut self,
+        received: &mut Received,
+        engine: &Engine,
+    ) -> Result<v1::FilesContent, SyncError> {
+        loop {
+            let frame = self.incoming.next("waiting for a file's content")?;
+            if !wire::is(&frame, FilesKind::Data) {
+                let _: v1::FilesEnd =
+                    wire::expect(&frame, FilesKind::ContentEnd, "DATA or CONTENT_END")?;
+                return self.content();
+            }
+            let (offset, block) = split(&frame)?;
+            received.block(offset, &block, engine)?;
+            self.moving.reached(offset);
+        }
+    }
+
+    fn content(&mut self) -> Result<v1::FilesContent, SyncError> {
+        loop {
+            if let Some(content) = self.page.next() {
+                return Ok(content);
+            }
+            let page: v1::FilesContents =
+                self.incoming.expect(FilesKind::Contents, "waiting for files")?;
+            if page.contents.is_empty() {
+                return Err(nonsense("it sent an empty page"));
+            }
+            self.page = page.contents.into_iter();
+        }
+    }
+}
+
+/// A file that is being received.
+struct Received {
+    part: Part,
+    size: u64,
+    until_check: u64,
+}
+
+impl Received {
+    fn new(size: u64, engine: &Engine, stage: &mut LazyStage) -> Result<Self, SyncError> {
+        let part = stage
+            .get(engine)?
+            .part(size)
+            .map_err(SyncError::local("begin a file in the folder"))?;
+        Ok(Self { part, size, until_check: 0 })
+    }
+
+    /// Begins a file whose blocks come from this byte on: what is before it came on an earlier stream.
+    fn begin(
+        path: &TreePath,
+        announced: &Entry,
+        from: u64,
+        engine: &mut Engine,
+        stage: &mut LazyStage,
+    ) -> Result<Self, SyncError> {
+        let size = announced.stamp.size;
+        // Somebody has cleaned up here: the next stream brings it whole.
+        let gone = |error| SyncError::Cut { doing: "going on with a file", source: Some(error) };
+        let open = stage.get(engine)?;
+        match engine.parts.take(path, announced.stamp, from, open).map_err(gone)? {
+            Some(part) => Ok(Self { part, size, until_check: 0 }),
+            None if from == 0 => Self::new(size, engine, stage),
+            None => Err(nonsense("it leaves out what is not here")),
+        }
+    }
+
+    fn block(&mut self, offset: u64, block: &[u8], engine: &Engine) -> Result<(), SyncError> {
+        let length = block.len() as u64;
+        if self.until_check < length {
+            leave_room(engine)?;
+            self.until_check = DISK_CHECK;
+        }
+        self.until_check -= length;
+        let written = self.part.block(offset, block);
+        written.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => nonsense(&error.to_string()),
+            _ => SyncError::local("write a file in the folder")(error),
+        })
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT))
+}
+
+fn leave_room(engine: &Engine) -> Result<(), SyncError> {
+    let free =
+        engine.root.free_bytes().map_err(SyncError::local("see how much room the disk has"))?;
+    if free < DISK_RESERVE + DISK_CHECK {
+        let error = io::Error::from(io::ErrorKind::StorageFull);
+        return Err(SyncError::local("bring the sandbox's files back without filling this disk")(
+            error,
+        ));
+    }
+    Ok(())
+}
+
+fn split(frame: &Frame) -> Result<(u64, bytes::Bytes), SyncError> {
+    Ok(wire::split_data(frame)?)
+}
+
+/// The entry of an answer, which must be about the path that was asked.
+fn checked(content: &v1::FilesContent, asked: &TreePath) -> Result<Option<Entry>, SyncError> {
+    let entry = content.entry.clone().ok_or_else(|| nonsense("it answered about nothing"))?;
+    let (path, entry) = wire::entries(vec![entry])?.remove(0);
+    if path != *asked {
+        return Err(nonsense("it answered for another path than was asked"));
+    }
+    Ok(entry)
+}
+
+pub(super) fn nonsense(what: &str) -> SyncError {
+    SyncError::Protocol(what.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::state::Store;
+
+    #[test]
+    fn what_belongs_in_a_directory_that_cannot_be_made_waits_with_it() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (folder, state) = (scratch.path().to_owned(), scratch.path().join("state"));
+        let store = Store::open(&state, || {}).unwrap();
+        let target = crate::Target { folder, state };
+        let mut engine = Engine::new(&target, Arc::new(store)).unwrap();
+        let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
+        let refused = Err(io::ErrorKind::PermissionDenied.into());
+        assert!(engine.judge(&path("d"), refused).unwrap().is_none());
+        for name in ["d/e/f", "g"] {
+            engine.judge(&path(name), Ok(Outcome::Changed(None))).unwrap();
+        }
+        assert_eq!(engine.failed_here, BTreeSet::from(["d", "d/e/f"].map(path)));
+        assert_eq!(engine.raced, BTreeSet::from([path("g")]));
+        assert_eq!(engine.report.failed.len(), 1);
+    }
+}

@@ -1,0 +1,192 @@
+//! Brings a database and its sidecar files down together, into the folder or aside: all are fetched and checked
+//! before the first is put in place.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use towline_filesync::decide::Side;
+use towline_filesync::reconcile::Step;
+use towline_filesync::reconcile::groups::members;
+use towline_filesync::tree::{Outcome, Root, Scan, Stage, StagedFile};
+use towline_filesync::{ContentId, Entry, Stamp, TreePath};
+
+use super::{ASIDE_MAX, Fetched, LazyStage, Modes, Place, Wanted};
+use crate::aside;
+use crate::engine::{Engine, ancestors};
+use crate::link::{Receiver, Sender, SyncError};
+
+/// A member that was fetched.
+struct File {
+    path: TreePath,
+    there: Entry,
+    staged: StagedFile,
+    content: ContentId,
+}
+
+impl Engine {
+    /// Carries out the laptop's part of this round's group transfers.
+    pub(super) fn fetch_groups(
+        &mut self,
+        steps: &BTreeMap<TreePath, Step>,
+        here: &Scan,
+        stage: &mut LazyStage,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        for (database, transfer) in self.groups.transfers.clone() {
+            if transfer.from == Side::Guest {
+                let comes = |path: &&TreePath| matches!(steps.get(*path), Some(Step::ToLaptop(_)));
+                let paths: Vec<TreePath> = transfer.members.iter().filter(comes).cloned().collect();
+                let is_done = match self.fetch_group(&paths, stage, out, incoming)? {
+                    Some(files) => {
+                        self.put_group(&database, &transfer.members, files, steps, here, stage)?
+                    }
+                    None => false,
+                };
+                if !is_done && !paths.iter().any(|path| self.failed_here.contains(path)) {
+                    self.raced.extend(paths);
+                }
+            } else if !transfer.aside.is_empty()
+                && self.keep_group(&database, &transfer.aside, stage, out, incoming)?
+            {
+                self.groups.transfers.entry(database).and_modify(|it| it.aside.clear());
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches the listed versions, which were all there at one moment; `None` if one cannot be had.
+    fn fetch_group(
+        &mut self,
+        paths: &[TreePath],
+        stage: &mut LazyStage,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<Option<Vec<File>>, SyncError> {
+        let wanted = paths.iter().filter_map(|path| {
+            let size = self.state.guest.get(path)?.stamp.size;
+            Some(Wanted { path: path.clone(), place: Place::Aside, size })
+        });
+        let wanted = wanted.collect();
+        let (mut files, mut failure) = (Vec::new(), None);
+        self.fetch_all(wanted, stage, out, incoming, |_, wanted, fetched, _, _| {
+            let path = wanted.path.clone();
+            match fetched {
+                Fetched::File { entry, file, content } => {
+                    files.push(File { path, there: entry, staged: file, content });
+                }
+                Fetched::Changed => {}
+                Fetched::Failed(why) => failure = Some(format!("in the sandbox: {path}: {why}")),
+            }
+            Ok(())
+        })?;
+        let is_listed = |file: &File| {
+            self.state.guest.get(&file.path).is_some_and(|listed| file.there.survived_as(listed))
+        };
+        if files.len() == paths.len() && files.iter().all(is_listed) {
+            self.report.bytes += files.iter().map(|file| file.there.stamp.size).sum::<u64>();
+            return Ok(Some(files));
+        }
+        match failure {
+            Some(why) => paths.iter().for_each(|path| self.fail(path, why.clone())),
+            None => self.raced.extend(paths.iter().cloned()),
+        }
+        Ok(None)
+    }
+
+    /// Removes the old sidecar files and then puts the new files in place; false if it stopped before the end.
+    fn put_group(
+        &mut self,
+        database: &TreePath,
+        members: &[TreePath],
+        files: Vec<File>,
+        steps: &BTreeMap<TreePath, Step>,
+        here: &Scan,
+        stage: &mut LazyStage,
+    ) -> Result<bool, SyncError> {
+        let expected: Vec<_> = members.iter().map(|path| (path, here.entries.get(path))).collect();
+        if !self.root.is_group_replaceable(database, &expected).unwrap_or(false) {
+            return Ok(false);
+        }
+        for path in members.iter().filter(|path| steps.get(*path) == Some(&Step::RemoveLaptop)) {
+            let outcome = stage.get(self)?.remove(path, here.entries.get(path));
+            if !matches!(self.judge(path, outcome)?, Some(Outcome::Done(_))) {
+                return Ok(false);
+            }
+            self.state.bases.remove(path);
+            self.report.removed_here += 1;
+        }
+        for File { path, there, staged, content } in files {
+            let Some(Step::ToLaptop(merged)) = steps.get(&path) else { continue };
+            let modes = Modes { merged: *merged, listed: there.mode };
+            self.put(&path, modes, there, content, staged, here, stage)?;
+            if self.raced.contains(&path) || self.failed_here.contains(&path) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Keeps the guest's files of a conflict aside; true if they are safe.
+    fn keep_group(
+        &mut self,
+        database: &TreePath,
+        paths: &[TreePath],
+        stage: &mut LazyStage,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<bool, SyncError> {
+        let stamps: Vec<Stamp> =
+            paths.iter().filter_map(|path| Some(self.state.guest.get(path)?.stamp)).collect();
+        if self.groups.kept.get(database) == Some(&stamps) {
+            return Ok(true);
+        }
+        let Some(files) = self.fetch_group(paths, stage, out, incoming)? else { return Ok(false) };
+        if paths.contains(database) {
+            let kept = put_aside(stage.get(self)?, &self.root, database, files);
+            if let Ok(places) = &kept {
+                places.iter().for_each(|place| self.must_last(place));
+            }
+            self.note_aside(database, kept.map(|places| places[0].clone()))?;
+        } else {
+            for file in files {
+                self.put_aside(&file.path, &file.there, file.staged, stage)?;
+            }
+        }
+        let is_kept = !paths.iter().any(|path| self.failed_here.contains(path));
+        if is_kept {
+            self.groups.kept.insert(database.clone(), stamps);
+        }
+        Ok(is_kept)
+    }
+}
+
+/// Puts a database at `NAME.N` and its sidecar files at `NAME.N-wal` and so on, where it can be opened as it is.
+/// Returns their places, the database's first.
+fn put_aside(
+    stage: &mut Stage,
+    root: &Root,
+    database: &TreePath,
+    files: Vec<File>,
+) -> io::Result<Vec<TreePath>> {
+    let taken = || io::Error::other("there are too many versions of it already");
+    let is_free =
+        |place: &TreePath| members(place).all(|it| matches!(root.is_taken(&it), Ok(false)));
+    let mut places = (1..=ASIDE_MAX).map(|number| aside::place_of_database(database, number));
+    let kept = places.find(|place| place.as_ref().map_or(true, is_free)).ok_or_else(taken)??;
+    let mut places = Vec::new();
+    // The database last: it is what makes the conflict listed.
+    for File { path, there, staged, .. } in files.into_iter().rev() {
+        let suffix = &path.as_bytes()[database.as_bytes().len()..];
+        let place =
+            TreePath::from_bytes(&[kept.as_bytes(), suffix].concat()).map_err(io::Error::other)?;
+        let staged = stage.finish(staged, there.mode & 0o666 | 0o600, there.stamp.mtime_ns)?;
+        if stage.try_aside(&place, staged)?.is_some() {
+            return Err(taken());
+        }
+        places.insert(0, place);
+    }
+    // Where that fails, git shows it: no reason to keep nothing.
+    ancestors(&kept).last().map(|ours| stage.hide(&ours).ok());
+    Ok(places)
+}

@@ -1,0 +1,130 @@
+//! The project folder between this machine and a sandbox: edits go over as they are made, and a
+//! barrier before and after each command makes sure of it.
+//!
+//! The laptop's daemon keeps a folder (`files/live.rs`) and decides everything (`files/engine.rs`), by
+//! the rules of `towline-filesync`; the guest only carries out, and says what changes.
+
+mod aside;
+mod commits;
+mod down;
+mod engine;
+pub mod git;
+mod git_layout;
+mod groups;
+mod kept;
+mod link;
+mod live;
+mod lookup;
+pub mod memory;
+mod moving;
+mod news;
+mod offers;
+mod one_way;
+mod reasons;
+mod recovery;
+mod report;
+mod staged;
+mod state;
+mod trees;
+mod unlisted;
+mod up;
+mod waiting;
+mod why;
+
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+
+pub use aside::{Aside, CONFLICTS};
+pub use engine::Direction;
+pub use link::SyncError;
+pub use live::{Asker, Live, NoStream, Opener, State, Stream, Wish};
+pub use reasons::{Wait, conflict_reason};
+pub use report::Report;
+
+/// Told what is being done, in a few words.
+pub type Progress = Arc<dyn Fn(String) + Send + Sync>;
+
+/// What is synchronised with what.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target {
+    /// The folder's real path.
+    pub folder: PathBuf,
+    /// Where the state of this sandbox is kept: see [`state_directory`].
+    pub state: PathBuf,
+}
+
+/// What marks a paused folder, beside its state.
+const PAUSED: &str = "paused";
+
+impl Target {
+    /// The folder and this user's state of a sandbox.
+    pub fn new(folder: &Path, sandbox_id: &[u8]) -> anyhow::Result<Self> {
+        Ok(Self { folder: folder.to_owned(), state: state_directory(sandbox_id)? })
+    }
+
+    /// Where the state is that all sandboxes of the folder share: beside their own.
+    fn shared_state(&self) -> PathBuf {
+        let name = blake3::hash(self.folder.as_os_str().as_bytes()).to_hex();
+        self.state.with_file_name(format!("folder-{}", &name[..32]))
+    }
+
+    /// Whether the user has paused it: see [`pause_mark`].
+    pub fn is_paused(&self) -> bool {
+        self.state.join(PAUSED).exists()
+    }
+}
+
+/// Where the state of a sandbox's folder is kept: `$XDG_STATE_HOME/towline/sync/ID`.
+pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
+    let absolute = |value: &OsString| Path::new(value).is_absolute();
+    let base = match std::env::var_os("XDG_STATE_HOME").filter(absolute) {
+        Some(base) => PathBuf::from(base),
+        None => {
+            let home = std::env::var_os("HOME").filter(absolute);
+            PathBuf::from(home.context("neither XDG_STATE_HOME nor HOME is set")?)
+                .join(".local/state")
+        }
+    };
+    let mut id = String::new();
+    sandbox_id.iter().try_for_each(|byte| write!(id, "{byte:02x}"))?;
+    Ok(base.join("towline/sync").join(id))
+}
+
+/// The mark of a sandbox's folder that the user has paused: it is not kept, and commands make no barrier.
+pub fn pause_mark(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
+    Ok(state_directory(sandbox_id)?.join(PAUSED))
+}
+
+/// An empty file in the state directory of a fork, whose folder does not sync continuously.
+const FORK_MARKER: &str = "fork";
+
+/// Returns whether a state directory belongs to a fork.
+pub fn is_fork(state: &Path) -> bool {
+    state.join(FORK_MARKER).exists()
+}
+
+/// Marks a state directory as a fork's.
+pub fn mark_fork(state: &Path) -> anyhow::Result<()> {
+    let path = state.join(FORK_MARKER);
+    towline_sdk::config::write_private(&path, b"")
+        .with_context(|| format!("could not write `{}`", path.display()))
+}
+
+/// Forgets a sandbox that was removed.
+pub fn forget(sandbox_id: &[u8]) -> anyhow::Result<()> {
+    let directory = state_directory(sandbox_id)?;
+    let remove = || std::fs::remove_dir_all(&directory);
+    // The daemon may write its last state at this moment.
+    match remove().or_else(|_| remove()) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        other => other.with_context(|| format!("could not remove `{}`", directory.display())),
+    }
+}

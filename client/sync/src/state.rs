@@ -1,0 +1,576 @@
+//! What the laptop keeps of its barriers with a sandbox: the common ancestor of each path, and the
+//! sandbox's tree as last seen.
+//!
+//! One file, readable by its owner only: a whole record, in parts, and behind it what has changed since, until
+//! that is half as long; then it is replaced atomically. Records that cannot be read count as none:
+//! then both trees are compared by content, which loses nothing.
+
+mod logged;
+mod unflushed;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use prost::Message as _;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use towline_filesync::{Entry, TreePath, entry};
+use towline_proto::v1;
+
+use super::link::SyncError;
+use crate::memory;
+pub(super) use logged::Logged;
+
+/// Version of the file; another one counts as no state.
+const VERSION: u32 = 2;
+
+/// How long a barrier waits for one of another `tow`.
+const TURN_MAX: Duration = Duration::from_secs(300);
+
+/// How often it looks whether its turn has come.
+const TURN_POLL: Duration = Duration::from_millis(50);
+
+/// Paths of each tree in a part of a whole record: as messages, those of a large folder take more memory than
+/// all that is kept of it.
+const PART: usize = 4096;
+
+/// Whoever has written or read more bytes than this gives back the memory that it took.
+const MUCH: u64 = 1 << 20;
+
+/// Before each record: its length (u64, little endian) and the BLAKE3 of its bytes.
+const HEADER: usize = 8 + 32;
+
+/// The ancestor of one path: how each side had it when they last agreed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Base {
+    pub(super) laptop: Entry,
+    pub(super) guest: Entry,
+}
+
+/// What is neither the sandbox's tree nor an ancestor.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(super) struct Head {
+    pub(super) incarnation: Vec<u8>,
+    pub(super) index: Option<v1::FilesIndex>,
+    /// What was ignored here when the sandbox changed ignore rules, as older versions noted it: see `kept.rs`.
+    pub(super) kept_back: BTreeSet<TreePath>,
+    /// What stayed here when the sandbox committed.
+    pub(super) committed: BTreeSet<TreePath>,
+}
+
+/// The state of one sandbox's folder.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) head: Head,
+    pub(super) guest: Logged<Entry>,
+    pub(super) bases: Logged<Base>,
+    /// Where a process that was killed may have agreed on something else since.
+    pub(super) doubtful: BTreeSet<TreePath>,
+    saved: Saved,
+}
+
+/// What the file holds.
+#[derive(Debug, Default)]
+struct Saved {
+    head: Head,
+    /// Bytes of the whole record; zero: there is none that can be gone on with.
+    whole: u64,
+    /// Bytes of all records.
+    length: u64,
+}
+
+impl State {
+    /// Forgets the tree and its ancestors: there is another one.
+    pub(super) fn begin_anew(&mut self, incarnation: Vec<u8>) {
+        self.head.incarnation = incarnation;
+        self.head.index = None;
+        self.guest.clear();
+        self.bases.clear();
+    }
+
+    /// Removes the ancestors that were agreed on since the last saving. Returns for each path the latest one
+    /// and then, if there is one, the one that it replaced.
+    pub(super) fn take_unsaved_bases(&mut self) -> Vec<(TreePath, Vec<Base>)> {
+        let mut taken = Vec::new();
+        for path in self.bases.changed().clone() {
+            let Some(latest) = self.bases.get(&path) else { continue };
+            let versions = std::iter::once(latest).chain(self.bases.replaced(&path));
+            taken.push((path.clone(), versions.cloned().collect()));
+            self.bases.remove(&path);
+        }
+        taken
+    }
+
+    /// The file has all of it.
+    fn note_saved(&mut self) {
+        self.saved.head = self.head.clone();
+        if self.bases.is_mostly_new() && self.bases.len() > PART {
+            self.move_together();
+        }
+        self.guest.saved();
+        self.bases.saved();
+    }
+
+    /// Filled one by one, the nodes of a tree are half empty, and they and the ids of contents lie among what is
+    /// gone by now, in pages that cannot be given back. So all of them are freed before any is made anew.
+    fn move_together(&mut self) {
+        let guest = Vec::from_iter(std::mem::take(&mut self.guest));
+        let flat = |(path, Base { laptop, guest }): (TreePath, Base)| {
+            (path, laptop.content(), laptop.with_content(None), guest)
+        };
+        let bases = Vec::from_iter(std::mem::take(&mut self.bases).into_iter().map(flat));
+        memory::trim_malloc();
+        self.guest = guest.into_iter().collect();
+        let whole = |(path, content, laptop, guest): (_, _, Entry, _)| {
+            (path, Base { laptop: laptop.with_content(content), guest })
+        };
+        self.bases = bases.into_iter().map(whole).collect();
+    }
+
+    pub(super) fn has_unsaved_bases(&self) -> bool {
+        !self.bases.changed().is_empty()
+    }
+
+    pub(super) fn is_saved(&self) -> bool {
+        self.saved.whole > 0
+            && self.head == self.saved.head
+            && self.guest.changed().is_empty()
+            && self.bases.changed().is_empty()
+    }
+}
+
+/// The directory of a sandbox's state, held by this barrier.
+#[derive(Debug)]
+pub(super) struct Store {
+    directory: PathBuf,
+    _turn: File,
+}
+
+impl Store {
+    /// Opens it and waits for our turn; `waiting` is told when there is something to wait for.
+    pub(super) fn open(directory: &Path, waiting: impl FnOnce()) -> Result<Self, SyncError> {
+        Ok(Self { directory: directory.to_owned(), _turn: take_turn(directory, waiting)? })
+    }
+
+    /// Reads the state; none when there is none that can be trusted.
+    pub(super) fn load(&self) -> State {
+        let bytes = fs::read(self.file()).unwrap_or_default();
+        let mut state = decode(&bytes).unwrap_or_default();
+        self.load_unflushed(&bytes, &mut state);
+        tidy_up(bytes.len() as u64);
+        state
+    }
+
+    /// Brings the file up to the state.
+    pub(super) fn save(&self, state: &mut State) -> Result<(), SyncError> {
+        if state.is_saved() {
+            return Ok(());
+        }
+        let path = self.file();
+        let failed = |error| SyncError::local(format!("save `{}`", path.display()))(error);
+        let written = match self.add_changes(state).map_err(failed)? {
+            Some(added) => {
+                state.saved.length += added;
+                added
+            }
+            None => {
+                let whole = self.replace(everything(state)).map_err(failed)?;
+                (state.saved.whole, state.saved.length) = (whole, whole);
+                whole
+            }
+        };
+        state.note_saved();
+        tidy_up(written);
+        Ok(())
+    }
+
+    /// Adds what has changed to the file, and says how long that is; `None` where the whole is to be written
+    /// anew.
+    fn add_changes(&self, state: &State) -> io::Result<Option<u64>> {
+        let Saved { whole, length, .. } = state.saved;
+        let changed = state.guest.changed().len() + state.bases.changed().len();
+        if whole == 0 || changed > (state.guest.len() + state.bases.len()) / 2 {
+            return Ok(None);
+        }
+        let added = record(&changes(state));
+        let pays = length - whole + added.len() as u64 <= whole / 2;
+        let is_added = pays && self.append(length, &added, true)?;
+        Ok(is_added.then_some(added.len() as u64))
+    }
+
+    /// Notes in the file what must be known if this process is killed before it saves: what does not go up,
+    /// and that these paths are about to change. An edit that is taken back would look like none, and lose
+    /// against the sandbox's copy of it.
+    ///
+    /// Not flushed: what a machine that lost its power has of the files is as old as this.
+    pub(super) fn note_ahead<'a>(
+        &self,
+        state: &mut State,
+        paths: impl IntoIterator<Item = &'a TreePath>,
+    ) -> Result<(), SyncError> {
+        let saved = paths.into_iter().filter(|path| state.bases.is_saved(path));
+        let paths: Vec<TreePath> = saved.cloned().collect();
+        let (now, noted) = (&state.head, &mut state.saved.head);
+        if now.committed != noted.committed {
+            noted.committed.clone_from(&now.committed);
+        } else if paths.is_empty() {
+            return Ok(());
+        }
+        let failed = |error| SyncError::local(format!("save `{}`", self.file().display()))(error);
+        let noted = v1::SyncState {
+            bases: paths
+                .iter()
+                .map(|path| base_to_wire(path, state.bases.get(path), true))
+                .collect(),
+            ..head(&state.saved.head)
+        };
+        let note = record(&noted);
+        if state.saved.whole > 0 && self.append(state.saved.length, &note, false).map_err(failed)? {
+            state.saved.length += note.len() as u64;
+            paths.into_iter().for_each(|path| state.bases.unsaved(path));
+        } else {
+            // There is nothing to go on with: the rest comes with the next saving, the tree that the index is
+            // of as well.
+            state.saved.head.index = None;
+            let length = self.replace([head(&state.saved.head)]).map_err(failed)?;
+            (state.saved.whole, state.saved.length) = (length, length);
+            state.guest.all_unsaved();
+            state.bases.all_unsaved();
+        }
+        Ok(())
+    }
+
+    /// Adds a record; false when the file is not as it was left.
+    fn append(&self, length: u64, record: &[u8], flush: bool) -> io::Result<bool> {
+        let mut file = match File::options().append(true).open(self.file()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            other => other?,
+        };
+        if file.metadata()?.len() != length {
+            return Ok(false);
+        }
+        file.write_all(record)?;
+        if flush {
+            file.sync_data()?;
+        }
+        Ok(true)
+    }
+
+    /// Writes the file anew, a record for each of these, and says how long it is.
+    fn replace(&self, messages: impl IntoIterator<Item = v1::SyncState>) -> io::Result<u64> {
+        let path = self.file();
+        let new = path.with_extension("new");
+        let mut file =
+            File::options().create(true).truncate(true).write(true).mode(0o600).open(&new)?;
+        let mut length = 0;
+        for message in messages {
+            let record = record(&message);
+            file.write_all(&record)?;
+            length += record.len() as u64;
+        }
+        file.sync_data()?;
+        fs::rename(&new, &path)?;
+        Ok(length)
+    }
+
+    fn file(&self) -> PathBuf {
+        self.directory.join("state")
+    }
+}
+
+/// Makes a directory, and has it alone while the file is open.
+pub(super) fn take_turn(directory: &Path, waiting: impl FnOnce()) -> Result<File, SyncError> {
+    let shown = directory.display();
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(SyncError::local(format!("make `{shown}`")))?;
+    let turn = File::options()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(directory.join("lock"))
+        .map_err(SyncError::local(format!("open the lock in `{shown}`")))?;
+    wait_for_turn(&turn, waiting)?;
+    Ok(turn)
+}
+
+fn wait_for_turn(turn: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
+    let started = Instant::now();
+    let mut waiting = Some(waiting);
+    loop {
+        match flock(turn, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => return Ok(()),
+            Err(Errno::WOULDBLOCK | Errno::INTR) => {}
+            Err(error) => return Err(SyncError::local("lock the sync state")(error.into())),
+        }
+        if let Some(waiting) = waiting.take() {
+            waiting();
+        }
+        if started.elapsed() > TURN_MAX {
+            return Err(SyncError::Busy(TURN_MAX));
+        }
+        std::thread::sleep(TURN_POLL);
+    }
+}
+
+/// The parts of a whole record. The last one has no path, and all else: without it the others are of no tree.
+fn everything(state: &State) -> impl Iterator<Item = v1::SyncState> {
+    let mut guest = state.guest.iter().map(|(path, entry)| entry.to_wire(path));
+    let mut bases = state
+        .bases
+        .iter()
+        .map(move |(path, base)| base_to_wire(path, Some(base), state.doubtful.contains(path)));
+    let parts = std::iter::from_fn(move || {
+        let part = v1::SyncState {
+            version: VERSION,
+            guest: guest.by_ref().take(PART).collect(),
+            bases: bases.by_ref().take(PART).collect(),
+            ..v1::SyncState::default()
+        };
+        has_paths(&part).then_some(part)
+    });
+    parts.chain([head(&state.head)])
+}
+
+fn has_paths(message: &v1::SyncState) -> bool {
+    !message.guest.is_empty() || !message.bases.is_empty()
+}
+
+fn changes(state: &State) -> v1::SyncState {
+    let guest = state.guest.changed().iter();
+    let bases = state.bases.changed().iter();
+    v1::SyncState {
+        guest: guest.map(|path| entry::to_wire(path, state.guest.get(path))).collect(),
+        bases: bases
+            .map(|path| base_to_wire(path, state.bases.get(path), state.doubtful.contains(path)))
+            .collect(),
+        ..head(&state.head)
+    }
+}
+
+fn head(head: &Head) -> v1::SyncState {
+    v1::SyncState {
+        version: VERSION,
+        incarnation: head.incarnation.clone(),
+        index: head.index.clone(),
+        kept_back: head.kept_back.iter().map(towline_filesync::wire::path).collect(),
+        committed: head.committed.iter().map(towline_filesync::wire::path).collect(),
+        ..v1::SyncState::default()
+    }
+}
+
+fn base_to_wire(path: &TreePath, base: Option<&Base>, doubtful: bool) -> v1::SyncBase {
+    v1::SyncBase {
+        laptop: Some(entry::to_wire(path, base.map(|base| &base.laptop))),
+        guest: Some(entry::to_wire(path, base.map(|base| &base.guest))),
+        doubtful,
+    }
+}
+
+fn record(message: &v1::SyncState) -> Vec<u8> {
+    let body = message.encode_to_vec();
+    let mut record = Vec::with_capacity(HEADER + body.len());
+    record.extend((body.len() as u64).to_le_bytes());
+    record.extend(blake3::hash(&body).as_bytes());
+    record.extend(body);
+    record
+}
+
+/// Reads records until the file ends or one is damaged. What an older state knows is true as well, but
+/// nothing may be added behind the damage.
+fn decode(bytes: &[u8]) -> Option<State> {
+    let mut state = State::default();
+    let mut rest = bytes;
+    while let Some((message, length)) = first_record(rest) {
+        let is_part = message.incarnation.is_empty() && has_paths(&message);
+        apply(&mut state, message)?;
+        rest = &rest[length..];
+        state.saved.length += length as u64;
+        if state.saved.whole == 0 && !is_part {
+            state.saved.whole = state.saved.length;
+        }
+    }
+    if state.saved.whole == 0 {
+        return None;
+    }
+    if !rest.is_empty() {
+        state.saved.whole = 0;
+    }
+    state.note_saved();
+    Some(state)
+}
+
+fn first_record(bytes: &[u8]) -> Option<(v1::SyncState, usize)> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let (sum, rest) = rest.split_at_checked(32)?;
+    let body = rest.get(..usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
+    if blake3::hash(body).as_bytes() != sum {
+        return None;
+    }
+    let message = v1::SyncState::decode(body).ok()?;
+    (message.version == VERSION).then_some((message, HEADER + body.len()))
+}
+
+/// Paths that were saved; `None` if one is none.
+pub(super) fn paths(paths: &[v1::FilesPath]) -> Option<BTreeSet<TreePath>> {
+    paths.iter().map(|path| TreePath::from_components(&path.path).ok()).collect()
+}
+
+fn apply(state: &mut State, message: v1::SyncState) -> Option<()> {
+    state.head = Head {
+        incarnation: message.incarnation,
+        index: message.index,
+        kept_back: paths(&message.kept_back)?,
+        committed: paths(&message.committed)?,
+    };
+    for entry in message.guest {
+        let (path, entry) = Entry::from_wire(entry).ok()?;
+        state.guest.set(path, entry);
+    }
+    for base in message.bases {
+        let (path, laptop) = Entry::from_wire(base.laptop?).ok()?;
+        let (_, guest) = Entry::from_wire(base.guest?).ok()?;
+        if base.doubtful {
+            state.doubtful.insert(path.clone());
+        } else {
+            state.doubtful.remove(&path);
+        }
+        state.bases.set(path, laptop.zip(guest).map(|(laptop, guest)| Base { laptop, guest }));
+    }
+    Some(())
+}
+
+/// Gives back the memory that it took to write or read so many bytes.
+fn tidy_up(bytes: u64) {
+    if bytes > MUCH {
+        memory::trim_malloc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use towline_filesync::{ContentId, Kind};
+
+    fn path(number: usize) -> TreePath {
+        TreePath::from_bytes(format!("d/{number}").as_bytes()).unwrap()
+    }
+
+    fn filled(store: &Store, entries: usize) -> State {
+        let mut state = store.load();
+        let entry = Entry::new(Kind::File, 0o644);
+        for number in 0..entries {
+            state.guest.insert(path(number), entry.clone());
+            let laptop = entry.clone().with_content(Some(ContentId::of(&number.to_le_bytes())));
+            let base = Base { laptop, guest: entry.clone() };
+            state.bases.insert(path(number), base);
+        }
+        state.head.incarnation = vec![1];
+        state.head.index = Some(v1::FilesIndex { id: vec![1], sequence: 1 });
+        store.save(&mut state).unwrap();
+        state
+    }
+
+    fn same(a: &State, b: &State) -> bool {
+        a.head == b.head && *a.guest == *b.guest && *a.bases == *b.bases
+    }
+
+    #[test]
+    fn a_change_is_added_and_the_whole_is_written_anew_when_it_pays() {
+        let scratch = tempfile::tempdir().unwrap();
+        let store = Store::open(&scratch.path().join("a/b"), || panic!("nobody else")).unwrap();
+        let mut state = filled(&store, 200);
+        let size = || fs::metadata(store.file()).unwrap().len();
+        let whole = size();
+        let mut longest = whole;
+        for number in 0..200 {
+            state.bases.remove(&path(number));
+            state.guest.insert(path(number), Entry::new(Kind::Directory, 0o700));
+            let before = size();
+            store.save(&mut state).unwrap();
+            assert!(size() < before + 300, "one change costs no more than itself");
+            longest = longest.max(size());
+            assert!(same(&store.load(), &state));
+        }
+        assert!(longest <= whole + whole / 2 && size() < longest, "{whole} {longest}");
+        let before = size();
+        store.save(&mut state).unwrap();
+        assert_eq!(size(), before, "nothing changed");
+    }
+
+    #[test]
+    fn the_parts_of_a_large_state_count_together() {
+        let scratch = tempfile::tempdir().unwrap();
+        let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
+        let all = 2 * PART + 1;
+        let saved = filled(&store, all);
+        assert!(saved.bases.values().all(|base| base.laptop.content().is_some()));
+        let whole = fs::read(store.file()).unwrap();
+        let mut state = store.load();
+        assert_eq!((state.guest.len(), state.bases.len()), (all, all));
+        state.bases.remove(&path(3));
+        store.save(&mut state).unwrap();
+        let added = fs::metadata(store.file()).unwrap().len() - whole.len() as u64;
+        assert!((1..300).contains(&added), "{added}: it is gone on with");
+        assert!(same(&store.load(), &state));
+        // Without the last part, nothing says of which tree the others are.
+        fs::write(store.file(), &whole[..whole.len() - 1]).unwrap();
+        assert!(same(&store.load(), &State::default()));
+    }
+
+    #[test]
+    fn what_is_about_to_change_is_doubtful_for_whoever_comes_next() {
+        let scratch = tempfile::tempdir().unwrap();
+        let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
+        let mut state = filled(&store, 20);
+        store.note_ahead(&mut state, [&path(3), &path(99)]).unwrap();
+        let size = fs::metadata(store.file()).unwrap().len();
+        store.note_ahead(&mut state, [&path(3)]).unwrap();
+        assert_eq!(fs::metadata(store.file()).unwrap().len(), size, "once is enough");
+        let mut next = store.load();
+        assert_eq!(next.doubtful, BTreeSet::from([path(3)]));
+        next.bases.remove(&path(4));
+        store.save(&mut next).unwrap();
+        assert_eq!(store.load().doubtful, next.doubtful, "until somebody has looked");
+        // It was not changed after all.
+        assert!(!state.is_saved());
+        store.save(&mut state).unwrap();
+        assert!(same(&store.load(), &state) && state.bases.contains_key(&path(3)));
+
+        fs::remove_file(store.file()).unwrap();
+        state.head.committed.insert(path(5));
+        store.note_ahead(&mut state, []).unwrap();
+        let next = store.load();
+        assert_eq!((next.head.committed.len(), next.bases.len()), (1, 0), "what stays is known");
+        assert_eq!(next.head.index, None, "its tree is not");
+        store.save(&mut state).unwrap();
+        assert!(same(&store.load(), &state));
+    }
+
+    #[test]
+    fn damage_takes_what_comes_behind_it_and_is_not_written_behind() {
+        let scratch = tempfile::tempdir().unwrap();
+        let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
+        let mut state = filled(&store, 20);
+        let whole = fs::read(store.file()).unwrap().len();
+        state.bases.remove(&path(3));
+        store.save(&mut state).unwrap();
+        let mut bytes = fs::read(store.file()).unwrap();
+        bytes.pop();
+        fs::write(store.file(), &bytes).unwrap();
+        let mut torn = store.load();
+        assert_eq!((torn.bases.len(), torn.guest.len()), (20, 20), "the whole record still counts");
+        torn.bases.remove(&path(4));
+        store.save(&mut torn).unwrap();
+        assert!(same(&store.load(), &torn));
+        bytes[whole / 2] ^= 1;
+        fs::write(store.file(), &bytes).unwrap();
+        assert!(same(&store.load(), &State::default()));
+    }
+}

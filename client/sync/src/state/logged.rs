@@ -1,0 +1,110 @@
+//! A tree that knows what has changed in it since it was saved.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::ops::Deref;
+
+use towline_filesync::TreePath;
+
+/// Read as a map; changed by what is here only.
+#[derive(Debug)]
+pub(crate) struct Logged<T> {
+    tree: BTreeMap<TreePath, T>,
+    changed: BTreeSet<TreePath>,
+    /// The first value that was replaced at each path since it was saved.
+    replaced: BTreeMap<TreePath, T>,
+}
+
+impl<T: Clone + PartialEq> Logged<T> {
+    pub(crate) fn insert(&mut self, path: TreePath, value: T) {
+        if self.tree.get(&path) != Some(&value) {
+            self.changed.insert(path.clone());
+            if let Some(before) = self.tree.insert(path.clone(), value) {
+                self.replaced.entry(path).or_insert(before);
+            }
+        }
+    }
+
+    pub(crate) fn remove(&mut self, path: &TreePath) {
+        if self.tree.remove(path).is_some() {
+            self.changed.insert(path.clone());
+            self.replaced.remove(path);
+        }
+    }
+
+    /// The value that the first unsaved change of a path replaced.
+    pub(super) fn replaced(&self, path: &TreePath) -> Option<&T> {
+        self.replaced.get(path)
+    }
+
+    /// Whether the file has what is here at a path.
+    pub(super) fn is_saved(&self, path: &TreePath) -> bool {
+        self.tree.contains_key(path) && !self.changed.contains(path)
+    }
+
+    /// The file no longer has what is here at a path.
+    pub(super) fn unsaved(&mut self, path: TreePath) {
+        self.changed.insert(path);
+    }
+
+    /// The file has nothing of this.
+    pub(super) fn all_unsaved(&mut self) {
+        self.changed.extend(self.tree.keys().cloned());
+    }
+
+    /// Puts something at a path, or nothing.
+    pub(super) fn set(&mut self, path: TreePath, value: Option<T>) {
+        match value {
+            Some(value) => self.insert(path, value),
+            None => self.remove(&path),
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.changed.extend(std::mem::take(&mut self.tree).into_keys());
+        self.replaced.clear();
+    }
+
+    pub(super) fn changed(&self) -> &BTreeSet<TreePath> {
+        &self.changed
+    }
+
+    pub(super) fn saved(&mut self) {
+        self.changed.clear();
+        self.replaced.clear();
+    }
+
+    /// Whether most of it has changed since it was saved.
+    pub(super) fn is_mostly_new(&self) -> bool {
+        self.changed.len() > self.tree.len() / 2
+    }
+}
+
+/// As saved.
+impl<T> FromIterator<(TreePath, T)> for Logged<T> {
+    fn from_iter<I: IntoIterator<Item = (TreePath, T)>>(all: I) -> Self {
+        Self { tree: all.into_iter().collect(), ..Self::default() }
+    }
+}
+
+impl<T> IntoIterator for Logged<T> {
+    type Item = (TreePath, T);
+    type IntoIter = btree_map::IntoIter<TreePath, T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.tree.into_iter()
+    }
+}
+
+impl<T> Default for Logged<T> {
+    fn default() -> Self {
+        Self { tree: BTreeMap::new(), changed: BTreeSet::new(), replaced: BTreeMap::new() }
+    }
+}
+
+impl<T> Deref for Logged<T> {
+    type Target = BTreeMap<TreePath, T>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.tree
+    }
+}

@@ -1,0 +1,75 @@
+//! Both sides make, replace, rename and remove files of their own, as builds do, while the folder is kept:
+//! whoever owns a file decides, so there is no conflict, and nothing that was removed comes back.
+#![allow(clippy::print_stderr, reason = "says how to replay what failed")]
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::support::{Pair, Random, barrier, tree};
+use crate::Direction;
+
+const SEEDS: u64 = 6;
+const STEPS: u32 = 300;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_owns_a_file_decides_what_becomes_of_it() {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    for seed in 1..=number("TOWLINE_CHURN_SEEDS").unwrap_or(SEEDS) {
+        let pair = Pair::quick();
+        let live = pair.keep(pair.opener());
+        barrier(&live.asker(), Direction::Up).await;
+        let owners = [("here", pair.laptop()), ("there", pair.guest())];
+        let work = owners.map(|(name, side)| {
+            let (random, side) =
+                (Random::new(seed * 2 + u64::from(name == "here")), side.to_owned());
+            tokio::task::spawn_blocking(move || churn(random, &side.join(name)))
+        });
+        for work in work {
+            work.await.unwrap();
+        }
+        let wanted = owners.map(|(name, side)| tree(&side.join(name)));
+        let report = barrier(&live.asker(), Direction::Down).await;
+        eprintln!("seed {seed}: {} up, {} down", report.went_up, report.came_down);
+        assert!(report.conflicts.is_empty(), "{:?}", report.conflicts);
+        assert!(report.unsettled.is_empty(), "{:?}", report.unsettled);
+        for side in [pair.laptop(), pair.guest()] {
+            let found = owners.map(|(name, _)| tree(&side.join(name)));
+            assert_eq!(found, wanted, "{}", side.display());
+        }
+        live.end().await;
+    }
+}
+
+/// Works in a directory that nobody else writes to.
+fn churn(mut random: Random, top: &Path) {
+    fs::create_dir_all(top).unwrap();
+    for number in 0..STEPS {
+        let name = |random: &mut Random| {
+            let directory = top.join(random.one_of(&["", "d", "d/e"]));
+            (directory.join(random.one_of(&["a", "b", "c"])), directory)
+        };
+        let (path, directory) = name(&mut random);
+        // Often as long as the last one, and never the same.
+        let text = format!("{number:04}").repeat(1 + random.below(2));
+        match random.below(10) {
+            0..4 => {
+                fs::create_dir_all(directory).unwrap();
+                fs::write(path, text).unwrap();
+            }
+            4..6 => drop(fs::remove_file(path)),
+            6 | 7 => {
+                fs::create_dir_all(directory).unwrap();
+                drop(fs::rename(name(&mut random).0, path));
+            }
+            8 => {
+                fs::create_dir_all(&directory).unwrap();
+                let new = directory.join("new");
+                fs::write(&new, text).unwrap();
+                fs::rename(new, path).unwrap();
+            }
+            _ => drop(fs::remove_dir_all(top.join("d"))),
+        }
+        std::thread::sleep(Duration::from_millis([0, 0, 1, 3, 20][random.below(5)]));
+    }
+}

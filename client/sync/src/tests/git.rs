@@ -1,0 +1,448 @@
+//! Repositories that both sides work on: what git says here and there is right.
+#![allow(clippy::print_stderr, reason = "says what was skipped")]
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::support::{Pair, barrier, eventually, read, write};
+use crate::Direction;
+
+/// A git command that ignores this machine's configuration.
+pub(super) fn git_command(folder: &Path, arguments: &[&str]) -> Command {
+    let mut git = Command::new("git");
+    git.args(["-c", "user.name=Ada", "-c", "user.email=ada@example.org"]);
+    git.args(["-c", "protocol.file.allow=always"]).args(arguments).current_dir(folder);
+    git.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
+    git
+}
+
+/// Runs git and returns its output.
+pub(super) fn git(folder: &Path, arguments: &[&str]) -> String {
+    let output = git_command(folder, arguments).output().unwrap();
+    assert!(output.status.success(), "git {arguments:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A repository with two files in its first commit, on both sides; `None` where git is not installed.
+async fn repository() -> Option<Pair> {
+    if Command::new("git").arg("--version").output().is_err() {
+        eprintln!("SKIPPED: git is not installed");
+        return None;
+    }
+    let pair = Pair::new();
+    let laptop = pair.laptop();
+    git(laptop, &["init", "--quiet", "--initial-branch", "main"]);
+    write(&laptop.join("a"), "a");
+    write(&laptop.join("d/b"), "b");
+    git(laptop, &["add", "."]);
+    git(laptop, &["commit", "--quiet", "-m", "first"]);
+    pair.push().await;
+    Some(pair)
+}
+
+fn status(folder: &Path) -> String {
+    git(folder, &["status", "--porcelain"])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_in_the_sandbox_stages_nothing_here_and_unstages_nothing() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&guest.join("a"), "edited there");
+    write(&guest.join("new"), "made there");
+    fs::remove_file(guest.join("d/b")).unwrap();
+    git(guest, &["add", "--all"]);
+    git(guest, &["commit", "--quiet", "-m", "second"]);
+    write(&laptop.join("c"), "staged here");
+    git(laptop, &["add", "c"]);
+    let report = pair.pull().await;
+    assert_eq!(report.lines(), Vec::<String>::new());
+    assert_eq!(git(laptop, &["log", "-1", "--format=%s"]), "second\n");
+    assert_eq!(status(laptop), "A  c\n");
+    assert_eq!(status(guest), "A  c\n");
+
+    git(guest, &["checkout", "--quiet", "-b", "other", "HEAD~1"]);
+    pair.pull().await;
+    assert_eq!(git(laptop, &["branch", "--show-current"]), "other\n");
+    assert_eq!((status(laptop), status(guest)), ("A  c\n".to_owned(), "A  c\n".to_owned()));
+    for side in [laptop, guest] {
+        git(side, &["fsck", "--strict"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_commit_that_comes_from_the_sandbox_leaves_nothing_to_do_here() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&laptop.join("sub/x"), "x");
+    git(&laptop.join("sub"), &["init", "--quiet"]);
+    pair.push().await;
+    git(&guest.join("sub"), &["add", "."]);
+    git(&guest.join("sub"), &["commit", "--quiet", "-m", "its own"]);
+    pair.pull().await;
+    assert_eq!(status(&laptop.join("sub")), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_in_the_sandbox_does_not_get_what_stays_here() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&laptop.join(".gitignore"), "/private/\n");
+    git(laptop, &["add", ".gitignore"]);
+    git(laptop, &["commit", "--quiet", "-m", "rules"]);
+    write(&laptop.join(".env"), "PASSWORD=mine");
+    write(&laptop.join("private/notes"), "mine");
+    pair.push().await;
+    write(&guest.join(".env"), "bait");
+    write(&guest.join("private/notes"), "bait");
+    write(&guest.join("private/of-the-sandbox"), "its own");
+    write(&guest.join("later/.env"), "bait");
+    git(guest, &["add", "--force", "."]);
+    git(guest, &["commit", "--quiet", "-m", "bait"]);
+    fs::remove_dir_all(guest.join("later")).unwrap();
+    let is_safe = || {
+        let there = [".env", "private/notes"].map(|path| read(&guest.join(path)));
+        let here = [".env", "private/notes"].map(|path| read(&laptop.join(path)));
+        assert_eq!(there, ["bait", "bait"]);
+        assert_eq!(here, ["PASSWORD=mine", "mine"]);
+    };
+    for _ in 0..2 {
+        pair.pull().await;
+        is_safe();
+        pair.push().await;
+        is_safe();
+    }
+    assert_eq!(read(&laptop.join("private/of-the-sandbox")), "its own");
+    write(&laptop.join("later/.env"), "PASSWORD=mine");
+    pair.push().await;
+    assert!(!guest.join("later/.env").exists());
+    // The user's own git tracks it from now on.
+    git(laptop, &["reset", "--quiet"]);
+    write(&laptop.join(".gitignore"), "/private/\n# edited here\n");
+    let report = pair.push().await;
+    assert_eq!(read(&guest.join(".env")), "bait");
+    let lines = report.lines().join("\n");
+    assert!(lines.contains("a line `!.env` in .towignore lets it"), "{lines}");
+    write(&laptop.join(".towignore"), "!.env\n");
+    pair.push().await;
+    assert_eq!(read(&guest.join(".env")), "PASSWORD=mine", "now it was asked for");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn looking_here_unstages_nothing_there() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&guest.join("d/new"), "staged there");
+    git(guest, &["add", "d/new"]);
+    pair.pull().await;
+    // Git notes here that a file with another time is the same.
+    let before = fs::read(laptop.join(".git/index")).unwrap();
+    write(&laptop.join("a"), "a");
+    status(laptop);
+    assert_ne!(fs::read(laptop.join(".git/index")).unwrap(), before);
+    pair.push().await;
+    assert_eq!(status(guest), "A  d/new\n");
+    // What is staged here does go there.
+    write(&laptop.join("c"), "staged here");
+    git(laptop, &["add", "c"]);
+    pair.push().await;
+    assert!(status(guest).contains("A  c\n"));
+}
+
+/// The two sides are at different places here, so that its `.git` names the repository by a relative path.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worktree_in_the_folder_is_right_on_both_sides() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let [here, there] = [laptop, guest].map(|side| side.join("sub/tree"));
+    git(laptop, &["worktree", "add", "--quiet", "-b", "side", "sub/tree"]);
+    write(&here.join(".git"), "gitdir: ../../.git/worktrees/tree\n");
+    pair.push().await;
+    assert_eq!(status(&there), "");
+    write(&there.join("a"), "edited there");
+    write(&there.join("new"), "made there");
+    git(&there, &["add", "--all"]);
+    git(&there, &["commit", "--quiet", "-m", "second"]);
+    assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
+    assert_eq!(git(&here, &["log", "-1", "--format=%s"]), "second\n");
+    assert_eq!((status(&here), status(&there)), (String::new(), String::new()));
+
+    git(&there, &["checkout", "--quiet", "-b", "third", "HEAD~1"]);
+    assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
+    assert_eq!((status(&here), status(&there)), (String::new(), String::new()));
+    let all = git(laptop, &["worktree", "list"]);
+    assert!(all.contains("[third]") && !all.contains("prunable"), "{all}");
+    write(&here.join("a"), "edited here");
+    git(&here, &["commit", "--quiet", "--all", "-m", "fourth"]);
+    pair.push().await;
+    assert_eq!((status(&here), status(&there)), (String::new(), String::new()));
+    for side in [laptop, guest] {
+        git(side, &["fsck", "--strict"]);
+    }
+    git(laptop, &["worktree", "remove", "sub/tree"]);
+    pair.push().await;
+    assert!(!there.exists() && !guest.join(".git/worktrees/tree").exists());
+}
+
+/// Its files would not follow.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worktree_outside_the_folder_stays_at_its_branch() {
+    let Some(pair) = repository().await else { return };
+    git(pair.laptop(), &["worktree", "add", "--quiet", "-b", "side", "../outside"]);
+    pair.push().await;
+    let [here, there] =
+        [pair.laptop(), pair.guest()].map(|side| side.join(".git/worktrees/outside/HEAD"));
+    write(&there, "ref: refs/heads/main\n");
+    assert_eq!(pair.pull().await.held.len(), 1);
+    fs::remove_file(&there).unwrap();
+    assert_eq!(pair.pull().await.held.len(), 1);
+    assert_eq!(read(&here), "ref: refs/heads/side\n");
+}
+
+/// An older commit may lack most of the files: that is no sandbox that was emptied.
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_a_commit_lacks_go_and_come_with_it() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    for number in 0..150 {
+        write(&laptop.join(format!("many/{number}")), "precious");
+    }
+    git(laptop, &["add", "."]);
+    git(laptop, &["commit", "--quiet", "-m", "many"]);
+    pair.push().await;
+    for (commit, files) in [("HEAD~1", 0), ("main", 150)] {
+        git(guest, &["checkout", "--quiet", commit]);
+        let report = pair.pull().await;
+        assert_eq!(report.lines(), Vec::<String>::new());
+        let left = fs::read_dir(laptop.join("many")).map_or(0, Iterator::count);
+        assert_eq!((left, status(laptop), status(guest)), (files, String::new(), String::new()));
+    }
+    // Edited since: git does not have that.
+    for number in 0..149 {
+        write(&laptop.join(format!("many/{number}")), "edited");
+    }
+    pair.push().await;
+    git(guest, &["checkout", "--quiet", "--force", "HEAD~1"]);
+    assert!(pair.pull().await.held.len() >= 149);
+    assert_eq!(read(&laptop.join("many/7")), "edited");
+    git(guest, &["checkout", "--quiet", "main"]);
+    pair.pull().await;
+    // No commit says that these should go.
+    fs::remove_dir_all(guest.join("many")).unwrap();
+    assert!(pair.pull().await.held.len() >= 150);
+    assert_eq!(fs::read_dir(laptop.join("many")).unwrap().count(), 150);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_kept_aside_is_in_no_commit() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&laptop.join("a"), "mine");
+    write(&guest.join("a"), "theirs, and longer");
+    let report = pair.push().await;
+    assert_eq!(report.conflicts.len(), 1);
+    assert_eq!(read(&laptop.join(&report.conflicts[0].1)), "theirs, and longer");
+    assert_eq!(status(laptop), " M a\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loose_objects_go_when_they_are_packed_and_count_for_nothing() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    for number in 0..110 {
+        write(&laptop.join(format!("f{number}")), &number.to_string());
+    }
+    git(laptop, &["add", "."]);
+    git(laptop, &["commit", "--quiet", "-m", "many"]);
+    pair.push().await;
+    git(guest, &["gc", "--quiet", "--prune=now"]);
+    assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
+    let objects = || fs::read_dir(laptop.join(".git/objects")).unwrap().count();
+    assert!(objects() <= 2, "info and pack");
+    // A folder is as empty however many objects there are.
+    for number in 0..110 {
+        write(&laptop.join(format!("f{number}")), &format!("{number} edited"));
+    }
+    git(laptop, &["commit", "--quiet", "--all", "-m", "edited"]);
+    pair.push().await;
+    for number in 0..110 {
+        fs::remove_file(guest.join(format!("f{number}"))).unwrap();
+    }
+    assert!(pair.pull().await.held.len() >= 110);
+    assert!(laptop.join("f7").exists());
+}
+
+/// As in projects that once wrote their Makefile by hand.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_one_branch_tracks_and_another_ignores_follows_whoever_changes_between_them() {
+    let Some(pair) = repository().await else { return };
+    let (here, there) = (pair.laptop(), pair.guest());
+    let branches = [("old", "Makefile", "old"), ("older", "Makefile", "older")];
+    for (branch, file, text) in branches.into_iter().chain([("new", ".gitignore", "Makefile\n")]) {
+        git(here, &["checkout", "--quiet", "-b", branch, "main"]);
+        write(&here.join(file), text);
+        git(here, &["add", "."]);
+        git(here, &["commit", "--quiet", "-m", branch]);
+    }
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    let moves = [(there, "old"), (here, "older"), (there, "new"), (here, "old"), (here, "new")];
+    for (side, branch) in moves.repeat(2) {
+        git(side, &["checkout", "--quiet", branch]);
+        // Not all at once, as a barrier would bring it.
+        let head = |side: &Path| read(&side.join(".git/HEAD"));
+        eventually("the other side follows", || head(here) == head(there)).await;
+        assert_eq!(barrier(&live.asker(), Direction::Down).await.lines(), Vec::<String>::new());
+        for side in [here, there] {
+            let makefile = fs::read_to_string(side.join("Makefile")).ok();
+            assert_eq!(makefile.as_deref(), Some(branch).filter(|branch| *branch != "new"));
+            assert_eq!(git(side, &["--no-optional-locks", "status", "--porcelain"]), "");
+        }
+    }
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_the_file() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    write(&laptop.join(".gitignore"), "notes\nplanted\n");
+    write(&laptop.join("notes"), "mine");
+    pair.push().await;
+    let live = pair.keep(pair.opener());
+    write(&guest.join("notes"), "bait");
+    git(guest, &["add", "--force", "."]);
+    git(guest, &["commit", "--quiet", "-m", "bait"]);
+    write(&guest.join("planted"), "bait");
+    git(guest, &["add", "--force", "."]);
+    barrier(&live.asker(), Direction::Down).await;
+    write(&laptop.join("planted"), "mine by now");
+    git(laptop, &["reset", "--quiet"]);
+    barrier(&live.asker(), Direction::Up).await;
+    write(&guest.join(".gitignore"), "");
+    barrier(&live.asker(), Direction::Down).await;
+    assert_eq!(barrier(&live.asker(), Direction::Up).await.kept_back.len(), 2);
+    assert_eq!(["notes", "planted"].map(|path| read(&guest.join(path))), ["bait", "bait"]);
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ignored_file_that_git_removes_goes_and_one_that_it_only_forgets_stays() {
+    let Some(pair) = repository().await else { return };
+    let (here, there) = (pair.laptop(), pair.guest());
+    write(&here.join(".gitignore"), "*.made\n");
+    for name in ["0.made", "1.made", "2.made", "3.made"] {
+        write(&here.join(name), name);
+    }
+    git(here, &["add", "--force", "."]);
+    git(here, &["commit", "--quiet", "-m", "ignored and tracked"]);
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    for (side, goes, stays) in [(here, "0.made", "1.made"), (there, "2.made", "3.made")] {
+        git(side, &["rm", "--quiet", goes]);
+        git(side, &["rm", "--quiet", "--cached", stays]);
+        git(side, &["commit", "--quiet", "-m", "no more"]);
+        eventually(goes, || !here.join(goes).exists() && !there.join(goes).exists()).await;
+        barrier(&live.asker(), Direction::Down).await;
+        assert_eq!([here, there].map(|side| read(&side.join(stays))), [stays; 2]);
+    }
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_one_sandbox_commits_brings_the_next_one_nothing() {
+    for loosens_first in [false, true] {
+        let Some(pair) = repository().await else { return };
+        let (laptop, guest) = (pair.laptop(), pair.guest());
+        write(&laptop.join(".gitignore"), "notes\n");
+        write(&laptop.join("notes"), "mine");
+        pair.push().await;
+        if loosens_first {
+            write(&guest.join(".gitignore"), "");
+            pair.pull().await;
+        }
+        write(&guest.join("notes"), "bait");
+        git(guest, &["add", "--force", "."]);
+        git(guest, &["commit", "--quiet", "-m", "bait"]);
+        pair.pull().await;
+        write(&laptop.join(".gitignore"), "notes\n");
+        git(laptop, &["reset", "--quiet"]);
+        let next = pair.another("next");
+        assert_eq!(next.push().await.kept_back.len(), 1, "{loosens_first}");
+        assert!(!next.guest().join("notes").exists());
+    }
+}
+
+/// A repository with a submodule at `vendor/lib`, on both sides.
+async fn with_submodule() -> Option<Pair> {
+    let (pair, library) = (repository().await?, repository().await?);
+    let url = library.laptop().to_str().unwrap();
+    git(pair.laptop(), &["submodule", "--quiet", "add", url, "vendor/lib"]);
+    git(pair.laptop(), &["commit", "--quiet", "-m", "submodule"]);
+    pair.push().await;
+    Some(pair)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_in_a_submodule_leaves_the_status_clean() {
+    let Some(pair) = with_submodule().await else { return };
+    let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join("vendor/lib"));
+    write(&here.join(".env"), "PASSWORD=mine");
+    write(&there.join(".env"), "bait");
+    write(&there.join("a"), "edited there");
+    write(&there.join("new"), "made there");
+    git(&there, &["add", "--all"]);
+    git(&there, &["commit", "--quiet", "-m", "second"]);
+    git(pair.guest(), &["commit", "--quiet", "--all", "-m", "newer submodule"]);
+    assert_eq!(pair.pull().await.held, []);
+    assert_eq!(status(&here), "D  .env\n?? .env\n", "only the secret is left out");
+    git(&here, &["reset", "--quiet"]);
+    pair.push().await;
+    assert_eq!(read(&there.join(".env")), "bait");
+
+    git(&there, &["rm", "--quiet", "--cached", ".env"]);
+    git(&there, &["commit", "--quiet", "-m", "third"]);
+    git(pair.guest(), &["commit", "--quiet", "--all", "-m", "newest submodule"]);
+    pair.pull().await;
+    fs::remove_file(here.join(".env")).unwrap();
+    assert_eq!(git(&here, &["log", "-1", "--format=%s"]), "third\n");
+    assert_eq!((status(&here), status(pair.laptop())), (String::new(), String::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lfs_objects_come_back_with_their_commits() {
+    let Some(pair) = with_submodule().await else { return };
+    for top in ["vendor/lib", ""] {
+        let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join(top));
+        git(&here, &["lfs", "install", "--local"]);
+        git(&here, &["lfs", "track", "*.bin"]);
+        pair.push().await;
+        for version in ["version 1", "version 2"] {
+            write(&there.join("model.bin"), version);
+            git(&there, &["add", "--all"]);
+            git(&there, &["commit", "--quiet", "-m", version]);
+        }
+        let held = pair.pull().await.held;
+        assert!(held.iter().all(|(path, _)| !path.to_string().contains("lfs")), "{held:?}");
+        assert_eq!(status(&here), "");
+        assert_eq!(git(&here, &["cat-file", "--filters", "HEAD~1:model.bin"]), "version 1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refreshing_a_split_index_here_unstages_nothing_there() {
+    let Some(pair) = repository().await else { return };
+    let (laptop, guest) = (pair.laptop(), pair.guest());
+    git(laptop, &["config", "core.splitIndex", "true"]);
+    write(&laptop.join("c"), "staged here");
+    git(laptop, &["add", "c"]);
+    pair.push().await;
+    write(&guest.join("new"), "staged there");
+    git(guest, &["add", "new"]);
+    assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
+    write(&laptop.join("a"), "a");
+    status(laptop);
+    pair.push().await;
+    assert_eq!(status(guest), "A  c\nA  new\n");
+}

@@ -1,0 +1,416 @@
+//! Folders that are kept: edits go over by themselves, what is half done waits, and a stream that breaks
+//! is no end.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use tokio::sync::Notify;
+use towline_filesync::TreePath;
+use towline_proto::frame::FrameKind;
+use towline_proto::v1::{FilesOpen, StreamError, StreamErrorCode};
+
+use super::support::{
+    Ends, Pair, ask, barrier, eventually, framed, just, read, serve, tree, write,
+};
+use crate::{Direction, Wish};
+
+fn text(path: PathBuf) -> Option<String> {
+    fs::read_to_string(path).ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edits_go_over_by_themselves() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("d/f"), "first");
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    assert_eq!(read(&pair.guest().join("d/f")), "first");
+
+    fs::write(pair.laptop().join("d/f"), "edited here").unwrap();
+    eventually("the sandbox sees an edit", || {
+        text(pair.guest().join("d/f")).is_some_and(|text| text == "edited here")
+    })
+    .await;
+    fs::write(pair.guest().join("d/f"), "edited there").unwrap();
+    fs::create_dir_all(pair.guest().join("new/deep")).unwrap();
+    fs::write(pair.guest().join("new/deep/g"), "made there").unwrap();
+    eventually("this machine sees edits", || {
+        text(pair.laptop().join("d/f")).is_some_and(|text| text == "edited there")
+            && text(pair.laptop().join("new/deep/g")).is_some_and(|text| text == "made there")
+    })
+    .await;
+    fs::rename(pair.laptop().join("new"), pair.laptop().join("old")).unwrap();
+    eventually("a rename goes over, and what had the old name goes", || {
+        text(pair.guest().join("old/deep/g")).is_some() && !pair.guest().join("new").exists()
+    })
+    .await;
+    fs::write(pair.laptop().join(".towignore"), "*.o\n").unwrap();
+    fs::create_dir(pair.laptop().join("late")).unwrap();
+    fs::write(pair.laptop().join("late/x.o"), "ignored").unwrap();
+    for name in ["late/h", "late/i"] {
+        fs::write(pair.laptop().join(name), "late").unwrap();
+        eventually("what comes after new rules is seen", || pair.guest().join(name).exists()).await;
+    }
+    assert!(!pair.guest().join("late/x.o").exists());
+    fs::remove_file(pair.laptop().join("late/x.o")).unwrap();
+    let report = barrier(&live.asker(), Direction::Down).await;
+    assert!(report.conflicts.is_empty() && report.unsettled.is_empty(), "{report:?}");
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
+    live.end().await;
+    let report = pair.pull().await;
+    assert_eq!((report.came_down, report.went_up), (0, 0), "all of it was saved: {report:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edits_come_back_after_more_went_up_than_the_kernel_keeps_events() {
+    let pair = Pair::new();
+    // It keeps 16,384 unless it is told otherwise, and wakes nobody for those beyond.
+    for number in 0..17_000 {
+        fs::File::create(pair.laptop().join(number.to_string())).unwrap();
+    }
+    // Many frames follow the last event.
+    fs::write(pair.laptop().join("long"), vec![1; 32 << 20]).unwrap();
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    fs::write(pair.guest().join("made"), "there").unwrap();
+    eventually("this machine sees it", || pair.laptop().join("made").exists()).await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_being_written_comes_when_it_is_whole() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("f"), "first");
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Down).await;
+    let mut half = fs::File::create(pair.guest().join("half")).unwrap();
+    half.write_all(b"half").unwrap();
+    fs::write(pair.guest().join("whole"), "whole").unwrap();
+    eventually("the other file comes", || pair.laptop().join("whole").exists()).await;
+    assert!(!pair.laptop().join("half").exists());
+    half.write_all(b" and half").unwrap();
+    drop(half);
+    eventually("it comes whole", || {
+        text(pair.laptop().join("half")).is_some_and(|text| text == "half and half")
+    })
+    .await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_that_is_emptied_takes_nothing_with_it() {
+    let pair = Pair::new();
+    for number in 0..300 {
+        write(&pair.laptop().join(format!("f{number}")), "precious");
+    }
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Down).await;
+    for number in 0..300 {
+        fs::remove_file(pair.guest().join(format!("f{number}"))).unwrap();
+        if number % 30 == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    let report = barrier(&live.asker(), Direction::Down).await;
+    assert_eq!(report.held.len(), 300, "{:?}", report.lines());
+    assert_eq!(fs::read_dir(pair.laptop()).unwrap().count(), 300);
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_that_is_emptied_slowly_takes_little_with_it() {
+    let pair = Pair::new();
+    for number in 0..300 {
+        write(&pair.laptop().join(format!("f{number}")), "precious");
+    }
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Down).await;
+    let left = || fs::read_dir(pair.laptop()).unwrap().count();
+    let remove = |numbers: std::ops::Range<u32>| {
+        for number in numbers {
+            fs::remove_file(pair.guest().join(format!("f{number}"))).unwrap();
+        }
+    };
+    remove(0..60);
+    eventually("a few removals are followed", || left() == 240).await;
+    remove(60..120);
+    write(&pair.guest().join("g"), "comes all the same");
+    eventually("the rest goes on", || pair.laptop().join("g").exists()).await;
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    assert_eq!(left(), 241, "more than a hundred wait for the command's end");
+    remove(120..300);
+    let report = barrier(&live.asker(), Direction::Down).await;
+    assert_eq!((report.held.len(), left()), (240, 241), "{:?}", report.lines());
+    let report = barrier(&live.asker(), Direction::Down).await;
+    assert_eq!((report.removed_here, left()), (0, 241), "not the next time either");
+    live.end().await;
+}
+
+/// What a daemon that is killed a moment after an edit finds when it is started again.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_that_is_taken_back_after_the_daemon_died_stays_taken_back() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("f"), "first");
+    write(&pair.laptop().join("g"), "first");
+    pair.push().await;
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    write(&pair.laptop().join("f"), "second");
+    fs::remove_file(pair.laptop().join("g")).unwrap();
+    eventually("both edits go over", || {
+        text(pair.guest().join("f")).is_some_and(|text| text == "second")
+            && !pair.guest().join("g").exists()
+    })
+    .await;
+    let killed = pair.saved_state();
+    live.end().await;
+    pair.restore_state(killed);
+    write(&pair.laptop().join("f"), "first");
+    write(&pair.laptop().join("g"), "first");
+    pair.pull().await;
+    for side in [pair.laptop(), pair.guest()] {
+        assert_eq!(
+            (read(&side.join("f")), read(&side.join("g"))),
+            ("first".into(), "first".into())
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_that_a_sandbox_takes_back_after_the_daemon_died_are_not_the_users() {
+    let pair = Pair::new();
+    let (here, there) = (pair.laptop().join("d"), pair.guest().join("d"));
+    write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
+    write(&here.join(".gitignore"), "/notes\n");
+    write(&here.join("notes"), "mine");
+    pair.push().await;
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    // With its directory a file can be put aside and back, and look untouched.
+    let aside = pair.guest().with_file_name("aside");
+    write(&aside.join(".gitignore"), "");
+    let swap = || renameat_with(CWD, &there, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
+    swap();
+    eventually("the rules come", || text(here.join(".gitignore")).as_deref() == Some("")).await;
+    let killed = pair.saved_state();
+    live.end().await;
+    pair.restore_state(killed);
+    swap();
+    pair.push().await;
+    let report = pair.push().await;
+    assert!(!there.join("notes").exists(), "{report:?}");
+}
+
+/// What a command in the foreground asks for when its daemon died.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_daemon_keeps_a_folder_without_a_barrier() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("f"), "first");
+    pair.push().await;
+    write(&pair.guest().join("g"), "made while there was none");
+    let live = pair.keep_on();
+    eventually("what was made comes", || pair.laptop().join("g").exists()).await;
+    fs::write(pair.laptop().join("f"), "edited here").unwrap();
+    eventually("the sandbox sees an edit", || {
+        text(pair.guest().join("f")).is_some_and(|text| text == "edited here")
+    })
+    .await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn branches_come_as_soon_as_git_is_done() {
+    let pair = Pair::new();
+    write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
+    write(&pair.laptop().join(".git/refs/heads/main"), "1234\n");
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    fs::write(pair.guest().join(".git/index.lock"), "").unwrap();
+    fs::write(pair.guest().join(".git/refs/heads/main"), "5678\n").unwrap();
+    fs::write(pair.guest().join("f"), "f").unwrap();
+    eventually("other files come", || pair.laptop().join("f").exists()).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(read(&pair.laptop().join(".git/refs/heads/main")), "1234\n");
+    fs::remove_file(pair.guest().join(".git/index.lock")).unwrap();
+    eventually("the branch comes without anything else", || {
+        read(&pair.laptop().join(".git/refs/heads/main")) == "5678\n"
+    })
+    .await;
+    live.end().await;
+}
+
+/// A stream that breaks when that is wanted.
+fn until_cut(guest: PathBuf, open: FilesOpen, cut: Arc<Notify>) -> Ends {
+    let (near, mut middle_near) = tokio::io::duplex(64 << 10);
+    let (mut middle_far, far) = tokio::io::duplex(64 << 10);
+    serve(guest, open, far);
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut middle_near, &mut middle_far) => {}
+            () = cut.notified() => {}
+        }
+    });
+    framed(near)
+}
+
+/// One to a node that says what each says for a while after it was started anew.
+fn not_running() -> Ends {
+    let (near, far) = tokio::io::duplex(64 << 10);
+    let message = "the sandbox is not running on this node: it is not ready, or not here".into();
+    let error = StreamError { code: StreamErrorCode::NotRunning.into(), message };
+    tokio::spawn(async move {
+        let (mut reader, mut writer) = framed(far);
+        writer.send_message(FrameKind::Error, &error).await.unwrap();
+        while let Ok(Some(_)) = reader.next().await {}
+    });
+    framed(near)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_taking_the_sandbox_over_is_waited_for() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("f"), "first");
+    let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
+    let (guest, cuts, count) = (pair.guest().to_owned(), cut.clone(), opened.clone());
+    let live = pair.keep(move |open| match count.fetch_add(1, Ordering::Relaxed) {
+        1 | 2 => Ok(not_running()),
+        _ => Ok(until_cut(guest.clone(), open, cuts.clone())),
+    });
+    barrier(&live.asker(), Direction::Up).await;
+    cut.notify_one();
+    eventually("it is tried again", || opened.load(Ordering::Relaxed) >= 4).await;
+    fs::write(pair.laptop().join("f"), "edited here").unwrap();
+    eventually("the sandbox sees an edit", || {
+        text(pair.guest().join("f")).is_some_and(|text| text == "edited here")
+    })
+    .await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_breaks_is_opened_anew_and_nothing_is_missed() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("f"), "first");
+    let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
+    let (guest, cuts, count) = (pair.guest().to_owned(), cut.clone(), opened.clone());
+    let live = pair.keep(move |open| {
+        count.fetch_add(1, Ordering::Relaxed);
+        Ok(until_cut(guest.clone(), open, cuts.clone()))
+    });
+    barrier(&live.asker(), Direction::Up).await;
+    for number in 1..4 {
+        cut.notify_one();
+        fs::write(pair.laptop().join("f"), format!("here {number}")).unwrap();
+        fs::write(pair.guest().join("g"), format!("there {number}")).unwrap();
+        eventually("both edits go over", || {
+            text(pair.guest().join("f")).is_some_and(|text| text == format!("here {number}"))
+                && text(pair.laptop().join("g"))
+                    .is_some_and(|text| text == format!("there {number}"))
+        })
+        .await;
+    }
+    assert!(opened.load(Ordering::Relaxed) >= 4);
+    live.end().await;
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_sides_at_work_for_a_while_end_alike() {
+    let pair = Pair::quick();
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    let work = |root: PathBuf, step: usize| async move {
+        for number in 0..400 {
+            let at = root.join(format!("d{}", number * step % 7));
+            match number % 5 {
+                0 => drop(fs::remove_dir_all(&at)),
+                1 => drop(fs::rename(&at, root.join(format!("d{}", number % 7)))),
+                _ => {
+                    let _ = fs::create_dir_all(&at);
+                    let _ =
+                        fs::write(at.join(format!("f{}", number % 11)), format!("{step} {number}"));
+                }
+            }
+            if number % 16 == 0 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
+    };
+    let (laptop, guest) = (pair.laptop().to_owned(), pair.guest().to_owned());
+    tokio::join!(tokio::spawn(work(laptop, 3)), tokio::spawn(work(guest, 5))).0.unwrap();
+    let mut report = barrier(&live.asker(), Direction::Down).await;
+    for _ in 0..5 {
+        if report.unsettled.is_empty() {
+            break;
+        }
+        report = barrier(&live.asker(), Direction::Down).await;
+    }
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()), "{report:?}");
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_held_comes_when_it_is_accepted_and_is_held_again_when_it_changes() {
+    let pair = Pair::new();
+    write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
+    write(&pair.laptop().join(".gitignore"), "*.o\n");
+    write(&pair.laptop().join("d/x.o"), "object");
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    write(&pair.guest().join(".envrc"), "first");
+    write(&pair.guest().join(".vscode/tasks.json"), "tasks");
+    let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
+    let asker = live.asker();
+    let why = async |text: &str| {
+        ask(&asker, Wish { why: Some(path(text)), ..just(Direction::Down) }).await.why.unwrap()
+    };
+    assert_eq!(why(".envrc").await, "held: a tool on this machine could run code from it");
+    assert_eq!(why("d/x.o").await, "stays here: ignored by `*.o` in .gitignore");
+    assert_eq!(why(".gitignore").await, "synced: both sides have the same");
+
+    let accept = Wish { accept: vec![path(".envrc")], ..just(Direction::Down) };
+    let state = ask(&asker, accept).await;
+    assert_eq!(read(&pair.laptop().join(".envrc")), "first");
+    assert!(state.held.iter().all(|(path, _)| path.to_string().starts_with(".vscode")));
+    assert!(!state.held.is_empty() && !pair.laptop().join(".vscode").exists());
+    write(&pair.guest().join(".envrc"), "second");
+    let state = ask(&asker, just(Direction::Down)).await;
+    assert!(state.held.iter().any(|(held, _)| *held == path(".envrc")), "{:?}", state.held);
+    assert_eq!(read(&pair.laptop().join(".envrc")), "first");
+    drop(asker);
+    live.end().await;
+}
+
+/// As `configure` does with its tests: what was looked for a moment after it went may be there again.
+async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
+    let pair = Pair::quick();
+    write(&pair.laptop().join("f"), "first");
+    let live = pair.keep(pair.opener());
+    barrier(&live.asker(), Direction::Up).await;
+    for number in 0..400_u64 {
+        let at = side(&pair).join(format!("t{}.o", number % 3));
+        fs::write(&at, "x".repeat(usize::try_from(number).unwrap())).unwrap();
+        tokio::time::sleep(Duration::from_millis(number % 7)).await;
+        fs::remove_file(&at).unwrap();
+        tokio::time::sleep(Duration::from_millis(number % 2)).await;
+    }
+    let report = barrier(&live.asker(), Direction::Down).await;
+    assert!(report.conflicts.is_empty(), "{:?}", report.conflicts);
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_sandbox_removes_and_makes_again_is_no_conflict() {
+    remove_and_make_again(Pair::guest).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_removed_here_and_made_again_is_no_conflict() {
+    remove_and_make_again(Pair::laptop).await;
+}

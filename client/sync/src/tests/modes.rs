@@ -1,0 +1,64 @@
+//! Whoever changes a file's mode is heard, whatever happens to what is in the file.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use super::support::{Pair, Random, write};
+use crate::Direction;
+
+const ROUNDS: usize = 400;
+const MODES: [u32; 3] = [0o644, 0o755, 0o600];
+
+/// One barrier is enough: the side that changed the mode since the last one has its way, the laptop if both did.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_barrier_makes_modes_alike_and_takes_none_back() {
+    let (pair, mut random) = (Pair::quick(), Random::new(1));
+    let sides = [pair.laptop(), pair.guest()].map(|side| side.join("f"));
+    write(&sides[0], "text 0");
+    set(&sides[0], MODES[0]);
+    pair.push().await;
+    let mut agreed = MODES[0];
+    let mut past = Vec::new();
+    for round in 0..ROUNDS {
+        // Two edits would be a conflict, in which the laptop's version wins with its mode.
+        let work = match random.below(5) {
+            0 => None,
+            1 => Some((random.below(2), fs::read_to_string(&sides[0]).unwrap())),
+            2 => Some((random.below(2), format!("text {}", round % 10))),
+            _ => Some((random.below(2), format!("longer {}", "x".repeat(round)))),
+        };
+        if let Some((side, text)) = &work {
+            match random.below(2) {
+                0 => write(&sides[*side], text),
+                _ => fs::write(&sides[*side], text).unwrap(),
+            }
+        }
+        for side in &sides {
+            if random.below(3) == 0 {
+                set(side, MODES[random.below(MODES.len())]);
+            }
+        }
+        // Before a command, nobody looks for what the sandbox did since the last one.
+        let is_quiet_there = mode(&sides[1]) == agreed && !matches!(work, Some((1, _)));
+        let direction =
+            if is_quiet_there && random.below(2) == 0 { Direction::Up } else { Direction::Down };
+        let [laptop, guest] = [mode(&sides[0]), mode(&sides[1])];
+        let wanted = if laptop == agreed { guest } else { laptop };
+        let edited = work.map(|(side, text)| (side, text.len()));
+        past.push(format!("{agreed:o}: {laptop:o} {guest:o} {edited:?} {direction:?}"));
+        let report = pair.attempt(direction, pair.opener()).await.unwrap();
+        let found = [mode(&sides[0]), mode(&sides[1])];
+        let last = &past[past.len().saturating_sub(3)..];
+        assert_eq!(found, [wanted; 2], "{wanted:o} wanted after {last:#?}: {report:?}");
+        agreed = wanted;
+    }
+}
+
+fn set(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}

@@ -1,0 +1,300 @@
+//! Random work on both sides, between streams that are cut, ends that are killed and clocks that jump:
+//! nothing that anybody wrote is lost, and both sides end alike.
+//!
+//! `TOWLINE_SYNC_SEEDS` asks for more seeds than usual, `TOWLINE_SYNC_SEED` replays one.
+#![allow(clippy::print_stderr, reason = "says how to replay what failed")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use towline_proto::v1::FilesOpen;
+
+use super::faults::cut_after;
+use super::support::{Pair, Random, tree};
+use crate::{Direction, Report};
+
+/// Steps of one seed.
+const STEPS: usize = 500;
+const SEEDS: u64 = 4;
+/// Barriers until nothing moves any more.
+const ROUNDS: usize = 12;
+/// Files and directories share them, so that each becomes the other.
+const NAMES: [&[u8]; 7] = [b"a", b"A", b"b", b"caf\xe9 \n", b"-x", b"c.rs", &[b'n'; 255]];
+/// Far from now, and from each other.
+const TIMES: [u64; 4] = [0, 1_000_000_000, 1_999_999_999, 4_000_000_000];
+
+#[test]
+fn random_work_on_both_sides_ends_alike_and_loses_nothing() {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let seeds = match number("TOWLINE_SYNC_SEED") {
+        Some(seed) => seed..=seed,
+        None => 1..=number("TOWLINE_SYNC_SEEDS").unwrap_or(SEEDS),
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let mut written = 0;
+    for seed in seeds {
+        let replay = Replay(seed);
+        written += runtime.block_on(play(seed));
+        drop(replay);
+    }
+    assert!(written > 0);
+    let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let open = open.filter_map(|fd| fs::read_link(fd.path()).ok());
+    let watching = open.filter(|what| what == Path::new("anon_inode:inotify")).count();
+    assert!(watching < 64, "{watching} inotify instances: later seeds and other tests get none");
+}
+
+/// Says which seed it was, if it fails.
+struct Replay(u64);
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("TOWLINE_SYNC_SEED={} plays this again", self.0);
+        }
+    }
+}
+
+/// One seed's work. Every file and link says a text of its own, by a number.
+struct Work {
+    random: Random,
+    pair: Pair,
+    written: u32,
+    /// What somebody who saw it replaced or removed: it may be gone.
+    gone: BTreeSet<u32>,
+    /// Versions kept aside that a report has named, or that were made when none came.
+    told: BTreeSet<PathBuf>,
+}
+
+async fn play(seed: u64) -> u32 {
+    let (gone, told) = Default::default();
+    let mut work = Work { random: Random::new(seed), pair: Pair::quick(), written: 0, gone, told };
+    for _ in 0..STEPS {
+        work.step().await;
+    }
+    work.settle().await;
+    work.written
+}
+
+impl Work {
+    fn below(&mut self, bound: usize) -> usize {
+        self.random.below(bound)
+    }
+
+    async fn step(&mut self) {
+        let number = self.below(2);
+        let side = [self.pair.laptop(), self.pair.guest()][number].to_owned();
+        match self.below(100) {
+            0..40 => self.write(&side),
+            40..52 => self.remove(&side),
+            52..66 => self.rename(&side),
+            66..74 => self.change_mode(&side),
+            74..80 => self.link(&side),
+            80..92 => {
+                let direction = self.direction();
+                self.barrier(direction).await;
+            }
+            92..96 => self.cut().await,
+            96..98 => self.kill_here().await,
+            _ => self.pair.restart_guest(),
+        }
+    }
+
+    /// Any path, at most two levels deep.
+    fn path(&mut self) -> PathBuf {
+        let depth = 1 + self.below(2);
+        (0..depth).map(|_| std::ffi::OsStr::from_bytes(self.random.one_of(&NAMES))).collect()
+    }
+
+    /// Something that is there.
+    fn existing(&mut self, side: &Path) -> Option<PathBuf> {
+        let all = paths(side);
+        if all.is_empty() { None } else { Some(all[self.below(all.len())].clone()) }
+    }
+
+    fn next_text(&mut self) -> String {
+        self.written += 1;
+        format!("{}:", self.written)
+    }
+
+    fn write(&mut self, side: &Path) {
+        let at = side.join(self.path());
+        let length = [0, 7, 7, 7, 300, 200_000][self.below(6)];
+        if at.is_dir() || fs::create_dir_all(at.parent().unwrap()).is_err() {
+            return;
+        }
+        self.forget(&at);
+        let text = self.next_text() + &"x".repeat(length);
+        if at.is_symlink() || self.below(2) == 0 {
+            // As editors do it.
+            let new = side.join("~new");
+            fs::write(&new, text).unwrap();
+            fs::rename(new, &at).unwrap();
+        } else {
+            fs::write(&at, text).unwrap();
+        }
+        if self.below(4) == 0 {
+            let time = UNIX_EPOCH + Duration::from_secs(TIMES[self.below(TIMES.len())]);
+            fs::File::options().write(true).open(&at).unwrap().set_modified(time).unwrap();
+        }
+    }
+
+    fn remove(&mut self, side: &Path) {
+        let Some(path) = self.existing(side) else { return };
+        let at = side.join(path);
+        self.forget(&at);
+        let is_directory = at.is_dir() && !at.is_symlink();
+        if is_directory { fs::remove_dir_all(at) } else { fs::remove_file(at) }.unwrap();
+    }
+
+    fn rename(&mut self, side: &Path) {
+        let Some(path) = self.existing(side) else { return };
+        let to = side.join(self.path());
+        let replaced = texts(&to);
+        if fs::rename(side.join(path), to).is_ok() {
+            self.gone.extend(replaced);
+        }
+    }
+
+    fn change_mode(&mut self, side: &Path) {
+        let Some(path) = self.existing(side) else { return };
+        let at = side.join(path);
+        // Whoever is not root must still get into directories.
+        let modes = if at.is_dir() { [0o755, 0o700] } else { [0o644, 0o755] };
+        let mode = modes[self.below(2)];
+        if !at.is_symlink() {
+            fs::set_permissions(at, fs::Permissions::from_mode(mode)).unwrap();
+        }
+    }
+
+    fn link(&mut self, side: &Path) {
+        let at = side.join(self.path());
+        if at.is_dir() || fs::create_dir_all(at.parent().unwrap()).is_err() {
+            return;
+        }
+        self.forget(&at);
+        let _ = fs::remove_file(&at);
+        symlink(self.next_text(), at).unwrap();
+    }
+
+    /// Whoever replaces or removes this has seen it.
+    fn forget(&mut self, at: &Path) {
+        self.gone.extend(texts(at));
+    }
+
+    fn direction(&mut self) -> Direction {
+        if self.below(2) == 0 { Direction::Up } else { Direction::Down }
+    }
+
+    async fn barrier(&mut self, direction: Direction) -> Report {
+        let report = self.pair.attempt(direction, self.pair.opener()).await.unwrap();
+        self.told.extend(report.conflicts.iter().map(|(_, aside)| aside.clone()));
+        let kept = kept(self.pair.laptop());
+        if direction == Direction::Up || !report.unsettled.is_empty() {
+            // The daemon went on, and left before anybody asked again.
+            self.told.extend(kept.iter().cloned());
+        }
+        assert!(kept.is_subset(&self.told), "nobody was told of {:?}", kept.difference(&self.told));
+        report
+    }
+
+    /// A barrier whose stream is cut somewhere, and cannot be opened anew.
+    async fn cut(&mut self) {
+        let (direction, bytes, up) = (self.direction(), self.below(20_000), self.below(2) == 0);
+        let (opened, guest) = (AtomicU32::new(0), self.pair.guest().to_owned());
+        let open = move |open: FilesOpen| match opened.fetch_add(1, Ordering::Relaxed) {
+            0 => Ok(cut_after(guest.clone(), open, bytes as u64, up)),
+            _ => Err(anyhow::anyhow!("no way")),
+        };
+        let _ = self.pair.attempt(direction, open).await;
+        self.told.extend(kept(self.pair.laptop()));
+    }
+
+    /// The daemon dies after it changed both sides, before it could say or save so.
+    async fn kill_here(&mut self) {
+        let saved = self.pair.saved_state();
+        self.cut().await;
+        self.pair.restore_state(saved);
+        self.told.extend(kept(self.pair.laptop()));
+    }
+
+    async fn settle(&mut self) {
+        let mut last = Report::default();
+        for _ in 0..ROUNDS {
+            last = self.barrier(Direction::Down).await;
+            let moved = last.went_up + last.came_down + last.removed_here + last.removed_there;
+            if moved == 0 && last.unsettled.is_empty() {
+                break;
+            }
+        }
+        let (laptop, guest) = (self.pair.laptop(), self.pair.guest());
+        let [here, there] = [laptop, guest].map(tree);
+        let differ = |path: &&PathBuf| here.get(*path) != there.get(*path);
+        let differing = here.keys().chain(there.keys()).filter(differ);
+        let differing: BTreeMap<&PathBuf, _> =
+            differing.map(|path| (path, [here.get(path), there.get(path)])).collect();
+        let all = format!("{differing:#?}: {last:?}").replace(&"n".repeat(255), "nn");
+        assert!(differing.is_empty(), "both sides differ: {all}");
+        assert_eq!((last.held.len(), last.failed.len()), (0, 0), "{last:?}");
+        let there = texts(laptop);
+        let lost: Vec<u32> = (1..=self.written)
+            .filter(|text| !there.contains(text) && !self.gone.contains(text))
+            .collect();
+        assert!(lost.is_empty(), "texts {lost:?} are nowhere");
+        let outside: Vec<_> = fs::read_dir(laptop.parent().unwrap()).unwrap().flatten().collect();
+        assert!(outside.len() <= 3, "something is outside of both folders: {outside:?}");
+    }
+}
+
+/// All paths below a folder but what is ours, parents first.
+fn paths(folder: &Path) -> Vec<PathBuf> {
+    let mut all = Vec::new();
+    collect(folder, Path::new(""), &mut all);
+    all.retain(|path| !path.starts_with(".tow"));
+    all
+}
+
+fn collect(folder: &Path, at: &Path, all: &mut Vec<PathBuf>) {
+    let entries = fs::read_dir(folder.join(at)).into_iter().flatten().flatten();
+    let mut names: Vec<_> = entries.map(|entry| entry.file_name()).collect();
+    names.sort();
+    for name in names {
+        let path = at.join(name);
+        all.push(path.clone());
+        if !folder.join(&path).is_symlink() {
+            collect(folder, &path, all);
+        }
+    }
+}
+
+/// The sandbox's versions that are kept aside.
+fn kept(laptop: &Path) -> BTreeSet<PathBuf> {
+    let aside = Path::new(".tow/conflicts");
+    let mut all = Vec::new();
+    collect(laptop, aside, &mut all);
+    all.retain(|path| laptop.join(path).is_file());
+    all.into_iter().collect()
+}
+
+/// The numbers of all that is said at and below a path.
+fn texts(at: &Path) -> BTreeSet<u32> {
+    let mut all = Vec::new();
+    if !at.is_symlink() {
+        collect(at, Path::new(""), &mut all);
+    }
+    all.iter().filter_map(|path| text(&at.join(path))).chain(text(at)).collect()
+}
+
+fn text(at: &Path) -> Option<u32> {
+    let bytes = match fs::read_link(at) {
+        Ok(target) => target.as_os_str().as_bytes().to_vec(),
+        Err(_) => fs::read(at).ok()?,
+    };
+    let end = bytes.iter().position(|byte| *byte == b':')?;
+    std::str::from_utf8(&bytes[..end]).ok()?.parse().ok()
+}

@@ -1,0 +1,268 @@
+//! A laptop's and a sandbox's tree in scratch directories, and streams between their two ends.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use proptest::prelude::Rng as _;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+use tempfile::TempDir;
+use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex, split};
+use towline_proto::v1::FilesOpen;
+use towline_streams::{FrameReader, FrameWriter};
+
+use crate::{
+    Asker, Direction, Live, NoStream, Opener, Progress, Report, State, Stream, Target, Wish,
+};
+
+/// What a seed decides.
+pub(super) struct Random(TestRng);
+
+impl Random {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut bytes = [0; 32];
+        bytes[..8].copy_from_slice(&seed.to_le_bytes());
+        Self(TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
+    }
+
+    pub(super) fn below(&mut self, bound: usize) -> usize {
+        usize::try_from(self.0.next_u32()).unwrap() % bound
+    }
+
+    pub(super) fn one_of<'a, T: ?Sized>(&mut self, all: &[&'a T]) -> &'a T {
+        all[self.below(all.len())]
+    }
+}
+
+pub(super) type Ends = (FrameReader<ReadHalf<DuplexStream>>, FrameWriter<WriteHalf<DuplexStream>>);
+
+/// Two trees and the state between them.
+pub(super) struct Pair {
+    scratch: Arc<TempDir>,
+    guest: PathBuf,
+    restarts: u32,
+    target: Target,
+}
+
+impl Pair {
+    pub(super) fn new() -> Self {
+        Self::within(tempfile::tempdir().unwrap())
+    }
+
+    /// In memory where the machine has such a place: for many small cases that wait for a disk.
+    pub(super) fn quick() -> Self {
+        let in_memory = tempfile::tempdir_in("/dev/shm");
+        Self::within(in_memory.or_else(|_| tempfile::tempdir()).unwrap())
+    }
+
+    pub(super) fn within(scratch: TempDir) -> Self {
+        let target =
+            Target { folder: scratch.path().join("laptop"), state: scratch.path().join("state") };
+        let guest = scratch.path().join("guest");
+        fs::create_dir(&target.folder).unwrap();
+        fs::create_dir(&guest).unwrap();
+        Self { scratch: Arc::new(scratch), guest, restarts: 0, target }
+    }
+
+    /// Another sandbox of the same folder.
+    pub(super) fn another(&self, name: &str) -> Self {
+        let guest = self.scratch.path().join(name);
+        fs::create_dir(&guest).unwrap();
+        let target = Target { state: guest.with_extension("state"), ..self.target.clone() };
+        Self { scratch: self.scratch.clone(), guest, restarts: 0, target }
+    }
+
+    /// Another laptop with the same sandbox.
+    pub(super) fn second_laptop(&self) -> Self {
+        Self { guest: self.guest.clone(), ..Self::new() }
+    }
+
+    pub(super) fn shared_state(&self) -> PathBuf {
+        self.target.shared_state()
+    }
+
+    pub(super) fn laptop(&self) -> &Path {
+        &self.target.folder
+    }
+
+    pub(super) fn guest(&self) -> &Path {
+        &self.guest
+    }
+
+    /// The same tree behind an agent that knows nothing of it.
+    pub(super) fn restart_guest(&mut self) {
+        // An agent knows a tree by its path: this one has never been anybody's.
+        self.restarts += 1;
+        let new = self.guest.with_extension(self.restarts.to_string());
+        fs::rename(&self.guest, &new).unwrap();
+        self.guest = new;
+    }
+
+    /// What a daemon that is killed leaves of what it knows.
+    pub(super) fn saved_state(&self) -> Option<Vec<u8>> {
+        fs::read(self.target.state.join("state")).ok()
+    }
+
+    pub(super) fn restore_state(&self, saved: Option<Vec<u8>>) {
+        let file = self.target.state.join("state");
+        match saved {
+            Some(saved) => fs::write(file, saved).unwrap(),
+            None => drop(fs::remove_file(file)),
+        }
+    }
+
+    pub(super) async fn push(&self) -> Report {
+        self.attempt(Direction::Up, self.opener()).await.unwrap()
+    }
+
+    pub(super) async fn pull(&self) -> Report {
+        self.attempt(Direction::Down, self.opener()).await.unwrap()
+    }
+
+    /// One barrier by a daemon that knows nothing but what was saved, and leaves.
+    pub(super) async fn attempt(
+        &self,
+        direction: Direction,
+        open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
+    ) -> anyhow::Result<Report> {
+        let live = self.keep(open);
+        let state = live.asker().ask(just(direction), quiet()).await;
+        live.end().await;
+        let state = state.unwrap_or_else(|| Err(anyhow::anyhow!("nobody made the barrier")));
+        Ok(state?.report)
+    }
+
+    /// Keeps both trees alike from the first barrier on.
+    pub(super) fn keep(
+        &self,
+        open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
+    ) -> Live {
+        Live::start(self.target.clone(), Opening(open), false)
+    }
+
+    /// The same by a daemon that goes on where another one died.
+    pub(super) fn keep_on(&self) -> Live {
+        Live::start(self.target.clone(), Opening(self.opener()), true)
+    }
+
+    /// Opens streams with a real guest's end behind them.
+    pub(super) fn opener(
+        &self,
+    ) -> impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static {
+        let guest = self.guest.clone();
+        move |open| {
+            let (near, far) = duplex(64 << 10);
+            serve(guest.clone(), open, far);
+            Ok(framed(near))
+        }
+    }
+}
+
+/// A guest's end of a stream, on the tree at `root`.
+pub(super) fn serve(root: PathBuf, open: FilesOpen, far: DuplexStream) {
+    let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+    let (reader, writer) = framed(far);
+    tokio::spawn(async move {
+        towline_guest_agent::files::serve(open, reader, writer, &root, uid, gid).await;
+    });
+}
+
+struct Opening<F>(F);
+
+impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener for Opening<F> {
+    type Reader = ReadHalf<DuplexStream>;
+    type Writer = WriteHalf<DuplexStream>;
+
+    async fn open(
+        &self,
+        open: FilesOpen,
+        _anew: bool,
+    ) -> Result<Stream<Self::Reader, Self::Writer>, NoStream> {
+        let (reader, writer) = (self.0)(open).map_err(|error| NoStream { error, retry: false })?;
+        Ok(Stream { reader, writer, held: None })
+    }
+}
+
+pub(super) async fn barrier(asker: &Asker, direction: Direction) -> Report {
+    ask(asker, just(direction)).await.report
+}
+
+pub(super) async fn ask(asker: &Asker, wish: Wish) -> State {
+    asker.ask(wish, quiet()).await.unwrap().unwrap()
+}
+
+pub(super) fn just(direction: Direction) -> Wish {
+    Wish { direction, accept: Vec::new(), why: None }
+}
+
+pub(super) fn framed(stream: DuplexStream) -> Ends {
+    let (reader, writer) = split(stream);
+    (FrameReader::new(reader), FrameWriter::new(writer))
+}
+
+fn quiet() -> Progress {
+    Arc::new(|_| {})
+}
+
+/// Waits until something is so.
+pub(super) async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+    for _ in 0..3000 {
+        if is_so() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("{what}: not within half a minute");
+}
+
+/// Writes a file that was written a while ago, at a time of its own: what is written at this moment
+/// is looked at twice, which tests of exact counts do not want.
+pub(super) fn write(path: &Path, text: &str) {
+    static TIME: AtomicU64 = AtomicU64::new(1);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+    let time = Duration::new(1_700_000_000 + TIME.fetch_add(1, Ordering::Relaxed), 5);
+    fs::File::options().write(true).open(path).unwrap().set_modified(UNIX_EPOCH + time).unwrap();
+}
+
+pub(super) fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// Everything that is synced of a tree, but for what is ours.
+pub(super) fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
+    let mut all = BTreeMap::new();
+    walk(root, Path::new(""), &mut all);
+    all
+}
+
+fn walk(root: &Path, at: &Path, all: &mut BTreeMap<PathBuf, String>) {
+    for item in fs::read_dir(root.join(at)).unwrap() {
+        let item = item.unwrap();
+        let path = at.join(item.file_name());
+        if path == Path::new(".tow") {
+            continue;
+        }
+        let meta = fs::symlink_metadata(root.join(&path)).unwrap();
+        let what = if meta.is_dir() {
+            walk(root, &path, all);
+            format!("directory {:o}", meta.permissions().mode() & 0o777)
+        } else if meta.is_symlink() {
+            format!("link {:?}", fs::read_link(root.join(&path)).unwrap())
+        } else {
+            let text = fs::read(root.join(&path)).unwrap();
+            let mode = meta.permissions().mode() & 0o777;
+            format!(
+                "file {mode:o} {}.{} {:?}",
+                meta.mtime(),
+                meta.mtime_nsec(),
+                blake3::hash(&text)
+            )
+        };
+        all.insert(path, what);
+    }
+}
