@@ -1,9 +1,9 @@
-//! What a desired state means, wherever it is read.
+//! Helpers for the [`Desired`] state of a sandbox.
 
 use crate::v1::Desired;
 
 impl Desired {
-    /// Whether a sandbox that is wanted so holds CPU and memory.
+    /// Returns whether a sandbox in this desired state reserves CPU and memory.
     pub fn is_up(self) -> bool {
         matches!(self, Self::Running | Self::Paused)
     }

@@ -1,16 +1,17 @@
-//! What both ends of a durable stream keep, without IO: bytes that the other end has not
-//! acknowledged, how far each direction came, and what may be sent next.
+//! Sans-IO state of a durable stream, which survives the loss of its link: a resend buffer of
+//! unacknowledged bytes, offsets and flow control.
 //!
-//! [`Outbound`] and [`Inbound`] are one direction each. [`Durable`] is both directions of a forwarded connection, the same at the laptop and in the guest:
+//! [`Outbound`] and [`Inbound`] are one direction each. [`Durable`] combines them into a forwarded
+//! connection, and is the same on the client and in the guest:
 //!
 //! ```text
-//! attach --> live --TCP_DATA, TCP_EOF, TCP_ACK--> complete     (both ends are acknowledged)
+//! attach --> live --TCP_DATA, TCP_EOF, TCP_ACK--> complete     (both EOFs are acknowledged)
 //!   ^          |---- TCP_RESET ------------------> reset
-//!   +- detach -+                                               (the link broke; offsets say where to go on)
+//!   +- detach -+                                               (link lost; resume by offset)
 //! ```
-//! Invariant: `acked <= sent <= end` of what is sent, and offsets only grow. The end of a direction
-//! has a place of its own after its last byte, so that it is acknowledged like one. A sender never
-//! goes beyond what its receiver granted: that bounds what a hostile peer can make us hold.
+//! Invariant: `acked <= sent <= end` on the sending side, and offsets only grow. EOF takes one offset
+//! after the last byte, like TCP's FIN, so that it can be acknowledged. A sender never exceeds the
+//! receiver's limit, which bounds the memory that a hostile peer can consume.
 
 mod connection;
 
@@ -20,39 +21,39 @@ use bytes::Bytes;
 
 pub use connection::{Durable, Outgoing, Write};
 
-/// Says how the other end broke the protocol.
+/// A protocol violation by the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurableError {
-    /// Bytes that begin after what came before them.
+    /// Data starts beyond the end of the data received so far.
     #[error("the stream went from byte {expected} to byte {got}: {} bytes are missing", got - expected)]
     Gap {
-        /// Where it should have gone on.
+        /// The expected offset.
         expected: u64,
-        /// Where it went on.
+        /// The received offset.
         got: u64,
     },
-    /// More than was granted.
-    #[error("more was sent than was granted")]
+    /// Data exceeds the flow control limit.
+    #[error("the peer exceeded the flow control limit")]
     Window,
-    /// An offset that was never reached, or was forgotten.
-    #[error("byte {wanted} is asked for, but {from} to {to} is what there is")]
+    /// An offset lies outside the resend buffer.
+    #[error("offset {wanted} was requested, but only {from} to {to} is buffered")]
     Gone {
-        /// What was asked for.
+        /// The requested offset.
         wanted: u64,
-        /// The first byte still held.
+        /// The offset of the first buffered byte.
         from: u64,
-        /// The end of what there is.
+        /// The offset after the last buffered byte.
         to: u64,
     },
-    /// Bytes after the end, or another end than before.
-    #[error("the stream goes on after its end")]
+    /// Data after EOF, or a second EOF at another offset.
+    #[error("data after the end of the stream")]
     AfterEnd,
-    /// A frame that is not what its kind says.
+    /// A frame's body does not match its kind.
     #[error("a frame of kind {0} is malformed")]
     Malformed(u8),
 }
 
-/// What is sent, from the first byte not yet acknowledged.
+/// The resend buffer of one direction: all bytes from the first unacknowledged one.
 #[derive(Debug, Default)]
 pub struct Outbound {
     chunks: VecDeque<Bytes>,
@@ -65,14 +66,14 @@ pub struct Outbound {
 }
 
 impl Outbound {
-    /// Nothing before `offset` is ours: somebody else has sent it.
+    /// Starts the stream at `offset`. The bytes before it came from a previous sender.
     pub fn begin_at(&mut self, offset: u64) {
         self.acked = offset;
         self.sent = offset;
         self.end += offset;
     }
 
-    /// Adds bytes at the end.
+    /// Appends bytes.
     pub fn push(&mut self, bytes: Bytes) {
         self.end += bytes.len() as u64;
         if !bytes.is_empty() {
@@ -80,54 +81,59 @@ impl Outbound {
         }
     }
 
-    /// Nothing comes from here on.
+    /// Marks the end of the stream.
     pub fn finish(&mut self) {
         self.finished = true;
     }
 
-    /// Whether nothing comes from here on.
+    /// Returns whether the end of the stream has been marked.
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// Offset after the last byte there is.
+    /// Returns the offset of the next byte to send.
+    pub fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    /// Returns the offset after the last byte.
     pub fn end(&self) -> u64 {
         self.end
     }
 
-    /// Bytes in memory.
+    /// Returns the number of buffered bytes.
     pub fn held(&self) -> usize {
         usize::try_from(self.end - self.acked).unwrap_or(usize::MAX)
     }
 
-    /// Forgets what the other end has; an offset beyond what was sent means all that was.
+    /// Discards the bytes before `offset`, which is clamped to the bytes sent.
     pub fn acknowledge(&mut self, offset: u64) {
-        self.forget_until(offset.clamp(self.acked, self.sent));
+        self.discard_before(offset.clamp(self.acked, self.sent));
     }
 
-    /// Goes on sending from `offset`, on a new link.
+    /// Resumes sending at `offset`, on a new link.
     pub fn resume_at(&mut self, offset: u64) -> Result<(), DurableError> {
         if !(self.acked..=self.end).contains(&offset) {
             return Err(DurableError::Gone { wanted: offset, from: self.acked, to: self.end });
         }
-        self.forget_until(offset);
+        self.discard_before(offset);
         self.sent = offset;
         self.end_sent = false;
         Ok(())
     }
 
-    /// Whether there are bytes to send below `limit`, or the end is to be told.
+    /// Returns whether there are unsent bytes below `limit`, or an unsent EOF.
     pub fn wants_to_send(&self, limit: u64) -> bool {
         self.sent < self.end.min(limit)
             || (self.finished && !self.end_sent && self.sent == self.end)
     }
 
-    /// Whether there are bytes that were not sent, if only for want of a grant.
+    /// Returns whether there are unsent bytes, regardless of flow control.
     pub fn has_unsent(&self) -> bool {
         self.sent < self.end
     }
 
-    /// The next bytes to send, at most `max` and none at or beyond `limit`, with their offset.
+    /// Takes the next bytes to send and their offset: at most `max`, and all below `limit`.
     pub fn next(&mut self, limit: u64, max: usize) -> Option<(u64, Bytes)> {
         let allowed = usize::try_from(limit.saturating_sub(self.sent)).unwrap_or(usize::MAX);
         let max = max.min(allowed);
@@ -149,7 +155,7 @@ impl Outbound {
         None
     }
 
-    /// The offset of the end, once all is sent and this is not.
+    /// Takes the EOF offset, once all data is sent and the EOF is not.
     pub fn next_end(&mut self) -> Option<u64> {
         let due = self.finished && !self.end_sent && self.sent == self.end;
         if due {
@@ -158,7 +164,7 @@ impl Outbound {
         due.then_some(self.end)
     }
 
-    fn forget_until(&mut self, offset: u64) {
+    fn discard_before(&mut self, offset: u64) {
         let mut drop = offset.saturating_sub(self.acked);
         while let Some(front) = self.chunks.front_mut() {
             let len = front.len() as u64;
@@ -173,7 +179,7 @@ impl Outbound {
     }
 }
 
-/// How far a direction came that we receive.
+/// The offsets of a receiving direction.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Inbound {
     received: u64,
@@ -182,28 +188,28 @@ pub struct Inbound {
 }
 
 impl Inbound {
-    /// Bytes received, each once.
+    /// Returns the number of bytes received, without duplicates.
     pub fn received(&self) -> u64 {
         self.received
     }
 
-    /// Bytes passed on.
+    /// Returns the number of bytes delivered to the consumer.
     pub fn consumed(&self) -> u64 {
         self.consumed
     }
 
-    /// Bytes that were passed on and not yet acknowledged.
+    /// Returns the number of bytes consumed but not yet acknowledged.
     pub fn unacknowledged(&self) -> u64 {
         self.consumed - self.acked
     }
 
-    /// Whether all that was received is passed on.
+    /// Returns whether all received bytes have been consumed.
     pub fn is_drained(&self) -> bool {
         self.consumed == self.received
     }
 
-    /// Takes bytes at `offset`, cutting off what was received before. What is received and not yet
-    /// passed on must stay within `window`.
+    /// Accepts bytes at `offset` and returns those that are new. Unconsumed bytes must not exceed
+    /// `window`.
     pub fn take(
         &mut self,
         offset: u64,
@@ -226,7 +232,7 @@ impl Inbound {
         Ok(Some(fresh))
     }
 
-    /// Skips what the sender no longer has.
+    /// Skips to `offset`, past bytes that the sender has discarded.
     pub fn begin_at(&mut self, offset: u64) {
         if offset > self.received {
             let skipped = offset - self.received;
@@ -235,12 +241,12 @@ impl Inbound {
         }
     }
 
-    /// Bytes were passed on.
+    /// Records that bytes were consumed.
     pub fn consume(&mut self, bytes: usize) {
         self.consumed = (self.consumed + bytes as u64).min(self.received);
     }
 
-    /// Returns the offset to acknowledge, and takes it as told.
+    /// Returns the offset to acknowledge and records it as acknowledged.
     pub fn acknowledge(&mut self) -> u64 {
         self.acked = self.consumed;
         self.acked

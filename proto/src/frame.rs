@@ -1,30 +1,30 @@
-//! Sans-IO framing of every stream, over QUIC, the guest link and the daemon's socket alike: one
-//! byte of kind, four of length (little endian), then the body: a prost message or raw bytes.
+//! Sans-IO framing for all streams: QUIC, the guest link and the daemon's socket.
 //!
-//! A length over [`FRAME_BODY_MAX`] is an error before anything is allocated. A kind that a reader
-//! does not know is its own affair: it is passed on, not refused here.
+//! A frame is a one-byte kind, a four-byte little-endian length and a body, which is a prost
+//! message or raw bytes. A length over [`FRAME_BODY_MAX`] is rejected before any allocation.
+//! Unknown kinds are passed on to the caller.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use crate::limits::FRAME_BODY_MAX;
 
-/// Bytes in front of each body.
+/// Length of a frame header.
 pub const HEADER_LEN: usize = 5;
 
-/// What a frame's body is. Numbers are never reused.
+/// The type of a frame's body. Numbers are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
     /// `StreamOpen`: the first frame of a stream.
     Open = 1,
-    /// `StreamError`: the last frame of a stream that was refused or broke.
+    /// `StreamError`: the last frame of a rejected or failed stream.
     Error = 2,
     /// `ExecStarted`.
     Started = 10,
     /// Offset (u64, little endian) and bytes.
     Stdin = 11,
-    /// Offset only: there is no input from here on.
+    /// Offset only: the end of standard input.
     StdinEof = 12,
     /// Offset and bytes. With a terminal, all output.
     Stdout = 13,
@@ -50,7 +50,7 @@ pub enum FrameKind {
     Command = 33,
     /// A raw FUSE request, as read from /dev/fuse.
     FuseRequest = 40,
-    /// A raw FUSE answer, as written to /dev/fuse.
+    /// A raw FUSE reply, as written to /dev/fuse.
     FuseAnswer = 41,
     /// Raw bytes of the archive; an empty one ends it.
     ImportData = 50,
@@ -62,7 +62,7 @@ pub enum FrameKind {
     ExportData = 53,
     /// `ImagePushed`.
     Pushed = 54,
-    /// Empty: the answer to a ping stream.
+    /// Empty: the reply on a ping stream.
     Pong = 60,
     /// `DaemonRequest`.
     DaemonRequest = 70,
@@ -73,10 +73,10 @@ pub enum FrameKind {
     TcpConnected = 100,
     /// Offset and bytes.
     TcpData = 101,
-    /// Offset only: nothing comes from here on.
+    /// Offset only: the end of this direction.
     TcpEof = 102,
-    /// Offset, and an offset (u64, little endian) as the bytes: all before the first has been passed
-    /// on and may be forgotten; the sender must stop at the second until the next one.
+    /// Two offsets (u64, little endian). Bytes before the first were delivered and may be
+    /// discarded; the second is the flow control limit.
     TcpAck = 103,
     /// Empty: the connection was reset by its peer.
     TcpReset = 104,
@@ -108,7 +108,7 @@ pub enum FrameKind {
     LayerPart = 117,
     /// Raw bytes of a file.
     LayerData = 118,
-    /// How many zeros (u64, little endian) come next in a file.
+    /// The length (u64, little endian) of a run of zeros in a file.
     LayerHole = 119,
     /// `LayerDone`.
     LayerDone = 120,
@@ -122,13 +122,14 @@ pub enum FrameKind {
     LocalContentWanted = 140,
     /// `LocalContent`.
     LocalContent = 141,
-    /// Empty: the node has a chunk store. Again every now and then, while frames come that way.
+    /// Empty: the node has a chunk store. Repeated periodically while chunked frames arrive.
     ChunksReady = 150,
     /// `ChunksOffer`.
     ChunksOffer = 151,
     /// `ChunksHave`.
     ChunksHave = 152,
-    /// The kind and the body of a frame, which may be a packed one; an empty one ends a run of them.
+    /// The kind and remaining body of an offered frame, which may be compressed. An empty frame
+    /// ends a run of these.
     ChunksRest = 153,
     /// `ForwardDatagram`.
     ForwardDatagram = 160,
@@ -143,10 +144,10 @@ pub struct Frame {
     pub body: Bytes,
 }
 
-/// Says what was wrong with the bytes of a stream.
+/// A framing error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The length field is over the bound.
+    /// The length field exceeds the limit.
     #[error("a frame of kind {kind} announces {len} bytes; at most {FRAME_BODY_MAX} are allowed")]
     TooLong {
         /// The frame's kind.
@@ -154,36 +155,36 @@ pub enum FrameError {
         /// The announced length.
         len: usize,
     },
-    /// A body that is not the message that its kind says.
-    #[error("a frame of kind {kind} does not hold a {message}")]
+    /// The body does not decode as the expected message.
+    #[error("a frame of kind {kind} is not a valid {message}")]
     Malformed {
         /// The frame's kind.
         kind: u8,
         /// Name of the expected message.
         message: &'static str,
     },
-    /// A frame of another kind than the protocol allows here.
-    #[error("a frame of kind {got} came where {wanted} was expected")]
+    /// The protocol does not allow this frame kind at this point.
+    #[error("expected {wanted}, got a frame of kind {got}")]
     Unexpected {
         /// The frame's kind.
         got: u8,
-        /// What should have come.
+        /// A description of the expected frame.
         wanted: &'static str,
     },
 }
 
 impl Frame {
-    /// A frame of raw bytes.
+    /// Creates a frame of raw bytes.
     pub fn raw(kind: FrameKind, body: impl Into<Bytes>) -> Self {
         Self { kind: kind as u8, body: body.into() }
     }
 
-    /// A frame that holds a message.
+    /// Creates a frame from a message.
     pub fn message(kind: FrameKind, message: &impl Message) -> Self {
         Self { kind: kind as u8, body: message.encode_to_vec().into() }
     }
 
-    /// A STDIN, STDOUT or STDERR frame.
+    /// Creates a data frame, such as STDIN or STDOUT, from an offset and bytes.
     pub fn data(kind: FrameKind, offset: u64, bytes: &[u8]) -> Self {
         let mut body = BytesMut::with_capacity(8 + bytes.len());
         body.put_u64_le(offset);
@@ -191,12 +192,12 @@ impl Frame {
         Self { kind: kind as u8, body: body.freeze() }
     }
 
-    /// Whether it is of this kind.
+    /// Returns whether the frame is of this kind.
     pub fn is(&self, kind: FrameKind) -> bool {
         self.kind == kind as u8
     }
 
-    /// Reads the body as a message.
+    /// Decodes the body as a message.
     pub fn decode<M: Message + Default>(&self) -> Result<M, FrameError> {
         M::decode(self.body.clone()).map_err(|_| FrameError::Malformed {
             kind: self.kind,
@@ -204,7 +205,7 @@ impl Frame {
         })
     }
 
-    /// Splits the body of a STDIN, STDOUT or STDERR frame.
+    /// Splits a data frame's body into its offset and bytes.
     pub fn split_data(&self) -> Result<(u64, Bytes), FrameError> {
         let mut body = self.body.clone();
         if body.len() < 8 {
@@ -221,7 +222,7 @@ impl Frame {
         out.put_slice(&self.body);
     }
 
-    /// The frame as bytes of its own.
+    /// Encodes the frame into a new buffer.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_LEN + self.body.len());
         self.encode(&mut out);
@@ -229,14 +230,14 @@ impl Frame {
     }
 }
 
-/// The header for a body of `len` bytes. It states the true length even over [`FRAME_BODY_MAX`], so
-/// the reader refuses that frame: a sender never panics on the size of somebody's input.
+/// Returns the header for a body of `len` bytes. A length over [`FRAME_BODY_MAX`] is encoded as is,
+/// so that the reader rejects the frame and the sender never panics on input size.
 pub fn header(kind: u8, len: usize) -> [u8; HEADER_LEN] {
     let len = u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes();
     [kind, len[0], len[1], len[2], len[3]]
 }
 
-/// Takes the next whole frame off the front of `buffer`; `None` means that more bytes are needed.
+/// Removes the next complete frame from `buffer`. Returns `None` if more bytes are needed.
 pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
     if buffer.len() < HEADER_LEN {
         return Ok(None);

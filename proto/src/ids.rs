@@ -1,6 +1,5 @@
-//! Every id type, with its printed prefix. An id is 16 bytes, ordered by time of creation (ULID:
-//! 48 bits of Unix milliseconds, 80 random bits), and prints as prefix and Crockford base 32 in
-//! lower case, so a log line explains itself.
+//! Typed ids. An id is a 16-byte ULID (48 bits of Unix milliseconds, 80 random bits), so ids sort
+//! by creation time. Its text form is a type prefix followed by lower-case Crockford base 32.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -9,23 +8,23 @@ use std::str::FromStr;
 const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 const TEXT_LEN: usize = 26;
 
-/// Says why a text or byte string is not an id.
+/// A failure to parse an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// The prefix is missing or another kind's.
+    /// The prefix is missing or belongs to another id type.
     #[error("`{text}` is not an id of this kind: it should start with `{prefix}`")]
     Prefix {
-        /// What was given.
+        /// The input.
         text: String,
-        /// What an id of this kind starts with.
+        /// The expected prefix.
         prefix: &'static str,
     },
-    /// Not 26 characters of Crockford base 32.
+    /// The text after the prefix is not 26 characters of Crockford base 32.
     #[error(
         "`{0}` is not an id: 26 characters of 0-9 a-z without i, l, o, u should follow the prefix"
     )]
     Text(String),
-    /// Not 16 bytes.
+    /// The input is not 16 bytes long.
     #[error("an id has 16 bytes, not {0}")]
     Length(usize),
 }
@@ -36,7 +35,8 @@ macro_rules! id {
         #[derive(Clone, Copy, PartialEq, Eq, Hash)]
         pub struct $name([u8; 16]);
 
-        /// The order of its bytes, without a call of `memcmp` at each step through a large table.
+        /// Byte order, compared as an integer to avoid a `memcmp` call at every step of a map
+        /// lookup.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
@@ -52,10 +52,10 @@ macro_rules! id {
         }
 
         impl $name {
-            /// What its text starts with.
+            /// The prefix of the text form.
             pub const PREFIX: &'static str = $prefix;
 
-            /// Makes an id from the time and 80 random bits.
+            /// Creates an id from a timestamp and 80 random bits.
             pub fn from_parts(unix_ms: u64, random: [u8; 10]) -> Self {
                 let mut bytes = [0; 16];
                 bytes[..6].copy_from_slice(&unix_ms.to_be_bytes()[2..]);
@@ -63,22 +63,22 @@ macro_rules! id {
                 Self(bytes)
             }
 
-            /// Takes the 16 bytes of an id as they are.
+            /// Creates an id from its 16 bytes.
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(bytes)
             }
 
-            /// When it was made, in Unix milliseconds.
+            /// Returns the creation time in Unix milliseconds.
             pub fn unix_ms(&self) -> u64 {
                 self.0[..6].iter().fold(0, |ms, byte| ms << 8 | u64::from(*byte))
             }
 
-            /// The 16 bytes.
+            /// Returns the 16 bytes.
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 &self.0
             }
 
-            /// The 16 bytes, as messages carry them.
+            /// Returns the 16 bytes in the form that messages use.
             pub fn to_vec(self) -> Vec<u8> {
                 self.0.to_vec()
             }
@@ -116,28 +116,28 @@ macro_rules! id {
     };
 }
 
-id!(/// What a user gets.
+id!(/// The id of a sandbox.
     SandboxId, "sbx_");
-id!(/// A machine that runs sandboxes.
+id!(/// The id of a node.
     NodeId, "node_");
-id!(/// One Raft group and all that belongs to it.
+id!(/// The id of a cluster: one Raft group and its resources.
     ClusterId, "cluster_");
-id!(/// One command inside a sandbox.
+id!(/// The id of a command run in a sandbox.
     ExecId, "exec_");
-id!(/// A join token, without its secret.
+id!(/// The id of a join token.
     TokenId, "token_");
-id!(/// One moment of a sandbox, of which copies are made.
+id!(/// The id of a fork, shared by all clones of the same snapshot.
     ForkId, "fork_");
-id!(/// One right of a client to reach one sandbox.
+id!(/// The id of a ticket.
     TicketId, "ticket_");
-id!(/// One synchronisation of one folder with one sandbox.
+id!(/// The id of a sync session between a folder and a sandbox.
     SyncSessionId, "sync_");
 
 fn encode(bytes: &[u8; 16]) -> String {
     let mut value = u128::from_be_bytes(*bytes);
     let mut text = [0u8; TEXT_LEN];
-    for place in text.iter_mut().rev() {
-        *place = ALPHABET[(value & 31) as usize];
+    for digit in text.iter_mut().rev() {
+        *digit = ALPHABET[(value & 31) as usize];
         value >>= 5;
     }
     text.iter().map(|&b| char::from(b)).collect()

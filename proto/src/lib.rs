@@ -1,10 +1,15 @@
-//! What is said between Towline's processes: schema, ids, checked types, sans-IO frames, limits.
+//! The protocol between Towline's processes: schema, ids, framing, sans-IO state machines and
+//! limits.
 //!
-//! Leaves out how it is carried (`towline-link`) and what is decided (the two cores). Nothing here
-//! does IO, reads a clock or draws a random number. Versioning: fields are added, never reused; a
-//! reader ignores what it does not know, except commands in the replicated log.
+//! Transports are in `towline-rpc` and `towline-link`, and decision logic in the two core crates.
+//! Nothing in this crate does IO, reads a clock or draws random numbers.
+//!
+//! Versioning: fields are added and never reused. Readers ignore unknown fields, except in the
+//! commands of the replicated log.
 
 pub mod backoff;
+#[doc(hidden)]
+mod compat;
 mod desired;
 pub mod durable;
 pub mod frame;

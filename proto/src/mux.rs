@@ -1,8 +1,9 @@
-//! Sans-IO multiplexer of the guest link: many credit-limited streams over one byte pipe.
+//! The guest link's sans-IO multiplexer: many streams with credit-based flow control over one byte
+//! pipe.
 //!
-//! One [`Mux`] is one session; [`preamble`] finds where a session starts in the pipe. Leaves sockets
-//! and wakers to `towline-streams`. Invariant: whatever the peer sends, memory is bounded by the
-//! window of each stream and the number of streams, and nothing panics.
+//! A [`Mux`] is one session, and [`preamble`] finds the start of a session in the pipe.
+//! `towline-streams` adds the IO. Invariant: for any input, memory is bounded by the stream windows
+//! and the stream limit, and nothing panics.
 
 pub mod preamble;
 mod stream;
@@ -22,39 +23,37 @@ pub use wire::HEADER_LEN;
 
 /// Name of the virtio-serial port that carries the guest link.
 pub const PORT_NAME: &str = "dev.towline.link";
-/// Port that the guest agent listens at where the guest link goes over vsock.
+/// The guest agent's port when the guest link uses vsock.
 pub const VSOCK_PORT: u32 = 1024;
-/// Bytes that this build takes on one stream before its reader has read. The other end may have
-/// another number: each says its own ([`terms`]).
+/// This build's receive window per stream. Each end announces its own in its [`terms`].
 pub const WINDOW: u32 = 512 << 10;
-/// Longest payload of one DATA frame, in version 1: with its header it fills one write of a guest's
-/// port.
+/// Longest DATA payload in version 1. With its header, it fills one write to a virtio-serial port.
 pub const PIECE_MAX: usize = (32 << 10) - HEADER_LEN;
-/// Bytes that one stream keeps to be sent before its writer waits.
+/// Size of a stream's send buffer. The writer blocks when it is full.
 pub const SEND_BUFFER_MAX: usize = 128 << 10;
-/// A node's window on a stream that the guest opened, to begin with: it grants more to those that it
-/// reads, up to its whole window and out of [`EXTRA_MAX`].
+/// A node's initial receive window for a stream opened by the guest. It grows as the stream is
+/// read, up to the full window, drawing on [`EXTRA_MAX`].
 pub const FIRST_WINDOW: u32 = WINDOW_MIN;
-/// What a node grants beyond the first windows, to all streams of its guest together.
+/// Total credit that a node grants one guest beyond the initial windows.
 pub const EXTRA_MAX: u32 = 32 << 20;
-/// Streams that a guest may have open towards the node at once: control, file system, and one for
-/// each connection of the workload. Their first windows and the extra together bound what a hostile
-/// guest makes a node hold, 48 MiB.
+/// Limit on concurrent streams opened by a guest: control, file system, and one per workload
+/// connection. With the initial windows and the extra credit, it limits a hostile guest to 48 MiB
+/// of the node's memory.
 pub const GUEST_OPENED_MAX: usize = 1024;
-/// Refusals waiting to be sent; a peer that causes more without reading is cut off.
+/// Limit on queued refusals. A peer that causes more without reading is disconnected.
 const REFUSALS_MAX: usize = 1024;
-/// A DATA frame that would carry less than this waits for the next batch.
+/// Smallest space left in a batch that is worth a DATA frame.
 const PIECE_MIN: usize = 512;
 
-/// One piece in so many goes to the lowest priority that has something to send.
-const LOWEST_EVERY: u32 = 8;
+/// One frame in this many goes to the lowest priority that has data.
+const LOWEST_PRIORITY_INTERVAL: u32 = 8;
 
-/// Reset code: the other end dropped its half before it was finished.
+/// Reset code: the peer dropped its half before finishing.
 pub const CODE_CANCELLED: u32 = 1;
 /// Reset code: too many streams.
 pub const CODE_REFUSED: u32 = 2;
 
-/// Which end of the link this is. A host opens even ids, a guest odd ones.
+/// The side of the link. The host opens even stream ids and the guest odd ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     /// The node.
@@ -63,7 +62,7 @@ pub enum End {
     Guest,
 }
 
-/// Which stream goes first when several have something to send: lower ones wait.
+/// The send priority of a stream. Earlier variants are sent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Priority {
@@ -71,9 +70,9 @@ pub enum Priority {
     Control = 0,
     /// Terminals and commands.
     Interactive = 1,
-    /// File system requests that a program waits for.
+    /// File system requests that a process is blocked on.
     Demand = 2,
-    /// Everything long.
+    /// Bulk transfers.
     Bulk = 3,
 }
 
@@ -91,41 +90,41 @@ impl Priority {
     }
 }
 
-/// One stream of a session; never reused within it.
+/// A stream's id, never reused within a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u32);
 
-/// Says why a session cannot go on.
+/// A fatal error of a session, or a failure to open a stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MuxError {
-    /// The frame is of no known kind, or too long for its kind.
-    #[error("the guest link carried a frame of kind {kind} with {len} bytes, which no peer sends")]
+    /// The frame's kind is unknown, or its length is invalid for the kind.
+    #[error("invalid frame on the guest link: kind {kind} with {len} bytes")]
     BadFrame {
         /// The frame's kind.
         kind: u8,
         /// The announced length.
         len: usize,
     },
-    /// A frame for a stream that was never opened, or an OPEN that the rules do not allow.
+    /// A frame for a stream that was never opened, or an invalid OPEN.
     #[error("the guest link carried a frame of kind {kind} for stream {id}, which is not open")]
     BadStream {
         /// The frame's kind.
         kind: u8,
-        /// The stream named.
+        /// The stream id.
         id: u32,
     },
-    /// More bytes than there was credit for.
-    #[error("the peer sent {over} bytes more on stream {id} than it had credit for")]
+    /// The peer sent more data than its credit allows.
+    #[error("the peer exceeded its credit on stream {id} by {over} bytes")]
     CreditExceeded {
-        /// The stream.
+        /// The stream id.
         id: u32,
-        /// How many bytes too much.
+        /// The excess in bytes.
         over: u32,
     },
-    /// More credit than a window can hold.
+    /// The peer granted more credit than its window.
     #[error("the peer gave stream {id} more credit than a window")]
     CreditOverflow {
-        /// The stream.
+        /// The stream id.
         id: u32,
     },
     /// The peer opens streams faster than refusals can be sent.
@@ -138,26 +137,26 @@ pub enum MuxError {
     NoMoreStreams,
 }
 
-/// Says why one half of a stream ended before its end.
+/// An abnormal end of one direction of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HalfError {
-    /// The sender gave up.
+    /// The sender reset the stream.
     #[error("the other end reset the stream (code {0})")]
     Reset(u32),
-    /// The reader went away.
+    /// The receiver stopped reading.
     #[error("the other end stopped reading the stream (code {0})")]
     Stopped(u32),
-    /// The stream is not there any more.
+    /// The stream no longer exists.
     #[error("the stream is closed")]
     Closed,
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Read {
-    /// So many bytes, at least one.
+    /// This many bytes were read, at least one.
     Data(usize),
-    /// Nothing yet.
+    /// No data is available yet.
     Pending,
     /// The sender finished.
     End,
@@ -167,20 +166,21 @@ pub enum Read {
 #[derive(Debug)]
 pub struct Mux {
     end: End,
-    /// What this end takes on each stream.
+    /// This end's receive window per stream.
     window: u32,
-    /// What the other end takes on each.
+    /// The peer's receive window per stream.
     peer_window: u32,
     parser: Parser,
-    /// Stream and rest of the DATA frame under way; no stream means that its bytes are dropped.
+    /// The stream and remaining length of the DATA frame being received. Without a stream, the
+    /// bytes are discarded.
     data: Option<(Option<StreamId>, usize)>,
     streams: BTreeMap<StreamId, Stream>,
     next_id: u32,
     peer_next_id: u32,
     opened_by_peer: usize,
-    /// Credit beyond the first windows that is left to grant.
+    /// Remaining credit beyond the initial windows.
     extra: u32,
-    /// Streams with something other than data to say.
+    /// Streams with control frames to send.
     urgent: VecDeque<StreamId>,
     /// Streams with data to send, by priority.
     ready: [VecDeque<StreamId>; PRIORITIES],
@@ -191,8 +191,8 @@ pub struct Mux {
 }
 
 impl Mux {
-    /// An empty session in which this end takes what its terms say, and the other as little as any
-    /// build takes, until [`Mux::agree`] says more.
+    /// Creates a session with this end's terms. The peer's window is assumed to be the minimum
+    /// until [`Mux::agree`].
     pub fn new(end: End, ours: Terms) -> Self {
         let (next_id, peer_next_id) = match end {
             End::Host => (0, 1),
@@ -218,7 +218,7 @@ impl Mux {
         }
     }
 
-    /// The other end has said its terms; writers may go on up to its window. Only the first counts.
+    /// Applies the peer's terms, letting writers use its window. The window is raised at most once.
     pub fn agree(&mut self, peer: Terms) {
         let more = peer.window.saturating_sub(self.peer_window);
         if self.peer_window != WINDOW_MIN || more == 0 {
@@ -228,15 +228,15 @@ impl Mux {
         let ids: Vec<StreamId> = self.streams.keys().copied().collect();
         for id in ids {
             if let Some(stream) = self.streams.get_mut(&id) {
-                // One that this guest opened is widened by its reader.
+                // A stream opened by the guest gets more credit only as the node reads it.
                 let by_reader = self.end == End::Guest && id.0 & 1 == 1;
                 stream.sending.widen(more, if by_reader { 0 } else { more });
             }
-            self.note_ready(id);
+            self.mark_ready(id);
         }
     }
 
-    /// Opens a stream; it exists for the peer as soon as something is transmitted.
+    /// Opens a stream. The peer learns of it with the next transmission.
     pub fn open(&mut self, priority: Priority) -> Result<StreamId, MuxError> {
         if self.streams.len() >= GUEST_STREAMS_MAX {
             return Err(MuxError::NoMoreStreams);
@@ -246,23 +246,23 @@ impl Mux {
         let mut stream = self.stream(id, priority);
         stream.open_due = true;
         self.streams.insert(id, stream);
-        self.note_urgent(id);
+        self.mark_urgent(id);
         Ok(id)
     }
 
-    /// The next stream that the peer opened.
+    /// Takes the next stream opened by the peer.
     pub fn accept(&mut self) -> Option<(StreamId, Priority)> {
         let id = self.accepted.pop_front()?;
         let priority = self.streams.get(&id).map_or(Priority::Bulk, |stream| stream.priority);
         Some((id, priority))
     }
 
-    /// Whether [`Mux::accept`] would yield a stream.
+    /// Returns whether [`Mux::accept`] would yield a stream.
     pub fn has_accepted(&self) -> bool {
         !self.accepted.is_empty()
     }
 
-    /// The next stream on which reading, writing or finishing may have become possible.
+    /// Takes the next stream that may have become readable, writable or finished.
     pub fn next_changed(&mut self) -> Option<StreamId> {
         let id = self.changed.pop_front()?;
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -271,37 +271,38 @@ impl Mux {
         Some(id)
     }
 
-    /// Takes as many of the bytes as there is room for; zero means that the writer must wait.
+    /// Buffers as many bytes as fit and returns their number. Zero means that the writer must wait.
     pub fn write(&mut self, id: StreamId, bytes: &[u8]) -> Result<usize, HalfError> {
         let stream = self.streams.get_mut(&id).ok_or(HalfError::Closed)?;
         let taken = stream.sending.push(bytes)?;
-        self.note_ready(id);
+        self.mark_ready(id);
         Ok(taken)
     }
 
-    /// Says that nothing follows what was written.
+    /// Ends the sending direction after the buffered data.
     pub fn finish(&mut self, id: StreamId) -> Result<(), HalfError> {
         let stream = self.streams.get_mut(&id).ok_or(HalfError::Closed)?;
         stream.sending.finish()?;
-        self.note_ready(id);
+        self.mark_ready(id);
         Ok(())
     }
 
-    /// Whether everything written, and the end, has been transmitted.
+    /// Returns whether all data and the FIN have been transmitted.
     pub fn is_finished(&self, id: StreamId) -> Result<bool, HalfError> {
         self.streams.get(&id).ok_or(HalfError::Closed)?.sending.is_finished()
     }
 
-    /// Gives up sending: what was not transmitted is dropped and the peer's reader gets an error.
+    /// Aborts the sending direction. Buffered data is discarded and the peer's reader gets an
+    /// error.
     pub fn reset(&mut self, id: StreamId, code: u32) {
         if let Some(stream) = self.streams.get_mut(&id)
             && stream.sending.reset(code)
         {
-            self.note_urgent(id);
+            self.mark_urgent(id);
         }
     }
 
-    /// Says that nobody will write any more; an unfinished half is reset.
+    /// Releases the sending half, resetting it if it is unfinished.
     pub fn release_sender(&mut self, id: StreamId) {
         self.reset(id, CODE_CANCELLED);
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -310,7 +311,7 @@ impl Mux {
         self.remove_if_done(id);
     }
 
-    /// Reads what has come.
+    /// Reads received data.
     pub fn read(&mut self, id: StreamId, into: &mut [u8]) -> Result<Read, HalfError> {
         let stream = self.streams.get_mut(&id).ok_or(HalfError::Closed)?;
         let read = stream.receiving.read(into)?;
@@ -318,27 +319,27 @@ impl Mux {
             self.extra -= stream.receiving.widen(self.extra);
         }
         if stream.receiving.credit_due() {
-            self.note_urgent(id);
+            self.mark_urgent(id);
         }
         Ok(read)
     }
 
-    /// Says that nobody will read any more; the peer's writer gets an error unless it has finished.
+    /// Releases the receiving half. The peer's writer gets an error unless it has finished.
     pub fn release_receiver(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.receiver_released = true;
         if stream.receiving.stop() {
-            self.note_urgent(id);
+            self.mark_urgent(id);
         }
         self.remove_if_done(id);
     }
 
-    /// How many streams there are.
+    /// Returns the number of open streams.
     pub fn streams(&self) -> usize {
         self.streams.len()
     }
 
-    /// Whether [`Mux::transmit`] would produce something.
+    /// Returns whether [`Mux::transmit`] would produce output.
     pub fn has_output(&self) -> bool {
         !self.refusals.is_empty()
             || !self.urgent.is_empty()
@@ -362,18 +363,18 @@ impl Mux {
         }
     }
 
-    /// The next stream that may send data: the highest priority first, but every
-    /// [`LOWEST_EVERY`]th time the lowest, so that nothing starves.
+    /// Takes the next stream that may send data, by priority. Every [`LOWEST_PRIORITY_INTERVAL`]th turn goes to
+    /// the lowest priority, to prevent starvation.
     fn next_ready(&mut self) -> Option<StreamId> {
         self.turn = self.turn.wrapping_add(1);
-        if self.turn.is_multiple_of(LOWEST_EVERY) {
+        if self.turn.is_multiple_of(LOWEST_PRIORITY_INTERVAL) {
             self.ready.iter_mut().rev().find_map(VecDeque::pop_front)
         } else {
             self.ready.iter_mut().find_map(VecDeque::pop_front)
         }
     }
 
-    /// Takes bytes of the session, cut anywhere.
+    /// Processes received bytes, which may be split at any position.
     pub fn receive(&mut self, mut bytes: Bytes) -> Result<(), MuxError> {
         while !bytes.is_empty() {
             if let Some((target, left)) = self.data.take() {
@@ -407,7 +408,7 @@ impl Mux {
                 if self.streams.contains_key(&id) {
                     self.receive_for(id, kind, len, value)
                 } else if self.was_open(id) {
-                    // A frame that crossed our end of the stream.
+                    // The frame was in flight when this end closed the stream.
                     if kind == Kind::Data && len > 0 {
                         self.data = Some((None, len));
                     }
@@ -465,29 +466,30 @@ impl Mux {
                 if !stream.sending.grant(value) {
                     return Err(MuxError::CreditOverflow { id: id.0 });
                 }
-                self.note_ready(id);
+                self.mark_ready(id);
                 return Ok(());
             }
             Kind::Fin => stream.receiving.finish(),
             Kind::Reset => stream.receiving.reset(value),
             Kind::Stop => {
                 if stream.sending.stopped(value) {
-                    self.note_urgent(id);
+                    self.mark_urgent(id);
                 }
             }
             Kind::Open | Kind::Pad => return Ok(()),
         }
-        self.note_changed(id);
+        self.mark_changed(id);
         self.remove_if_done(id);
         Ok(())
     }
 
     fn receive_data(&mut self, id: StreamId, piece: Bytes) {
-        // A node copies, so that a small piece never keeps a large buffer alive; a guest trusts it.
+        // A node copies, so that a guest cannot pin large buffers with small slices. A guest trusts
+        // its node.
         let copy = self.end == End::Host;
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.receiving.push(piece, copy);
-            self.note_changed(id);
+            self.mark_changed(id);
         }
     }
 
@@ -521,12 +523,13 @@ impl Mux {
         if stream.sending.take_fin() {
             wire::put_header(out, id, Kind::Fin, 0);
         }
-        self.note_ready(id);
-        self.note_changed(id);
+        self.mark_ready(id);
+        self.mark_changed(id);
         self.remove_if_done(id);
     }
 
-    /// A new stream. Towards the node, one that the guest opened begins with a small window.
+    /// Creates a stream's state. Streams opened by the guest start with a small window towards the
+    /// node.
     fn stream(&self, id: StreamId, priority: Priority) -> Stream {
         let by_guest = id.0 & 1 == 1;
         let first = |window: u32, towards_node: bool| match by_guest && towards_node {
@@ -537,13 +540,13 @@ impl Mux {
         Stream::new(priority, receive, first(self.peer_window, self.end == End::Guest))
     }
 
-    /// Whether the id was opened once in this session, by either end.
+    /// Returns whether either end has opened this id in this session.
     fn was_open(&self, id: StreamId) -> bool {
         let ours = (id.0 & 1) == (self.next_id & 1);
         id.0 < if ours { self.next_id } else { self.peer_next_id }
     }
 
-    fn note_urgent(&mut self, id: StreamId) {
+    fn mark_urgent(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && !std::mem::replace(&mut stream.in_urgent, true)
         {
@@ -551,7 +554,7 @@ impl Mux {
         }
     }
 
-    fn note_ready(&mut self, id: StreamId) {
+    fn mark_ready(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && stream.sending.is_ready()
             && !std::mem::replace(&mut stream.in_ready, true)
@@ -560,7 +563,7 @@ impl Mux {
         }
     }
 
-    fn note_changed(&mut self, id: StreamId) {
+    fn mark_changed(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && !std::mem::replace(&mut stream.in_changed, true)
         {

@@ -1,40 +1,42 @@
-//! What the node agent hands the guest agent that it starts as process 1 of a `process` sandbox:
-//! how it is named, which descriptors it finds, and its setup, on one of them.
+//! The interface by which the node agent starts the guest agent as PID 1 of a `process` sandbox:
+//! its name, its inherited file descriptors and its setup message.
 //!
-//! Both are of one release and one machine; nothing here crosses a network.
+//! Both sides are from the same release and on the same machine.
 
 use prost::Message;
 
-/// `argv[0]` by which the guest agent knows that it is to make a sandbox on this kernel.
+/// The `argv[0]` that makes the guest agent set up a sandbox on the host's kernel.
 pub const PROCESS_NAME: &str = "towline-process-sandbox";
-/// Where it finds its [`ProcessSetup`], a file.
+/// Descriptor of the file that holds the [`ProcessSetup`].
 pub const SETUP_FD: i32 = 3;
-/// Where it finds the guest link's listening socket.
+/// Descriptor of the guest link's listening socket.
 pub const LINK_FD: i32 = 4;
-/// Where it finds a pipe: one byte means go on; its end, that the node agent is gone.
+/// Descriptor of the start gate, a pipe. One byte means proceed; EOF means that the node agent has
+/// exited.
 pub const GATE_FD: i32 = 5;
 
-/// What a sandbox is made of.
+/// The parameters of a process sandbox.
 #[derive(Clone, PartialEq, Message)]
 pub struct ProcessSetup {
-    /// An empty place that exists, absolute: the sandbox's root is mounted there, for its own
-    /// mount namespace only.
+    /// Absolute path of an existing empty directory. The sandbox's root is mounted on it, in the
+    /// sandbox's mount namespace only.
     #[prost(bytes = "vec", tag = "1")]
     pub place: Vec<u8>,
-    /// Squashfs files, or folders of their content, the lowest first.
+    /// The image layers, lowest first: squashfs files or unpacked directories.
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub layers: Vec<Vec<u8>>,
-    /// An ext4 file, or a folder.
+    /// The writable layer: an ext4 file or a directory.
     #[prost(bytes = "vec", tag = "3")]
     pub upper: Vec<u8>,
-    /// The first of the host's ids that the sandbox's ids are; it makes the user namespace itself.
-    /// Absent: it is in its user namespace already, and layers and upper are folders.
+    /// The first host id to which the sandbox's ids are mapped, in a user namespace that the guest
+    /// agent creates. If absent, it is already in its user namespace, and the layers and `upper`
+    /// are directories.
     #[prost(uint32, optional, tag = "4")]
     pub first_id: Option<u32>,
-    /// The seccomp filter: `struct sock_filter`s.
+    /// The seccomp filter, as an array of `struct sock_filter`.
     #[prost(bytes = "vec", tag = "5")]
     pub filter: Vec<u8>,
 }
 
-/// How many ids a sandbox has.
+/// Number of user and group ids mapped into a sandbox.
 pub const IDS: u32 = 65_536;

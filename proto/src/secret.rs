@@ -1,6 +1,6 @@
-//! What of the messages must not be printed: their `Debug` says only that there is something.
+//! Redacting `Debug` implementations for messages that contain secrets.
 //!
-//! The generator leaves `Debug` of these messages out (`SECRET` in `tests/tidy/src/lib.rs`).
+//! The generator omits `Debug` for these messages (`SECRET` in `tests/tidy/src/lib.rs`).
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The multiplexer under cuts, loss, garbage and hostile input: what it promises in its own words.
+//! The multiplexer's guarantees under fragmentation, truncation and hostile input.
 #![allow(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
@@ -24,7 +24,7 @@ fn terms() -> Terms {
     Terms::new(WINDOW)
 }
 
-/// Two ends that know each other's windows.
+/// Returns two ends that have exchanged their terms.
 fn pair(host: u32, guest: u32) -> (Mux, Mux) {
     let mut ends = (Mux::new(End::Host, Terms::new(host)), Mux::new(End::Guest, Terms::new(guest)));
     ends.0.agree(Terms::new(guest));
@@ -32,8 +32,8 @@ fn pair(host: u32, guest: u32) -> (Mux, Mux) {
     ends
 }
 
-/// Moves everything that `from` has to say to `to`, cut into pieces of `cut` bytes.
-fn carry(from: &mut Mux, to: &mut Mux, cut: usize) {
+/// Delivers all pending output of `from` to `to`, in chunks of `cut` bytes.
+fn deliver(from: &mut Mux, to: &mut Mux, cut: usize) {
     while from.has_output() {
         let mut wire = BytesMut::new();
         from.transmit(&mut wire, 4096);
@@ -59,21 +59,21 @@ fn priority(number: u8) -> Priority {
 }
 
 #[test]
-fn a_question_and_its_answer_pass_and_the_stream_is_forgotten() {
+fn a_request_and_reply_pass_and_the_stream_is_removed() {
     let (mut host, mut guest) = pair(WINDOW, WINDOW);
     let id = host.open(Priority::Control).unwrap();
     assert_eq!(host.write(id, b"question"), Ok(8));
     host.finish(id).unwrap();
-    carry(&mut host, &mut guest, 3);
-    let (there, seen) = guest.accept().unwrap();
+    deliver(&mut host, &mut guest, 3);
+    let (remote, seen) = guest.accept().unwrap();
     assert_eq!(seen, Priority::Control);
-    assert_eq!(read_all(&mut guest, there), (b"question".to_vec(), Ok(Read::End)));
-    guest.write(there, b"answer").unwrap();
-    guest.finish(there).unwrap();
-    // Leaving after FIN must not spoil what was sent before.
-    guest.release_receiver(there);
-    guest.release_sender(there);
-    carry(&mut guest, &mut host, 5);
+    assert_eq!(read_all(&mut guest, remote), (b"question".to_vec(), Ok(Read::End)));
+    guest.write(remote, b"answer").unwrap();
+    guest.finish(remote).unwrap();
+    // Releasing a stream after FIN must not discard its data.
+    guest.release_receiver(remote);
+    guest.release_sender(remote);
+    deliver(&mut guest, &mut host, 5);
     assert_eq!(read_all(&mut host, id), (b"answer".to_vec(), Ok(Read::End)));
     host.release_sender(id);
     host.release_receiver(id);
@@ -85,18 +85,18 @@ fn a_reader_that_leaves_early_stops_the_writer_but_not_its_own_output() {
     let (mut host, mut guest) = pair(WINDOW, WINDOW);
     let id = host.open(Priority::Interactive).unwrap();
     host.write(id, b"input that nobody wants").unwrap();
-    carry(&mut host, &mut guest, 100);
-    let (there, _) = guest.accept().unwrap();
-    guest.write(there, b"last words").unwrap();
-    guest.finish(there).unwrap();
-    guest.release_receiver(there);
-    carry(&mut guest, &mut host, 100);
+    deliver(&mut host, &mut guest, 100);
+    let (remote, _) = guest.accept().unwrap();
+    guest.write(remote, b"last words").unwrap();
+    guest.finish(remote).unwrap();
+    guest.release_receiver(remote);
+    deliver(&mut guest, &mut host, 100);
     assert!(matches!(host.write(id, b"more"), Err(HalfError::Stopped(_))));
     assert_eq!(read_all(&mut host, id), (b"last words".to_vec(), Ok(Read::End)));
-    guest.release_sender(there);
+    guest.release_sender(remote);
     host.release_sender(id);
     host.release_receiver(id);
-    carry(&mut host, &mut guest, 100);
+    deliver(&mut host, &mut guest, 100);
     assert_eq!((host.streams(), guest.streams()), (0, 0));
 }
 
@@ -105,11 +105,11 @@ fn an_abandoned_sender_is_an_error_to_its_reader_not_an_end() {
     let (mut host, mut guest) = pair(WINDOW, WINDOW);
     let id = guest.open(Priority::Demand).unwrap();
     guest.write(id, b"half of it").unwrap();
-    carry(&mut guest, &mut host, 100);
-    let (there, _) = host.accept().unwrap();
+    deliver(&mut guest, &mut host, 100);
+    let (remote, _) = host.accept().unwrap();
     guest.release_sender(id);
-    carry(&mut guest, &mut host, 100);
-    assert!(matches!(host.read(there, &mut [0; 64]), Err(HalfError::Reset(_))));
+    deliver(&mut guest, &mut host, 100);
+    assert!(matches!(host.read(remote, &mut [0; 64]), Err(HalfError::Reset(_))));
 }
 
 #[test]
@@ -120,17 +120,17 @@ fn a_writer_stops_at_the_window_until_the_reader_has_read() {
     loop {
         let taken = host.write(id, &[7; 10_000]).unwrap();
         sent += taken;
-        carry(&mut host, &mut guest, 1 << 20);
+        deliver(&mut host, &mut guest, 1 << 20);
         if taken == 0 {
             break;
         }
     }
     assert!(sent > WINDOW as usize && sent <= WINDOW as usize + SEND_BUFFER_MAX);
-    let (there, _) = guest.accept().unwrap();
-    assert_eq!(read_all(&mut guest, there).0.len(), WINDOW as usize);
-    carry(&mut guest, &mut host, 100);
+    let (remote, _) = guest.accept().unwrap();
+    assert_eq!(read_all(&mut guest, remote).0.len(), WINDOW as usize);
+    deliver(&mut guest, &mut host, 100);
     assert!(host.write(id, &[7; 10]).is_ok_and(|taken| taken == 0));
-    carry(&mut host, &mut guest, 100);
+    deliver(&mut host, &mut guest, 100);
     assert!(host.write(id, &[7; 10]).is_ok_and(|taken| taken == 10));
 }
 
@@ -190,7 +190,7 @@ fn a_preamble_cut_in_its_nonce_does_not_hide_the_next_one() {
 }
 
 #[test]
-fn a_guest_with_the_secret_takes_the_boot_marker_for_padding() {
+fn a_guest_with_the_secret_treats_the_boot_marker_as_padding() {
     let marker = Marker::new(SECRET);
     let offered = [marker, Marker::BOOT];
     let nonce = [3; 16];
@@ -200,7 +200,7 @@ fn a_guest_with_the_secret_takes_the_boot_marker_for_padding() {
         scan.push(preamble(&offered, &nonce, terms()), &mut found);
         let sessions = found.iter().filter(|item| **item == Found::Session(nonce, terms())).count();
         assert_eq!(sessions, starts);
-        // Whatever follows in the preamble must be legal for the session.
+        // The rest of the preamble must be valid session input.
         let mut mux = Mux::new(End::Guest, terms());
         for item in found {
             if let Found::Bytes(bytes) = item {
@@ -215,7 +215,7 @@ fn a_guest_with_the_secret_takes_the_boot_marker_for_padding() {
 }
 
 #[test]
-fn each_end_keeps_to_the_others_window_whatever_its_own_is() {
+fn each_end_respects_the_peers_window() {
     for (ours, theirs) in [(WINDOW_MIN, WINDOW), (WINDOW, WINDOW_MIN), (5 * WINDOW, 70_001)] {
         let (mut host, mut guest) = pair(ours, theirs);
         let id = host.open(Priority::Bulk).unwrap();
@@ -223,34 +223,37 @@ fn each_end_keeps_to_the_others_window_whatever_its_own_is() {
         while unread <= theirs as usize + SEND_BUFFER_MAX {
             let taken = host.write(id, &[7; 9999]).unwrap();
             unread += taken;
-            carry(&mut host, &mut guest, 1 << 20);
+            deliver(&mut host, &mut guest, 1 << 20);
             if taken == 0 {
                 break;
             }
         }
-        let (there, _) = guest.accept().unwrap();
-        assert_eq!(read_all(&mut guest, there).0.len(), theirs as usize);
-        carry(&mut guest, &mut host, 100);
-        carry(&mut host, &mut guest, 1 << 20);
-        assert!(!read_all(&mut guest, there).0.is_empty(), "{ours}, {theirs}: it never went on");
+        let (remote, _) = guest.accept().unwrap();
+        assert_eq!(read_all(&mut guest, remote).0.len(), theirs as usize);
+        deliver(&mut guest, &mut host, 100);
+        deliver(&mut host, &mut guest, 1 << 20);
+        assert!(
+            !read_all(&mut guest, remote).0.is_empty(),
+            "{ours}, {theirs}: the stream did not resume"
+        );
     }
 }
 
 #[test]
-fn before_a_host_knows_its_guests_window_it_sends_what_every_build_takes() {
+fn a_host_uses_the_minimum_window_until_the_guest_replies() {
     let mut host = Mux::new(End::Host, terms());
     let mut guest = Mux::new(End::Guest, Terms::new(WINDOW_MIN * 3));
     let id = host.open(Priority::Bulk).unwrap();
     host.write(id, &[7; 100_000]).unwrap();
-    carry(&mut host, &mut guest, 1 << 20);
-    let (there, _) = guest.accept().unwrap();
+    deliver(&mut host, &mut guest, 1 << 20);
+    let (remote, _) = guest.accept().unwrap();
     host.agree(Terms::new(WINDOW_MIN * 3));
-    carry(&mut host, &mut guest, 1 << 20);
-    assert_eq!(read_all(&mut guest, there).0.len(), WINDOW_MIN as usize * 3);
+    deliver(&mut host, &mut guest, 1 << 20);
+    assert_eq!(read_all(&mut guest, remote).0.len(), WINDOW_MIN as usize * 3);
 }
 
 #[test]
-fn a_guest_of_another_version_is_an_error_that_says_so() {
+fn an_unsupported_guest_version_is_an_error() {
     let nonce = [3; 16];
     let newer = Terms { version: VERSION + 1, ..terms() };
     for bad in [newer, Terms { version: 1, window: 7 }] {
@@ -262,7 +265,7 @@ fn a_guest_of_another_version_is_an_error_that_says_so() {
     }
 }
 
-/// One end of a session with the streams that it knows.
+/// One end of a session and its streams.
 struct Peer {
     mux: Mux,
     streams: Vec<StreamId>,
@@ -274,14 +277,14 @@ impl Peer {
         Self { mux, streams: Vec::new(), received: BTreeMap::new() }
     }
 
-    fn take_in(&mut self, bytes: Bytes) {
+    fn receive(&mut self, bytes: Bytes) {
         self.mux.receive(bytes).unwrap();
         while let Some((id, _)) = self.mux.accept() {
             self.streams.push(id);
         }
     }
 
-    /// Whether there was something: then credit may be due.
+    /// Returns whether any data was read, in which case credit may be due.
     fn read_some(&mut self, id: StreamId, len: usize) -> bool {
         let mut buffer = vec![0; len];
         let Ok(Read::Data(len)) = self.mux.read(id, &mut buffer) else { return false };
@@ -310,8 +313,8 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Every byte arrives once, in order, on its own stream, whatever the schedule; a receiver that
-    /// is over its credit would fail in `receive`.
+    /// Every byte arrives once, in order and on its own stream, for any schedule. Exceeding the
+    /// credit would fail in `receive`.
     #[test]
     fn streams_carry_their_bytes_in_any_schedule(
         steps in prop::collection::vec(step(), 1..150),
@@ -358,7 +361,7 @@ proptest! {
                     ends[from].mux.transmit(&mut wire, limit);
                     prop_assert!(wire.len() <= limit.max(PIECE_MAX) + 1024);
                     for piece in wire.chunks(cut) {
-                        ends[1 - from].take_in(Bytes::copy_from_slice(piece));
+                        ends[1 - from].receive(Bytes::copy_from_slice(piece));
                     }
                 }
             }
@@ -370,7 +373,7 @@ proptest! {
                 let mut wire = BytesMut::new();
                 ends[from].mux.transmit(&mut wire, 32 << 10);
                 moved |= !wire.is_empty();
-                ends[1 - from].take_in(wire.freeze());
+                ends[1 - from].receive(wire.freeze());
                 for id in ends[1 - from].streams.clone() {
                     moved |= ends[1 - from].read_some(id, 1 << 20);
                 }
@@ -387,7 +390,7 @@ proptest! {
         }
     }
 
-    /// Hostile bytes end in an error or in nothing; a session never holds more than its windows.
+    /// Hostile input is rejected or ignored, and never exceeds the windows.
     #[test]
     fn no_bytes_panic_either_end(
         bytes in prop::collection::vec(any::<u8>(), 0..2000),
@@ -417,8 +420,8 @@ proptest! {
         }
     }
 
-    /// The guest finds a preamble behind the cut-off rest of an older session, and neither passes on
-    /// a byte of the marker nor holds back a byte of what a host has padded.
+    /// The guest finds a preamble after a truncated session. It delivers no byte of the marker and
+    /// holds back no byte of a padded batch.
     #[test]
     fn a_preamble_is_found_behind_anything(
         before in prop::collection::vec(any::<u8>(), 0..200),
@@ -432,7 +435,7 @@ proptest! {
         scan.push(preamble(&[marker], &[1; 16], terms()), &mut found);
         prop_assert_eq!(&found[..], &[Found::Session([1; 16], terms())]);
         found.clear();
-        // A frame's payload that ends like a marker, padded as the host does, comes out whole.
+        // A padded payload that ends with a partial marker is delivered in full.
         let mut batch = BytesMut::from(&before[..]);
         batch.extend_from_slice(&answer(&marker, &[0; 16], terms())[..marker_part]);
         let payload = batch.clone();
@@ -446,7 +449,7 @@ proptest! {
         }).collect();
         prop_assert_eq!(&whole[..], &batch[..]);
         prop_assert!(whole.starts_with(&payload));
-        // The host dies in the middle of the payload; a new one comes.
+        // The host dies in the middle of the payload, and a new one connects.
         let mut wire = payload;
         wire.extend_from_slice(&preamble(&[marker], &[2; 16], terms()));
         wire.extend_from_slice(&after);
@@ -468,9 +471,9 @@ proptest! {
         prop_assert_eq!(&new[..], &wire[end - after.len()..]);
     }
 
-    /// The host skips whatever a guest had under way, and nothing of the new session.
+    /// The host discards the guest's old output and none of the new session's.
     #[test]
-    fn an_answer_is_found_behind_old_output(
+    fn a_reply_is_found_after_old_output(
         before in prop::collection::vec(any::<u8>(), 0..300),
         after in prop::collection::vec(any::<u8>(), 0..300),
         cut in 1..80usize,
@@ -490,22 +493,22 @@ proptest! {
     }
 }
 
-/// Writes from guest to node until no more goes, reads all of it, and so on; returns what was under
-/// way in the last round.
-fn grow(guest: &mut Mux, host: &mut Mux, id: StreamId, there: StreamId, rounds: usize) -> usize {
+/// Repeatedly fills a stream from the guest and drains it on the node. Returns the bytes in flight
+/// in the last round.
+fn grow(guest: &mut Mux, host: &mut Mux, id: StreamId, remote: StreamId, rounds: usize) -> usize {
     let mut held = 0;
     for round in 0..=rounds {
         let mut idle = 0;
         while idle < 2 {
             let taken = guest.write(id, &[7; 60_000]).unwrap();
-            carry(guest, host, 1 << 20);
+            deliver(guest, host, 1 << 20);
             idle = if taken == 0 { idle + 1 } else { 0 };
         }
         if round == rounds {
             break;
         }
-        held = read_all(host, there).0.len();
-        carry(host, guest, 1 << 20);
+        held = read_all(host, remote).0.len();
+        deliver(host, guest, 1 << 20);
     }
     held
 }
@@ -514,35 +517,35 @@ fn grow(guest: &mut Mux, host: &mut Mux, id: StreamId, there: StreamId, rounds: 
 fn a_stream_that_a_guest_opened_starts_small_and_grows_as_it_is_read() {
     let (mut host, mut guest) = pair(WINDOW, WINDOW);
     let mut held = Vec::new();
-    // More streams than the extra is enough for.
+    // Open more streams than the extra credit can cover.
     let streams = (EXTRA_MAX / (WINDOW - FIRST_WINDOW)) as usize + 3;
     let mut open = Vec::new();
     for _ in 0..streams {
         let id = guest.open(Priority::Bulk).unwrap();
         guest.write(id, b"x").unwrap();
-        carry(&mut guest, &mut host, 1 << 20);
-        let (there, _) = host.accept().unwrap();
-        held.push(grow(&mut guest, &mut host, id, there, 8));
-        open.push((id, there));
+        deliver(&mut guest, &mut host, 1 << 20);
+        let (remote, _) = host.accept().unwrap();
+        held.push(grow(&mut guest, &mut host, id, remote, 8));
+        open.push((id, remote));
     }
     assert_eq!(held[0], WINDOW as usize);
     assert_eq!(held[streams - 1], FIRST_WINDOW as usize);
     let most = streams * FIRST_WINDOW as usize + EXTRA_MAX as usize;
     assert!(held.iter().sum::<usize>() <= most);
-    // What one stream had is another's when it is gone.
-    let (id, there) = open[0];
+    // A closed stream's extra credit becomes available to others.
+    let (id, remote) = open[0];
     guest.release_sender(id);
     guest.release_receiver(id);
-    host.release_sender(there);
-    host.release_receiver(there);
-    carry(&mut guest, &mut host, 1 << 20);
-    carry(&mut host, &mut guest, 1 << 20);
-    let (id, there) = open[streams - 1];
-    assert_eq!(grow(&mut guest, &mut host, id, there, 8), WINDOW as usize);
+    host.release_sender(remote);
+    host.release_receiver(remote);
+    deliver(&mut guest, &mut host, 1 << 20);
+    deliver(&mut host, &mut guest, 1 << 20);
+    let (id, remote) = open[streams - 1];
+    assert_eq!(grow(&mut guest, &mut host, id, remote, 8), WINDOW as usize);
 }
 
 #[test]
-fn many_streams_of_a_guest_hold_no_more_than_is_said() {
+fn many_guest_streams_stay_within_the_memory_limit() {
     let held = GUEST_OPENED_MAX * FIRST_WINDOW as usize + EXTRA_MAX as usize;
     assert!(held <= 64 << 20);
 }

@@ -1,5 +1,5 @@
-//! Both directions of one forwarded connection: frames in, frames out, and what the local socket is
-//! to be given. The same at both ends; only who opens and who answers differs, and that is theirs.
+//! The state machine of one forwarded connection, between frames and a local socket. Both ends use
+//! it; opening and accepting the connection is left to the caller.
 
 use std::collections::VecDeque;
 
@@ -7,26 +7,26 @@ use bytes::{Buf as _, Bytes};
 
 use super::{DurableError, Inbound, Outbound};
 use crate::frame::{Frame, FrameKind};
-use crate::limits::{DATA_CHUNK_MAX, TCP_FIRST_WINDOW, TCP_PRESSED_WINDOW, TCP_WINDOW};
+use crate::limits::{DATA_CHUNK_MAX, TCP_FIRST_WINDOW, TCP_LOW_MEMORY_WINDOW, TCP_WINDOW};
 
-/// Pieces are joined up to this length.
-const JOINED_MAX: usize = 4 << 10;
-/// The first piece that is sent; each after it is as long as all before it. A frame is passed on when
-/// it is whole, and an answer's first bytes must not wait for what follows them.
-const FIRST_PIECE: usize = 1 << 10;
+/// Small received chunks are coalesced up to this length.
+const COALESCE_MAX: usize = 4 << 10;
+/// Size of the first data frame. Each later one is as long as all before it together. A frame is
+/// forwarded only when complete, so small early frames keep the time to first byte low.
+const FIRST_FRAME_LEN: usize = 1 << 10;
 
-/// What is to be sent next.
+/// The next frame to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outgoing {
-    /// TCP_DATA; not copied.
+    /// TCP_DATA: an offset and its bytes, not copied.
     Data(u64, Bytes),
     /// TCP_EOF.
     End(u64),
-    /// TCP_ACK: all before `offset` was passed on; bytes before `limit` may be sent.
+    /// TCP_ACK: bytes before `offset` were delivered, and bytes before `limit` may be sent.
     Ack {
-        /// The place after what was passed on; one more when the end was.
+        /// The offset after the delivered bytes, plus one if EOF was delivered.
         offset: u64,
-        /// Where the sender must stop.
+        /// The flow control limit.
         limit: u64,
     },
     /// TCP_RESET.
@@ -34,7 +34,7 @@ pub enum Outgoing {
 }
 
 impl Outgoing {
-    /// As a frame. `Data` is better sent without a copy.
+    /// Encodes this as a frame. That copies `Data`, which is better sent directly.
     pub fn to_frame(&self) -> Frame {
         match self {
             Self::Data(offset, bytes) => Frame::data(FrameKind::TcpData, *offset, bytes),
@@ -47,14 +47,14 @@ impl Outgoing {
     }
 }
 
-/// What the local socket is to be given next.
+/// The next operation on the local socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
-    /// These bytes; they stay until [`Durable::written`].
+    /// Write these bytes. They stay queued until [`Durable::written`].
     Bytes(Bytes),
-    /// Its end; then [`Durable::end_written`].
+    /// Shut down the write side, then call [`Durable::end_written`].
     End,
-    /// The connection was reset by its other end: so is ours.
+    /// Reset the socket, because the peer reset the connection.
     Reset,
 }
 
@@ -62,20 +62,20 @@ pub enum Write {
 #[derive(Debug)]
 pub struct Durable {
     live: bool,
-    pressed: bool,
+    low_memory: bool,
     out: Outbound,
-    /// What the peer granted.
+    /// The flow control limit granted by the peer.
     limit: u64,
     out_end_acked: bool,
     inbound: Inbound,
     queue: VecDeque<Bytes>,
     in_end: Option<u64>,
     in_end_written: bool,
-    /// What we granted.
+    /// The flow control limit granted to the peer.
     granted: u64,
-    /// The place that was acknowledged last, the end's own included; and an ACK that must go out
-    /// because the one before may have been lost with its link.
-    told: u64,
+    /// The last acknowledged offset, counting EOF, and whether an ACK must be resent because the
+    /// previous one may have been lost with its link.
+    acked_offset: u64,
     ack_now: bool,
     local_reset: bool,
     reset_sent: bool,
@@ -86,7 +86,7 @@ impl Default for Durable {
     fn default() -> Self {
         Self {
             live: false,
-            pressed: false,
+            low_memory: false,
             out: Outbound::default(),
             limit: TCP_FIRST_WINDOW as u64,
             out_end_acked: false,
@@ -95,7 +95,7 @@ impl Default for Durable {
             in_end: None,
             in_end_written: false,
             granted: TCP_FIRST_WINDOW as u64,
-            told: 0,
+            acked_offset: 0,
             ack_now: false,
             local_reset: false,
             reset_sent: false,
@@ -105,7 +105,7 @@ impl Default for Durable {
 }
 
 impl Durable {
-    /// A link is there, and its other end has received this much.
+    /// Resumes on a new link, whose peer has received everything before `peer_received`.
     pub fn attach(&mut self, peer_received: u64) -> Result<(), DurableError> {
         if self.out.is_finished() && peer_received == self.out.end() + 1 {
             self.out.resume_at(self.out.end())?;
@@ -115,31 +115,31 @@ impl Durable {
             self.out.resume_at(peer_received)?;
         }
         self.live = true;
-        self.ack_now = self.place() > 0 || self.granted > TCP_FIRST_WINDOW as u64;
+        self.ack_now = self.delivered_offset() > 0 || self.granted > TCP_FIRST_WINDOW as u64;
         Ok(())
     }
 
-    /// The link is gone: nothing is sent until the next one.
+    /// Stops sending until the next [`Self::attach`].
     pub fn detach(&mut self) {
         self.live = false;
     }
 
-    /// What we have received: said when a link is taken up.
+    /// Returns the offset received so far, which the peer needs in order to resume.
     pub fn received_offset(&self) -> u64 {
         self.inbound.received() + u64::from(self.in_end.is_some())
     }
 
-    /// Memory is short: less is read and granted from here on.
-    pub fn set_pressed(&mut self, pressed: bool) {
-        self.pressed = pressed;
+    /// Enables or disables the smaller read and receive windows for memory pressure.
+    pub fn set_low_memory(&mut self, low_memory: bool) {
+        self.low_memory = low_memory;
     }
 
-    /// Bytes in memory.
+    /// Returns the number of buffered bytes in both directions.
     pub fn held(&self) -> usize {
         self.out.held() + self.queued()
     }
 
-    /// Takes a frame of the peer. Kinds that a later peer may know are ignored.
+    /// Handles a frame from the peer. Unknown kinds are ignored for forward compatibility.
     pub fn on_frame(&mut self, frame: &Frame) -> Result<(), DurableError> {
         let malformed = || DurableError::Malformed(frame.kind);
         if frame.is(FrameKind::TcpReset) {
@@ -162,7 +162,7 @@ impl Durable {
         }
     }
 
-    /// Takes the first bytes that came with the open.
+    /// Handles received data, including the early data in the open request.
     pub fn on_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), DurableError> {
         let end = offset.saturating_add(bytes.len() as u64);
         if self.in_end.is_some_and(|in_end| end > in_end) {
@@ -173,16 +173,16 @@ impl Durable {
             if self.local_reset || self.peer_reset {
                 self.inbound.consume(fresh.len());
             } else {
-                self.keep(&fresh);
+                self.enqueue(&fresh);
             }
         }
         Ok(())
     }
 
-    /// Copies what came: a few bytes would keep all that came with them.
-    fn keep(&mut self, bytes: &Bytes) {
+    /// Queues a copy of `bytes`. A small slice would otherwise pin its whole receive buffer.
+    fn enqueue(&mut self, bytes: &Bytes) {
         match self.queue.back_mut() {
-            Some(last) if last.len() + bytes.len() <= JOINED_MAX => {
+            Some(last) if last.len() + bytes.len() <= COALESCE_MAX => {
                 *last = [&last[..], &bytes[..]].concat().into();
             }
             _ => self.queue.push_back(Bytes::copy_from_slice(bytes)),
@@ -203,39 +203,39 @@ impl Durable {
 
     fn on_ack(&mut self, offset: u64, limit: u64) {
         self.out.acknowledge(offset);
-        // Only what we have sent can be acknowledged, the end too.
+        // Accept an acknowledgement of EOF only if all data was sent.
         if self.out.is_finished() && offset > self.out.end() && self.out.held() == 0 {
             self.out_end_acked = true;
         }
         self.limit = self.limit.max(limit);
     }
 
-    /// How many bytes may be read from the local socket now.
+    /// Returns how many bytes may be read from the local socket.
     pub fn room(&self) -> usize {
-        let bound = if self.pressed { TCP_PRESSED_WINDOW } else { TCP_WINDOW };
+        let bound = if self.low_memory { TCP_LOW_MEMORY_WINDOW } else { TCP_WINDOW };
         match self.out.is_finished() || self.local_reset || self.peer_reset {
             true => 0,
             false => bound.saturating_sub(self.out.held()),
         }
     }
 
-    /// Bytes were read from the local socket.
+    /// Handles bytes read from the local socket.
     pub fn on_read(&mut self, bytes: Bytes) {
         self.out.push(bytes);
     }
 
-    /// The local socket said its end.
+    /// Handles EOF on the local socket.
     pub fn on_read_end(&mut self) {
         self.out.finish();
     }
 
-    /// The local socket broke: the peer's will be reset after what was read before.
+    /// Handles an error on the local socket. The peer is reset after the data already read.
     pub fn on_local_reset(&mut self) {
         self.local_reset = true;
         self.drop_queue();
     }
 
-    /// What the local socket is to be given now.
+    /// Returns the next operation on the local socket.
     pub fn next_write(&self) -> Option<Write> {
         match self.queue.front() {
             _ if self.local_reset => None,
@@ -246,7 +246,7 @@ impl Durable {
         }
     }
 
-    /// The local socket took this many of the bytes.
+    /// Records that the local socket accepted `bytes` bytes.
     pub fn written(&mut self, bytes: usize) {
         let mut left = bytes;
         while left > 0
@@ -262,33 +262,34 @@ impl Durable {
         self.inbound.consume(bytes - left);
     }
 
-    /// The local socket was told its end.
+    /// Records that the local socket's write side was shut down.
     pub fn end_written(&mut self) {
         self.in_end_written = true;
     }
 
-    /// The first bytes, to travel with the open; they are sent again if nobody acknowledges them.
+    /// Returns early data to send with the open request. It is resent unless acknowledged.
     pub fn first(&mut self, max: usize) -> Bytes {
-        // Each attempt to open begins anew: nothing was acknowledged before a TCP_CONNECTED.
+        // Each open attempt restarts at zero: nothing is acknowledged before TCP_CONNECTED.
         if self.out.resume_at(0).is_err() {
             return Bytes::new();
         }
         self.out.next(self.limit, max).map_or_else(Bytes::new, |(_, bytes)| bytes)
     }
 
-    /// What was read since, with its offset, to follow the open at once. It is sent again, too.
+    /// Returns further early data and its offset, to send right after the open request. It is also
+    /// resent unless acknowledged.
     pub fn next_first(&mut self, max: usize) -> Option<(u64, Bytes)> {
         self.out.next(self.limit, max)
     }
 
-    /// Whether [`Self::next_outgoing`] has something.
+    /// Returns whether [`Self::next_outgoing`] has a frame.
     pub fn wants_to_send(&self) -> bool {
         self.live
             && !self.reset_sent
             && (self.ack_due() || self.reset_due() || self.out.wants_to_send(self.limit))
     }
 
-    /// What to send next: acknowledgements first, a reset after what may still be sent.
+    /// Takes the next frame to send. Acknowledgements come first, and a reset after all data.
     pub fn next_outgoing(&mut self) -> Option<Outgoing> {
         if !self.live || self.reset_sent {
             return None;
@@ -297,7 +298,7 @@ impl Durable {
             return Some(self.ack());
         }
         let sent = usize::try_from(self.out.sent).unwrap_or(usize::MAX);
-        let max = sent.clamp(FIRST_PIECE, DATA_CHUNK_MAX);
+        let max = sent.clamp(FIRST_FRAME_LEN, DATA_CHUNK_MAX);
         if let Some((offset, bytes)) = self.out.next(self.limit, max) {
             return Some(Outgoing::Data(offset, bytes));
         }
@@ -308,33 +309,33 @@ impl Durable {
         self.out.next_end().map(Outgoing::End)
     }
 
-    /// A server that closes with unread input resets its connection: what it had said before still counts,
-    /// also where the peer has not granted all of it yet.
+    /// Returns whether a reset is due. A server that closes with unread input resets its
+    /// connection, but its earlier output must still be delivered, even if flow control delays it.
     fn reset_due(&self) -> bool {
         self.local_reset && !self.out.has_unsent()
     }
 
-    /// Whether both directions ended and each end has been told so.
+    /// Returns whether both directions have ended and been acknowledged.
     pub fn is_complete(&self) -> bool {
-        self.out_end_acked && self.in_end_written && self.told == self.place()
+        self.out_end_acked && self.in_end_written && self.acked_offset == self.delivered_offset()
     }
 
-    /// Whether all that the peer had to say was passed on, its end too.
+    /// Returns whether all of the peer's data and its EOF have been delivered.
     pub fn is_in_ended(&self) -> bool {
         self.in_end_written
     }
 
-    /// Whether it was reset by either end and nothing is left to tell.
+    /// Returns whether the peer reset the connection or a local reset has been sent.
     pub fn is_reset(&self) -> bool {
         self.peer_reset || self.reset_sent
     }
 
-    /// Whether the local socket broke.
+    /// Returns whether the local socket failed.
     pub fn is_locally_reset(&self) -> bool {
         self.local_reset
     }
 
-    /// Gives up: the local socket is to be reset.
+    /// Aborts the connection, so that the local socket is reset.
     pub fn abandon(&mut self) {
         self.peer_reset = true;
         self.drop_queue();
@@ -349,26 +350,26 @@ impl Durable {
         usize::try_from(self.inbound.received() - self.inbound.consumed()).unwrap_or(usize::MAX)
     }
 
-    /// The place after what was passed on.
-    fn place(&self) -> u64 {
+    /// Returns the offset after the delivered bytes, counting EOF.
+    fn delivered_offset(&self) -> u64 {
         self.inbound.consumed() + u64::from(self.in_end_written)
     }
 
     fn window(&self) -> u64 {
-        let window = if self.pressed { TCP_PRESSED_WINDOW } else { TCP_WINDOW };
+        let window = if self.low_memory { TCP_LOW_MEMORY_WINDOW } else { TCP_WINDOW };
         window as u64
     }
 
     fn ack_due(&self) -> bool {
         let step = self.window() / 4;
-        // A sender whose memory is short keeps little and waits for this.
-        let small = TCP_PRESSED_WINDOW as u64 / 4;
+        // A sender under memory pressure has a small buffer and waits for this ACK.
+        let small = TCP_LOW_MEMORY_WINDOW as u64 / 4;
         let more = (self.inbound.consumed() + self.window()).saturating_sub(self.granted);
         self.ack_now
-            || (self.in_end_written && self.told != self.place())
+            || (self.in_end_written && self.acked_offset != self.delivered_offset())
             || self.inbound.unacknowledged() >= step
             || (self.inbound.is_drained() && self.inbound.unacknowledged() >= small)
-            // A first window is not what a long stream should go on with.
+            // Grow the initial window early, as it is too small for a long stream.
             || (more >= step && self.inbound.unacknowledged() > 0)
     }
 
@@ -376,8 +377,8 @@ impl Durable {
         self.ack_now = false;
         self.inbound.acknowledge();
         self.granted = self.granted.max(self.inbound.consumed() + self.window());
-        self.told = self.place();
-        Outgoing::Ack { offset: self.told, limit: self.granted }
+        self.acked_offset = self.delivered_offset();
+        Outgoing::Ack { offset: self.acked_offset, limit: self.granted }
     }
 }
 

@@ -2,25 +2,25 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One end with its local socket: what it is still to say, and what it was told.
+/// One end and its local socket's input and output.
 struct End {
     state: Durable,
-    to_say: Vec<u8>,
-    said: usize,
-    heard: Vec<u8>,
-    heard_end: bool,
+    input: Vec<u8>,
+    sent: usize,
+    output: Vec<u8>,
+    saw_eof: bool,
 }
 
 impl End {
-    fn new(to_say: Vec<u8>) -> Self {
-        Self { state: Durable::default(), to_say, said: 0, heard: Vec::new(), heard_end: false }
+    fn new(input: Vec<u8>) -> Self {
+        Self { state: Durable::default(), input, sent: 0, output: Vec::new(), saw_eof: false }
     }
 
     fn read(&mut self, max: usize) {
-        let len = max.min(self.state.room()).min(self.to_say.len() - self.said);
-        self.state.on_read(Bytes::copy_from_slice(&self.to_say[self.said..self.said + len]));
-        self.said += len;
-        if self.said == self.to_say.len() {
+        let len = max.min(self.state.room()).min(self.input.len() - self.sent);
+        self.state.on_read(Bytes::copy_from_slice(&self.input[self.sent..self.sent + len]));
+        self.sent += len;
+        if self.sent == self.input.len() {
             self.state.on_read_end();
         }
     }
@@ -29,21 +29,21 @@ impl End {
         match self.state.next_write() {
             Some(Write::Bytes(bytes)) => {
                 let len = max.min(bytes.len());
-                self.heard.extend_from_slice(&bytes[..len]);
+                self.output.extend_from_slice(&bytes[..len]);
                 self.state.written(len);
             }
             Some(Write::End) => {
-                assert!(!self.heard_end, "an end is told once");
-                self.heard_end = true;
+                assert!(!self.saw_eof, "EOF is delivered once");
+                self.saw_eof = true;
                 self.state.end_written();
             }
-            Some(Write::Reset) => panic!("nobody has reset"),
+            Some(Write::Reset) => panic!("unexpected reset"),
             None => {}
         }
     }
 }
 
-/// Both ends, and the frames between them.
+/// Both ends and the frames in flight.
 struct Pair {
     ends: [End; 2],
     wire: [VecDeque<Frame>; 2],
@@ -82,7 +82,7 @@ impl Pair {
             2 | 3 => self.ends[end].write(size),
             4..=6 => self.send(end),
             7..=9 => self.deliver(end),
-            10 => self.ends[end].state.set_pressed(size % 2 == 0),
+            10 => self.ends[end].state.set_low_memory(size % 2 == 0),
             _ => self.cut(),
         }
         for end in &self.ends {
@@ -91,7 +91,7 @@ impl Pair {
     }
 
     fn finish(&mut self) {
-        // A bound: each round moves something until there is nothing to move.
+        // Bounded: every round makes progress until the transfer is complete.
         for _ in 0..10_000 {
             for end in 0..2 {
                 self.ends[end].read(DATA_CHUNK_MAX);
@@ -111,25 +111,25 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn nothing_is_lost_or_doubled_however_links_are_cut(
-        there in prop::collection::vec(any::<u8>(), 0..300_000),
+    fn no_bytes_are_lost_or_duplicated_across_link_failures(
+        forward in prop::collection::vec(any::<u8>(), 0..300_000),
         back in 0usize..100_000,
         steps in prop::collection::vec((0u8..13, 0usize..2, 1usize..100_000), 0..400),
     ) {
         let back: Vec<u8> = (0..back).map(|i| (i % 251).to_le_bytes()[0]).collect();
-        let ends = [End::new(there.clone()), End::new(back.clone())];
+        let ends = [End::new(forward.clone()), End::new(back.clone())];
         let mut pair = Pair { ends, wire: [VecDeque::new(), VecDeque::new()] };
         pair.attach();
         for step in steps {
             pair.step(step);
         }
         pair.finish();
-        prop_assert!(pair.ends[1].heard == there, "there");
-        prop_assert!(pair.ends[0].heard == back, "back");
+        prop_assert!(pair.ends[1].output == forward, "forward");
+        prop_assert!(pair.ends[0].output == back, "back");
     }
 
     #[test]
-    fn no_frame_of_a_hostile_peer_panics_or_makes_us_hold_more_than_was_granted(
+    fn hostile_frames_neither_panic_nor_exceed_the_window(
         frames in prop::collection::vec(
             (100u8..105, any::<bool>(), any::<u64>(), prop::collection::vec(any::<u8>(), 0..70_000)),
             0..20,
@@ -150,27 +150,27 @@ proptest! {
 }
 
 #[test]
-fn a_reset_waits_until_all_that_was_said_before_it_may_be_sent() {
+fn a_reset_waits_for_flow_controlled_data() {
     let mut state = Durable::default();
     state.attach(0).unwrap();
     let page = vec![7; TCP_FIRST_WINDOW + 1000];
     state.on_read(page.clone().into());
     state.on_local_reset();
-    let mut said = 0;
+    let mut sent = 0;
     while let Some(Outgoing::Data(offset, bytes)) = state.next_outgoing() {
-        assert_eq!(offset, said);
-        said += bytes.len() as u64;
+        assert_eq!(offset, sent);
+        sent += bytes.len() as u64;
     }
-    assert_eq!(said, TCP_FIRST_WINDOW as u64);
+    assert_eq!(sent, TCP_FIRST_WINDOW as u64);
     assert!(!state.is_reset() && !state.wants_to_send());
-    let more = Outgoing::Ack { offset: said, limit: 2 * said };
+    let more = Outgoing::Ack { offset: sent, limit: 2 * sent };
     state.on_frame(&more.to_frame()).unwrap();
     assert!(matches!(state.next_outgoing(), Some(Outgoing::Data(_, rest)) if rest.len() == 1000));
     assert_eq!(state.next_outgoing(), Some(Outgoing::Reset));
 }
 
 #[test]
-fn a_reset_comes_after_what_was_said_before_it() {
+fn a_reset_follows_earlier_data() {
     let mut state = Durable::default();
     state.attach(0).unwrap();
     state.on_read(Bytes::from_static(b"last words"));
@@ -201,7 +201,7 @@ fn the_first_bytes_do_not_wait_for_a_long_frame() {
 }
 
 #[test]
-fn first_bytes_are_said_again_until_somebody_has_them() {
+fn early_data_is_resent_until_acknowledged() {
     let mut state = Durable::default();
     state.on_read(Bytes::from_static(b"GET /"));
     assert_eq!(state.first(3), Bytes::from_static(b"GET"));
@@ -215,7 +215,7 @@ fn first_bytes_are_said_again_until_somebody_has_them() {
 }
 
 #[test]
-fn what_comes_after_an_end_or_leaves_a_gap_is_refused() {
+fn gaps_and_data_after_eof_are_rejected() {
     let mut state = Durable::default();
     state.on_data(0, Bytes::from_static(b"abc")).unwrap();
     assert!(matches!(state.on_data(4, Bytes::new()), Err(DurableError::Gap { .. })));

@@ -1,10 +1,10 @@
-//! Where a session starts in a byte pipe that may hold the rest of an older one.
+//! Session synchronisation on a byte pipe that may still hold data from an earlier session.
 //!
-//! The host sends marker, nonce and terms inside a PAD frame; the guest looks for its marker anywhere,
-//! also inside a frame, and answers marker, nonce and its own terms; the host skips everything before
-//! that answer. Terms ([`super::terms`]) let two ends of different builds work together: a guest runs
-//! on with the build that it was started with.
-//! Invariant: no byte of a marker that the guest knows is ever passed on as a session's.
+//! The host sends a marker, a nonce and its [terms](super::terms) inside a PAD frame. The guest
+//! scans all input for its marker, even inside frames, and replies with the marker, the nonce and
+//! its own terms. The host discards everything before that reply.
+//!
+//! Invariant: no byte of the guest's marker is ever delivered as session data.
 
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
@@ -13,19 +13,19 @@ use super::StreamId;
 use super::terms::{TERMS_LEN, Terms};
 use super::wire::{Kind, put_header};
 
-/// Bytes of a marker.
+/// Length of a marker.
 pub const MARKER_LEN: usize = 32;
-/// Bytes of a nonce.
+/// Length of a nonce.
 pub const NONCE_LEN: usize = 16;
-/// What follows a marker: the nonce and the sender's terms.
+/// Length of the opening that follows a marker: the nonce and the sender's terms.
 const OPENING_LEN: usize = NONCE_LEN + TERMS_LEN;
 const PREAMBLE_LEN: usize = MARKER_LEN + OPENING_LEN;
 
-/// Chosen by the host for one session; repeated in the guest's answer.
+/// A value chosen by the host for each session and echoed by the guest.
 pub type Nonce = [u8; NONCE_LEN];
 
-/// What a guest looks for. Zero bytes are replaced, at both ends alike, so that a PAD frame without
-/// a body, which ends with zeros, always ends the suspicion that a marker has begun.
+/// The byte string that announces a session. Both ends replace its zero bytes, so an empty PAD
+/// frame, which ends in zeros, always ends a partial match.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Marker([u8; MARKER_LEN]);
 
@@ -33,7 +33,7 @@ impl Marker {
     /// Marks the first session of a guest's boot.
     pub const BOOT: Self = Self(*b"towline guest link boot marker 1");
 
-    /// Makes a marker of 32 bytes, which should be random and secret.
+    /// Creates a marker from bytes that should be random and secret.
     pub fn new(mut bytes: [u8; MARKER_LEN]) -> Self {
         for byte in &mut bytes {
             if *byte == 0 {
@@ -43,8 +43,8 @@ impl Marker {
         Self(bytes)
     }
 
-    /// Length of the longest end of `bytes` that could be the start of this marker.
-    fn begun(&self, bytes: &[u8]) -> usize {
+    /// Returns the length of the longest suffix of `bytes` that is a proper prefix of this marker.
+    fn partial_match(&self, bytes: &[u8]) -> usize {
         let longest = bytes.len().min(MARKER_LEN - 1);
         (1..=longest).rev().find(|&len| bytes.ends_with(&self.0[..len])).unwrap_or(0)
     }
@@ -56,23 +56,23 @@ impl std::fmt::Debug for Marker {
     }
 }
 
-/// What a guest found in its input, in order.
+/// An item found in the guest's input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// A session of a host with these terms starts here: drop what was, send [`answer`].
+    /// A new session with the host's terms. Drop the previous session and send [`answer`].
     Session(Nonce, Terms),
-    /// Bytes of the session that started last.
+    /// Data of the current session.
     Bytes(Bytes),
 }
 
-/// The guest's side: looks for its marker in everything that comes.
+/// The guest's scanner, which searches all input for the marker.
 #[derive(Debug)]
 pub struct GuestScan {
     marker: Marker,
     finder: memmem::Finder<'static>,
-    /// The end of the input so far, if it could be the start of the marker or of an opening.
+    /// Buffered input that may be the start of a marker or an opening.
     held: BytesMut,
-    /// How much of `held` has been used as an opening already and is not the session's.
+    /// Bytes of `held` that were already consumed as an opening and are not session data.
     used: usize,
     state: GuestState,
 }
@@ -87,7 +87,7 @@ enum GuestState {
 }
 
 impl GuestScan {
-    /// Waits for the first session.
+    /// Creates a scanner that waits for the first session.
     pub fn new(marker: Marker) -> Self {
         Self {
             marker,
@@ -104,19 +104,19 @@ impl GuestScan {
         self.finder = memmem::Finder::new(&marker.0).into_owned();
     }
 
-    /// The marker that it looks for.
+    /// Returns the current marker.
     pub fn marker(&self) -> Marker {
         self.marker
     }
 
-    /// Forgets the session, after an error in it: the next bytes count from the next marker on.
+    /// Ends the session after an error. Input is discarded until the next marker.
     pub fn end_session(&mut self) {
         if self.state == GuestState::Running {
             self.state = GuestState::Waiting;
         }
     }
 
-    /// Takes input, cut anywhere; pushes what it found to `found`.
+    /// Scans input, which may be split at any position, and appends the results to `found`.
     pub fn push(&mut self, input: Bytes, found: &mut Vec<Found>) {
         let mut input = self.join(input);
         while !input.is_empty() {
@@ -126,8 +126,8 @@ impl GuestScan {
                     return;
                 }
                 self.start_session(&input, found);
-                // It may be the rest of a preamble that was cut and the start of the next.
-                self.used = self.marker.begun(&input[..OPENING_LEN]);
+                // The opening may belong to a truncated preamble and overlap the next marker.
+                self.used = self.marker.partial_match(&input[..OPENING_LEN]);
                 let _ = input.split_to(OPENING_LEN - self.used);
                 continue;
             }
@@ -137,9 +137,9 @@ impl GuestScan {
                 self.state = GuestState::Opening;
                 continue;
             }
-            let begun = self.marker.begun(&input);
-            let held = input.split_off(input.len() - begun);
-            self.pass_on(input, found);
+            let partial_match = self.marker.partial_match(&input);
+            let held = input.split_off(input.len() - partial_match);
+            self.deliver(input, found);
             self.held = BytesMut::from(&held[..]);
             return;
         }
@@ -155,7 +155,7 @@ impl GuestScan {
     }
 
     fn start_session(&mut self, input: &[u8], found: &mut Vec<Found>) {
-        // Terms that no host sends are the rest of a preamble that was cut, and start nothing.
+        // Invalid terms come from a truncated preamble and start no session.
         self.state = GuestState::Waiting;
         if let Some((nonce, rest)) = input.split_first_chunk::<NONCE_LEN>()
             && let Some(terms) = Terms::decode(rest)
@@ -165,7 +165,7 @@ impl GuestScan {
         }
     }
 
-    fn pass_on(&mut self, mut bytes: Bytes, found: &mut Vec<Found>) {
+    fn deliver(&mut self, mut bytes: Bytes, found: &mut Vec<Found>) {
         let used = self.used.min(bytes.len());
         self.used -= used;
         let _ = bytes.split_to(used);
@@ -175,37 +175,37 @@ impl GuestScan {
     }
 }
 
-/// The host's side: skips everything before the guest's answer.
+/// The host's scanner, which discards everything before the guest's reply.
 #[derive(Debug)]
 pub struct HostScan {
-    /// What an answer that counts begins with, one for each marker that was sent.
+    /// The possible prefixes of a reply, one for each marker sent.
     answers: Vec<memmem::Finder<'static>>,
     held: BytesMut,
-    /// Known once the guest has answered.
+    /// The guest's terms, once it has replied.
     terms: Option<Terms>,
 }
 
-/// The guest's answer names terms that cannot be worked with.
+/// The guest replied with invalid or unsupported terms.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the guest agent answered with terms that this node agent cannot work with ({0:02x?}): it is of \
-     another version, and is replaced when the sandbox is stopped and started"
+    "the guest agent's protocol parameters are unsupported ({0:02x?}): it is from another version, \
+     and is replaced when the sandbox is stopped and started"
 )]
 pub struct BadTerms([u8; TERMS_LEN]);
 
 impl HostScan {
-    /// Waits for the answer to [`preamble`] with the same markers and nonce.
+    /// Creates a scanner for the reply to a [`preamble`] with the same markers and nonce.
     pub fn new(markers: &[Marker], nonce: &Nonce) -> Self {
         let finder = |marker| memmem::Finder::new(&opening(marker, nonce)).into_owned();
         Self { answers: markers.iter().map(finder).collect(), held: BytesMut::new(), terms: None }
     }
 
-    /// The guest's terms, once it has answered.
+    /// Returns the guest's terms, once it has replied.
     pub fn terms(&self) -> Option<Terms> {
         self.terms
     }
 
-    /// Takes input, cut anywhere; returns bytes of the session.
+    /// Scans input, which may be split at any position, and returns the session data in it.
     pub fn push(&mut self, input: Bytes) -> Result<Bytes, BadTerms> {
         if self.terms.is_some() {
             return Ok(input);
@@ -223,7 +223,7 @@ impl HostScan {
         }
         let rest = self.held.split_off(end).freeze();
         let answered = &self.held[end - TERMS_LEN..];
-        let terms = Terms::decode(answered).filter(|terms| terms.is_ours());
+        let terms = Terms::decode(answered).filter(|terms| terms.is_supported());
         self.terms = Some(terms.ok_or_else(|| {
             let mut bytes = [0; TERMS_LEN];
             bytes.copy_from_slice(answered);
@@ -234,8 +234,8 @@ impl HostScan {
     }
 }
 
-/// What a host sends to start a session. Several markers may be offered when it is not known which
-/// the guest has; a guest in a session takes the others for padding. The secret one goes first.
+/// Returns the bytes with which a host starts a session. Offer several markers, the secret one
+/// first, if the guest's is unknown; a guest in a session treats the others as padding.
 pub fn preamble(markers: &[Marker], nonce: &Nonce, terms: Terms) -> Bytes {
     let mut out = BytesMut::new();
     for marker in markers {
@@ -246,8 +246,7 @@ pub fn preamble(markers: &[Marker], nonce: &Nonce, terms: Terms) -> Bytes {
     out.freeze()
 }
 
-/// What a guest answers to a preamble; `terms` are its own, for the host's version
-/// ([`Terms::answer_to`]).
+/// Returns a guest's reply to a preamble. `terms` come from [`Terms::answer_to`].
 pub fn answer(marker: &Marker, nonce: &Nonce, terms: Terms) -> [u8; PREAMBLE_LEN] {
     let mut out = [0; PREAMBLE_LEN];
     out[..MARKER_LEN + NONCE_LEN].copy_from_slice(&opening(marker, nonce));
@@ -262,10 +261,10 @@ fn opening(marker: &Marker, nonce: &Nonce) -> [u8; MARKER_LEN + NONCE_LEN] {
     out
 }
 
-/// Ends a batch that the host is about to write: if its end looks like the start of a marker, which
-/// the guest would hold back, an empty PAD frame follows it.
+/// Appends an empty PAD frame if the host's batch ends with a partial marker, which the guest would
+/// otherwise hold back.
 pub fn pad_after(out: &mut BytesMut, markers: &[Marker]) {
-    if markers.iter().any(|marker| marker.begun(out) > 0) {
+    if markers.iter().any(|marker| marker.partial_match(out) > 0) {
         put_header(out, StreamId(0), Kind::Pad, 0);
     }
 }

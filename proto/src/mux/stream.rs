@@ -1,8 +1,7 @@
-//! The two halves of one stream: what is to be sent under the peer's credit, and what has come and
-//! waits for its reader.
+//! The send and receive state of one multiplexed stream.
 //!
-//! Invariant: a half that has ended never leaves that state, and holds no bytes unless it ended by
-//! FIN and its reader has not yet read them.
+//! Invariant: a half never leaves a terminal state, and then holds no bytes unless it ended with
+//! FIN and its reader has not read them yet.
 
 use std::collections::VecDeque;
 
@@ -10,12 +9,12 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::{HalfError, Priority, Read, SEND_BUFFER_MAX};
 
-/// Part of the window that is read before the sender is told: early enough that it never has to wait
-/// for a slow guest's answer, late enough to cost little.
-const CREDIT_PART: u32 = 8;
+/// Credit is returned once this fraction (1/N) of the window has been read: early enough that the
+/// sender never waits for a slow guest, and late enough to cost little.
+const CREDIT_DIVISOR: u32 = 8;
 
-/// Received pieces shorter than this are joined, so that many small ones cost no more than one.
-const JOIN_BELOW: usize = 1024;
+/// Received chunks shorter than this are coalesced, to bound the per-chunk overhead.
+const COALESCE_BELOW: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -32,8 +31,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// With so much to be received before it is read, to begin with and at most; and so much to be
-    /// sent.
+    /// Creates a stream. `receive` and `send` are each the initial and the maximum window.
     pub(super) fn new(priority: Priority, receive: (u32, u32), send: (u32, u32)) -> Self {
         Self {
             priority,
@@ -48,7 +46,7 @@ impl Stream {
         }
     }
 
-    /// Nobody here holds it, and the peer has been told everything.
+    /// Returns whether both halves are released and all control frames have been sent.
     pub(super) fn is_done(&self) -> bool {
         self.sender_released
             && self.receiver_released
@@ -74,9 +72,9 @@ pub(super) struct Sending {
     state: SendState,
     buffer: BytesMut,
     credit: u32,
-    /// The reader's window: credit never exceeds it.
+    /// The receiver's window, which credit never exceeds.
     window: u32,
-    /// The reader went away, with this code.
+    /// The code of the STOP frame, if the receiver sent one.
     stopped: Option<u32>,
 }
 
@@ -85,7 +83,7 @@ impl Sending {
         Self { state: SendState::Open, buffer: BytesMut::new(), credit, window, stopped: None }
     }
 
-    /// The reader takes so much more than was known; `credit` of it may be sent at once.
+    /// Grows the receiver's window by `more`, of which `credit` is usable immediately.
     pub(super) fn widen(&mut self, more: u32, credit: u32) {
         self.window = self.window.saturating_add(more);
         self.credit = self.credit.saturating_add(credit);
@@ -119,7 +117,7 @@ impl Sending {
         }
     }
 
-    /// Whether there is now a RESET to be sent.
+    /// Resets the stream. Returns whether a RESET must be sent.
     pub(super) fn reset(&mut self, code: u32) -> bool {
         match self.state {
             SendState::Open => {
@@ -127,7 +125,7 @@ impl Sending {
                 self.buffer = BytesMut::new();
                 true
             }
-            // What was promised with FIN is still sent.
+            // Data written before FIN is still delivered.
             SendState::Finishing
             | SendState::Finished
             | SendState::ResetDue(_)
@@ -135,7 +133,7 @@ impl Sending {
         }
     }
 
-    /// The peer does not read any more. Whether there is now a RESET to be sent.
+    /// Handles a STOP frame. Returns whether a RESET must be sent.
     pub(super) fn stopped(&mut self, code: u32) -> bool {
         if matches!(self.state, SendState::Open | SendState::Finishing) {
             self.stopped = Some(code);
@@ -146,7 +144,7 @@ impl Sending {
         false
     }
 
-    /// False when it is more than any reader grants.
+    /// Adds credit. Returns false if the total would exceed the window.
     pub(super) fn grant(&mut self, credit: u32) -> bool {
         match self.credit.checked_add(credit) {
             Some(sum) if sum <= self.window => {
@@ -198,7 +196,7 @@ impl Sending {
     }
 }
 
-/// Open -> Finished | Reset; or by its reader: Open -> StopDue -> Stopped
+/// Open -> Finished | Reset, or, when the reader is dropped, Open -> StopDue -> Stopped
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReceiveState {
     Open,
@@ -211,16 +209,16 @@ enum ReceiveState {
 #[derive(Debug)]
 pub(super) struct Receiving {
     state: ReceiveState,
-    /// Whole pieces, then `tail`.
+    /// Received chunks. The bytes in `tail` follow them.
     pieces: VecDeque<Bytes>,
     tail: BytesMut,
-    /// Bytes that may be under way or waiting to be read: at the beginning, now, and at most.
+    /// The initial, current and maximum receive window.
     first: u32,
     window: u32,
     max: u32,
     /// Bytes that the peer may still send.
     allowed: u32,
-    /// Bytes read and not yet granted again.
+    /// Bytes read but not yet returned as credit.
     read: u32,
 }
 
@@ -253,7 +251,7 @@ impl Receiving {
         if self.state != ReceiveState::Open {
             return;
         }
-        if copy || piece.len() < JOIN_BELOW {
+        if copy || piece.len() < COALESCE_BELOW {
             self.tail.extend_from_slice(&piece);
             return;
         }
@@ -281,7 +279,7 @@ impl Receiving {
             }
             done += part;
         }
-        self.read += u32::try_from(done).expect("no more than a window has come");
+        self.read += u32::try_from(done).expect("at most one window is buffered");
         match (done, self.state) {
             (0, ReceiveState::Finished) => Ok(Read::End),
             (0, ReceiveState::Open) => Ok(Read::Pending),
@@ -306,7 +304,7 @@ impl Receiving {
         }
     }
 
-    /// The reader goes away. Whether there is now a STOP to be sent.
+    /// Stops reading. Returns whether a STOP must be sent.
     pub(super) fn stop(&mut self) -> bool {
         self.pieces.clear();
         self.tail = BytesMut::new();
@@ -325,10 +323,10 @@ impl Receiving {
     }
 
     pub(super) fn credit_due(&self) -> bool {
-        self.state == ReceiveState::Open && self.read >= self.window / CREDIT_PART
+        self.state == ReceiveState::Open && self.read >= self.window / CREDIT_DIVISOR
     }
 
-    /// Doubles the window of a stream that is read, as far as this suffices; returns what it took.
+    /// Doubles the window of an actively read stream, by at most `available`. Returns the increase.
     pub(super) fn widen(&mut self, available: u32) -> u32 {
         if !self.credit_due() {
             return 0;
@@ -339,7 +337,7 @@ impl Receiving {
         more
     }
 
-    /// What the window has grown by.
+    /// Returns the window's growth beyond its initial size.
     pub(super) fn extra(&self) -> u32 {
         self.window - self.first
     }

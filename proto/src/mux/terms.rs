@@ -1,58 +1,58 @@
-//! What the two ends of a session tell each other in the preamble: a version, and how much each takes
-//! unread on one stream.
+//! Session parameters exchanged in the preamble: the protocol version and the per-stream receive
+//! window.
 //!
-//! A guest runs with the build that it was started with, a node agent is replaced under it; so
-//! neither may count on the other's numbers. The invariant: before it knows its peer's terms, an end
-//! sends no more than what every build takes ([`WINDOW_MIN`], frames of [`VERSION_MIN`]).
+//! A guest keeps running the build it booted with while the node agent is upgraded, so neither side
+//! can assume the other's parameters. Invariant: until it knows the peer's terms, an end stays
+//! within the limits of every build ([`WINDOW_MIN`], frames of [`VERSION_MIN`]).
 
-/// Newest version of the multiplexer's frames that this build speaks.
+/// Newest multiplexer protocol version that this build supports.
 pub const VERSION: u16 = 1;
-/// Oldest version that this build can still speak.
+/// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 1;
 
-/// What every end takes on a stream before it has said more.
+/// Smallest stream window, assumed until the peer announces its own.
 pub const WINDOW_MIN: u32 = 16 << 10;
-/// A window above this is nobody's.
+/// Largest valid stream window.
 pub const WINDOW_MAX: u32 = 64 << 20;
 
-/// Bytes of encoded terms.
+/// Length of encoded terms.
 pub const TERMS_LEN: usize = 8;
 
-/// One end's terms.
+/// One end's session parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Terms {
-    /// A host's: the newest version that it speaks. A guest's: the session's.
+    /// From a host, its newest supported version. From a guest, the negotiated version.
     pub version: u16,
-    /// Bytes that this end takes on one stream before its reader has read.
+    /// This end's receive window per stream, in bytes.
     pub window: u32,
 }
 
 impl Terms {
-    /// This build's, with a window of `window` bytes, which is brought into its bounds.
+    /// Returns this build's terms, with `window` clamped to the valid range.
     pub fn new(window: u32) -> Self {
         Self { version: VERSION, window: window.clamp(WINDOW_MIN, WINDOW_MAX) }
     }
 
-    /// A guest's answer to a host's terms: the newest version that both know, or the oldest that this
-    /// build knows, which such a host refuses.
+    /// Returns a guest's reply to a host's terms, with the newest common version. If there is none,
+    /// it has this build's oldest version, which the host rejects.
     #[must_use]
     pub fn answer_to(self, host: Self) -> Self {
         Self { version: self.version.min(host.version).max(VERSION_MIN), ..self }
     }
 
-    /// Whether this build speaks the version.
-    pub fn is_ours(&self) -> bool {
+    /// Returns whether this build supports the version.
+    pub fn is_supported(&self) -> bool {
         (VERSION_MIN..=VERSION).contains(&self.version)
     }
 
-    /// Version and two bytes that are zero, then the window, little endian.
+    /// Encodes the version, two zero bytes and the window, little endian.
     pub(super) fn encode(self) -> [u8; TERMS_LEN] {
         let [a, b] = self.version.to_le_bytes();
         let [w, x, y, z] = self.window.to_le_bytes();
         [a, b, 0, 0, w, x, y, z]
     }
 
-    /// Reads terms off the start of `bytes`; `None` for what no build sends.
+    /// Decodes terms from the start of `bytes`. Returns `None` if they are invalid.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let [a, b, _, _, w, x, y, z] = *bytes.first_chunk::<TERMS_LEN>()?;
         let version = u16::from_le_bytes([a, b]);
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_pass_and_what_nobody_sends_does_not() {
+    fn terms_round_trip_and_invalid_ones_are_rejected() {
         let terms = Terms::new(512 << 10);
         assert_eq!(Terms::decode(&terms.encode()), Some(terms));
         assert_eq!(Terms::new(0).window, WINDOW_MIN);
@@ -82,6 +82,6 @@ mod tests {
         let of = |version| Terms { version, window: WINDOW_MIN };
         assert_eq!(of(3).answer_to(of(1)).version, 1);
         assert_eq!(of(1).answer_to(of(3)).version, 1);
-        assert!(of(VERSION).is_ours() && !of(VERSION + 1).is_ours());
+        assert!(of(VERSION).is_supported() && !of(VERSION + 1).is_supported());
     }
 }

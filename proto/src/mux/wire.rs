@@ -1,34 +1,35 @@
-//! Frames of the multiplexer: stream (u32), kind (u8), length (u24), little endian, then the body.
+//! The multiplexer's wire format: stream id (u32), kind (u8) and length (u24), little endian, then
+//! the body.
 //!
-//! DATA and PAD bodies are passed on as they come; all other bodies are one u32 or nothing, so a
-//! parser never holds more than twelve bytes.
+//! DATA and PAD bodies are streamed. All other bodies are one u32 or empty, so the parser buffers
+//! at most twelve bytes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{MuxError, PIECE_MAX, StreamId};
 
-/// Bytes in front of each body.
+/// Length of a frame header.
 pub const HEADER_LEN: usize = 8;
-/// Longest body of a PAD frame; a preamble is sent in one.
+/// Longest body of a PAD frame, large enough for a preamble.
 pub(super) const PAD_MAX: usize = 64;
 
-/// What a frame says. Numbers are never reused.
+/// The type of a frame. Numbers are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
-    /// A new stream; the body is its priority.
+    /// Opens a stream. The body is its priority.
     Open = 1,
-    /// Bytes of a stream.
+    /// Stream data.
     Data = 2,
-    /// The body's number of bytes more may be sent.
+    /// Grants flow control credit. The body is the number of bytes.
     Credit = 3,
     /// The sender has finished.
     Fin = 4,
-    /// The sender has given up; the body is a code.
+    /// The sender aborted the stream. The body is a code.
     Reset = 5,
-    /// The reader has gone; the body is a code.
+    /// The receiver stopped reading. The body is a code.
     Stop = 6,
-    /// Means nothing.
+    /// Padding, ignored.
     Pad = 7,
 }
 
@@ -56,17 +57,17 @@ impl Kind {
     }
 }
 
-/// A frame's head; the body of DATA and PAD follows in the input.
+/// A parsed frame header. A DATA or PAD body follows in the input.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Parsed {
     pub(super) id: StreamId,
     pub(super) kind: Kind,
     pub(super) len: usize,
-    /// The body of the kinds that have a number.
+    /// The body, for kinds that carry a u32.
     pub(super) value: u32,
 }
 
-/// Collects heads that are cut anywhere.
+/// An incremental parser of frame headers.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     held: [u8; HEADER_LEN + 4],
@@ -74,7 +75,7 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// Takes one head off the input, or all of it when it holds less than one.
+    /// Consumes one header. If the input is too short, buffers it and returns `None`.
     pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Parsed>, MuxError> {
         if !self.fill(bytes, HEADER_LEN) {
             return Ok(None);

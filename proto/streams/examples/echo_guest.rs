@@ -1,8 +1,8 @@
-//! The smallest guest that speaks the guest link: PID 1 of a microVM that echoes, sinks and makes
-//! bytes, to measure the multiplexer and to test drivers without the guest agent.
+//! A minimal guest for measuring the multiplexer and testing VM drivers without the guest agent. It
+//! runs as PID 1 of a microVM.
 //!
-//! The first byte of a stream says what it is for: `e` echo, `s` sink (the count comes back), `m`
-//! make as many bytes as the u64 that follows says.
+//! A stream's first byte selects its service: `e` echoes, `s` discards and returns the byte count,
+//! and `m` generates as many bytes as the following u64 specifies.
 
 use std::fs::File;
 use std::path::Path;
@@ -18,12 +18,12 @@ use towline_streams::{
     FrameWriter, GuestSession, Marker, MuxDriver, MuxRecv, MuxSend, Port, Priority,
 };
 
-/// What the test gives as the secret of the boot.
+/// The secret marker that the tests use.
 const SECRET: [u8; 32] = [0x5e; 32];
 
 fn main() -> std::io::Result<()> {
-    for (kind, place) in [("devtmpfs", "/dev"), ("proc", "/proc"), ("sysfs", "/sys")] {
-        mount(kind, place, kind, MountFlags::empty(), None)?;
+    for (kind, target) in [("devtmpfs", "/dev"), ("proc", "/proc"), ("sysfs", "/sys")] {
+        mount(kind, target, kind, MountFlags::empty(), None)?;
     }
     for name in std::fs::read_to_string("/modules/order")?.lines() {
         let file = File::open(Path::new("/modules").join(name))?;
@@ -44,7 +44,7 @@ async fn serve() -> std::io::Result<()> {
     let mut configured = false;
     let serve = async move {
         while let Some(GuestSession { handle, mut incoming }) = sessions.next().await {
-            // A link that was cut before the hello is one of several: the next may hold.
+            // If the link fails before the hello, wait for the next session.
             let Ok((send, recv)) = handle.open(Priority::Control) else { continue };
             let mut control = FrameWriter::new(send);
             let hello = GuestHello {

@@ -1,49 +1,49 @@
-//! An archive between a stream's frames and code that reads or writes it without `async`: a bounded
-//! queue of pieces each way. An archive that is cut is an error, never a short one.
+//! Bounded channels between async frames and blocking code that reads or writes an archive. A
+//! truncated archive is always an error.
 
 use std::io::{self, Read, Write};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::mpsc;
 
-/// Bytes of one piece.
-const PIECE: usize = 256 << 10;
-/// Pieces that wait: with the size of one this bounds the memory of a copy.
+/// Size of one chunk.
+const CHUNK_LEN: usize = 256 << 10;
+/// Capacity of a channel in chunks, which bounds the memory of a transfer.
 const QUEUE: usize = 4;
 
-/// Reads an archive whose pieces come through a queue; an empty piece is its end.
+/// A blocking reader of archive chunks from a channel. An empty chunk marks the end.
 #[derive(Debug)]
 pub struct ArchiveReader {
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
     current: Bytes,
     ended: bool,
 }
 
-/// Writes an archive as pieces into a queue; [`ArchiveWriter::finish`] says that it is whole.
+/// A blocking writer of archive chunks to a channel. [`ArchiveWriter::finish`] marks the end.
 #[derive(Debug)]
 pub struct ArchiveWriter {
-    pieces: mpsc::Sender<Bytes>,
+    chunks: mpsc::Sender<Bytes>,
     buffer: BytesMut,
 }
 
-/// The two ends of a queue into code that reads.
+/// Returns a channel's sender and a blocking reader of its chunks.
 pub fn archive_reader() -> (mpsc::Sender<Bytes>, ArchiveReader) {
-    let (sender, pieces) = mpsc::channel(QUEUE);
-    (sender, ArchiveReader { pieces, current: Bytes::new(), ended: false })
+    let (sender, chunks) = mpsc::channel(QUEUE);
+    (sender, ArchiveReader { chunks, current: Bytes::new(), ended: false })
 }
 
-/// The two ends of a queue out of code that writes.
+/// Returns a blocking writer and the receiver of its chunks.
 pub fn archive_writer() -> (ArchiveWriter, mpsc::Receiver<Bytes>) {
-    let (pieces, receiver) = mpsc::channel(QUEUE);
-    (ArchiveWriter { pieces, buffer: BytesMut::new() }, receiver)
+    let (chunks, receiver) = mpsc::channel(QUEUE);
+    (ArchiveWriter { chunks, buffer: BytesMut::new() }, receiver)
 }
 
 impl Read for ArchiveReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.current.is_empty() && !self.ended {
-            match self.pieces.blocking_recv() {
-                Some(piece) if piece.is_empty() => self.ended = true,
-                Some(piece) => self.current = piece,
+            match self.chunks.blocking_recv() {
+                Some(chunk) if chunk.is_empty() => self.ended = true,
+                Some(chunk) => self.current = chunk,
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
             }
         }
@@ -54,7 +54,7 @@ impl Read for ArchiveReader {
 }
 
 impl ArchiveReader {
-    /// Reads on to the end: what follows an archive belongs to it.
+    /// Discards input up to the end marker, such as padding after the archive.
     pub fn drain(&mut self) -> io::Result<()> {
         io::copy(self, &mut io::sink()).map(drop)
     }
@@ -62,9 +62,9 @@ impl ArchiveReader {
 
 impl Write for ArchiveWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let len = bytes.len().min(PIECE - self.buffer.len());
+        let len = bytes.len().min(CHUNK_LEN - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..len]);
-        if self.buffer.len() == PIECE {
+        if self.buffer.len() == CHUNK_LEN {
             self.flush()?;
         }
         Ok(len)
@@ -74,16 +74,16 @@ impl Write for ArchiveWriter {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let piece = self.buffer.split().freeze();
-        self.pieces.blocking_send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = self.buffer.split().freeze();
+        self.chunks.blocking_send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
 impl ArchiveWriter {
-    /// Says that the archive is whole.
+    /// Flushes and marks the archive as complete.
     pub fn finish(mut self) -> io::Result<()> {
         self.flush()?;
-        self.pieces.blocking_send(Bytes::new()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.chunks.blocking_send(Bytes::new()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_archive_passes_whole_and_a_cut_one_is_an_error() {
-        let (mut writer, mut pieces) = archive_writer();
+    async fn an_archive_round_trips_and_truncation_is_an_error() {
+        let (mut writer, mut chunks) = archive_writer();
         let (sender, mut reader) = archive_reader();
         let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
         let wanted = bytes.clone();
@@ -104,8 +104,8 @@ mod tests {
             let mut got = Vec::new();
             reader.read_to_end(&mut got).map(|_| got)
         });
-        while let Some(piece) = pieces.recv().await {
-            sender.send(piece).await.unwrap();
+        while let Some(chunk) = chunks.recv().await {
+            sender.send(chunk).await.unwrap();
         }
         writing.await.unwrap().unwrap();
         assert!(reading.await.unwrap().unwrap() == wanted);

@@ -1,5 +1,5 @@
-//! Frames over any byte stream. A reader is cancel-safe, a writer is not: a future of it that is
-//! dropped half-way leaves the stream unusable.
+//! Frames over any byte stream. Reading is cancel-safe. Writing is not: dropping a write part-way
+//! leaves the stream unusable.
 
 use std::io::{self, IoSlice};
 
@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use towline_proto::frame::{self, Frame, FrameKind, HEADER_LEN};
 use towline_proto::limits::FRAME_BODY_MAX;
 
-/// Room made for one read: grows with what really comes, never with what a header announces.
+/// Buffer growth per read. The buffer grows with received data, never with an announced length.
 const READ_STEP: usize = 64 << 10;
 
 /// Reads frames.
@@ -25,12 +25,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self::with_buffer(inner, BytesMut::new())
     }
 
-    /// Reads frames from `inner`, of which `buffer` has been read already.
+    /// Reads frames from `inner`, starting with the bytes already in `buffer`.
     pub fn with_buffer(inner: R, buffer: BytesMut) -> Self {
         Self { inner, buffer }
     }
 
-    /// The next frame; `None` at the end of the stream. Cancel-safe.
+    /// Reads the next frame, or `None` at the end of the stream. Cancel-safe.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             match frame::decode(&mut self.buffer) {
@@ -51,12 +51,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// The stream, and bytes of it that were read but are not yet a frame.
+    /// Returns the stream and the buffered bytes not yet returned as frames.
     pub fn into_parts(self) -> (R, BytesMut) {
         (self.inner, self.buffer)
     }
 
-    /// The stream.
+    /// Returns the underlying stream.
     pub fn get_mut(&mut self) -> &mut R {
         &mut self.inner
     }
@@ -108,17 +108,17 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.write_both(&head, bytes).await
     }
 
-    /// Says that no frame follows.
+    /// Shuts down the stream after the last frame.
     pub async fn finish(&mut self) -> io::Result<()> {
         self.inner.shutdown().await
     }
 
-    /// The stream.
+    /// Unwraps the underlying stream.
     pub fn into_inner(self) -> W {
         self.inner
     }
 
-    /// The stream.
+    /// Returns the underlying stream.
     pub fn get_mut(&mut self) -> &mut W {
         &mut self.inner
     }
@@ -136,7 +136,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
             done = head.len();
         }
         self.inner.write_all(&body[done - head.len()..]).await?;
-        // Nothing is held back by the streams that are used, except a TLS or buffered one.
+        // Only TLS and buffered streams need this flush.
         self.inner.flush().await
     }
 }
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_pass_and_a_cut_one_is_an_error() {
+    async fn frames_round_trip_and_truncation_is_an_error() {
         let (near, far) = tokio::io::duplex(7);
         let sender = tokio::spawn(async move {
             let mut writer = FrameWriter::new(near);

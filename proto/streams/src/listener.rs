@@ -1,7 +1,7 @@
-//! The guest's end of a guest link that is a listening socket: whoever connects last is the node.
+//! The guest's end of a guest link over a listening socket. The newest connection is the node.
 //!
-//! It behaves as the virtio-serial port does, whose place it takes: a node that goes away is no
-//! end, and what is written while nobody is connected waits. It never polls.
+//! It behaves like a virtio-serial port: a disconnect is not EOF, and writes block while no node is
+//! connected. It never polls.
 
 use std::io;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use tokio::net::{UnixListener, UnixStream};
 
 /// A listening socket.
 pub trait Accept {
-    /// What a connection is.
+    /// The type of an accepted connection.
     type Stream: AsyncRead + AsyncWrite + Unpin;
 
-    /// Takes the next one.
+    /// Polls for the next connection.
     fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Self::Stream>>;
 }
 
@@ -27,17 +27,17 @@ impl Accept for UnixListener {
     }
 }
 
-/// A listening socket, as one pipe.
+/// A listening socket presented as one continuous byte pipe.
 #[derive(Debug)]
 pub struct LinkListener<L: Accept> {
     listener: L,
     node: Option<L::Stream>,
-    /// Wants to write and waits for a node.
+    /// The waker of a writer that is waiting for a connection.
     writer: Option<Waker>,
 }
 
 impl LinkListener<UnixListener> {
-    /// Takes a listening Unix socket. Must be called within a tokio runtime with IO.
+    /// Wraps a listening Unix socket. Must be called inside a tokio runtime with IO enabled.
     pub fn of_unix(listener: std::os::unix::net::UnixListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         Ok(Self::new(UnixListener::from_std(listener)?))
@@ -45,12 +45,12 @@ impl LinkListener<UnixListener> {
 }
 
 impl<L: Accept> LinkListener<L> {
-    /// Takes a listening socket.
+    /// Wraps a listening socket.
     pub fn new(listener: L) -> Self {
         Self { listener, node: None, writer: None }
     }
 
-    /// Takes whoever has connected since; the newest is the node.
+    /// Accepts all pending connections and keeps the newest.
     fn poll_accept(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while let Poll::Ready(accepted) = self.listener.poll_accept(cx) {
             match accepted {
@@ -60,7 +60,7 @@ impl<L: Accept> LinkListener<L> {
                         writer.wake();
                     }
                 }
-                // It has hung up before it was accepted.
+                // The peer disconnected before the accept.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => return Err(error),
             }
@@ -81,7 +81,8 @@ impl<L: Accept + Unpin> AsyncRead for LinkListener<L> {
         match Pin::new(node).poll_read(cx, into) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Ok(())) if into.filled().len() > before => Poll::Ready(Ok(())),
-            // The node is gone; the accept above has left a waker for the next.
+            // The node disconnected. The accept above has registered a waker for the next
+            // connection.
             Poll::Ready(_) => {
                 self.node = None;
                 Poll::Pending
@@ -98,7 +99,7 @@ impl<L: Accept + Unpin> AsyncWrite for LinkListener<L> {
     ) -> Poll<io::Result<usize>> {
         if let Some(node) = &mut self.node {
             match Pin::new(node).poll_write(cx, bytes) {
-                // The reader sees the node's end, and drops it.
+                // The reader will see the disconnect and drop the connection.
                 Poll::Ready(Err(_)) => {}
                 other => return other,
             }
@@ -122,19 +123,19 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn one_node_follows_another() {
+    async fn a_new_connection_replaces_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("l");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let mut guest = LinkListener::of_unix(listener).unwrap();
 
-        // Written before anybody is there: the first to come gets it.
+        // A write blocks until a node connects.
         let write = async {
             guest.write_all(b"hello").await.unwrap();
-            // Waiting to write does not accept; reading does, and wakes the writer.
+            // Only reading accepts connections, and it then wakes the writer.
         };
         let early = tokio::time::timeout(std::time::Duration::from_millis(20), write).await;
-        assert!(early.is_err(), "nobody takes it yet");
+        assert!(early.is_err(), "no node is connected yet");
 
         let mut first = UnixStream::connect(&path).await.unwrap();
         first.write_all(b"1").await.unwrap();
@@ -144,14 +145,14 @@ mod tests {
         first.read_exact(&mut byte).await.unwrap();
         assert_eq!(byte, *b"a");
 
-        // The second takes over although the first is still there.
+        // A second connection replaces the first, which is still open.
         let mut second = UnixStream::connect(&path).await.unwrap();
         second.write_all(b"2").await.unwrap();
         guest.read_exact(&mut byte).await.unwrap();
         assert_eq!(byte, *b"2");
-        assert_eq!(first.read(&mut byte).await.unwrap(), 0, "the first is hung up on");
+        assert_eq!(first.read(&mut byte).await.unwrap(), 0, "the first connection is closed");
 
-        // Its end is not the guest's.
+        // A disconnect is not EOF for the guest.
         drop(second);
         let mut third = UnixStream::connect(&path).await.unwrap();
         third.write_all(b"3").await.unwrap();

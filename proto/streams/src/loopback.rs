@@ -1,7 +1,7 @@
-//! One client of a UDP port on this machine's loopback.
+//! A UDP client for a port on the local loopback, IPv4 or IPv6.
 //!
-//! On which of the two loopbacks a server listens is known only by what the other one refuses: that is sent
-//! again. What else cannot be passed on is lost, as on any way.
+//! Only a refusal reveals that the server listens on the other address family; the refused datagram
+//! is then resent there. Other undeliverable datagrams are dropped.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,58 +12,58 @@ use rustix::net::{SendFlags, send};
 use tokio::net::UdpSocket;
 use towline_proto::limits::DATAGRAM_MAX;
 
-/// A datagram is refused at most here, there, and here again.
+/// Limit on send attempts: one family, the other, and the first again.
 const TRIES: usize = 3;
 
-/// A socket at one of the loopbacks.
+/// A UDP socket connected to the IPv4 or IPv6 loopback.
 #[derive(Debug)]
 pub struct Loopback {
     ip: IpAddr,
     port: u16,
     socket: UdpSocket,
-    /// What was sent last, until something is answered or it was sent to the other loopback, too.
+    /// The last datagram sent, until a reply arrives or it is resent to the other family.
     unanswered: Option<Bytes>,
     buffer: Vec<u8>,
 }
 
 impl Loopback {
-    /// Begins with IPv4. Inside a runtime.
+    /// Connects to `port`, over IPv4 first. Must be called inside a tokio runtime.
     pub fn connect(port: u16) -> io::Result<Self> {
         let (ip, buffer) = (IpAddr::from(Ipv4Addr::LOCALHOST), Vec::with_capacity(DATAGRAM_MAX));
         Ok(Self { ip, port, socket: connect(ip, port)?, unanswered: None, buffer })
     }
 
-    /// Sends a datagram; a loopback has nobody wait.
+    /// Sends a datagram. Sending to loopback never blocks.
     pub fn send(&mut self, datagram: Bytes) {
         for _ in 0..TRIES {
             match send(&self.socket, &datagram, SendFlags::empty()) {
-                // Said of the one before; this one was not sent.
-                Err(Errno::CONNREFUSED) => self.turn(),
-                // One too long for the way is lost.
+                // The error belongs to the previous datagram; this one was not sent.
+                Err(Errno::CONNREFUSED) => self.switch_family(),
+                // An oversized datagram is dropped.
                 Ok(_) | Err(_) => break,
             }
         }
         self.unanswered = Some(datagram);
     }
 
-    /// Waits for what the server says next. Cancel-safe.
+    /// Receives the server's next datagram. Cancel-safe.
     pub async fn receive(&mut self) -> Vec<u8> {
         self.buffer.clear();
         while self.socket.recv_buf(&mut self.buffer).await.is_err() {
-            self.turn();
+            self.switch_family();
         }
         self.unanswered = None;
         self.buffer.clone()
     }
 
-    /// Goes to the other loopback, with what this one refused.
-    fn turn(&mut self) {
+    /// Switches to the other address family and resends the refused datagram.
+    fn switch_family(&mut self) {
         let refused = self.unanswered.take();
         let ip: IpAddr = match self.ip {
             IpAddr::V4(_) => Ipv6Addr::LOCALHOST.into(),
             IpAddr::V6(_) => Ipv4Addr::LOCALHOST.into(),
         };
-        // There may be no IPv6.
+        // IPv6 may be unavailable.
         let Ok(socket) = connect(ip, self.port) else { return };
         (self.ip, self.socket) = (ip, socket);
         if let Some(datagram) = refused {
@@ -75,7 +75,7 @@ impl Loopback {
 fn connect(ip: IpAddr, port: u16) -> io::Result<UdpSocket> {
     let mut socket = std::net::UdpSocket::bind((ip, 0))?;
     if socket.local_addr()?.port() == port {
-        // It would talk to itself. The next one gets another port, as this one is still there.
+        // The socket would connect to itself. Binding again while it is open yields another port.
         socket = std::net::UdpSocket::bind((ip, 0))?;
     }
     socket.connect((ip, port))?;

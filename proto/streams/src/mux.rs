@@ -1,7 +1,8 @@
-//! The multiplexer of the guest link over real IO: handles for streams, and a driver future per end.
+//! The guest link's multiplexer over async IO: stream handles, and a driver future for each end.
 //!
-//! A [`MuxDriver`] future owns the pipe; handles share the sans-IO state under a short lock and wake
-//! it. When a session ends, by error, by its pipe's end or by a newer one, every handle of it fails.
+//! The [`MuxDriver`] future owns the pipe. Handles share the sans-IO state under a briefly held
+//! lock and wake the driver. When a session ends, by an error, EOF or a newer session, all its
+//! handles fail.
 
 mod driver;
 mod half;
@@ -21,32 +22,32 @@ use shared::Shared;
 
 pub use half::{MuxRecv, MuxSend};
 
-/// Makes the two ends' drivers.
+/// Constructors for the host's and the guest's driver.
 #[derive(Debug)]
 pub struct MuxDriver;
 
-/// Opens streams of one session. Clones are the same session.
+/// A handle for opening streams. Clones share the session.
 #[derive(Debug, Clone)]
 pub struct MuxHandle {
     shared: Arc<Shared>,
 }
 
-/// Yields the streams that the other end opens.
+/// The streams opened by the peer.
 #[derive(Debug)]
 pub struct Incoming {
     shared: Arc<Shared>,
 }
 
-/// One session as the guest sees it.
+/// The guest's handles for one session.
 #[derive(Debug)]
 pub struct GuestSession {
     /// Opens streams to the node.
     pub handle: MuxHandle,
-    /// The node's streams to here.
+    /// The streams opened by the node.
     pub incoming: Incoming,
 }
 
-/// Yields the sessions that the node starts, one after another.
+/// The successive sessions started by the node.
 #[derive(Debug)]
 pub struct GuestSessions {
     sessions: mpsc::Receiver<GuestSession>,
@@ -54,11 +55,15 @@ pub struct GuestSessions {
 }
 
 impl MuxDriver {
-    /// Starts a session as the node. `markers` are all that the guest may have or be given while it
-    /// lasts, the newest secret first (`[secret, Marker::BOOT]`): a guest holds back what looks like
-    /// the start of its own, so a batch's end that was not padded for it waits for the next batch.
-    /// `nonce` is random and new. The future is the driver: it must be polled for anything to move,
-    /// and ends with an error when the pipe does.
+    /// Starts a session as the node.
+    ///
+    /// `markers` lists every marker that the guest may have or receive during the session, newest
+    /// secret first (`[secret, Marker::BOOT]`). The guest holds back a partial match of its marker,
+    /// so a batch that was not padded for it would stall until the next one. `nonce` must be fresh
+    /// and random.
+    ///
+    /// The returned future is the driver. It must be polled for any progress, and fails when the
+    /// pipe closes.
     pub fn host<S>(
         io: S,
         markers: &[Marker],
@@ -70,7 +75,7 @@ impl MuxDriver {
         Self::host_with(io, markers, nonce, Terms::new(WINDOW))
     }
 
-    /// As [`MuxDriver::host`], with terms of its own.
+    /// Like [`MuxDriver::host`], with custom terms.
     pub fn host_with<S>(
         io: S,
         markers: &[Marker],
@@ -85,8 +90,8 @@ impl MuxDriver {
         (handle, incoming, run_host(io, shared, markers.to_vec(), nonce, terms))
     }
 
-    /// Waits for sessions as the guest. The pipe reporting its end (`read` = 0) is not the end: the
-    /// node may come back. The future is the driver and ends only by an error of the pipe itself.
+    /// Accepts sessions as the guest. A read of zero bytes is not treated as EOF, since the node
+    /// may reconnect. The returned future is the driver, which ends only on an IO error.
     pub fn guest<S>(
         io: S,
         marker: Marker,
@@ -97,7 +102,7 @@ impl MuxDriver {
         Self::guest_with(io, marker, Terms::new(WINDOW))
     }
 
-    /// As [`MuxDriver::guest`], with terms of its own.
+    /// Like [`MuxDriver::guest`], with custom terms.
     pub fn guest_with<S>(
         io: S,
         marker: Marker,
@@ -114,7 +119,7 @@ impl MuxDriver {
 }
 
 impl GuestSessions {
-    /// The next session. All streams of the one before have ended then.
+    /// Waits for the next session. By then all streams of the previous one have ended.
     pub async fn next(&mut self) -> Option<GuestSession> {
         self.sessions.recv().await
     }
@@ -124,7 +129,7 @@ impl GuestSessions {
         *self.marker.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = marker;
     }
 
-    /// A setter of the marker for whoever handles CONFIGURE.
+    /// Returns a function that replaces the marker, for the handler of CONFIGURE.
     pub fn marker_setter(&self) -> impl Fn(Marker) + Send + Sync + 'static + use<> {
         let shared = Arc::clone(&self.marker);
         move |marker| {
@@ -134,30 +139,30 @@ impl GuestSessions {
 }
 
 impl MuxHandle {
-    /// Opens a stream to the other end, which sees it with the first bytes.
+    /// Opens a stream. The peer sees it with the first transmission.
     pub fn open(&self, priority: Priority) -> io::Result<(MuxSend, MuxRecv)> {
         let id = self.shared.open(priority)?;
         Ok(half::pair(&self.shared, id))
     }
 
-    /// Whether the session is over.
+    /// Returns whether the session has ended.
     pub fn is_ended(&self) -> bool {
         self.shared.is_ended()
     }
 
-    /// Waits until the session is over; says why.
+    /// Waits until the session ends and returns the reason.
     pub async fn ended(&self) -> io::Error {
         std::future::poll_fn(|cx| self.shared.poll_ended(cx)).await
     }
 
-    /// Ends the session here: all streams fail, and the driver with them.
+    /// Ends the session locally. All streams and the driver fail.
     pub fn close(&self) {
         self.shared.end(io::ErrorKind::ConnectionAborted, "the guest link was closed");
     }
 }
 
 impl Incoming {
-    /// The next stream that the other end opened; `None` when the session is over. Cancel-safe.
+    /// Accepts the next stream, or returns `None` once the session has ended. Cancel-safe.
     pub async fn next(&mut self) -> Option<(MuxSend, MuxRecv)> {
         let id = std::future::poll_fn(|cx| self.shared.poll_accept(cx)).await?;
         Some(half::pair(&self.shared, id))

@@ -1,9 +1,9 @@
-//! One end of a durable connection over real IO: a local socket on one side, one link after another
-//! on the other. What is sent, kept and acknowledged is `towline_proto::durable`'s to decide.
+//! Async IO for one end of a durable connection: a local socket on one side and successive links on
+//! the other. `towline_proto::durable` implements the protocol.
 //!
-//! [`Pipe::local`] serves the socket for as long as the connection lives; [`Pipe::carry`] serves one
-//! link and says why it ended. They share the state under a short lock, which is never held over an
-//! await, and tell each other about changes.
+//! [`Pipe::local`] serves the socket for the connection's lifetime, and [`Pipe::carry`] serves one
+//! link. They share the state under a lock that is never held across an await, and notify each
+//! other of changes.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,47 +21,47 @@ use towline_proto::v1::StreamError;
 
 use crate::{FrameReader, FrameWriter};
 
-/// How long what came before a reset may take to be written: its reader may never read again.
-const RESET_DRAIN_MAX: Duration = Duration::from_secs(2);
-/// After each of so many first reads the link has its turn. Else the beginning of a long answer would wait until
-/// a whole window of it is read.
-const FIRST_READS: u32 = 16;
+/// Timeout for writing the data that preceded a reset, since the local peer may never read again.
+const RESET_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of initial reads that each yield to the link. Otherwise the start of a long response
+/// would wait until a whole window had been read.
+const YIELDING_READS: u32 = 16;
 
-/// Memory that several pipes share; beyond the bound each is held to little.
+/// A memory budget shared by several pipes. While it is exceeded, all use small windows.
 #[derive(Debug)]
-pub struct Memory {
+pub struct MemoryBudget {
     held: AtomicUsize,
     max: usize,
 }
 
-/// A socket that a pipe serves.
+/// The local socket of a pipe.
 pub trait Socket: Send {
-    /// Both directions.
+    /// Returns the read and write halves.
     fn halves(
         &mut self,
     ) -> (impl AsyncRead + Unpin + Send + '_, impl AsyncWrite + Unpin + Send + '_);
-    /// Ends it so that its peer sees a broken connection, where it can be told so.
+    /// Closes the socket abortively, if its type supports that.
     fn reset(self);
 }
 
-/// Why a link was left.
+/// The reason why a pipe stopped using a link.
 #[derive(Debug)]
-pub enum Over {
-    /// Both directions ended and both ends know.
+pub enum DetachReason {
+    /// Both directions ended and were acknowledged.
     Complete,
     /// One end reset the connection.
     Reset,
-    /// The link broke: take the connection up again.
+    /// The link failed. Resume the connection on another one.
     Cut,
-    /// The connection has another link now.
+    /// A newer link replaced this one.
     TakenOver,
-    /// The other end gave up.
+    /// The peer sent an error.
     Refused(StreamError),
-    /// The other end broke the protocol.
+    /// The peer violated the protocol.
     Broken(DurableError),
 }
 
-/// Names a link of a pipe.
+/// A token for one link attached to a pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attachment(u64);
 
@@ -70,7 +70,7 @@ pub struct Attachment(u64);
 pub struct Pipe {
     inner: Mutex<Inner>,
     changed: watch::Sender<()>,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryBudget>,
 }
 
 #[derive(Debug, Default)]
@@ -78,18 +78,18 @@ struct Inner {
     state: Durable,
     attachment: u64,
     attached: bool,
-    /// What the peer said before its reset is written.
-    reset_passed_on: bool,
+    /// Whether all data that preceded the peer's reset has been written.
+    reset_delivered: bool,
     local_ended: bool,
 }
 
 enum Next {
     Send(Outgoing),
-    Over(Over),
+    Detach(DetachReason),
 }
 
-impl Memory {
-    /// A bound for all pipes that get it.
+impl MemoryBudget {
+    /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { held: AtomicUsize::new(0), max })
     }
@@ -101,29 +101,29 @@ impl Memory {
         };
     }
 
-    fn is_short(&self) -> bool {
+    fn is_exceeded(&self) -> bool {
         self.held.load(Ordering::Relaxed) > self.max
     }
 }
 
 impl Pipe {
-    /// A new connection.
-    pub fn new(memory: &Arc<Memory>) -> Arc<Self> {
+    /// Creates a connection that draws on `memory`.
+    pub fn new(memory: &Arc<MemoryBudget>) -> Arc<Self> {
         let inner = Mutex::default();
         Arc::new(Self { inner, changed: watch::Sender::new(()), memory: Arc::clone(memory) })
     }
 
-    /// Serves the local socket until the connection has ended for it.
+    /// Serves the local socket until the connection has ended.
     pub async fn local(&self, mut socket: impl Socket) {
         let was_reset = {
             let (read, write) = socket.halves();
             let both = async { tokio::join!(self.read_all(read), self.write_all(write)) };
             let drained = async {
                 self.until(|inner| inner.state.is_reset().then_some(())).await;
-                tokio::time::sleep(RESET_DRAIN_MAX).await;
+                tokio::time::sleep(RESET_DRAIN_TIMEOUT).await;
             };
             let broken = |inner: &mut Inner| {
-                (inner.reset_passed_on || inner.state.is_locally_reset()).then_some(())
+                (inner.reset_delivered || inner.state.is_locally_reset()).then_some(())
             };
             tokio::select! {
                 biased;
@@ -140,7 +140,7 @@ impl Pipe {
 
     async fn read_all(&self, mut from: impl AsyncRead + Unpin) {
         let mut buffer = BytesMut::new();
-        let mut first_reads = 0..FIRST_READS;
+        let mut first_reads = 0..YIELDING_READS;
         loop {
             let room = |inner: &mut Inner| Some(inner.state.room()).filter(|&room| room > 0);
             let room = self.until(room).await.min(DATA_CHUNK_MAX);
@@ -172,11 +172,11 @@ impl Pipe {
                     Err(error) => Err(error),
                 },
                 Write::End => {
-                    // Who has left already needs no end.
+                    // The local peer may already have disconnected.
                     let _ = to.shutdown().await;
                     return self.change(|inner| inner.state.end_written());
                 }
-                Write::Reset => return self.change(|inner| inner.reset_passed_on = true),
+                Write::Reset => return self.change(|inner| inner.reset_delivered = true),
             };
             if wrote.is_err() {
                 return self.change(|inner| inner.state.on_local_reset());
@@ -184,7 +184,8 @@ impl Pipe {
         }
     }
 
-    /// A link is there, whose other end has received this much. The link before is left.
+    /// Attaches a new link, replacing any previous one. Its peer has received everything before
+    /// `peer_received`.
     pub fn attach(&self, peer_received: u64) -> Result<Attachment, DurableError> {
         self.change(|inner| {
             inner.state.attach(peer_received)?;
@@ -194,13 +195,13 @@ impl Pipe {
         })
     }
 
-    /// Serves one link.
+    /// Serves one link until it ends, and returns the reason.
     pub async fn carry<R, W>(
         &self,
         attachment: Attachment,
         reader: &mut FrameReader<R>,
         writer: &mut FrameWriter<W>,
-    ) -> Over
+    ) -> DetachReason
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
@@ -222,18 +223,18 @@ impl Pipe {
         &self,
         attachment: Attachment,
         reader: &mut FrameReader<R>,
-    ) -> Over {
+    ) -> DetachReason {
         loop {
             let Ok(Some(frame)) = reader.next().await else {
-                let ended = |inner: &mut Inner| inner.over(attachment).unwrap_or(Over::Cut);
+                let ended = |inner: &mut Inner| inner.over(attachment).unwrap_or(DetachReason::Cut);
                 return self.change(ended);
             };
             if frame.is(FrameKind::Error) {
-                return Over::Refused(frame.decode().unwrap_or_default());
+                return DetachReason::Refused(frame.decode().unwrap_or_default());
             }
             let taken = self.change(|inner| match inner.attachment == attachment.0 {
-                true => inner.state.on_frame(&frame).map_err(Over::Broken),
-                false => Err(Over::TakenOver),
+                true => inner.state.on_frame(&frame).map_err(DetachReason::Broken),
+                false => Err(DetachReason::TakenOver),
             });
             if let Err(over) = taken {
                 return over;
@@ -245,70 +246,71 @@ impl Pipe {
         &self,
         attachment: Attachment,
         writer: &mut FrameWriter<W>,
-    ) -> Over {
+    ) -> DetachReason {
         loop {
             let next = self.until(|inner| {
                 if inner.attachment != attachment.0 {
-                    return Some(Next::Over(Over::TakenOver));
+                    return Some(Next::Detach(DetachReason::TakenOver));
                 }
                 let outgoing = inner.state.next_outgoing().map(Next::Send);
-                outgoing.or_else(|| inner.over(attachment).map(Next::Over))
+                outgoing.or_else(|| inner.over(attachment).map(Next::Detach))
             });
             let sent = match next.await {
-                Next::Over(over) => return over,
+                Next::Detach(over) => return over,
                 Next::Send(Outgoing::Data(offset, bytes)) => {
                     writer.send_data(FrameKind::TcpData, offset, &bytes).await
                 }
                 Next::Send(outgoing) => writer.send(&outgoing.to_frame()).await,
             };
             if sent.is_err() {
-                return Over::Cut;
+                return DetachReason::Cut;
             }
         }
     }
 
-    /// The first bytes, as far as they are there, to travel with the open.
+    /// Returns the early data available to send with the open request.
     pub fn first(&self, max: usize) -> Bytes {
         self.change(|inner| inner.state.first(max))
     }
 
-    /// Waits for what comes after them, to follow the open at once, with its offset. Cancel-safe.
+    /// Waits for further early data and its offset, to send right after the open request.
+    /// Cancel-safe.
     pub async fn next_first(&self, max: usize) -> (u64, Bytes) {
         self.until(|inner| inner.state.next_first(max)).await
     }
 
-    /// Takes first bytes that came with the open.
+    /// Accepts the early data of an open request.
     pub fn on_first(&self, bytes: Bytes) -> Result<(), DurableError> {
         self.change(|inner| inner.state.on_data(0, bytes))
     }
 
-    /// What was received: said when a link is taken up.
+    /// Returns the offset received so far, which the peer needs in order to resume.
     pub fn received_offset(&self) -> u64 {
         self.lock().state.received_offset()
     }
 
-    /// Whether the local socket was told all that the peer had to say.
+    /// Returns whether all of the peer's data and its EOF were written to the local socket.
     pub fn is_in_ended(&self) -> bool {
         self.lock().state.is_in_ended()
     }
 
-    /// Whether the local socket needs nothing more.
+    /// Returns whether the local socket is finished.
     pub fn is_local_ended(&self) -> bool {
         self.lock().local_ended
     }
 
-    /// Waits until the local socket broke.
+    /// Waits until the local socket fails.
     pub async fn locally_reset(&self) {
         self.until(|inner| inner.state.is_locally_reset().then_some(())).await;
     }
 
-    /// Whether a link serves it; and the number of links so far.
+    /// Returns whether a link is attached, and the number of links so far.
     pub fn attached(&self) -> (bool, u64) {
         let inner = self.lock();
         (inner.attached, inner.attachment)
     }
 
-    /// Gives the connection up: the local socket is reset, and a link is left.
+    /// Aborts the connection: resets the local socket and ends the current link.
     pub fn abandon(&self) {
         self.change(|inner| inner.state.abandon());
     }
@@ -323,24 +325,24 @@ impl Pipe {
         result
     }
 
-    /// Changes the state and keeps the count of all memory right.
+    /// Modifies the state and updates the memory budget.
     fn locked<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.lock();
         let before = inner.state.held();
-        inner.state.set_pressed(self.memory.is_short());
+        inner.state.set_low_memory(self.memory.is_exceeded());
         let result = change(&mut inner);
         self.memory.count(before, inner.state.held());
         result
     }
 
-    /// Waits until `found` finds something in the state. Cancel-safe.
+    /// Waits until `found` returns a value for the state. Cancel-safe.
     async fn until<T>(&self, mut found: impl FnMut(&mut Inner) -> Option<T>) -> T {
         let mut changes = self.changed.subscribe();
         loop {
             if let Some(result) = self.locked(&mut found) {
                 return result;
             }
-            // The sender lives in `self`, so this only fails when nobody can be here.
+            // This cannot fail, because `self` owns the sender.
             let _ = changes.changed().await;
         }
     }
@@ -353,13 +355,13 @@ impl Drop for Pipe {
 }
 
 impl Inner {
-    fn over(&self, attachment: Attachment) -> Option<Over> {
+    fn over(&self, attachment: Attachment) -> Option<DetachReason> {
         if self.attachment != attachment.0 {
-            Some(Over::TakenOver)
+            Some(DetachReason::TakenOver)
         } else if self.state.is_complete() {
-            Some(Over::Complete)
+            Some(DetachReason::Complete)
         } else if self.state.is_reset() {
-            Some(Over::Reset)
+            Some(DetachReason::Reset)
         } else {
             None
         }
@@ -374,7 +376,7 @@ impl Socket for TcpStream {
     }
 
     fn reset(self) {
-        // Then closing it sends a RST.
+        // With a zero linger time, closing sends RST.
         let _ = self.set_zero_linger();
     }
 }

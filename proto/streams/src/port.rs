@@ -1,8 +1,9 @@
 //! A guest's virtio-serial port as an async pipe.
 //!
-//! The kernel reports hang-up while no node is connected, and tokio remembers a hang-up for ever; so
-//! the port is registered anew then. A read of zero bytes means "nobody there", not the end.
-#![expect(unsafe_code, reason = "tokio asks for a promise about the file's descriptor")]
+//! The kernel reports hang-up while no node is connected, and tokio caches a hang-up permanently,
+//! so the port is then registered again. A read of zero bytes means that no node is connected, not
+//! EOF.
+#![expect(unsafe_code, reason = "registering a descriptor with tokio is unsafe")]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -16,17 +17,17 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// Linux' O_NONBLOCK, the same on all its 64-bit machines that have virtio-serial ports.
+/// Linux's O_NONBLOCK, the same on all 64-bit architectures with virtio-serial ports.
 const O_NONBLOCK: i32 = 0o4000;
-/// What the driver takes in one write.
+/// Largest write that the kernel driver accepts.
 const WRITE_MAX: usize = 32 << 10;
-/// How long a writer waits before it asks again after a hang-up.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Delay before a writer retries after a hang-up.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// An open virtio-serial port. A port can be opened once only.
+/// An open virtio-serial port. A port can be open only once at a time.
 #[derive(Debug)]
 pub struct Port {
-    /// `None` only inside `renew`.
+    /// `None` only inside `reregister`.
     file: Option<AsyncFd<File>>,
     pause: Option<Pin<Box<Sleep>>>,
 }
@@ -39,7 +40,7 @@ impl Port {
         Ok(Self { file: Some(register(file)?), pause: None })
     }
 
-    /// Finds the device of the port with this name, from /sys.
+    /// Looks up the device of the port called `name` in /sys.
     pub fn find(name: &str) -> io::Result<std::path::PathBuf> {
         for entry in std::fs::read_dir("/sys/class/virtio-ports")? {
             let entry = entry?;
@@ -52,11 +53,11 @@ impl Port {
     }
 
     fn file(&self) -> io::Result<&AsyncFd<File>> {
-        self.file.as_ref().ok_or_else(|| io::Error::other("the port could not be registered anew"))
+        self.file.as_ref().ok_or_else(|| io::Error::other("the port could not be registered again"))
     }
 
-    /// Registers the port anew, which forgets a hang-up that was seen.
-    fn renew(&mut self) -> io::Result<()> {
+    /// Registers the port again, which clears a cached hang-up.
+    fn reregister(&mut self) -> io::Result<()> {
         if let Some(old) = self.file.take() {
             self.file = Some(register(old.into_inner())?);
         }
@@ -89,7 +90,7 @@ impl AsyncRead for Port {
             let result = guard.try_io(|file| file.get_ref().read(into.initialize_unfilled()));
             match result {
                 Ok(Ok(0)) => {
-                    self.renew()?;
+                    self.reregister()?;
                     return Poll::Ready(Ok(()));
                 }
                 Ok(Ok(len)) => {
@@ -98,8 +99,8 @@ impl AsyncRead for Port {
                 }
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(Err(error)) => return Poll::Ready(Err(error)),
-                // The node is back, but tokio remembers that it was away.
-                Err(_) if hung_up => self.renew()?,
+                // The node has reconnected, but tokio still reports the old hang-up.
+                Err(_) if hung_up => self.reregister()?,
                 Err(_) => {}
             }
         }
@@ -121,9 +122,9 @@ impl AsyncWrite for Port {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(result) => return Poll::Ready(result),
                 Err(_) if hung_up => {
-                    // Nobody takes it now. The reader sees when somebody does; ask again later.
-                    self.renew()?;
-                    self.pause = Some(Box::pin(sleep(PAUSE)));
+                    // No node is connected. Retry later; the reader detects the reconnect.
+                    self.reregister()?;
+                    self.pause = Some(Box::pin(sleep(RETRY_DELAY)));
                     ready!(self.poll_pause(cx));
                 }
                 Err(_) => {}

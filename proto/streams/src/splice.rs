@@ -1,7 +1,8 @@
-//! Copies bytes both ways between two streams, each way until its own end.
+//! Bidirectional copying between two streams.
 //!
-//! A way that ends well passes the end on (half close); a way that fails drops its two halves, which
-//! tells both neighbours, and lets the other way run to its end: what was sent before is not lost.
+//! EOF in one direction is forwarded as a half close. A failed direction drops its two halves,
+//! which notifies both peers, while the other direction runs to its end so that no sent data is
+//! lost.
 
 use std::io;
 
@@ -9,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const BUFFER: usize = 64 << 10;
 
-/// Copies `a` to `b` and `b` to `a`; returns the bytes of each way once both have ended, or the
-/// first failure.
+/// Copies `a` to `b` and `b` to `a`. Once both directions have ended, returns their byte counts or
+/// the first error.
 pub async fn splice<AR, AW, BR, BW>(
     a_read: AR,
     a_write: AW,
@@ -23,8 +24,8 @@ where
     BR: AsyncRead + Unpin,
     BW: AsyncWrite + Unpin,
 {
-    let (there, back) = tokio::join!(copy(a_read, b_write), copy(b_read, a_write));
-    Ok((there?, back?))
+    let (a_to_b, b_to_a) = tokio::join!(copy(a_read, b_write), copy(b_read, a_write));
+    Ok((a_to_b?, b_to_a?))
 }
 
 async fn copy(
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_end_may_finish_while_the_other_goes_on() {
+    async fn a_half_close_leaves_the_other_direction_open() {
         let (a, a_far) = tokio::io::duplex(64);
         let (b, b_far) = tokio::io::duplex(64);
         let (ar, aw) = tokio::io::split(a_far);

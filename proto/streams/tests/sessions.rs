@@ -1,9 +1,5 @@
-//! Both drivers over one pipe that outlives the host: sessions start, die and start again.
-#![allow(
-    clippy::unwrap_used,
-    clippy::cast_possible_truncation,
-    reason = "a test that fails, fails here"
-)]
+//! Host and guest drivers over a pipe that outlives the host, across session restarts.
+#![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "tests")]
 
 use std::io;
 use std::pin::Pin;
@@ -19,11 +15,11 @@ use towline_streams::{GuestSession, Incoming, Marker, MuxDriver, MuxHandle, Prio
 
 const SECRET: [u8; 32] = [0x5e; 32];
 
-/// A pipe's end that stays when the driver that holds it goes, as QEMU's port does.
+/// A pipe end that stays open when its driver is dropped, like QEMU's port.
 #[derive(Clone)]
-struct Kept(Arc<Mutex<DuplexStream>>);
+struct SharedPipe(Arc<Mutex<DuplexStream>>);
 
-impl AsyncRead for Kept {
+impl AsyncRead for SharedPipe {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -33,7 +29,7 @@ impl AsyncRead for Kept {
     }
 }
 
-impl AsyncWrite for Kept {
+impl AsyncWrite for SharedPipe {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -49,7 +45,7 @@ impl AsyncWrite for Kept {
     }
 }
 
-/// A guest that echoes every stream of every session and opens one that says which session it is.
+/// Runs a guest that echoes every stream and sends the session's number on a stream of its own.
 fn echo_guest(io: DuplexStream) -> JoinHandle<()> {
     echo_guest_with(io, Terms::new(towline_proto::mux::WINDOW))
 }
@@ -85,7 +81,7 @@ async fn echo(mut send: impl AsyncWrite + Unpin, mut recv: impl AsyncRead + Unpi
     }
 }
 
-fn host(io: Kept, nonce: u8) -> (MuxHandle, Incoming, JoinHandle<io::Result<()>>) {
+fn host(io: SharedPipe, nonce: u8) -> (MuxHandle, Incoming, JoinHandle<io::Result<()>>) {
     let markers = [Marker::new(SECRET), Marker::BOOT];
     let (handle, incoming, driver) = MuxDriver::host(io, &markers, [nonce; 16]);
     (handle, incoming, tokio::spawn(driver))
@@ -96,7 +92,7 @@ async fn session_number(incoming: &mut Incoming) -> u8 {
     recv.read_u8().await.unwrap()
 }
 
-async fn ask(handle: &MuxHandle, len: usize) {
+async fn assert_echoes(handle: &MuxHandle, len: usize) {
     let (mut send, mut recv) = handle.open(Priority::Bulk).unwrap();
     let sent: Vec<u8> = (0..len).map(|at| (at % 253) as u8).collect();
     let copy = sent.clone();
@@ -107,19 +103,19 @@ async fn ask(handle: &MuxHandle, len: usize) {
     let mut got = Vec::new();
     recv.read_to_end(&mut got).await.unwrap();
     writer.await.unwrap();
-    assert!(got == sent, "{} of {} bytes came back, or others", got.len(), sent.len());
+    assert!(got == sent, "the echo differs: {} of {} bytes", got.len(), sent.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_work_both_ways_and_at_once() {
     let (near, far) = duplex(16 << 10);
     let _guest = echo_guest(far);
-    let (handle, mut incoming, _driver) = host(Kept(Arc::new(Mutex::new(near))), 1);
+    let (handle, mut incoming, _driver) = host(SharedPipe(Arc::new(Mutex::new(near))), 1);
     assert_eq!(session_number(&mut incoming).await, 1);
     let tasks: Vec<_> = (0..20)
         .map(|number| {
             let handle = handle.clone();
-            tokio::spawn(async move { ask(&handle, number * 50_000).await })
+            tokio::spawn(async move { assert_echoes(&handle, number * 50_000).await })
         })
         .collect();
     for task in tasks {
@@ -128,15 +124,15 @@ async fn streams_work_both_ways_and_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_host_takes_over_wherever_the_old_one_was_cut() {
+async fn a_new_host_takes_over_after_a_disconnect_at_any_point() {
     let (near, far) = duplex(16 << 10);
     let _guest = echo_guest(far);
-    let pipe = Kept(Arc::new(Mutex::new(near)));
+    let pipe = SharedPipe(Arc::new(Mutex::new(near)));
     for round in 1..=20u8 {
         let (handle, mut incoming, driver) = host(pipe.clone(), round);
         assert_eq!(session_number(&mut incoming).await, round);
-        ask(&handle, 3000).await;
-        // Leave in the middle of a transfer in both directions.
+        assert_echoes(&handle, 3000).await;
+        // Disconnect in the middle of a transfer in both directions.
         let (mut send, mut recv) = handle.open(Priority::Bulk).unwrap();
         let writer = tokio::spawn(async move {
             let mut total = 0u64;
@@ -156,33 +152,33 @@ async fn a_new_host_takes_over_wherever_the_old_one_was_cut() {
     }
 }
 
-/// A node agent of another build takes a running guest over: neither knows the other's window.
+/// Simulates a node agent upgrade, where neither side knows the other's window in advance.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hosts_with_other_windows_take_a_running_guest_over() {
     let (near, far) = duplex(16 << 10);
     let _guest = echo_guest_with(far, Terms::new(90_000));
-    let pipe = Kept(Arc::new(Mutex::new(near)));
+    let pipe = SharedPipe(Arc::new(Mutex::new(near)));
     for (round, window) in (1..).zip([WINDOW_MIN, 90_000, 1 << 20, 4 << 20]) {
         let markers = [Marker::new(SECRET), Marker::BOOT];
         let (handle, mut incoming, driver) =
             MuxDriver::host_with(pipe.clone(), &markers, [round; 16], Terms::new(window));
         let driver = tokio::spawn(driver);
         assert_eq!(session_number(&mut incoming).await, round);
-        ask(&handle, 3 << 20).await;
+        assert_echoes(&handle, 3 << 20).await;
         driver.abort();
         handle.ended().await;
     }
 }
 
 #[tokio::test]
-async fn a_guest_that_breaks_the_rules_ends_the_session_with_a_reason() {
+async fn a_protocol_violation_ends_the_session_with_a_reason() {
     let (near, mut far) = duplex(16 << 10);
-    let (handle, _incoming, driver) = host(Kept(Arc::new(Mutex::new(near))), 9);
+    let (handle, _incoming, driver) = host(SharedPipe(Arc::new(Mutex::new(near))), 9);
     let mut preamble = [0; 2 * (8 + 56)];
     far.read_exact(&mut preamble).await.unwrap();
     far.write_all(&preamble[8..64]).await.unwrap();
     far.write_all(&[1, 0, 0, 0, 2, 255, 255, 255]).await.unwrap();
     let error = driver.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    assert!(handle.ended().await.to_string().contains("which no peer sends"), "{error}");
+    assert!(handle.ended().await.to_string().contains("invalid frame"), "{error}");
 }

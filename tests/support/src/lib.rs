@@ -2,6 +2,13 @@
 
 #[cfg(feature = "rpc")]
 pub mod certificates;
+#[cfg(feature = "rpc")]
+pub mod control_plane;
+/// The `ControlPlane` service with default methods; `tests/tidy` checks that it is current.
+#[cfg(feature = "rpc")]
+#[rustfmt::skip]
+#[path = "generated/towline.v1.rs"]
+pub mod generated;
 
 use std::fs::read_to_string;
 

@@ -1,5 +1,5 @@
-//! Generates the code that is committed from `proto/schema`, for the `generate` binary and for the
-//! test that it is current. Needs no protoc: protox compiles the schema.
+//! Generates the committed code from `proto/schema`, for the `generate` binary and for the test
+//! that checks it is current. protox compiles the schema, so protoc is not needed.
 
 pub mod dependencies;
 pub mod imports;
@@ -10,21 +10,23 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use prost_types::FileDescriptorSet;
 
-/// The workspace's root.
+/// Returns the workspace's root directory.
 pub fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Where the committed code lies, relative to the root.
+/// Directory of the generated messages, relative to the root.
 pub const MESSAGES_DIR: &str = "proto/src/generated";
-/// Where the committed services lie.
+/// Directory of the generated gRPC services.
 pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
+/// Directory of the generated fake control plane.
+pub const FAKES_DIR: &str = "tests/support/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
 const SECRET: [&str; 2] = [".towline.v1.MemberKeys", ".towline.v1.RegistryCredentials"];
 
-/// Writes messages and services below `out`.
-pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
+/// Compiles the schema under `root` and writes the generated code to the three directories.
+pub fn generate(root: &Path, messages: &Path, services: &Path, fakes: &Path) -> Result<()> {
     let schema = root.join("proto/schema");
     let mut files: Vec<PathBuf> = std::fs::read_dir(schema.join("towline/v1"))
         .context("reading the schema folder")?
@@ -34,6 +36,7 @@ pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
     let descriptors = protox::compile(&files, [&schema]).context("compiling the schema")?;
     std::fs::create_dir_all(messages)?;
     std::fs::create_dir_all(services)?;
+    std::fs::create_dir_all(fakes)?;
     prost_build::Config::new()
         .out_dir(messages)
         .bytes([".towline.v1.LogEntry"])
@@ -44,8 +47,22 @@ pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
     tonic_prost_build::configure()
         .out_dir(services)
         .extern_path(".towline.v1", "::towline_proto::v1")
-        .compile_fds(descriptors)
-        .context("generating services")
+        .compile_fds(descriptors.clone())
+        .context("generating services")?;
+    tonic_prost_build::configure()
+        .out_dir(fakes)
+        .build_client(false)
+        .generate_default_stubs(true)
+        .extern_path(".towline.v1", "::towline_proto::v1")
+        .compile_fds(only_control_plane(descriptors))
+        .context("generating the fake control plane")
+}
+
+fn only_control_plane(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    for file in &mut descriptors.file {
+        file.service.retain(|service| service.name() == "ControlPlane");
+    }
+    descriptors
 }
 
 fn without_services(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {

@@ -90,7 +90,8 @@ pub mod control_plane_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Exchanges a join token and a public key for a certificate. The only call without one.
+        /// Exchanges a join token and a public key for a certificate. The only call that needs no client
+        /// certificate.
         pub async fn enroll(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::EnrollRequest>,
@@ -190,7 +191,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeToken"));
             self.inner.unary(req, path, codec).await
         }
-        /// Join tokens that can still be used, without their secrets.
+        /// Lists the join tokens that are still usable, without their secrets.
         pub async fn list_tokens(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListTokensRequest>,
@@ -215,7 +216,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListTokens"));
             self.inner.unary(req, path, codec).await
         }
-        /// Who was let in by a join token, and who was shut out again.
+        /// Lists the users and nodes that have enrolled or been revoked.
         pub async fn list_access(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListAccessRequest>,
@@ -240,7 +241,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListAccess"));
             self.inner.unary(req, path, codec).await
         }
-        /// Shuts a person or a node out: every certificate that they have is refused from now on.
+        /// Revokes a user or node, rejecting all certificates issued to it so far.
         pub async fn revoke_access(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::RevokeAccessRequest>,
@@ -289,8 +290,8 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateSandbox"));
             self.inner.unary(req, path, codec).await
         }
-        /// Up to 1,000 at once, each of which is made or refused by itself: for programs that start many. When
-        /// the call fails, some may have been made; repeat it with the same keys.
+        /// Creates up to 1,000 sandboxes, each succeeding or failing independently. If the call fails,
+        /// some may have been created; repeat it with the same keys.
         pub async fn create_sandboxes(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CreateSandboxesRequest>,
@@ -315,7 +316,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateSandboxes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Up to 256 that are made together or not at all.
+        /// Creates up to 256 sandboxes atomically.
         pub async fn create_gang(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CreateGangRequest>,
@@ -340,7 +341,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateGang"));
             self.inner.unary(req, path, codec).await
         }
-        /// Finds one by id or name.
+        /// Returns a sandbox by id or name.
         pub async fn get_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetSandboxRequest>,
@@ -389,7 +390,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListSandboxes"));
             self.inner.unary(req, path, codec).await
         }
-        /// The sandbox now, then each change of it; ends after it is deleted.
+        /// Streams a sandbox's current state and every change. Ends after its deletion.
         pub async fn watch_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetSandboxRequest>,
@@ -414,7 +415,8 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "WatchSandbox"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// All that the caller may see, then each change. Whoever was cut off goes on from the last bookmark.
+        /// Streams all sandboxes visible to the caller, then every change. A disconnected caller can
+        /// resume from the last bookmark.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::WatchRequest>,
@@ -463,7 +465,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetDesired"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes copies of a running sandbox, of its memory and its disk, on its node. All or none.
+        /// Clones the memory and disk of a running sandbox on its node. Creates all clones or none.
         pub async fn fork_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ForkSandboxRequest>,
@@ -488,7 +490,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ForkSandbox"));
             self.inner.unary(req, path, codec).await
         }
-        /// When a sandbox is stopped by itself.
+        /// Sets the time after which a sandbox is stopped automatically.
         pub async fn set_expiry(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetExpiryRequest>,
@@ -513,7 +515,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetExpiry"));
             self.inner.unary(req, path, codec).await
         }
-        /// How many CPUs and how much memory a sandbox that does not run has from its next start on.
+        /// Changes the CPUs and memory of a sandbox that is not running, effective at its next start.
         pub async fn resize_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ResizeSandboxRequest>,
@@ -538,7 +540,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ResizeSandbox"));
             self.inner.unary(req, path, codec).await
         }
-        /// A short-lived signed right to reach one sandbox (or the image store) of one node.
+        /// Issues a short-lived signed ticket for one sandbox, or the image store, on one node.
         pub async fn issue_ticket(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::IssueTicketRequest>,
@@ -715,7 +717,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListNodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Whether new sandboxes may be placed on a node.
+        /// Marks a node as unschedulable or schedulable.
         pub async fn cordon_node(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CordonNodeRequest>,
@@ -740,7 +742,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CordonNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives a node labels beside those of its own configuration, or takes them away again.
+        /// Sets or removes a node's operator labels.
         pub async fn label_node(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::LabelNodeRequest>,
@@ -765,7 +767,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "LabelNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Says that a silent node does not come back: what it had is lost, or placed anew.
+        /// Declares an unresponsive node permanently lost. Its sandboxes become lost or are rescheduled.
         pub async fn declare_node_lost(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::DeclareNodeLostRequest>,
@@ -790,7 +792,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeclareNodeLost"));
             self.inner.unary(req, path, codec).await
         }
-        /// Forgets a silent node that has no sandboxes any more. If it comes back, it is a new one.
+        /// Removes an unresponsive node that has no sandboxes. If it returns, it registers as a new node.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::RemoveNodeRequest>,
@@ -815,7 +817,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Empties nodes, some sandboxes at a time. They get no new ones until they are uncordoned.
+        /// Drains nodes, a limited number of sandboxes at a time. They stay cordoned until uncordoned.
         pub async fn drain_nodes(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::DrainNodesRequest>,
@@ -840,7 +842,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DrainNodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Says node by node whether a sandbox could be placed there now, and what is missing.
+        /// Reports for each node whether a sandbox would fit now, and if not, why.
         pub async fn explain_placement(
             &mut self,
             request: impl tonic::IntoRequest<
@@ -867,7 +869,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ExplainPlacement"));
             self.inner.unary(req, path, codec).await
         }
-        /// How many sandboxes of a kind there is room for now, pool by pool.
+        /// Reports for each pool how many sandboxes of a given spec would fit now.
         pub async fn list_offers(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListOffersRequest>,
@@ -918,7 +920,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetClusterStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// The caller's project; all of them for an operator.
+        /// Lists the caller's project, or all projects for an operator.
         pub async fn list_projects(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListProjectsRequest>,
@@ -943,7 +945,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListProjects"));
             self.inner.unary(req, path, codec).await
         }
-        /// Bounds what the sandboxes of a project have together. What it has already it keeps.
+        /// Sets a project's quota. Existing sandboxes are not affected.
         pub async fn set_quota(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetQuotaRequest>,
@@ -992,8 +994,8 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListMembers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Promotes a member, removes one, or hands it the lead. Answers once that is wanted; the leader
-        /// brings it about step by step.
+        /// Promotes or removes a member, or transfers leadership to it. Returns once the intent is
+        /// recorded; the leader then carries it out in steps.
         pub async fn change_member(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ChangeMemberRequest>,
@@ -1033,7 +1035,8 @@ pub mod control_plane_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ControlPlaneServer.
     #[async_trait]
     pub trait ControlPlane: std::marker::Send + std::marker::Sync + 'static {
-        /// Exchanges a join token and a public key for a certificate. The only call without one.
+        /// Exchanges a join token and a public key for a certificate. The only call that needs no client
+        /// certificate.
         async fn enroll(
             &self,
             request: tonic::Request<::towline_proto::v1::EnrollRequest>,
@@ -1063,7 +1066,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::RevokeTokenResponse>,
             tonic::Status,
         >;
-        /// Join tokens that can still be used, without their secrets.
+        /// Lists the join tokens that are still usable, without their secrets.
         async fn list_tokens(
             &self,
             request: tonic::Request<::towline_proto::v1::ListTokensRequest>,
@@ -1071,7 +1074,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListTokensResponse>,
             tonic::Status,
         >;
-        /// Who was let in by a join token, and who was shut out again.
+        /// Lists the users and nodes that have enrolled or been revoked.
         async fn list_access(
             &self,
             request: tonic::Request<::towline_proto::v1::ListAccessRequest>,
@@ -1079,7 +1082,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListAccessResponse>,
             tonic::Status,
         >;
-        /// Shuts a person or a node out: every certificate that they have is refused from now on.
+        /// Revokes a user or node, rejecting all certificates issued to it so far.
         async fn revoke_access(
             &self,
             request: tonic::Request<::towline_proto::v1::RevokeAccessRequest>,
@@ -1094,8 +1097,8 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
         >;
-        /// Up to 1,000 at once, each of which is made or refused by itself: for programs that start many. When
-        /// the call fails, some may have been made; repeat it with the same keys.
+        /// Creates up to 1,000 sandboxes, each succeeding or failing independently. If the call fails,
+        /// some may have been created; repeat it with the same keys.
         async fn create_sandboxes(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateSandboxesRequest>,
@@ -1103,7 +1106,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::CreateSandboxesResponse>,
             tonic::Status,
         >;
-        /// Up to 256 that are made together or not at all.
+        /// Creates up to 256 sandboxes atomically.
         async fn create_gang(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateGangRequest>,
@@ -1111,7 +1114,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::CreateGangResponse>,
             tonic::Status,
         >;
-        /// Finds one by id or name.
+        /// Returns a sandbox by id or name.
         async fn get_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::GetSandboxRequest>,
@@ -1132,7 +1135,7 @@ pub mod control_plane_server {
             >
             + std::marker::Send
             + 'static;
-        /// The sandbox now, then each change of it; ends after it is deleted.
+        /// Streams a sandbox's current state and every change. Ends after its deletion.
         async fn watch_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::GetSandboxRequest>,
@@ -1149,7 +1152,8 @@ pub mod control_plane_server {
             >
             + std::marker::Send
             + 'static;
-        /// All that the caller may see, then each change. Whoever was cut off goes on from the last bookmark.
+        /// Streams all sandboxes visible to the caller, then every change. A disconnected caller can
+        /// resume from the last bookmark.
         async fn watch(
             &self,
             request: tonic::Request<::towline_proto::v1::WatchRequest>,
@@ -1161,7 +1165,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
         >;
-        /// Makes copies of a running sandbox, of its memory and its disk, on its node. All or none.
+        /// Clones the memory and disk of a running sandbox on its node. Creates all clones or none.
         async fn fork_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::ForkSandboxRequest>,
@@ -1169,7 +1173,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ForkSandboxResponse>,
             tonic::Status,
         >;
-        /// When a sandbox is stopped by itself.
+        /// Sets the time after which a sandbox is stopped automatically.
         async fn set_expiry(
             &self,
             request: tonic::Request<::towline_proto::v1::SetExpiryRequest>,
@@ -1177,7 +1181,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
         >;
-        /// How many CPUs and how much memory a sandbox that does not run has from its next start on.
+        /// Changes the CPUs and memory of a sandbox that is not running, effective at its next start.
         async fn resize_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::ResizeSandboxRequest>,
@@ -1185,7 +1189,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
         >;
-        /// A short-lived signed right to reach one sandbox (or the image store) of one node.
+        /// Issues a short-lived signed ticket for one sandbox, or the image store, on one node.
         async fn issue_ticket(
             &self,
             request: tonic::Request<::towline_proto::v1::IssueTicketRequest>,
@@ -1237,7 +1241,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListNodesResponse>,
             tonic::Status,
         >;
-        /// Whether new sandboxes may be placed on a node.
+        /// Marks a node as unschedulable or schedulable.
         async fn cordon_node(
             &self,
             request: tonic::Request<::towline_proto::v1::CordonNodeRequest>,
@@ -1245,7 +1249,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Node>,
             tonic::Status,
         >;
-        /// Gives a node labels beside those of its own configuration, or takes them away again.
+        /// Sets or removes a node's operator labels.
         async fn label_node(
             &self,
             request: tonic::Request<::towline_proto::v1::LabelNodeRequest>,
@@ -1253,7 +1257,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Node>,
             tonic::Status,
         >;
-        /// Says that a silent node does not come back: what it had is lost, or placed anew.
+        /// Declares an unresponsive node permanently lost. Its sandboxes become lost or are rescheduled.
         async fn declare_node_lost(
             &self,
             request: tonic::Request<::towline_proto::v1::DeclareNodeLostRequest>,
@@ -1261,7 +1265,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Node>,
             tonic::Status,
         >;
-        /// Forgets a silent node that has no sandboxes any more. If it comes back, it is a new one.
+        /// Removes an unresponsive node that has no sandboxes. If it returns, it registers as a new node.
         async fn remove_node(
             &self,
             request: tonic::Request<::towline_proto::v1::RemoveNodeRequest>,
@@ -1269,7 +1273,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::RemoveNodeResponse>,
             tonic::Status,
         >;
-        /// Empties nodes, some sandboxes at a time. They get no new ones until they are uncordoned.
+        /// Drains nodes, a limited number of sandboxes at a time. They stay cordoned until uncordoned.
         async fn drain_nodes(
             &self,
             request: tonic::Request<::towline_proto::v1::DrainNodesRequest>,
@@ -1277,7 +1281,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::DrainNodesResponse>,
             tonic::Status,
         >;
-        /// Says node by node whether a sandbox could be placed there now, and what is missing.
+        /// Reports for each node whether a sandbox would fit now, and if not, why.
         async fn explain_placement(
             &self,
             request: tonic::Request<::towline_proto::v1::ExplainPlacementRequest>,
@@ -1285,7 +1289,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ExplainPlacementResponse>,
             tonic::Status,
         >;
-        /// How many sandboxes of a kind there is room for now, pool by pool.
+        /// Reports for each pool how many sandboxes of a given spec would fit now.
         async fn list_offers(
             &self,
             request: tonic::Request<::towline_proto::v1::ListOffersRequest>,
@@ -1300,7 +1304,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ClusterStatus>,
             tonic::Status,
         >;
-        /// The caller's project; all of them for an operator.
+        /// Lists the caller's project, or all projects for an operator.
         async fn list_projects(
             &self,
             request: tonic::Request<::towline_proto::v1::ListProjectsRequest>,
@@ -1308,7 +1312,7 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListProjectsResponse>,
             tonic::Status,
         >;
-        /// Bounds what the sandboxes of a project have together. What it has already it keeps.
+        /// Sets a project's quota. Existing sandboxes are not affected.
         async fn set_quota(
             &self,
             request: tonic::Request<::towline_proto::v1::SetQuotaRequest>,
@@ -1323,8 +1327,8 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListMembersResponse>,
             tonic::Status,
         >;
-        /// Promotes a member, removes one, or hands it the lead. Answers once that is wanted; the leader
-        /// brings it about step by step.
+        /// Promotes or removes a member, or transfers leadership to it. Returns once the intent is
+        /// recorded; the leader then carries it out in steps.
         async fn change_member(
             &self,
             request: tonic::Request<::towline_proto::v1::ChangeMemberRequest>,
@@ -3300,8 +3304,8 @@ pub mod node_uplink_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The node's session. The first report is `register`; the first answer is `registered`, then the
-        /// full desired set ends with a `bookmark`, then changes follow.
+        /// A node's session. The first report is `register` and the first directive is `registered`. The
+        /// full desired set follows, ended by a `bookmark`, and then every change.
         pub async fn session(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -3352,8 +3356,8 @@ pub mod node_uplink_server {
             >
             + std::marker::Send
             + 'static;
-        /// The node's session. The first report is `register`; the first answer is `registered`, then the
-        /// full desired set ends with a `bookmark`, then changes follow.
+        /// A node's session. The first report is `register` and the first directive is `registered`. The
+        /// full desired set follows, ended by a `bookmark`, and then every change.
         async fn session(
             &self,
             request: tonic::Request<tonic::Streaming<::towline_proto::v1::NodeReport>>,
@@ -3614,7 +3618,7 @@ pub mod replication_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Makes the caller a learner of the group; only the leader does.
+        /// Adds the caller to the group as a learner. Only the leader serves it.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::JoinRequest>,
@@ -3639,7 +3643,7 @@ pub mod replication_client {
                 .insert(GrpcMethod::new("towline.v1.Replication", "Join"));
             self.inner.unary(req, path, codec).await
         }
-        /// Raft's messages to this member, in order. It says nothing but that it ends.
+        /// Sends Raft messages to this member, in order. The response only marks the end of the stream.
         pub async fn carry(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -3666,8 +3670,8 @@ pub mod replication_client {
                 .insert(GrpcMethod::new("towline.v1.Replication", "Carry"));
             self.inner.client_streaming(req, path, codec).await
         }
-        /// One snapshot, which a message to this member carries. When the stream breaks, what has arrived
-        /// stays for some minutes.
+        /// Sends one snapshot and its Raft message. If the stream breaks, the received part is kept for
+        /// some minutes.
         pub async fn carry_snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -3694,7 +3698,7 @@ pub mod replication_client {
                 .insert(GrpcMethod::new("towline.v1.Replication", "CarrySnapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
-        /// How much has arrived of a snapshot that the caller sends: its next stream goes on from there.
+        /// Returns how much of a snapshot has been received, so that the caller can resume from there.
         pub async fn ask_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SnapshotLabel>,
@@ -3734,7 +3738,7 @@ pub mod replication_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ReplicationServer.
     #[async_trait]
     pub trait Replication: std::marker::Send + std::marker::Sync + 'static {
-        /// Makes the caller a learner of the group; only the leader does.
+        /// Adds the caller to the group as a learner. Only the leader serves it.
         async fn join(
             &self,
             request: tonic::Request<::towline_proto::v1::JoinRequest>,
@@ -3742,7 +3746,7 @@ pub mod replication_server {
             tonic::Response<::towline_proto::v1::JoinResponse>,
             tonic::Status,
         >;
-        /// Raft's messages to this member, in order. It says nothing but that it ends.
+        /// Sends Raft messages to this member, in order. The response only marks the end of the stream.
         async fn carry(
             &self,
             request: tonic::Request<tonic::Streaming<::towline_proto::v1::CarryRequest>>,
@@ -3750,8 +3754,8 @@ pub mod replication_server {
             tonic::Response<::towline_proto::v1::Carried>,
             tonic::Status,
         >;
-        /// One snapshot, which a message to this member carries. When the stream breaks, what has arrived
-        /// stays for some minutes.
+        /// Sends one snapshot and its Raft message. If the stream breaks, the received part is kept for
+        /// some minutes.
         async fn carry_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<::towline_proto::v1::SnapshotPiece>>,
@@ -3759,7 +3763,7 @@ pub mod replication_server {
             tonic::Response<::towline_proto::v1::Carried>,
             tonic::Status,
         >;
-        /// How much has arrived of a snapshot that the caller sends: its next stream goes on from there.
+        /// Returns how much of a snapshot has been received, so that the caller can resume from there.
         async fn ask_snapshot(
             &self,
             request: tonic::Request<::towline_proto::v1::SnapshotLabel>,

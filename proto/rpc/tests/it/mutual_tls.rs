@@ -11,12 +11,13 @@ use towline_proto::ids::TokenId;
 use towline_proto::v1::*;
 use towline_rpc::authority::CertificateAuthority;
 use towline_rpc::enroll::{self, JoinToken};
-use towline_rpc::grpc::{self, Listener, Routes};
+use towline_rpc::grpc::{self, Listener};
 use towline_rpc::identity::{Identity, LeafKey, Role};
 use towline_rpc::peer::Peer;
 use towline_rpc::status::RpcError;
 use towline_rpc::tls::{self, ALPN_H2, CertStore, ClientAuth, Trust};
 use towline_test_support::certificates::{HOUR, authority, good, leaf};
+use towline_test_support::control_plane::{self, FakeControlPlane, Reply, StreamReply};
 
 /// A control plane that enrolls clients and records its callers.
 struct Fake {
@@ -24,30 +25,9 @@ struct Fake {
     seen: Arc<Mutex<Vec<Peer>>>,
 }
 
-type Answer<T> = Result<tonic::Response<T>, tonic::Status>;
-
-/// Writes what `async_trait` would have written: it does not look into macros.
-macro_rules! unserved {
-    ($($name:ident: $request:ty => $response:ty),* $(,)?) => {
-        $(fn $name<'s, 'f>(
-            &'s self,
-            _: tonic::Request<$request>,
-        ) -> std::pin::Pin<Box<dyn Future<Output = Answer<$response>> + Send + 'f>>
-        where
-            's: 'f,
-            Self: 'f,
-        {
-            Box::pin(async { Err(RpcError::refused("not served by the fake").into()) })
-        })*
-    };
-}
-
 #[tonic::async_trait]
-impl grpc::ControlPlane for Fake {
-    type WatchSandboxStream = tokio_stream::Empty<Result<Sandbox, tonic::Status>>;
-    type WatchStream = tokio_stream::Empty<Result<WatchEvent, tonic::Status>>;
-
-    async fn enroll(&self, request: tonic::Request<EnrollRequest>) -> Answer<EnrollResponse> {
+impl FakeControlPlane for Fake {
+    async fn enroll(&self, request: tonic::Request<EnrollRequest>) -> Reply<EnrollResponse> {
         let request = request.into_inner();
         let token = request.token.parse::<JoinToken>();
         if token.is_ok_and(|token| token.secret != "good") {
@@ -72,7 +52,7 @@ impl grpc::ControlPlane for Fake {
     async fn get_cluster_status(
         &self,
         request: tonic::Request<GetClusterStatusRequest>,
-    ) -> Answer<ClusterStatus> {
+    ) -> Reply<ClusterStatus> {
         let peer = request.extensions().get::<Peer>().cloned().unwrap();
         let known = peer.identity.is_some() || peer.uid.is_some();
         self.seen.lock().unwrap().push(peer);
@@ -82,51 +62,8 @@ impl grpc::ControlPlane for Fake {
         Ok(tonic::Response::new(ClusterStatus { version: "fake".into(), ..Default::default() }))
     }
 
-    async fn watch(&self, _: tonic::Request<WatchRequest>) -> Answer<Self::WatchStream> {
-        Err(RpcError::refused("not served by the fake").into())
-    }
-
-    async fn watch_sandbox(
-        &self,
-        _: tonic::Request<GetSandboxRequest>,
-    ) -> Answer<Self::WatchSandboxStream> {
+    async fn watch_sandbox(&self, _: tonic::Request<GetSandboxRequest>) -> StreamReply<Sandbox> {
         Err(RpcError::NotFound("there is no sandbox `x`".into()).into())
-    }
-
-    unserved! {
-        renew_certificate: RenewCertificateRequest => EnrollResponse,
-        create_token: CreateTokenRequest => CreateTokenResponse,
-        revoke_token: RevokeTokenRequest => RevokeTokenResponse,
-        list_tokens: ListTokensRequest => ListTokensResponse,
-        list_access: ListAccessRequest => ListAccessResponse,
-        revoke_access: RevokeAccessRequest => RevokeAccessResponse,
-        create_sandbox: CreateSandboxRequest => Sandbox,
-        create_sandboxes: CreateSandboxesRequest => CreateSandboxesResponse,
-        create_gang: CreateGangRequest => CreateGangResponse,
-        list_projects: ListProjectsRequest => ListProjectsResponse,
-        set_quota: SetQuotaRequest => Project,
-        list_offers: ListOffersRequest => ListOffersResponse,
-        fork_sandbox: ForkSandboxRequest => ForkSandboxResponse,
-        get_sandbox: GetSandboxRequest => Sandbox,
-        list_sandboxes: ListSandboxesRequest => ListSandboxesResponse,
-        set_desired: SetDesiredRequest => Sandbox,
-        set_expiry: SetExpiryRequest => Sandbox,
-        resize_sandbox: ResizeSandboxRequest => Sandbox,
-        issue_ticket: IssueTicketRequest => IssueTicketResponse,
-        put_image: PutImageRequest => Image,
-        list_images: ListImagesRequest => ListImagesResponse,
-        delete_image: DeleteImageRequest => DeleteImageResponse,
-        record_image_upload: RecordImageUploadRequest => RecordImageUploadResponse,
-        authorize_image_read: AuthorizeImageReadRequest => AuthorizeImageReadResponse,
-        list_nodes: ListNodesRequest => ListNodesResponse,
-        list_members: ListMembersRequest => ListMembersResponse,
-        cordon_node: CordonNodeRequest => Node,
-        label_node: LabelNodeRequest => Node,
-        declare_node_lost: DeclareNodeLostRequest => Node,
-        remove_node: RemoveNodeRequest => RemoveNodeResponse,
-        drain_nodes: DrainNodesRequest => DrainNodesResponse,
-        explain_placement: ExplainPlacementRequest => ExplainPlacementResponse,
-        change_member: ChangeMemberRequest => MemberRecord,
     }
 }
 
@@ -144,7 +81,7 @@ async fn serve(ca: &Arc<CertificateAuthority>, store: &CertStore, auth: ClientAu
     let fake = Fake { ca: Arc::clone(ca), seen: Arc::clone(&seen) };
     let mut task = tokio::task::JoinSet::new();
     task.spawn(async move {
-        let routes = Routes::new(grpc::control_plane_server(fake));
+        let routes = control_plane::routes(fake);
         grpc::serve(Listener::Tcp(listener, config), routes, std::future::pending()).await.unwrap();
     });
     Server { endpoint, seen, _task: task }
@@ -296,7 +233,7 @@ async fn a_unix_socket_provides_the_uid_and_preserves_errors() {
     let fake = Fake { ca, seen: Arc::clone(&seen) };
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let server = tokio::spawn(async move {
-        let routes = Routes::new(grpc::control_plane_server(fake));
+        let routes = control_plane::routes(fake);
         grpc::serve(Listener::Unix(listener), routes, async {
             let _ = stopped.await;
         })
@@ -307,7 +244,7 @@ async fn a_unix_socket_provides_the_uid_and_preserves_errors() {
     let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&path).unwrap());
     assert_eq!(seen.lock().unwrap()[0].uid, Some(uid));
     let error = client.create_sandbox(CreateSandboxRequest::default()).await.unwrap_err();
-    assert_eq!(RpcError::from(error), RpcError::refused("not served by the fake"));
+    assert_eq!(error.code(), tonic::Code::Unimplemented);
     let error = client.watch_sandbox(GetSandboxRequest::default()).await.unwrap_err();
     assert_eq!(RpcError::from(error), RpcError::NotFound("there is no sandbox `x`".into()));
     stop.send(()).unwrap();

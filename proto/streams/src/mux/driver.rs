@@ -1,7 +1,7 @@
-//! The two ends' loops over the pipe: write what the session has to say in large batches, read what
-//! comes, find where sessions start.
+//! The IO loops of host and guest: write batches of frames, read input and detect session starts.
 //!
-//! A guest's port reports its end while no node is connected; only the marker of a new session counts.
+//! A guest's port reports EOF while no node is connected. The guest ignores that and waits for the
+//! marker of a new session.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,6 +14,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
+use towline_proto::backoff::Backoff;
 use towline_proto::mux::End;
 use towline_proto::mux::preamble::{
     Found, GuestScan, HostScan, Marker, Nonce, answer, pad_after, preamble,
@@ -23,18 +24,17 @@ use towline_proto::mux::terms::Terms;
 use super::shared::Shared;
 use super::{GuestSession, handles};
 
-/// Bytes written at once: a guest's port takes 32 KiB, and a pad may follow a node's batch.
+/// Size of a write batch. A guest's port accepts 32 KiB, and padding may follow a node's batch.
 const BATCH: usize = 32 << 10;
-/// Room for what is read: many reads of a guest's port (4 KiB each) share one allocation.
-const READ_ROOM: usize = 128 << 10;
-/// Least room that a read is offered.
-const READ_ROOM_MIN: usize = 4 << 10;
-/// Reads taken before it is written again.
+/// Size of the read buffer. Many 4 KiB reads from a guest's port share one allocation.
+const READ_BUFFER: usize = 128 << 10;
+/// Minimum free space for a read.
+const READ_SPACE_MIN: usize = 4 << 10;
+/// Limit on consecutive reads before the next write.
 const READS_PER_ROUND: usize = 16;
-/// How long a guest waits before it asks its port again while no node is connected: at first, and
-/// at most, doubling between.
-const ABSENT_PAUSE: Duration = Duration::from_millis(5);
-const ABSENT_PAUSE_MAX: Duration = Duration::from_millis(80);
+/// Backoff for polling the port while no node is connected.
+const DISCONNECTED_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(5), Duration::from_millis(80));
 
 pub(super) async fn run_host<S>(
     io: S,
@@ -60,7 +60,7 @@ where
                 pad_after(out, &markers);
             })?;
             let read = pipe.poll_read(cx, |bytes| match bytes {
-                Some(bytes) => take_from_guest(&shared, &mut scan, bytes),
+                Some(bytes) => receive_from_guest(&shared, &mut scan, bytes),
                 None => Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,
                     "the guest link's socket was closed by the other side",
@@ -78,7 +78,7 @@ where
     result
 }
 
-fn take_from_guest(shared: &Shared, scan: &mut HostScan, bytes: Bytes) -> io::Result<()> {
+fn receive_from_guest(shared: &Shared, scan: &mut HostScan, bytes: Bytes) -> io::Result<()> {
     let agreed = scan.terms().is_some();
     let bytes = scan.push(bytes).map_err(invalid)?;
     if let Some(terms) = scan.terms().filter(|_| !agreed) {
@@ -101,7 +101,7 @@ where
     let mut current: Option<(Arc<Shared>, EndOnDrop)> = None;
     let mut found = Vec::new();
     let mut pause: Option<Pin<Box<Sleep>>> = None;
-    let mut absent_pause = ABSENT_PAUSE;
+    let mut backoff = DISCONNECTED_BACKOFF;
     poll_fn(|cx| {
         loop {
             let wrote = match &current {
@@ -114,7 +114,7 @@ where
                 ready!(wait.as_mut().poll(cx));
                 pause = None;
             }
-            let mut absent = false;
+            let mut disconnected = false;
             let read = pipe.poll_read(cx, |bytes| {
                 match bytes {
                     Some(bytes) => {
@@ -124,7 +124,7 @@ where
                         }
                         scan.push(bytes, &mut found);
                     }
-                    None => absent = true,
+                    None => disconnected = true,
                 }
                 Ok(())
             })?;
@@ -150,11 +150,10 @@ where
                 }
             }
             if read {
-                absent_pause = ABSENT_PAUSE;
+                backoff.reset();
             }
-            if absent {
-                pause = Some(Box::pin(sleep(absent_pause)));
-                absent_pause = (absent_pause * 2).min(ABSENT_PAUSE_MAX);
+            if disconnected {
+                pause = Some(Box::pin(sleep(backoff.next_delay())));
             } else if !wrote && !read {
                 return Poll::Pending;
             }
@@ -163,7 +162,7 @@ where
     .await
 }
 
-/// Makes a session and hands it out; `None` while nobody takes the ones before, or at all.
+/// Creates a session and sends it to `sessions`. Returns `None` if that channel is full or closed.
 fn start_session(
     sessions: &mpsc::Sender<GuestSession>,
     ours: Terms,
@@ -177,28 +176,29 @@ fn start_session(
     Some((shared, end))
 }
 
-/// Fails a session's handles when its driver is gone.
+/// A guard that fails a session's handles when its driver is dropped.
 struct EndOnDrop(Arc<Shared>);
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        self.0.end(io::ErrorKind::ConnectionReset, "the guest link's session is over");
+        self.0.end(io::ErrorKind::ConnectionReset, "the guest link's session ended");
     }
 }
 
-/// The pipe with its two buffers.
+/// The pipe with its write and read buffers.
 struct Pipe<S> {
     io: S,
     out: BytesMut,
-    room: BytesMut,
+    input: BytesMut,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Pipe<S> {
     fn new(io: S) -> Self {
-        Self { io, out: BytesMut::with_capacity(BATCH + 64), room: BytesMut::new() }
+        Self { io, out: BytesMut::with_capacity(BATCH + 64), input: BytesMut::new() }
     }
 
-    /// Writes until the pipe is full or there is nothing more; whether anything moved.
+    /// Writes until the pipe is full or `fill` adds nothing. Returns whether any bytes were
+    /// written.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -225,22 +225,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Pipe<S> {
         }
     }
 
-    /// Reads what is there, up to a bound; `None` is the pipe's end. Whether anything came.
+    /// Reads a bounded amount of input and passes it to `take`, with `None` for EOF. Returns
+    /// whether any bytes were read.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         mut take: impl FnMut(Option<Bytes>) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let (mut end, mut came) = (false, false);
+        let (mut end, mut received) = (false, false);
         for _ in 0..READS_PER_ROUND {
-            if self.room.capacity() - self.room.len() < READ_ROOM_MIN {
-                if !self.room.is_empty() {
-                    came = true;
-                    take(Some(self.room.split().freeze()))?;
+            if self.input.capacity() - self.input.len() < READ_SPACE_MIN {
+                if !self.input.is_empty() {
+                    received = true;
+                    take(Some(self.input.split().freeze()))?;
                 }
-                self.room.reserve(READ_ROOM);
+                self.input.reserve(READ_BUFFER);
             }
-            match poll_read_into(&mut self.io, cx, &mut self.room) {
+            match poll_read_into(&mut self.io, cx, &mut self.input) {
                 Poll::Ready(Ok(0)) => {
                     end = true;
                     break;
@@ -250,23 +251,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Pipe<S> {
                 Poll::Pending => break,
             }
         }
-        if !self.room.is_empty() {
-            came = true;
-            take(Some(self.room.split().freeze()))?;
+        if !self.input.is_empty() {
+            received = true;
+            take(Some(self.input.split().freeze()))?;
         }
         if end {
             take(None)?;
         }
-        Ok(came)
+        Ok(received)
     }
 }
 
 fn poll_read_into<S: AsyncRead + Unpin>(
     io: &mut S,
     cx: &mut Context<'_>,
-    room: &mut BytesMut,
+    input: &mut BytesMut,
 ) -> Poll<io::Result<usize>> {
-    tokio_util::io::poll_read_buf(Pin::new(io), cx, room)
+    tokio_util::io::poll_read_buf(Pin::new(io), cx, input)
 }
 
 fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
@@ -279,7 +280,7 @@ mod tests {
 
     use super::*;
 
-    /// Gives so many bytes, and then none for now.
+    /// A pipe that yields this many bytes and then blocks.
     struct Once(usize);
 
     impl AsyncRead for Once {
@@ -316,19 +317,19 @@ mod tests {
         }
     }
 
-    /// What was taken may have something to be written follow, which nothing else wakes the driver
-    /// for: also when it was taken because the room was nearly full.
+    /// Input can produce output for which nothing else wakes the driver, so every read must be
+    /// reported, including one flushed because the buffer was nearly full.
     #[test]
-    fn whatever_comes_is_said_to_have_come() {
-        for bytes in (1..200).chain(READ_ROOM - READ_ROOM_MIN..READ_ROOM + READ_ROOM_MIN) {
+    fn every_read_is_reported_as_progress() {
+        for bytes in (1..200).chain(READ_BUFFER - READ_SPACE_MIN..READ_BUFFER + READ_SPACE_MIN) {
             let mut pipe = Pipe::new(Once(bytes));
             let mut taken = 0;
             let mut cx = Context::from_waker(Waker::noop());
-            let came = pipe.poll_read(&mut cx, |bytes| {
+            let received = pipe.poll_read(&mut cx, |bytes| {
                 taken += bytes.map_or(0, |bytes| bytes.len());
                 Ok(())
             });
-            assert_eq!((came.unwrap(), taken), (true, bytes));
+            assert_eq!((received.unwrap(), taken), (true, bytes));
             assert!(!pipe.poll_read(&mut cx, |_| unreachable!()).unwrap());
         }
     }

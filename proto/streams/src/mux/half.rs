@@ -1,5 +1,4 @@
-//! The two halves of a stream as tokio sees them. Dropping a half that has not come to its end tells
-//! the other end so.
+//! The two halves of a stream as tokio IO types. Dropping an unfinished half notifies the peer.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -11,18 +10,18 @@ use towline_proto::mux::StreamId;
 
 use super::shared::Shared;
 
-/// Slices looked at in one vectored write: a header and a body need two.
+/// Limit on slices per vectored write. A header and a body need two.
 const SLICES_MAX: usize = 8;
 
-/// Writes one stream. `shutdown` says that nothing follows and waits until all of it is under way;
-/// dropping it before resets the stream.
+/// The sending half of a stream. `shutdown` sends FIN and waits until all data is transmitted;
+/// dropping the half before that resets the stream.
 #[derive(Debug)]
 pub struct MuxSend {
     shared: Arc<Shared>,
     id: StreamId,
 }
 
-/// Reads one stream. Dropping it before its end makes the other end's writes fail.
+/// The receiving half of a stream. Dropping it before EOF makes the peer's writes fail.
 #[derive(Debug)]
 pub struct MuxRecv {
     shared: Arc<Shared>,
@@ -34,7 +33,7 @@ pub(super) fn pair(shared: &Arc<Shared>, id: StreamId) -> (MuxSend, MuxRecv) {
 }
 
 impl MuxSend {
-    /// Gives up: the other end's reader gets an error with this code.
+    /// Resets the stream. The peer's reader gets an error with this code.
     pub fn reset(self, code: u32) {
         self.shared.reset(self.id, code);
     }
@@ -67,8 +66,8 @@ impl AsyncWrite for MuxSend {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut list: [&[u8]; SLICES_MAX] = [&[]; SLICES_MAX];
-        for (place, slice) in list.iter_mut().zip(slices) {
-            *place = slice;
+        for (slot, slice) in list.iter_mut().zip(slices) {
+            *slot = slice;
         }
         self.shared.poll_write(cx, self.id, &list)
     }
@@ -78,7 +77,7 @@ impl AsyncWrite for MuxSend {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The driver holds nothing back.
+        // The driver sends buffered data without being asked.
         Poll::Ready(Ok(()))
     }
 

@@ -1,6 +1,6 @@
-//! What the driver and the handles of one session share: the sans-IO state and who waits for what.
+//! State shared by a session's driver and handles: the sans-IO multiplexer and the wakers.
 //!
-//! The lock is held for one short synchronous step. Wakers are called after it is released.
+//! The lock is held only for short synchronous operations. Wakers run after it is released.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -89,7 +89,7 @@ impl Shared {
         result
     }
 
-    /// Writes as much as there is room for of all the slices.
+    /// Writes as much of the slices as fits in the send buffer.
     pub(super) fn poll_write(
         &self,
         cx: &mut Context<'_>,
@@ -116,7 +116,7 @@ impl Shared {
         Poll::Ready(Ok(total))
     }
 
-    /// Sends the end, and waits until everything has been handed to the pipe.
+    /// Sends FIN and waits until all data has been handed to the pipe.
     pub(super) fn poll_finish(&self, cx: &mut Context<'_>, id: StreamId) -> Poll<io::Result<()>> {
         let mut state = self.lock();
         state.check()?;
@@ -168,12 +168,12 @@ impl Shared {
 
     // ---- for the driver ----
 
-    /// The other end has said its terms.
+    /// Applies the peer's terms.
     pub(super) fn agree(&self, peer: Terms) {
         self.step(|state| state.mux.agree(peer));
     }
 
-    /// Takes bytes from the pipe.
+    /// Processes bytes from the pipe.
     pub(super) fn receive(&self, bytes: Bytes) -> Result<(), MuxError> {
         let mut state = self.lock();
         let result = state.mux.receive(bytes);
@@ -183,7 +183,7 @@ impl Shared {
         result
     }
 
-    /// Fills `out`; when there is nothing, the driver is woken once there is.
+    /// Fills `out` with pending frames and registers the driver to be woken for more.
     pub(super) fn transmit(&self, cx: &mut Context<'_>, out: &mut BytesMut, limit: usize) {
         let mut state = self.lock();
         state.mux.transmit(out, limit);
@@ -195,7 +195,7 @@ impl Shared {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Fails all handles from now on. The first reason counts.
+    /// Ends the session, failing all handles. Only the first reason is kept.
     pub(super) fn end(&self, kind: io::ErrorKind, why: &str) {
         let mut state = self.lock();
         if state.ended.is_none() {
@@ -210,7 +210,7 @@ impl Shared {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Why the session is over, if it is.
+    /// Returns the reason why the session ended, if it has.
     pub(super) fn error(&self) -> Option<io::Error> {
         self.lock().check().err()
     }

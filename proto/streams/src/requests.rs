@@ -1,4 +1,4 @@
-//! Questions that come as frames, answered a bounded number at once and in whatever order.
+//! Concurrent handling of request frames, with replies in any order.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -7,35 +7,38 @@ use towline_proto::frame::{Frame, FrameKind};
 
 use crate::{FrameReader, FrameWriter};
 
-/// Answers each frame of a kind, until the stream ends or another frame comes, which is returned.
-/// Answers under way are dropped then. Where `answer` gives `None`, there is none.
-pub async fn answer_each<R, W, F>(
+/// Handles each frame of `kind`, up to `concurrency` at a time, and sends the handler's reply if
+/// there is one.
+///
+/// Returns `None` when the stream ends, or the first frame of another kind. Requests still in
+/// progress are cancelled.
+pub async fn serve_requests<R, W, F>(
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
     kind: FrameKind,
-    at_once: usize,
-    answer: impl Fn(Frame) -> F,
+    concurrency: usize,
+    handler: impl Fn(Frame) -> F,
 ) -> Option<Frame>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
     F: Future<Output = Option<Frame>> + Send + 'static,
 {
-    let (answers, mut ready) = mpsc::channel::<Frame>(at_once);
+    let (replies, mut ready) = mpsc::channel::<Frame>(concurrency);
     let work = async {
         let mut workers = JoinSet::new();
         while let Ok(Some(frame)) = reader.next().await {
             if !frame.is(kind) {
                 return Some(frame);
             }
-            while workers.len() >= at_once {
+            while workers.len() >= concurrency {
                 let _ = workers.join_next().await;
             }
             while workers.try_join_next().is_some() {}
-            let (answered, answers) = (answer(frame), answers.clone());
+            let (reply, replies) = (handler(frame), replies.clone());
             workers.spawn(async move {
-                if let Some(frame) = answered.await {
-                    let _ = answers.send(frame).await;
+                if let Some(frame) = reply.await {
+                    let _ = replies.send(frame).await;
                 }
             });
         }
@@ -59,12 +62,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_answer_holds_up_no_other() {
+    async fn a_slow_request_does_not_block_others() {
         let (near, far) = tokio::io::duplex(64);
         let (read, write) = tokio::io::split(far);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let answering = tokio::spawn(async move {
-            answer_each(&mut reader, &mut writer, FrameKind::Stdin, 2, |frame| async move {
+            serve_requests(&mut reader, &mut writer, FrameKind::Stdin, 2, |frame| async move {
                 if frame.body.is_empty() {
                     std::future::pending::<()>().await;
                 }
