@@ -16,7 +16,7 @@ use towline_proto::v1::{SignedTicket, Ticket, TicketKey};
 
 use crate::identity::{Identity, sha256};
 
-/// How far the control plane's clock may be ahead of the node's.
+/// Tolerated lead of the control plane's clock over the node's, in seconds.
 const CLOCK_SKEW_S: u64 = 60;
 
 /// Size limit of an encoded ticket, which is sent at the start of every stream.

@@ -1,18 +1,18 @@
-//! Finds links in Markdown and says which lead nowhere. Only links within the repository are
-//! looked at: `[text](path)` and `[text](path#heading)`.
+//! Finds broken links in Markdown. Only links within the repository are
+//! checked: `[text](path)` and `[text](path#heading)`.
 
 use std::path::{Path, PathBuf};
 
-/// Says which links of `text`, a file of `folder`, name a file or heading that is not there.
+/// Returns the links in `text`, a file in `folder`, whose target file or heading does not exist.
 pub fn broken(folder: &Path, file: &Path, text: &str) -> Vec<String> {
     targets(text)
         .into_iter()
         .filter(|target| !target.contains("://") && !target.starts_with("mailto:"))
-        .filter(|target| !leads_somewhere(folder, file, text, target))
+        .filter(|target| !target_exists(folder, file, text, target))
         .collect()
 }
 
-/// All link targets outside code fences.
+/// Returns all link targets outside code fences.
 fn targets(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut fenced = false;
@@ -34,7 +34,7 @@ fn targets(text: &str) -> Vec<String> {
     found
 }
 
-fn leads_somewhere(folder: &Path, file: &Path, own_text: &str, target: &str) -> bool {
+fn target_exists(folder: &Path, file: &Path, own_text: &str, target: &str) -> bool {
     let (path, heading) = target.split_once('#').unwrap_or((target, ""));
     if path.is_empty() {
         return has_heading(own_text, heading);

@@ -79,8 +79,8 @@ fn invalid_label_changes_are_refused() {
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     world.label(&many).unwrap();
     let cases: [(&[&str], &str); 6] = [
-        (&["zone"], "`zone` is no label"),
-        (&["a b-"], "`a b` is no key"),
+        (&["zone"], "`zone` is not a valid label"),
+        (&["a b-"], "`a b` is not a valid label key"),
         (&[], "no labels specified"),
         (&["k1=b", "k1-"], "`k1` is specified more than once"),
         (&["zone-"], "`zone=a` is in the node's own configuration"),

@@ -1,4 +1,4 @@
-//! The dependency table of ARCHITECTURE.md holds, and the cores know no runtime.
+//! Checks the dependency table of ARCHITECTURE.md, and that the cores depend on no runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -26,7 +26,7 @@ fn name(value: &Value) -> &str {
 }
 
 #[test]
-fn each_crate_knows_only_whom_it_may() {
+fn crates_have_only_allowed_dependencies() {
     let metadata = metadata();
     let mut seen = BTreeSet::new();
     for package in packages(&metadata).filter(|p| p["source"].is_null()) {
@@ -50,7 +50,7 @@ fn each_crate_knows_only_whom_it_may() {
 }
 
 #[test]
-fn what_decides_knows_no_runtime() {
+fn sans_io_crates_depend_on_no_runtime() {
     let metadata = metadata();
     let names: BTreeMap<&str, &str> =
         packages(&metadata).map(|p| (p["id"].as_str().expect("an id"), name(p))).collect();

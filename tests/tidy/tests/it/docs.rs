@@ -1,4 +1,4 @@
-//! Links in the documentation lead somewhere.
+//! Checks the documentation for broken links.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ fn markdown(folder: &Path, found: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn no_link_is_broken() {
     let mut files = Vec::new();
     markdown(&workspace_root().canonicalize().expect("the root"), &mut files);
     assert!(files.iter().any(|file| file.ends_with("README.md")), "README.md is there");
