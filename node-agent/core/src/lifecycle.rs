@@ -22,6 +22,7 @@ mod pings;
 
 use std::time::Duration;
 
+use towline_proto::backoff::Backoff;
 use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{Desired, DesiredSandbox, ForgottenSandbox, Observed, Phase, Shape};
 
@@ -808,8 +809,8 @@ impl Sandbox {
     pub(crate) fn destroy_failed(&mut self, reason: &str, cx: &mut Context<'_>) {
         if let Stage::Destroying { tries, .. } = self.stage {
             self.note = format!("removal failed and will be retried: {reason}");
-            let pause = INITIAL_BACKOFF * 2u32.pow(tries.min(6));
-            self.stage = Stage::Destroying { retry_at: cx.now + pause.min(DESTROY_TIMEOUT), tries };
+            let pause = Backoff::new(INITIAL_BACKOFF, DESTROY_TIMEOUT).delay_at(tries);
+            self.stage = Stage::Destroying { retry_at: cx.now + pause, tries };
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use towline_proto::backoff::Backoff;
 use towline_proto::frame::FrameKind;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::stream_open::Kind;
@@ -174,14 +175,15 @@ impl GuestLink {
         markers: &[Marker],
         deadline: &Deadline,
     ) -> Result<Self, GuestLinkError> {
-        let mut silent = if vm.link_can_stall() { INITIAL_HELLO_TIMEOUT } else { deadline.bound };
+        let first = if vm.link_can_stall() { INITIAL_HELLO_TIMEOUT } else { deadline.bound };
+        let mut timeouts = Backoff::new(first, Duration::MAX);
         loop {
             let socket = Self::open_socket(vm, deadline).await;
             deadline.set_stage("the guest to boot and its guest agent to say hello");
-            if let Ok(greeted) = timeout(silent, Self::greet(socket, markers)).await {
+            if let Ok(greeted) = timeout(timeouts.next_delay(), Self::greet(socket, markers)).await
+            {
                 return greeted;
             }
-            silent *= 2;
         }
     }
 

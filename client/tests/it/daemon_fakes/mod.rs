@@ -22,13 +22,14 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::*;
 use towline_rpc::authority::CertificateAuthority;
-use towline_rpc::grpc::{self, Listener, Routes};
+use towline_rpc::grpc::{self, Listener};
 use towline_rpc::identity::{Identity, LeafKey, Role};
 use towline_rpc::peer::Peer;
 use towline_rpc::status::RpcError;
 use towline_rpc::ticket::{TicketContext, TicketSigner, TicketVerifier};
 use towline_rpc::tls::{self, ALPN_H2, CertStore, ClientAuth};
 use towline_sdk::config::Context;
+use towline_test_support::control_plane::{self, FakeControlPlane, Reply, StreamReply};
 
 pub(crate) const CLUSTER: &str = "cluster_fake";
 
@@ -118,13 +119,13 @@ impl Cluster {
         let store = self.store(Role::Member, "m1");
         let ca = self.ca.certificate();
         let config = tls::server_config(&store, ca, ClientAuth::Optional, &[ALPN_H2]).unwrap();
-        let fake = FakeControlPlane {
+        let fake = ScriptedControlPlane {
             ca: Arc::clone(&self.ca),
             signer: Arc::clone(&self.signer),
             world: Arc::clone(&self.world),
         };
         tasks.spawn(async move {
-            let routes = Routes::new(grpc::control_plane_server(fake));
+            let routes = control_plane::routes(fake);
             let listener = Listener::Tcp(listener, config);
             grpc::serve(listener, routes, std::future::pending()).await.unwrap();
         });
@@ -338,40 +339,19 @@ fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-struct FakeControlPlane {
+struct ScriptedControlPlane {
     ca: Arc<CertificateAuthority>,
     signer: Arc<TicketSigner>,
     world: Arc<World>,
 }
 
-type Answer<T> = Result<tonic::Response<T>, tonic::Status>;
-
 fn caller<T>(request: &tonic::Request<T>) -> Peer {
     request.extensions().get::<Peer>().unwrap().clone()
 }
 
-/// Writes what `async_trait` would have written: it does not look into macros.
-macro_rules! unserved {
-    ($($name:ident: $request:ty => $response:ty),* $(,)?) => {
-        $(fn $name<'s, 'f>(
-            &'s self,
-            _: tonic::Request<$request>,
-        ) -> std::pin::Pin<Box<dyn Future<Output = Answer<$response>> + Send + 'f>>
-        where
-            's: 'f,
-            Self: 'f,
-        {
-            Box::pin(async { Err(RpcError::refused("not served by the fake").into()) })
-        })*
-    };
-}
-
 #[tonic::async_trait]
-impl grpc::ControlPlane for FakeControlPlane {
-    type WatchSandboxStream = tokio_stream::Empty<Result<Sandbox, tonic::Status>>;
-    type WatchStream = tokio_stream::Empty<Result<WatchEvent, tonic::Status>>;
-
-    async fn get_sandbox(&self, request: tonic::Request<GetSandboxRequest>) -> Answer<Sandbox> {
+impl FakeControlPlane for ScriptedControlPlane {
+    async fn get_sandbox(&self, request: tonic::Request<GetSandboxRequest>) -> Reply<Sandbox> {
         let Some(get_sandbox_request::Which::Name(name)) = request.into_inner().which else {
             return Err(RpcError::Invalid("by name, please".into()).into());
         };
@@ -384,7 +364,7 @@ impl grpc::ControlPlane for FakeControlPlane {
     async fn issue_ticket(
         &self,
         request: tonic::Request<IssueTicketRequest>,
-    ) -> Answer<IssueTicketResponse> {
+    ) -> Reply<IssueTicketResponse> {
         if self.world.is_mute.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
@@ -416,7 +396,7 @@ impl grpc::ControlPlane for FakeControlPlane {
         }))
     }
 
-    async fn list_nodes(&self, _: tonic::Request<ListNodesRequest>) -> Answer<ListNodesResponse> {
+    async fn list_nodes(&self, _: tonic::Request<ListNodesRequest>) -> Reply<ListNodesResponse> {
         let node = Node {
             id: node_id().to_vec(),
             name: "n1".into(),
@@ -430,7 +410,7 @@ impl grpc::ControlPlane for FakeControlPlane {
     async fn renew_certificate(
         &self,
         request: tonic::Request<RenewCertificateRequest>,
-    ) -> Answer<EnrollResponse> {
+    ) -> Reply<EnrollResponse> {
         let identity = caller(&request).identity.unwrap();
         let life = Duration::from_secs(24 * 3600);
         let certificate_pem = self
@@ -440,14 +420,10 @@ impl grpc::ControlPlane for FakeControlPlane {
         Ok(tonic::Response::new(EnrollResponse { certificate_pem, ..Default::default() }))
     }
 
-    async fn watch(&self, _: tonic::Request<WatchRequest>) -> Answer<Self::WatchStream> {
-        Err(RpcError::refused("not served by the fake").into())
-    }
-
     async fn watch_sandbox(
         &self,
         request: tonic::Request<GetSandboxRequest>,
-    ) -> Answer<Self::WatchSandboxStream> {
+    ) -> StreamReply<Sandbox> {
         if let Some(get_sandbox_request::Which::Id(id)) = request.into_inner().which {
             let sandboxes = self.world.sandboxes.lock().unwrap();
             if !sandboxes.values().any(|known| known.to_vec() == id) {
@@ -455,39 +431,5 @@ impl grpc::ControlPlane for FakeControlPlane {
             }
         }
         Err(RpcError::refused("not served by the fake").into())
-    }
-
-    unserved! {
-        enroll: EnrollRequest => EnrollResponse,
-        create_token: CreateTokenRequest => CreateTokenResponse,
-        revoke_token: RevokeTokenRequest => RevokeTokenResponse,
-        list_tokens: ListTokensRequest => ListTokensResponse,
-        list_access: ListAccessRequest => ListAccessResponse,
-        revoke_access: RevokeAccessRequest => RevokeAccessResponse,
-        create_sandbox: CreateSandboxRequest => Sandbox,
-        create_sandboxes: CreateSandboxesRequest => CreateSandboxesResponse,
-        create_gang: CreateGangRequest => CreateGangResponse,
-        list_projects: ListProjectsRequest => ListProjectsResponse,
-        set_quota: SetQuotaRequest => Project,
-        list_offers: ListOffersRequest => ListOffersResponse,
-        list_sandboxes: ListSandboxesRequest => ListSandboxesResponse,
-        set_desired: SetDesiredRequest => Sandbox,
-        set_expiry: SetExpiryRequest => Sandbox,
-        resize_sandbox: ResizeSandboxRequest => Sandbox,
-        fork_sandbox: ForkSandboxRequest => ForkSandboxResponse,
-        put_image: PutImageRequest => Image,
-        list_images: ListImagesRequest => ListImagesResponse,
-        delete_image: DeleteImageRequest => DeleteImageResponse,
-        record_image_upload: RecordImageUploadRequest => RecordImageUploadResponse,
-        authorize_image_read: AuthorizeImageReadRequest => AuthorizeImageReadResponse,
-        get_cluster_status: GetClusterStatusRequest => ClusterStatus,
-        list_members: ListMembersRequest => ListMembersResponse,
-        cordon_node: CordonNodeRequest => Node,
-        label_node: LabelNodeRequest => Node,
-        declare_node_lost: DeclareNodeLostRequest => Node,
-        remove_node: RemoveNodeRequest => RemoveNodeResponse,
-        drain_nodes: DrainNodesRequest => DrainNodesResponse,
-        explain_placement: ExplainPlacementRequest => ExplainPlacementResponse,
-        change_member: ChangeMemberRequest => MemberRecord,
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use towline_proto::backoff::Backoff;
+
 /// Retry limits and timeouts of one pull or push.
 #[derive(Debug, Clone)]
 pub struct RetryPolicy {
@@ -53,8 +55,8 @@ impl RetryPolicy {
         {
             return None;
         }
-        let backoff = self.first_pause.saturating_mul(1 << failed.saturating_sub(1).min(16));
-        Some(backoff.min(self.longest_pause).max(retry_after.unwrap_or_default()))
+        let backoff = Backoff::new(self.first_pause, self.longest_pause);
+        Some(backoff.delay_at(failed.saturating_sub(1)).max(retry_after.unwrap_or_default()))
     }
 }
 
