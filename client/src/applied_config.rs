@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use towline_daemon::client::DaemonClient;
 use towline_proto::v1;
 use towline_sdk::config;
-use towline_sync;
 
 use crate::env::Env;
 use crate::error::{Failure, TOWLINE_FAILED};

@@ -2,10 +2,13 @@
 
 use std::error::Error as _;
 
+use towline_proto::remedy::Remedy;
 use towline_sdk::session::SessionError;
 use towline_sdk::transport::TransportError;
 use towline_sdk::v1::StreamErrorCode;
 use towline_sdk::{Error, ErrorKind, Reason, human};
+
+use crate::advice::advice;
 
 const STATUS: &str = "`tow status` shows the cluster's health";
 
@@ -19,6 +22,11 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
     if let Some(SessionError::NotTakenBack(renewal)) = error.source().and_then(|e| e.downcast_ref())
     {
         return Some(renewal.hint());
+    }
+    if let Some(remedy) =
+        error.details().and_then(|details| Remedy::from_metadata(&details.metadata))
+    {
+        return Some(advice(&remedy));
     }
     Some(match (error.kind(), error.sandbox()) {
         (ErrorKind::Unreachable, _) => format!("{STATUS}; `tow doctor` checks this machine"),

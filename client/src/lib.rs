@@ -4,6 +4,7 @@
 //! (request, follow, result), `tunnel/` (bytes to and from a guest), `embedded.rs` (the cluster on
 //! this machine), `daemon/` (what goes on after `tow` returned).
 
+mod advice;
 mod applied_config;
 pub mod cli;
 pub mod cluster;
@@ -32,7 +33,6 @@ pub mod user;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use towline_sdk::env_vars;
 use towline_telemetry::trace::{self, Span};
 
 use crate::cli::{Cli, Verb};
@@ -104,6 +104,6 @@ fn step_of(verb: &Verb) -> Span {
     }
     let typed = format!("{verb:?}").to_lowercase();
     let name = typed.split('(').next().unwrap_or_default();
-    let asker = env_vars::get(env_vars::TRACEPARENT).unwrap_or_default();
+    let asker = towline_sdk::env_vars::get(towline_sdk::env_vars::TRACEPARENT).unwrap_or_default();
     Span::with_remote_parent(&format!("tow {name}"), &asker.to_string_lossy())
 }

@@ -49,7 +49,7 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
                 false => printer.answer(package_line(package))?,
             }
         }
-        Ok(())
+        anyhow::Ok(())
     });
     let done = done.await?;
     drop(shown);

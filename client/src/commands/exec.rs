@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
-use towline_sdk::{feed, human, ids};
+use towline_sdk::{human, ids};
 
 use super::back;
 use crate::cluster::{Cluster, Start};

@@ -58,7 +58,7 @@ pub(super) async fn run(args: LogsArgs, env: &Env) -> Outcome {
             Ok(entries) => {
                 events::blocked_lines(&entries).iter().for_each(|line| env.printer.note(line));
             }
-            Err(error) if args.blocked => return Err(error),
+            Err(error) if args.blocked => return Err(error.into()),
             Err(error) => tracing::debug!(%error, "feed not read"),
         }
     }

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::exec::{ExecClient, ExecMode};
-use towline_sdk::{feed, ids};
+use towline_sdk::ids;
 use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};

@@ -23,7 +23,6 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
 use crate::output::json as objects;
 use crate::tunnel::guest::Guest;
-use crate::tunnel::save;
 use crate::{sandbox, sync};
 
 /// Arguments of `tow save`.

@@ -82,7 +82,7 @@ pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
         let asked = tokio::time::timeout(EXECS_MAX, execs(&guest)).await;
         asked.map_err(anyhow::Error::from).and_then(|asked| asked).map_err(logged).ok()
     };
-    let entries = async { feed::read(&guest, 0).await.map_err(logged).ok() };
+    let entries = async { feed::read(&guest, 0).await.map_err(|error| logged(error.into())).ok() };
     let (execs, entries) = tokio::join!(execs, entries);
     let blocked = entries.map(|entries| events::blocked(&entries));
     let why = Why { sandbox: found, node, execs, blocked };

@@ -148,7 +148,7 @@ impl<'a> Guest<'a> {
         let look = async {
             let which = self.which();
             match which.sandbox_id.is_empty() {
-                false => cluster.sandbox_by_id(&which.sandbox_id).await,
+                false => Ok(cluster.sandbox_by_id(&which.sandbox_id).await?),
                 true => sandbox::find(cluster, &which.sandbox_name).await.map(Some),
             }
         };

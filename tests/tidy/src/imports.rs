@@ -26,8 +26,13 @@ pub enum Rule {
 }
 
 /// The checked crates: source directory, relative to the workspace root, and rules.
-pub const TABLE: &[(&str, &[Rule])] =
-    &[("node-agent/src", &[Rule::Layers(NODE_AGENT_LAYERS), Rule::NoRootItems])];
+pub const TABLE: &[(&str, &[Rule])] = &[
+    (
+        "client/src",
+        &[Rule::Restricted { modules: &["commands", "cli"], importers: &["commands", "cli"] }],
+    ),
+    ("node-agent/src", &[Rule::Layers(NODE_AGENT_LAYERS), Rule::NoRootItems]),
+];
 
 const NODE_AGENT_LAYERS: &[&str] = &[
     "doctor", "node", "sandbox", "tunnel", "image", "cluster", "config", "guest", "egress", "feed",

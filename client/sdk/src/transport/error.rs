@@ -49,7 +49,7 @@ impl TransportError {
                     .hint("tow status")
             }
             RpcError::Busy { reason, .. } | RpcError::Elsewhere { reason, .. } => {
-                Self::passing(reason)
+                Self::passing(reason).hint("tow status")
             }
             RpcError::NotFound(reason) => Self::invalid(reason).hint("tow ls"),
             RpcError::Refused { reason } => Self::new(StreamErrorCode::NotRunning, reason),

@@ -14,7 +14,6 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 use crate::registry_login;
 use crate::tunnel::guest::Guest;
-use crate::tunnel::pull;
 
 /// Arguments of `tow image pull`.
 #[derive(Debug, Args)]

@@ -13,7 +13,6 @@ use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
-use crate::tunnel::push;
 
 /// Names that a registry is told as places where it may have layers.
 const MOUNT_FROM_MAX: usize = 8;

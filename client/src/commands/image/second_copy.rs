@@ -78,7 +78,9 @@ async fn poll(
             match timeout(PROBE_TIMEOUT, export::probe(&guest, &image.digest)).await {
                 Ok(Ok(true)) => return Ok(SecondCopy::Confirmed),
                 Ok(Ok(false)) => {}
-                Ok(Err(error)) => errors.push(error.context(format!("asking node {name}"))),
+                Ok(Err(error)) => {
+                    errors.push(anyhow::Error::from(error).context(format!("asking node {name}")));
+                }
                 Err(_) => errors.push(Failure::new(format!("node {name} does not answer")).into()),
             }
         }

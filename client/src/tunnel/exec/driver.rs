@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::frame::Frame;
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
 use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, write_queue};

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use super::super::client::How;
 use super::*;
 use tokio::net::UnixStream;
+use towline_proto::frame::FrameKind;
 use towline_proto::v1::exec_open::How as Wanted;
 use towline_proto::v1::exit_status::How as Ending;
+use towline_sdk::exec::ExecMode;
 
 /// What one stream does after it was opened.
 enum Script {
@@ -90,7 +91,7 @@ fn io() -> Io {
 }
 
 async fn drive(fake: &Fake) -> anyhow::Result<Ended> {
-    run(fake, ExecClient::new(vec![1; 16], How::Start(v1::ExecStart::default())), io()).await
+    run(fake, ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default())), io()).await
 }
 
 #[tokio::test]
@@ -135,7 +136,7 @@ async fn what_cannot_come_back_ends_at_once() {
 async fn only_starting_does_not_wait_for_the_end() {
     let fake = Fake::new([Script::Frames(vec![started()])]);
     let io = Io { only_start: true, ..io() };
-    let client = ExecClient::new(vec![1; 16], How::Start(v1::ExecStart::default()));
+    let client = ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default()));
     assert!(matches!(run(&fake, client, io).await.unwrap(), Ended::Left));
 }
 
@@ -153,7 +154,7 @@ async fn what_is_known_of_the_command_is_told_however_following_it_ended() {
     ];
     for (number, (scripts, expected)) in cases.into_iter().enumerate() {
         let fake = Fake { gone: true, ..Fake::new(scripts) };
-        let client = ExecClient::new(vec![1; 16], How::Start(v1::ExecStart::default()));
+        let client = ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default()));
         let (ended, fate) = follow(&fake, client, io()).await;
         assert_eq!((ended.is_ok(), fate), (expected == Fate::Over, expected), "case {number}");
     }
@@ -161,7 +162,7 @@ async fn what_is_known_of_the_command_is_told_however_following_it_ended() {
 
 /// Whose link is away, as the person in front knows.
 fn away(fake: &Fake, runs: bool, io: Io) -> Session<'_, Fake> {
-    let client = ExecClient::new(vec![1; 16], How::Start(v1::ExecStart::default()));
+    let client = ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default()));
     let mut session = Session::new(fake, client, io).unwrap();
     if runs {
         session.client.on_frame(&started()).unwrap();
