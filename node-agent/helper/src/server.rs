@@ -112,8 +112,9 @@ impl Server {
             return Some(interval);
         }
         // An expired lease needs no further wake-up.
-        let until = self.table.lease().filter(|&until| until > now())?;
-        let left = Duration::from_nanos(until - now());
+        let now = now();
+        let until = self.table.lease().filter(|&until| until > now)?;
+        let left = Duration::from_nanos(until - now);
         Timespec::try_from(left).ok().or(Some(interval))
     }
 

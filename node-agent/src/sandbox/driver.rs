@@ -110,7 +110,6 @@ impl Driver {
         if let Some(registered) = self.executor.store.registered() {
             self.tunnel.registered(&registered);
             self.executor.egress.add_control_plane(&registered.members);
-            self.executor.egress.add_control_plane(&registered.members);
         }
         let found = self.find().await?;
         self.step(Input::Recovered(found)).await;
@@ -187,6 +186,7 @@ impl Driver {
         let registered = self.registered.borrow_and_update().clone();
         let Some(registered) = registered else { return };
         self.tunnel.registered(&registered);
+        self.executor.egress.add_control_plane(&registered.members);
         let store = Arc::clone(&self.executor.store);
         tracing::info!(node, epoch = registered.epoch, "node registered");
         tokio::task::spawn_blocking(move || {

@@ -579,6 +579,25 @@ async fn first_frame(node: &TestNode, vm: usize, kind: Kind) -> Frame {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn egress_blocks_members_learned_at_registration() {
+    let Some(mut node) = TestNode::new().await else { return };
+    // The address is in a documentation range, so it is blocked under some rule in any case.
+    node.control.set_members(vec!["198.51.100.7:7420".into()]);
+    node.names.set("member.example", &["198.51.100.7"]);
+    node.start();
+    let mut open = desired(1, 1, Desired::Running);
+    open.spec.as_mut().unwrap().policy = "public".into();
+    node.control.set_desired(vec![open]);
+    node.control.until(1, 1, Phase::Running).await;
+
+    let frame = first_frame(&node, 0, egress("member.example", 7420)).await;
+    assert_eq!(frame.decode::<StreamError>().unwrap().code(), StreamErrorCode::Blocked);
+    let rules = feed(&node, 1).await;
+    assert!(rules.iter().any(|rule| rule.contains("cluster")), "{rules:?}");
+    node.kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn egress_follows_policy_and_blocks_appear_in_the_feed() {
     let Some(mut node) = TestNode::new().await else { return };
     let (port, allowed) = server("127.0.0.1:0").await;

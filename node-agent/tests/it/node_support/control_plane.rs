@@ -46,6 +46,8 @@ struct Shared {
     history: Mutex<Vec<(SandboxId, Phase)>>,
     registered: watch::Sender<Option<RegisterNode>>,
     keys: Vec<TicketKey>,
+    /// The member endpoints that a node learns when it registers.
+    members: watch::Sender<Vec<String>>,
     /// Incremented to end all current sessions.
     cuts: watch::Sender<u32>,
     revoked: watch::Sender<Vec<Revocation>>,
@@ -97,6 +99,7 @@ impl ControlPlane {
             history: Mutex::default(),
             registered: watch::Sender::new(None),
             keys: vec![signer.public_key()],
+            members: watch::Sender::new(Vec::new()),
             cuts: watch::Sender::new(0),
             revoked: watch::Sender::new(Vec::new()),
             api_status: Mutex::new(Code::Unimplemented),
@@ -113,6 +116,10 @@ impl ControlPlane {
             rpc::serve(listener, routes, std::future::pending()).await.unwrap();
         });
         Self { endpoint, signer, shared, task }
+    }
+
+    pub(crate) fn set_members(&self, members: Vec<String>) {
+        self.shared.members.send_replace(members);
     }
 
     /// Replaces the desired sandboxes.
@@ -206,7 +213,7 @@ async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down)
         epoch: 1,
         cluster_id: CLUSTER.into(),
         ticket_keys: shared.keys.clone(),
-        members: Vec::new(),
+        members: shared.members.borrow().clone(),
         forgotten: Vec::new(),
     };
     send(&down, Directive::Registered(registered)).await?;
