@@ -16,7 +16,7 @@ define run_tests
 	@tests/setup/check-skips.sh $(REPORTS)/$(1)/junit.xml
 endef
 
-.PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade lint docs unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
+.PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade lint docs deny unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -57,6 +57,9 @@ lint:
 # With --examples, dependencies get the same features as under clippy, so they are not checked again.
 docs: ## Build the API documentation
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --quiet --workspace --lib --examples --no-deps --document-private-items
+
+deny: ## Check the licences, sources and advisories of dependencies (needs cargo-deny)
+	cargo deny check
 
 tools:
 	@tests/setup/packages.sh test
