@@ -23,6 +23,7 @@ mod released;
 mod run;
 mod save;
 mod save_debian;
+mod sdk;
 mod sessions;
 mod shares;
 mod soak;

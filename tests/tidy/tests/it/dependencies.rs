@@ -49,11 +49,10 @@ fn crates_have_only_allowed_dependencies() {
     assert_eq!(seen, table, "the table names crates that do not exist");
 }
 
-#[test]
-fn sans_io_crates_depend_on_no_runtime() {
-    let metadata = metadata();
+/// Returns the names of `root` and all crates that it depends on, dev-dependencies aside.
+fn reachable_from<'a>(metadata: &'a Value, root: &str) -> BTreeSet<&'a str> {
     let names: BTreeMap<&str, &str> =
-        packages(&metadata).map(|p| (p["id"].as_str().expect("an id"), name(p))).collect();
+        packages(metadata).map(|p| (p["id"].as_str().expect("an id"), name(p))).collect();
     let mut edges: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in metadata["resolve"]["nodes"].as_array().expect("nodes") {
         let normal = node["deps"].as_array().expect("deps").iter().filter(|dep| {
@@ -62,16 +61,39 @@ fn sans_io_crates_depend_on_no_runtime() {
         let to = normal.map(|dep| dep["pkg"].as_str().expect("an id")).collect();
         edges.insert(node["id"].as_str().expect("an id"), to);
     }
-    for core in SANS_IO {
-        let start = names.iter().find(|(_, n)| *n == core).expect("the crate exists").0;
-        let (mut known, mut queue) = (BTreeSet::new(), vec![*start]);
-        while let Some(id) = queue.pop() {
-            if known.insert(names[id]) {
-                queue.extend(&edges[id]);
-            }
+    let start = names.iter().find(|(_, name)| **name == root).expect("the crate exists").0;
+    let (mut seen, mut queue) = (BTreeSet::new(), vec![*start]);
+    while let Some(id) = queue.pop() {
+        if seen.insert(id) {
+            queue.extend(&edges[id]);
         }
+    }
+    seen.into_iter().map(|id| names[id]).collect()
+}
+
+#[test]
+fn sans_io_crates_depend_on_no_runtime() {
+    let metadata = metadata();
+    for core in SANS_IO {
+        let reachable = reachable_from(&metadata, core);
         for forbidden in FORBIDDEN_IN_SANS_IO {
-            assert!(!known.contains(forbidden), "{core} reaches {forbidden}");
+            assert!(!reachable.contains(forbidden), "{core} reaches {forbidden}");
+        }
+    }
+}
+
+#[test]
+fn libraries_depend_on_no_terminal_crates_and_rpc_on_no_quic() {
+    let metadata = metadata();
+    for (library, forbidden) in [
+        ("towline-sdk", ["clap", "indicatif"]),
+        ("towline-sync", ["clap", "indicatif"]),
+        ("towline-daemon", ["clap", "indicatif"]),
+        ("towline-rpc", ["quinn", "quinn-proto"]),
+    ] {
+        let reachable = reachable_from(&metadata, library);
+        for forbidden in forbidden {
+            assert!(!reachable.contains(forbidden), "{library} reaches {forbidden}");
         }
     }
 }
