@@ -221,7 +221,20 @@ impl Trees<'_> {
             Some(What::Directory) => None,
             None => guard::dot_git_held(path).filter(|_| !self.is_directory(Side::Laptop, path)),
         };
-        by_name.or(by_kind)
+        by_name.or(by_kind).or_else(|| self.completes_repository(path).then_some(Held::Git))
+    }
+
+    /// Returns whether this is a new `objects` beside a `HEAD` on the laptop. The directory was not
+    /// guarded without it, so the guest may have written the config that git would then read.
+    fn completes_repository(&self, path: &TreePath) -> bool {
+        let has_head = |directory: TreePath| {
+            let head = directory.join(b"HEAD").ok().and_then(|head| self.laptop.get(&head));
+            head.is_some_and(|node| node.what != What::Directory)
+        };
+        path.name().eq_ignore_ascii_case(b"objects")
+            && !self.laptop.contains_key(path)
+            && !path.components().any(|name| name == b".git")
+            && path.parent().is_some_and(has_head)
     }
 
     /// A `.git` that is not a directory leads git elsewhere, and a new HEAD makes a directory into

@@ -374,3 +374,20 @@ fn a_directory_replaced_by_a_held_symlink_keeps_the_laptops_files() {
     let steps = plan(&base, &laptop, &guest);
     assert!(steps.values().all(|step| *step == Step::Held(Held::Symlink)), "{steps:?}");
 }
+
+#[test]
+fn objects_that_complete_a_bare_repository_are_guarded() {
+    // The guest has removed `objects` and then written `config`, which was no longer guarded.
+    let laptop: Model =
+        [(path("r"), None), (path("r/HEAD"), Some(1)), (path("r/config"), Some(2))].into();
+    let mut guest = laptop.clone();
+    for file in ["r/objects/1", "other/objects/1"] {
+        apply_edit(&mut guest, &Edit::Write(path(file), 3));
+    }
+    let (laptop, guest) = (nodes(&laptop), nodes(&guest));
+    for steps in [plan(&laptop, &laptop, &guest), plan_in_part(&laptop, &laptop, &guest)] {
+        assert_eq!(steps[&path("r/objects")], Step::Held(Held::Git));
+        assert_eq!(steps[&path("r/objects/1")], Step::Held(Held::Git));
+        assert_eq!(steps[&path("other/objects/1")], Step::ToLaptop(0o644));
+    }
+}
