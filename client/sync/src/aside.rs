@@ -1,10 +1,11 @@
-//! Where the sandbox's versions of conflicts are kept: `.tow/conflicts/PATH.N` below the folder, with
-//! `-symlink` behind what is a link there.
+//! Conflict copies. The sandbox's version of a conflict is saved as `.tow/conflicts/PATH.N` in the
+//! folder, with the suffix `-symlink` for a symlink.
 //!
-//! A database's sidecar files lie beside its version, as `PATH.N-wal` and so on, and are not listed.
+//! A database's sidecar files are saved next to its copy, as `PATH.N-wal` and so on, and are not
+//! listed.
 //!
-//! `%` is written `%25`. What git or a tool would obey keeps its directories in its name, with `%2F` for
-//! `/`: nothing obeys a file of that name.
+//! `%` is escaped as `%25`. A path that git or another tool would interpret is flattened, with
+//! `%2F` for `/`, so that its copy is inert.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use towline_filesync::reconcile::groups::SIDECARS;
 use towline_filesync::{TreePath, guard};
 
-/// The directory of all of them, below the folder.
+/// The directory of conflict copies, relative to the folder.
 pub const CONFLICTS: &str = ".tow/conflicts";
 
 /// Longest file name.
@@ -22,25 +23,25 @@ const NAME_MAX: usize = 255;
 
 const LINK: &str = "-symlink";
 
-/// A version that is kept aside.
+/// A saved copy of the sandbox's version of a conflict.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Aside {
-    /// What both sides changed.
+    /// The conflicting path.
     pub path: PathBuf,
-    /// Later ones have higher numbers.
+    /// The sequence number; later copies have higher ones.
     pub number: u32,
-    /// It holds the target of a symbolic link.
+    /// The copy contains the target of a symlink.
     pub is_link: bool,
-    /// Where it lies, below the folder.
+    /// The copy's path, relative to the folder.
     pub kept: PathBuf,
 }
 
-/// The place for a version of a path.
+/// Returns the path of a conflict copy.
 pub(super) fn place(path: &TreePath, number: u32, is_link: bool) -> io::Result<TreePath> {
     place_within(path, number, is_link, NAME_MAX)
 }
 
-/// The same for a database, with room in the name for the suffixes of its sidecar files.
+/// Returns the path of a database's conflict copy, leaving room for the sidecar suffixes.
 pub(super) fn place_of_database(path: &TreePath, number: u32) -> io::Result<TreePath> {
     let longest = SIDECARS.iter().map(|suffix| suffix.len()).max().unwrap_or(0);
     place_within(path, number, false, NAME_MAX - longest)
@@ -65,7 +66,7 @@ fn place_within(path: &TreePath, number: u32, is_link: bool, max: usize) -> io::
 }
 
 impl Aside {
-    /// The version at a path below the folder; `None` when that is none.
+    /// Parses a path relative to the folder; `None` if it is not a conflict copy.
     pub fn at(kept: PathBuf) -> Option<Self> {
         let text = kept.extension()?.to_str()?;
         let (number, is_link) = match text.strip_suffix(LINK) {

@@ -1,5 +1,5 @@
-//! What a sandbox does to git is no way to the laptop's other files: what is staged here follows the
-//! commits that came, and what git ignored here, or never tracked, stays here afterwards too.
+//! Keeps a sandbox's git operations from exposing local files. The local index follows downloaded
+//! commits, and paths that git ignored or never tracked locally stay local.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,8 @@ use super::staged::Repository;
 use super::state::{Base, Head};
 
 impl Engine {
-    /// Has what is staged here follow the commits that came. `stayed`: what had stayed here before them.
+    /// Updates the local indexes for the downloaded commits. `stayed` holds the paths withheld
+    /// before those commits.
     pub(super) fn follow_commits(
         &mut self,
         repositories: &[Repository],
@@ -40,7 +41,7 @@ impl Engine {
                     let others: BTreeSet<TreePath> = followed.others.into_iter().collect();
                     self.uncommitted.retain(|path| !others.contains(path));
                     self.uncommitted.extend(followed.gone);
-                    // Of a directory that stays as a whole, that will do.
+                    // For a directory that is excluded as a whole, record only the directory.
                     let left = &listing.scan().left;
                     let top = |path: TreePath| {
                         let top = ancestors(&path).find(|above| left.contains_key(above));
@@ -52,7 +53,7 @@ impl Engine {
                     }
                 }
                 Err(error) => {
-                    let text = format!("it is still of the commit before: {error}");
+                    let text = format!("the index still reflects the previous commit: {error}");
                     self.report.failed.push((index.clone(), text));
                 }
             }
@@ -62,14 +63,15 @@ impl Engine {
             .iter()
             .filter(|(path, held)| *held == Held::MassDeletion && self.uncommitted.contains(path));
         self.raced.extend(released.map(|(path, _)| path.clone()));
-        // Until all have followed, nothing that is ignored may go up for being tracked.
+        // Until every index is updated, no ignored path may be uploaded for being tracked.
         if all {
             stayed.extend(listing.scan().secrets().cloned());
             self.state.head.committed = stayed;
         }
     }
 
-    /// An index that only followed the sandbox's commits need not go there: it may have staged more.
+    /// Marks an index that only followed the sandbox's commits as synced. The sandbox may have
+    /// staged more.
     fn keep_index_here(&mut self, index: &TreePath) {
         let there = self.state.guest.get(index).cloned();
         if let (Ok(Some(now)), Some(there)) = (self.root.look(index), there) {
@@ -80,7 +82,8 @@ impl Engine {
         }
     }
 
-    /// What would go up only because a sandbox changed what git ignores or tracks.
+    /// Returns the paths that would be uploaded only because a sandbox changed git's ignore rules
+    /// or tracked set.
     pub(super) fn kept_back(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
@@ -91,7 +94,7 @@ impl Engine {
             return Ok(BTreeSet::new());
         }
         let is_kept = |path: &TreePath| noted.was_ignored(path) || noted.was_committed(path);
-        // By what keeps them.
+        // Keyed by the withheld path or ancestor.
         let mut kept: BTreeMap<TreePath, Vec<TreePath>> = BTreeMap::new();
         for path in unsettled {
             let is_new = !bases.contains_key(path) && here.entries.contains_key(path);
@@ -101,7 +104,7 @@ impl Engine {
             }
         }
         let mut back = BTreeSet::new();
-        let unread = || SyncError::local("look at the folder's rules");
+        let unread = || SyncError::local("read the folder's ignore rules");
         for (by, paths) in kept {
             if listing.lets_through(&self.root, &by).map_err(unread())? {
                 continue;
@@ -109,7 +112,7 @@ impl Engine {
             let is_by_rules = |path: TreePath| noted.was_ignored(&path);
             let was_ignored = ancestors(&by).any(is_by_rules) || is_by_rules(by);
             for path in paths {
-                // What goes up although git does not track it, does not go because of a commit.
+                // A path that would be uploaded even if untracked is not exposed by the commit.
                 if was_ignored || listing.would_stay(&self.root, &path).map_err(unread())? {
                     back.insert(path);
                 }
@@ -119,8 +122,8 @@ impl Engine {
         Ok(back)
     }
 
-    /// A sandbox that changes ignore rules, or commits what they keep from it, must not thereby get that.
-    /// `kept_back`: what is listed here and does not go up.
+    /// Records the currently ignored paths before a sandbox's rule changes or commits are applied,
+    /// so that these cannot expose them. `kept_back` holds the paths that are listed but withheld.
     pub(super) fn note_rule_changes(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
@@ -128,7 +131,7 @@ impl Engine {
         kept_back: &BTreeSet<TreePath>,
     ) -> Result<Option<Changing>, SyncError> {
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
-        // Any `git reset` here would track what is in its commits.
+        // Any local `git reset` would track the paths in the sandbox's commits.
         if steps.iter().any(|(path, step)| comes(step) && guard::waits_for_git(path)) {
             let staying = here.secrets().chain(here.ignored()).chain(kept_back);
             self.state.head.committed.extend(staying.cloned());
@@ -146,8 +149,8 @@ impl Engine {
     }
 }
 
-/// Tells the folder's other sandboxes what only the state of one says: it was left by a process that was killed,
-/// or by an older version.
+/// Copies withheld paths from one sandbox's state to the folder's shared record. A killed process
+/// or an older version may have left them only in that state.
 pub(super) fn share(head: &mut Head, kept: &mut Kept) -> Result<(), SyncError> {
     if !head.kept_back.is_empty() {
         let rules = Vec::from_iter(TreePath::from_bytes(b".gitignore"));
@@ -156,7 +159,8 @@ pub(super) fn share(head: &mut Head, kept: &mut Kept) -> Result<(), SyncError> {
     kept.commit(&head.committed)
 }
 
-/// Changes of ignore rules that must not overtake removals which wait: what they ignore would stay for good.
+/// Returns the ignore-file changes that must wait for deferred deletions. Otherwise the newly
+/// ignored files would never be deleted.
 pub(super) fn rules_behind_removals(
     steps: &BTreeMap<TreePath, Step>,
     waiting: &BTreeSet<TreePath>,
@@ -172,7 +176,7 @@ pub(super) fn rules_behind_removals(
     behind.map(|(path, _)| path.clone()).collect()
 }
 
-/// Whether git reads from a file what to ignore.
+/// Returns whether a file contains git ignore rules.
 fn has_rules(path: &TreePath) -> bool {
     path.name() == b".gitignore" || path.as_bytes().ends_with(b"/info/exclude")
 }

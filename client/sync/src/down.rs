@@ -1,8 +1,8 @@
-//! What comes down: removals, directories, links and contents from the sandbox, and its versions
-//! that are kept aside. Everything is put in place beneath the root by compare-and-swap.
+//! Downloads: applies the sandbox's deletions, directories, symlinks and files locally, and saves
+//! conflict copies. Every change is a compare-and-swap beneath the root.
 //!
-//! A guest may say anything: an answer counts only for the path that was asked, blocks only within
-//! the size that was announced, and the disk is never filled to the brim.
+//! The guest is untrusted: a response must match the requested path, blocks must stay within the
+//! announced size, and some disk space is always left free.
 
 mod groups;
 
@@ -26,13 +26,13 @@ use super::link::{Receiver, Sender, SyncError};
 use super::moving::Moving;
 use super::state::Base;
 
-/// Room that is left on the laptop's disk whatever a sandbox sends.
+/// Local disk space that downloads always leave free.
 const DISK_RESERVE: u64 = 64 << 20;
 
-/// Bytes between two looks at the room left.
+/// Bytes written between two checks of the free space.
 const DISK_CHECK: u64 = 8 << 20;
 
-/// Names tried for a version that is kept aside.
+/// Maximum number of conflict copies of one path.
 const ASIDE_MAX: u32 = 1000;
 
 /// A file to fetch.
@@ -40,30 +40,31 @@ const ASIDE_MAX: u32 = 1000;
 struct Wanted {
     path: TreePath,
     place: Place,
-    /// As the sandbox said when it listed it.
+    /// The size in the sandbox's listing.
     size: u64,
 }
 
-/// Where a fetched file goes.
+/// The destination of a fetched file.
 #[derive(Debug)]
 enum Place {
-    /// Into the folder.
+    /// Its path in the folder.
     Folder(Modes),
-    /// Beside it: both sides changed it.
+    /// A conflict copy, because both sides changed the file.
     Aside,
 }
 
 /// The mode of a file that is fetched.
 #[derive(Debug, Clone, Copy)]
 struct Modes {
-    /// What both sides get.
+    /// The mode that both sides get.
     merged: u32,
-    /// The sandbox's, which that came of: as the ancestor's, it shows who has changed it.
+    /// The sandbox's mode that went into the merge. As the base's mode, it shows which side changed
+    /// it.
     listed: u32,
 }
 
 impl Engine {
-    /// Carries out all steps that change the laptop.
+    /// Applies all steps that change the local folder.
     pub(super) fn bring_down(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
@@ -88,7 +89,7 @@ impl Engine {
             return Ok(());
         }
         if let Some(why) = self.root.why_unwritable() {
-            // Commands go on all the same, and see what is here.
+            // Commands still run and see the local files.
             let comes = |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
             for path in steps.iter().filter(comes).map(|(path, _)| path).chain(&aside) {
                 self.fail(path, format!("this folder cannot be written to: {why}"));
@@ -113,7 +114,7 @@ impl Engine {
         done.and(open.close().map_err(SyncError::local("finish changes in the folder")))
     }
 
-    /// Removals, from the leaves up.
+    /// Applies deletions, bottom-up.
     fn remove_here(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
@@ -134,7 +135,7 @@ impl Engine {
                     let counts = here.entries.get(path).is_some_and(is_file) && !is_asked;
                     self.files_removed += usize::from(counts);
                 }
-                // Ignored files of the user's are in it: it stays, and is no longer synced.
+                // The directory contains ignored files, so it stays and is no longer synced.
                 Some(Outcome::NotEmpty) => {
                     self.state.bases.remove(path);
                 }
@@ -144,7 +145,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Directories, links, modes and times: what needs no content.
+    /// Applies the changes that need no content: directories, symlinks, modes and times.
     fn shape_here(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
@@ -173,7 +174,7 @@ impl Engine {
                     _ => continue,
                 },
                 Step::Adopt => match now {
-                    // Touched there: builds go by times.
+                    // Touched in the sandbox. Build tools depend on modification times.
                     Some(now)
                         if self.news_time(path, now, &there)
                             && here.ways.of(path, false) != Some(Way::Up) =>
@@ -195,7 +196,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether only the sandbox's version of an unchanged file has a new time.
+    /// Returns whether the sandbox changed only the modification time of a file.
     fn news_time(&self, path: &TreePath, now: &Entry, there: &Entry) -> bool {
         now.kind == Kind::File
             && now.stamp.mtime_ns != there.stamp.mtime_ns
@@ -218,18 +219,19 @@ impl Engine {
             };
             let is_here = here.entries.get(path).is_some_and(|now| now.kind == Kind::File);
             if matches!(place, Place::Folder(_)) && is_here && self.root.is_open_for_writing(path) {
-                // It would not be replaced: its content need not come.
+                // The file would not be replaced, so do not fetch it.
                 self.raced.insert(path.clone());
                 continue;
             }
             wanted.push(Wanted { path: path.clone(), place, size });
         }
-        // Objects before the branches that name them.
+        // Fetch git objects before the refs that point to them.
         wanted.sort_by_key(|wanted| guard::waits_for_git(&wanted.path));
         wanted
     }
 
-    /// Fetches files and gives each to `take`, with the stream unless it came unasked.
+    /// Fetches files and passes each to `take`, with the stream unless the guest had pushed the
+    /// content.
     fn fetch_all(
         &mut self,
         wanted: Vec<Wanted>,
@@ -258,7 +260,7 @@ impl Engine {
         let requests: Vec<v1::FilesGet> = asked.chunks(REQUEST).map(request).collect();
         std::thread::scope(|scope| {
             let out = out.clone();
-            // An edit has most often come with its content, and nothing is asked for.
+            // The guest usually pushes an edit's content, so no request is needed.
             let asking = (!requests.is_empty()).then(|| {
                 scope.spawn(move || {
                     requests.iter().try_for_each(|request| out.send(FilesKind::Get, request))
@@ -278,7 +280,7 @@ impl Engine {
         })
     }
 
-    /// Puts a fetched file in its place.
+    /// Moves a fetched file to its destination.
     fn place(
         &mut self,
         wanted: &Wanted,
@@ -309,7 +311,7 @@ impl Engine {
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "what was fetched, and where it goes")]
+    #[expect(clippy::too_many_arguments, reason = "a fetched file and its destination")]
     fn put(
         &mut self,
         path: &TreePath,
@@ -322,7 +324,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let now = here.entries.get(path);
         if let Some(now) = now.filter(|now| self.is_known_here(path, now, content)) {
-            // It was touched there, or might have been: only its time and mode come.
+            // The content is unchanged, so apply only the time and mode.
             stage.get(self)?.discard(file);
             return self.put_time(path, modes, content, now, there, stage);
         }
@@ -339,7 +341,7 @@ impl Engine {
             }
             let mut laptop = done.with_content(Some(content));
             if laptop.stamp.mtime_ns != mtime_ns || laptop.stamp.size != there.stamp.size {
-                // Edited again already: this is not what the sandbox has.
+                // Already edited again, so the stamp does not describe the sandbox's version.
                 laptop.stamp = towline_filesync::Stamp::default();
             }
             self.record_fetched(path, modes, laptop, there);
@@ -347,7 +349,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether the laptop's version, as listed, holds exactly this already.
+    /// Returns whether the listed local version is known to have this content.
     fn is_known_here(&self, path: &TreePath, now: &Entry, content: ContentId) -> bool {
         let base = self.state.bases.get(path).map(|base| &base.laptop);
         let known = match now.content() {
@@ -381,7 +383,7 @@ impl Engine {
         Ok(())
     }
 
-    /// A symlink is kept aside as a file that holds its target.
+    /// Saves the conflict copy of a symlink as a file that contains its target.
     fn link_aside(
         &mut self,
         path: &TreePath,
@@ -393,11 +395,11 @@ impl Engine {
             file.block(0, there.target())?;
             Ok(file)
         });
-        let file = begun.map_err(SyncError::local(format!("keep `{path}` aside")))?;
+        let file = begun.map_err(SyncError::local(format!("save a conflict copy of `{path}`")))?;
         self.put_aside(path, there, file, stage)
     }
 
-    /// Keeps the sandbox's version of a conflict, under a name that no tool obeys.
+    /// Saves the sandbox's version of a conflict under a name that no tool interprets.
     fn put_aside(
         &mut self,
         path: &TreePath,
@@ -413,20 +415,20 @@ impl Engine {
                 let aside = aside::place(path, number, there.kind == Kind::Symlink)?;
                 match stage.try_aside(&aside, staged)? {
                     None => {
-                        // Where that fails, git shows it: no reason to keep nothing.
+                        // If this fails the copy shows up in git, which is better than losing it.
                         ancestors(&aside).last().map(|ours| stage.hide(&ours).ok());
                         return Ok(aside);
                     }
                     Some(again) => staged = again,
                 }
             }
-            Err(io::Error::other("there are too many versions of it already"))
+            Err(io::Error::other("too many conflict copies exist"))
         };
         let kept = keep();
         self.note_aside(path, kept)
     }
 
-    /// Reports a conflict, or that the sandbox's version could not be kept.
+    /// Reports a conflict, or the failure to save its copy.
     fn note_aside(&mut self, path: &TreePath, kept: io::Result<TreePath>) -> Result<(), SyncError> {
         match kept {
             Ok(aside) => {
@@ -434,28 +436,30 @@ impl Engine {
                 self.report.conflicts.push((path.clone(), PathBuf::from(aside.as_path())));
             }
             Err(error) if is_full(&error) => {
-                let what = format!("keep the sandbox's version of `{path}` aside");
+                let what = format!("save a conflict copy of `{path}`");
                 return Err(SyncError::local(what)(error));
             }
-            // Each side keeps its own, and all other files go on.
+            // Each side keeps its version, and other files continue to sync.
             Err(error) => {
                 self.fail(
                     path,
-                    format!("both sides changed it, and it cannot be kept aside: {error}"),
+                    format!(
+                        "changed on both sides, and the conflict copy cannot be saved: {error}"
+                    ),
                 );
             }
         }
         Ok(())
     }
 
-    /// Sorts out what became of a change on the laptop; `None` when it failed for good.
+    /// Records the outcome of a local change. Returns `None` if it failed permanently.
     fn judge(
         &mut self,
         path: &TreePath,
         outcome: io::Result<Outcome>,
     ) -> Result<Option<Outcome>, SyncError> {
         match outcome {
-            // Its directory could not be made, which is said.
+            // Its parent directory could not be created, which is already reported.
             Ok(Outcome::Changed(None))
                 if ancestors(path).any(|above| self.failed_here.contains(&above)) =>
             {
@@ -477,7 +481,7 @@ impl Engine {
         }
     }
 
-    /// What is there now, where something was to take a place.
+    /// Records the outcome of a replacement and returns the new entry, if it succeeded.
     fn placed(
         &mut self,
         path: &TreePath,
@@ -485,7 +489,7 @@ impl Engine {
     ) -> Result<Option<Entry>, SyncError> {
         match self.judge(path, outcome)? {
             Some(Outcome::Done(done)) => Ok(done),
-            // Something in it was edited just now, and so was not removed.
+            // A child was just edited, and so was not deleted.
             Some(Outcome::NotEmpty)
                 if self.raced.iter().any(|raced| ancestors(raced).any(|above| above == *path)) =>
             {
@@ -493,7 +497,7 @@ impl Engine {
                 Ok(None)
             }
             Some(Outcome::NotEmpty) => {
-                let why = "a directory with ignored files is in its place here";
+                let why = "a directory with ignored files exists at this path locally";
                 self.fail(path, why.to_owned());
                 Ok(None)
             }
@@ -501,18 +505,18 @@ impl Engine {
         }
     }
 
-    /// Says why something does not come, and has it wait for the next barrier, or for news of it.
+    /// Reports a failed download. The path is retried at the next barrier or remote change.
     fn fail(&mut self, path: &TreePath, why: String) {
         self.report.failed.push((path.clone(), why));
         self.failed_here.insert(path.clone());
     }
 
-    /// Both sides have this now, but for a mode of this side's that has still to go up.
+    /// Records a fetched file as the base, noting a local mode that must still be uploaded.
     fn record_fetched(&mut self, path: &TreePath, modes: Modes, laptop: Entry, there: Entry) {
         let has_own = there.mode != modes.merged;
         let is_edited = laptop.stamp.mtime_ns != there.stamp.mtime_ns;
         if there.mode != modes.listed || has_own && is_edited {
-            // Changed there since, or edited here again: the next round merges it.
+            // Changed again on either side; the next round merges it.
             self.raced.insert(path.clone());
         } else if has_own {
             self.own_modes.insert(path.clone(), laptop.clone());
@@ -520,7 +524,7 @@ impl Engine {
         self.record(path, Entry { mode: modes.listed, ..laptop }, there);
     }
 
-    /// Both sides have this now.
+    /// Records both sides' versions as the base.
     pub(super) fn record(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
         let guest = guest.with_content(None);
         self.must_last(path);
@@ -529,7 +533,7 @@ impl Engine {
     }
 }
 
-/// A stage that is opened when there is something for it.
+/// A stage that is opened on first use.
 struct LazyStage(Option<Stage>);
 
 impl LazyStage {
@@ -543,24 +547,24 @@ impl LazyStage {
     }
 }
 
-/// What came for one path.
+/// The result of fetching one path.
 enum Fetched {
     File { entry: Entry, file: StagedFile, content: ContentId },
     Changed,
     Failed(String),
 }
 
-/// Contents as they come, in the order asked.
+/// The stream of file contents, in request order.
 struct Answers<'a> {
     incoming: &'a mut Receiver,
-    /// Those that came before they were asked for.
+    /// Contents that the guest pushed without a request.
     ahead: BTreeMap<TreePath, v1::FilesContent>,
     page: std::vec::IntoIter<v1::FilesContent>,
     moving: Moving,
 }
 
 impl Answers<'_> {
-    /// The answer for this path: for long files its blocks come first.
+    /// Receives the response for this path, including the blocks of a large file.
     fn next(
         &mut self,
         path: &TreePath,
@@ -575,12 +579,13 @@ impl Answers<'_> {
         if !streamed {
             return self.finish(first, announced, None, engine, stage);
         }
-        let announced = announced.ok_or_else(|| nonsense("it streams what is not there"))?;
+        let announced =
+            announced.ok_or_else(|| nonsense("content was streamed for a missing file"))?;
         let mut received = Received::begin(path, &announced, first.from, engine, stage)?;
         let last = match self.rest(&mut received, engine) {
             Ok(last) => last,
             Err(error) => {
-                // The next stream goes on from here.
+                // The next stream resumes from this offset.
                 if let Some(stage) = stage.0.take() {
                     engine.parts.keep(path.clone(), announced.stamp, received.part, stage);
                 }
@@ -618,14 +623,14 @@ impl Answers<'_> {
         let size = entry.stamp.size;
         let mut received = match received {
             Some(received) if received.size != size => {
-                return Err(nonsense("a file came in another size"));
+                return Err(nonsense("a file's size differs from the announced size"));
             }
             Some(received) => received,
             None => Received::new(size, engine, stage)?,
         };
         if !content.inline.is_empty() {
             if content.inline.len() > BLOCK {
-                return Err(nonsense("it sent more than a block at once"));
+                return Err(nonsense("inline content exceeds one block"));
             }
             received.block(0, &content.inline, engine)?;
         }
@@ -633,7 +638,7 @@ impl Answers<'_> {
         Ok(Fetched::File { entry, file, content })
     }
 
-    /// The blocks of a long file, and what is said of it after them.
+    /// Receives the blocks of a large file and its trailer.
     fn rest(
         &mut self,
         received: &mut Received,
@@ -660,7 +665,7 @@ impl Answers<'_> {
             let page: v1::FilesContents =
                 self.incoming.expect(FilesKind::Contents, "waiting for files")?;
             if page.contents.is_empty() {
-                return Err(nonsense("it sent an empty page"));
+                return Err(nonsense("empty page"));
             }
             self.page = page.contents.into_iter();
         }
@@ -679,11 +684,11 @@ impl Received {
         let part = stage
             .get(engine)?
             .part(size)
-            .map_err(SyncError::local("begin a file in the folder"))?;
+            .map_err(SyncError::local("create a file in the folder"))?;
         Ok(Self { part, size, until_check: 0 })
     }
 
-    /// Begins a file whose blocks come from this byte on: what is before it came on an earlier stream.
+    /// Starts receiving a file at offset `from`. An earlier stream delivered the bytes before it.
     fn begin(
         path: &TreePath,
         announced: &Entry,
@@ -692,13 +697,13 @@ impl Received {
         stage: &mut LazyStage,
     ) -> Result<Self, SyncError> {
         let size = announced.stamp.size;
-        // Somebody has cleaned up here: the next stream brings it whole.
-        let gone = |error| SyncError::Cut { doing: "going on with a file", source: Some(error) };
+        // The partial file was deleted; the next stream transfers the whole file.
+        let gone = |error| SyncError::Cut { doing: "resuming a file", source: Some(error) };
         let open = stage.get(engine)?;
         match engine.parts.take(path, announced.stamp, from, open).map_err(gone)? {
             Some(part) => Ok(Self { part, size, until_check: 0 }),
             None if from == 0 => Self::new(size, engine, stage),
-            None => Err(nonsense("it leaves out what is not here")),
+            None => Err(nonsense("a transfer resumes without a partial file")),
         }
     }
 
@@ -722,11 +727,10 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 fn leave_room(engine: &Engine) -> Result<(), SyncError> {
-    let free =
-        engine.root.free_bytes().map_err(SyncError::local("see how much room the disk has"))?;
+    let free = engine.root.free_bytes().map_err(SyncError::local("check the free disk space"))?;
     if free < DISK_RESERVE + DISK_CHECK {
         let error = io::Error::from(io::ErrorKind::StorageFull);
-        return Err(SyncError::local("bring the sandbox's files back without filling this disk")(
+        return Err(SyncError::local("download the sandbox's files without filling this disk")(
             error,
         ));
     }
@@ -737,12 +741,12 @@ fn split(frame: &Frame) -> Result<(u64, bytes::Bytes), SyncError> {
     Ok(wire::split_data(frame)?)
 }
 
-/// The entry of an answer, which must be about the path that was asked.
+/// Decodes the entry of a response, which must be for the requested path.
 fn checked(content: &v1::FilesContent, asked: &TreePath) -> Result<Option<Entry>, SyncError> {
-    let entry = content.entry.clone().ok_or_else(|| nonsense("it answered about nothing"))?;
+    let entry = content.entry.clone().ok_or_else(|| nonsense("a response has no entry"))?;
     let (path, entry) = wire::entries(vec![entry])?.remove(0);
     if path != *asked {
-        return Err(nonsense("it answered for another path than was asked"));
+        return Err(nonsense("a response is for the wrong path"));
     }
     Ok(entry)
 }

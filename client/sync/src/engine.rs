@@ -1,9 +1,9 @@
-//! Makes a folder and a sandbox's copy of it agree: look at both sides, reconcile, move, and look again
-//! where something raced.
+//! The sync engine: scans both sides, reconciles them, transfers the changes, and retries paths
+//! that raced.
 //!
-//! Everything that a guest sends goes through `towline_filesync::wire`; what reaches the laptop's
-//! disk goes through a plan of `reconcile` and a `Stage`. Each ancestor in the state is true by itself;
-//! it is saved when what it speaks of is on both disks.
+//! All guest input is validated by `towline_filesync::wire`, and all local writes go through a
+//! `reconcile` plan and a `Stage`. Each base (common ancestor) in the state is valid on its own,
+//! and is saved only after its file is durable on both disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,16 +37,16 @@ use super::state::{Base, State, Store};
 use super::trees::{self, Listings, Trees};
 use super::{Progress, Target};
 
-/// How often what raced is looked at again.
+/// Maximum number of rounds in a barrier, to retry paths that raced.
 const ROUNDS: usize = 4;
 
 /// Paths in one LOOKUP or GET.
 pub(super) const REQUEST: usize = 512;
 
-/// Files up to this number are flushed one by one, more with all else that is not on the disk.
+/// Up to this many files are flushed individually; above it, the whole file system is.
 const FLUSHED_ALONE: usize = 32;
 
-/// What a barrier is for.
+/// The guarantee that a barrier gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// Before a command: the sandbox must see the laptop's edits.
@@ -55,81 +55,83 @@ pub enum Direction {
     Down,
 }
 
-/// How much of a plan is carried out.
+/// The part of a plan that a round applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pace {
-    /// What is being written, and what was removed, waits: it may be half of something.
+    /// Defer deletions and files open for writing, which may be part of an unfinished operation.
     Live,
-    /// Nothing happens any more: everything, but for removals without number.
+    /// The folder is idle: apply everything except bulk deletions.
     Quiet,
     /// Everything, for a barrier.
     Settle(Direction),
 }
 
-/// Keeps one folder.
+/// The sync state machine of one folder.
 pub(super) struct Engine {
     pub(super) root: Root,
     folder: PathBuf,
     store: Arc<Store>,
     pub(super) state: State,
-    /// Ancestors that a crash of the sandbox may have invalidated.
+    /// Bases that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
     pub(super) kept: Kept,
     pub(super) git: Layout,
     pub(super) here: Listing,
-    /// This side was looked at for whoever waits: that need not be done again.
+    /// The local side was already scanned for the pending request.
     has_looked: bool,
-    /// Where something may have happened since both sides agreed; `None`: anywhere.
+    /// Paths that may have changed since both sides agreed; `None` for all.
     pub(super) suspects: Option<BTreeSet<TreePath>>,
-    /// What goes one way only and was changed where it goes: no suspect for long.
+    /// One-way paths modified at their destination. They do not stay in the dirty set.
     pub(super) one_way: OneWay,
     pub(super) groups: Groups,
-    /// The `.towignore` that was here when it last differed from what both sides knew.
+    /// The stamp of the local `.towignore` when it last differed from its base.
     lines: Option<Option<Stamp>>,
-    /// The guest's tree is known as of its last word.
+    /// The remote listing is current as of the guest's last message.
     pub(super) knows_guest: bool,
-    /// The guest says by itself what changes, and when it is done.
+    /// The guest pushes change notifications and marks the end of its results.
     pub(super) is_live: bool,
     pub(super) progress: Progress,
     pub(super) report: Report,
-    /// Paths that were not as expected when they were to be changed.
+    /// Paths that changed concurrently with an attempt to sync them.
     pub(super) raced: BTreeSet<TreePath>,
-    /// What could not be changed here since the last barrier began: it waits for the next one, or for news of
-    /// it. What is made ready for it changes the folder, so that each attempt would call for another one.
+    /// Paths whose local change failed since the last barrier began. They wait for the next barrier
+    /// or remote change, because staging modifies the folder and each attempt would trigger
+    /// another.
     pub(super) failed_here: BTreeSet<TreePath>,
-    /// What the user takes over in this barrier although it is guarded.
+    /// Guarded paths that the user accepted for this barrier.
     accepted: Vec<TreePath>,
-    /// What the guest changed and the laptop does not take over.
+    /// Remote changes that are held instead of applied.
     pub(super) held: Vec<(TreePath, Held)>,
     /// Files that are gone from the sandbox's commits since its last command ended.
     pub(super) uncommitted: BTreeSet<TreePath>,
-    /// Steps that wait for quiet.
+    /// Paths whose steps wait until the folder is idle.
     pub(super) put_off: BTreeSet<TreePath>,
-    /// Files that the sandbox has removed here since its last command ended.
+    /// Number of local files that the sandbox has deleted since its last command ended.
     pub(super) files_removed: usize,
     /// The guest's disk must be flushed.
     pub(super) unflushed_there: bool,
-    /// Files that must be flushed here; once there are many, they are no longer counted.
+    /// Local files to flush. The list stops growing above [`FLUSHED_ALONE`].
     pub(super) unflushed_here: Vec<TreePath>,
-    /// How many answers had come when the guest last answered about a path: news from before is old.
+    /// The response count at the guest's last response for each path. Earlier notifications are
+    /// stale.
     pub(super) answered: BTreeMap<TreePath, u64>,
-    /// What the guest said is new, so that old news is not told again.
+    /// Paths that the guest reported as changed, so that each change is reported to the user once.
     pub(super) news: BTreeSet<TreePath>,
-    /// What came of files whose streams broke: here, and in the sandbox.
+    /// Partial files of interrupted transfers: local, and in the sandbox.
     pub(super) parts: Parts,
     pub(super) parts_there: BTreeMap<TreePath, Beginning>,
-    /// What files hold that the guest sent unasked.
+    /// File contents that the guest pushed without a request.
     pub(super) ahead: BTreeMap<TreePath, v1::FilesContent>,
     pub(super) ahead_bytes: usize,
     pub(super) git_locked_there: bool,
-    /// Files that came from the sandbox while this side's mode was kept: the sandbox gets that, too.
+    /// Downloaded files that kept their local mode, which must be uploaded.
     pub(super) own_modes: BTreeMap<TreePath, Entry>,
-    /// What the sandbox has and does not list, as it was last found, and how many lists have lacked it since:
-    /// what is not new is ignored there.
+    /// Paths that exist in the sandbox but are not in its listing: the last stamp, and the number
+    /// of listings that lacked them since. Unless newly created, they are ignored there.
     pub(super) unlisted: BTreeMap<TreePath, (Stamp, u32)>,
-    /// What this side had at the last look, and did not list.
+    /// Local paths that existed but were not listed in the last scan.
     pub(super) made: BTreeMap<TreePath, Option<Stamp>>,
-    /// What came new from the sandbox and has not been listed here since.
+    /// Newly downloaded paths that no local scan has listed yet.
     pub(super) arrived: BTreeSet<TreePath>,
 }
 
@@ -181,7 +183,7 @@ impl Engine {
         })
     }
 
-    /// Looks at this side before there is a stream. What fails here will fail again, and be said.
+    /// Scans the local folder before a stream exists. An error recurs later and is reported then.
     pub(super) fn look_ahead(&mut self, progress: &Progress) {
         self.progress = progress.clone();
         let mut here = std::mem::take(&mut self.here);
@@ -190,12 +192,12 @@ impl Engine {
         self.progress = Arc::new(|_| {});
     }
 
-    /// What was seen ahead is of no use to whoever asks from now on.
+    /// Discards the early scan, which is too old for later requests.
     pub(super) fn look_anew(&mut self) {
         self.has_looked = false;
     }
 
-    /// Greets the guest on a new stream.
+    /// Performs the handshake on a new stream.
     pub(super) fn greet(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
         let hello = v1::FilesHello {
             excludes: self.git.excludes(),
@@ -210,15 +212,15 @@ impl Engine {
         let ready: v1::FilesReady = incoming.expect(FilesKind::Ready, "waiting for its READY")?;
         let is_known = (GUEST_PROTOCOL..=wire::GROUPS_VERSION).contains(&ready.protocol);
         if !is_known || ready.incarnation.is_empty() {
-            return Err(SyncError::Protocol(format!("it speaks version {}", ready.protocol)));
+            return Err(SyncError::Protocol(format!("unsupported version {}", ready.protocol)));
         }
         if ready.packed {
-            out.pack(ready.window_log).map_err(SyncError::local("compress what goes up"))?;
+            out.pack(ready.window_log).map_err(SyncError::local("compress uploads"))?;
         }
         let name = |index: &Option<v1::FilesIndex>| index.as_ref().map(|index| index.id.clone());
         if ready.incarnation != self.state.head.incarnation {
-            // Another tree, however similar: nothing that it lacks was ever deleted, and what looks like a secret
-            // is no longer listed for having been synced.
+            // This is a different tree, however similar: its missing files are not deletions, and
+            // secrets are no longer exempt for having been synced.
             if !self.state.bases.is_empty() {
                 self.here = Listing::default();
                 self.has_looked = false;
@@ -227,7 +229,7 @@ impl Engine {
             self.unverified.clear();
             self.suspects = None;
         } else if name(&self.state.head.index) != name(&ready.index) {
-            // It may have died before all was on its disk: what was lost there is no edit.
+            // The guest may have crashed before flushing, and lost writes are not edits.
             self.unverified.extend(self.state.take_unsaved_bases());
             self.suspects = None;
         }
@@ -240,15 +242,15 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes both sides agree as of now; returns what has been done since the last time.
+    /// Brings both sides into agreement. Returns the report accumulated since the last barrier.
     fn barrier(
         &mut self,
         direction: Direction,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<Report, SyncError> {
-        // Before a command the last view will do: a change that is based on anything outdated is
-        // refused by the guest, and then the next round looks.
+        // Before a command the last listing suffices: the guest refuses a change based on stale
+        // data, and the next round rescans.
         let mut look = !(self.knows_guest && direction == Direction::Up);
         self.failed_here.clear();
         // Earlier failures are tried again now, except an update of git's index.
@@ -268,7 +270,7 @@ impl Engine {
         if direction == Direction::Down {
             self.forget_gone()?;
         }
-        // What was held for a moment, until the commit had come that explains it.
+        // Drop paths that were held only until the commit that explains them arrived.
         let told = std::mem::take(&mut self.report.held).into_iter();
         self.report.held =
             told.filter_map(|(path, _)| self.held_as(&path).map(|held| (path, held))).collect();
@@ -281,7 +283,8 @@ impl Engine {
                 *held == Held::OtherHere || *held == Held::GitLocked && self.is_news(path)
             });
         self.report.secrets = self.here.scan().secrets().cloned().collect();
-        // Once for a command. Before one, the sandbox is not always asked.
+        // Report this once per command. The barrier before a command does not always scan the
+        // sandbox.
         self.report.unwatched_there &= direction == Direction::Down;
         self.report.bound();
         if direction == Direction::Up {
@@ -296,8 +299,8 @@ impl Engine {
         Ok(std::mem::take(&mut self.report))
     }
 
-    /// Forgets the ancestors of files that stay here although the sandbox has removed them. Without the line
-    /// that keeps them, as after a change of branches, that must not look like a removal for here, too.
+    /// Drops the bases of one-way files that the sandbox deleted and that remain locally. If their
+    /// rule disappears, as after a branch switch, the deletion must not propagate.
     fn forget_gone(&mut self) -> Result<(), SyncError> {
         let State { bases, guest, .. } = &self.state;
         let is_gone = |path: &&TreePath| {
@@ -311,14 +314,14 @@ impl Engine {
         Ok(())
     }
 
-    /// Forgets the ancestors of all files that the sandbox lacks where `.towignore` is another one than both
-    /// sides knew: a line may be gone that kept some of them here, and their removal must not follow now.
+    /// Drops the bases of all files missing in the sandbox if `.towignore` differs from its base. A
+    /// removed rule may have protected some of them, and their deletion must not propagate now.
     fn forget_what_a_line_kept(&mut self, here: &Scan) -> Result<(), SyncError> {
         let Ok(lines) = TreePath::from_bytes(b".towignore") else { return Ok(()) };
         let State { bases, guest, .. } = &self.state;
         let Some(then) = bases.get(&lines).map(|base| base.laptop.stamp) else { return Ok(()) };
         let now = here.entries.get(&lines).map(|now| now.stamp);
-        // Both sides may differ in it for long: what the sandbox removes from then on does follow.
+        // The file may differ for a long time; later deletions in the sandbox do propagate.
         if now == Some(then) || self.lines.replace(now) == Some(now) {
             return Ok(());
         }
@@ -332,7 +335,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes a barrier, and does what else is wished.
+    /// Runs a barrier and handles the rest of the request.
     pub(super) fn fulfil(
         &mut self,
         wish: &Wish,
@@ -354,7 +357,7 @@ impl Engine {
         Ok(live::State { report, held: self.held.clone(), why })
     }
 
-    /// The only way that a path goes; `None`: both.
+    /// Returns the only direction in which a path syncs; `None` for both.
     pub(super) fn way(&self, path: &TreePath) -> Option<Way> {
         let here = self.here.scan();
         let is_directory = [here.entries.get(path), self.state.guest.get(path)]
@@ -364,7 +367,7 @@ impl Engine {
         here.ways.of(path, is_directory)
     }
 
-    /// Takes over what has changed while there was no stream; returns what [`Self::follow`] does.
+    /// Syncs the changes made while there was no stream. Returns the same as [`Self::follow`].
     pub(super) fn catch_up(
         &mut self,
         out: &Sender,
@@ -376,8 +379,8 @@ impl Engine {
         self.follow(Pace::Live, out, incoming)
     }
 
-    /// Takes over what has changed on either side, as far as that is finished. Returns whether
-    /// something waits for quiet.
+    /// Syncs the completed changes of both sides. Returns whether any step waits for the folder to
+    /// be idle.
     pub(super) fn follow(
         &mut self,
         pace: Pace,
@@ -393,24 +396,24 @@ impl Engine {
         Ok(!self.raced.is_empty() || pace == Pace::Live && !self.put_off.is_empty())
     }
 
-    /// Whether edits here are looked for everywhere, at the price of that.
+    /// Returns whether detecting local edits requires full scans.
     pub(super) fn is_blind(&self) -> bool {
         self.here.is_blind()
     }
 
-    /// Whether something is to be flushed or saved.
+    /// Returns whether anything must be flushed or saved.
     pub(super) fn is_unsaved(&self) -> bool {
         self.unflushed_there || !self.unflushed_here.is_empty() || !self.state.is_saved()
     }
 
-    /// Puts everything on both disks, and saves the state.
+    /// Flushes both disks and saves the state.
     pub(super) fn rest(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
         if self.unflushed_there {
             (self.progress)("waiting for the sandbox's disk".to_owned());
             out.send(FilesKind::Barrier, &v1::FilesBarrier { id: 1 })?;
             let done: v1::FilesBarrierDone =
                 incoming.expect(FilesKind::BarrierDone, "waiting for its disk")?;
-            // The index counts what it has said until then.
+            // The index covers all notifications sent so far.
             self.take_news(incoming)?;
             self.state.head.index = done.index;
             self.unflushed_there = false;
@@ -439,8 +442,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Remembers to flush what is at a path, on both sides: what a machine loses with its power must not look
-    /// like a removal to the other one.
+    /// Schedules a path to be flushed on both sides, so that a file lost in a power failure does
+    /// not look like a deletion.
     pub(super) fn must_last(&mut self, path: &TreePath) {
         if self.unflushed_here.len() <= FLUSHED_ALONE {
             self.unflushed_here.push(path.clone());
@@ -448,7 +451,7 @@ impl Engine {
         self.unflushed_there = true;
     }
 
-    /// Looks at this side, and carries out what follows from what is known of both.
+    /// Scans the local folder, then plans and applies the changes for both sides.
     fn round(
         &mut self,
         pace: Pace,
@@ -472,7 +475,7 @@ impl Engine {
         self.ahead.clear();
         self.ahead_bytes = 0;
         done?;
-        // What was begun has come by now, or is not wanted any more.
+        // Partial files are complete or obsolete by now.
         self.parts = Parts::default();
         let goes_on = |path: &TreePath| self.raced.contains(path) || self.put_off.contains(path);
         self.news.retain(goes_on);
@@ -483,8 +486,8 @@ impl Engine {
         if std::mem::take(&mut self.has_looked) {
             return Ok(());
         }
-        (self.progress)("looking at this folder's files".to_owned());
-        // The folder may be another one than last time; one that is gone was not emptied.
+        (self.progress)("scanning local files".to_owned());
+        // The folder may have been replaced. A missing folder is an error, not an empty one.
         self.root = open(&self.folder)?;
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
@@ -536,7 +539,7 @@ impl Engine {
         for path in paths_of(&steps, Step::Conflict) {
             let (base, laptop) = (self.state.bases.get(&path), listing.scan().entries.get(&path));
             let sandbox = self.state.guest.get(&path);
-            tracing::info!(%path, ?base, ?laptop, ?sandbox, ?pace, "both sides changed it");
+            tracing::info!(%path, ?base, ?laptop, ?sandbox, ?pace, "sync conflict");
         }
         self.put_off(&mut steps, pace, incoming);
         let here = listing.scan();
@@ -564,8 +567,8 @@ impl Engine {
         self.bring_up(&steps, listing.scan(), out, incoming)
     }
 
-    /// Drops ancestors that may not be what both sides agreed on last. A side that is still as it was then
-    /// proves one.
+    /// Drops bases that may be stale after a crash. A base is valid if either side still matches
+    /// it.
     fn look_at_doubtful(&mut self, here: &Scan) {
         for path in std::mem::take(&mut self.state.doubtful) {
             let Some(base) = self.state.bases.get(&path) else { continue };
@@ -578,7 +581,7 @@ impl Engine {
         }
     }
 
-    /// Files that look touched and have kept their size are read: most have kept their content.
+    /// Hashes files with a new stamp but the same size, since most have the same content.
     fn read_touched(&self, unsettled: &BTreeSet<TreePath>, here: &mut Listing) {
         for path in unsettled {
             let (Some(entry), Some(base)) =
@@ -589,7 +592,7 @@ impl Engine {
             let touched = entry.kind == Kind::File
                 && base.laptop.kind == Kind::File
                 && base.laptop.content().is_some()
-                // Git writes an index anew to note that files are as they were.
+                // Git rewrites the index to refresh its stat cache.
                 && (entry.stamp.size == base.laptop.stamp.size || guard::goes_up_only(path))
                 && !entry.has_content_of(&base.laptop);
             if touched {
@@ -598,7 +601,7 @@ impl Engine {
         }
     }
 
-    /// Reads both versions of what both sides changed to the same size.
+    /// Hashes both versions of files that both sides changed to the same size.
     fn compare(
         &mut self,
         paths: &[TreePath],
@@ -623,11 +626,11 @@ impl Engine {
             }
             here.learn(&self.root, &path, read.ok().flatten());
             self.answered(&path, Some(&there), incoming);
-            // What had come unasked may be older.
+            // Pushed content may be older than this response.
             self.ahead.remove(&path);
             self.state.guest.insert(path, there);
         })?;
-        // What kept changing is looked at again; what may not be read stays as it is on both sides.
+        // Files that kept changing are retried; unreadable ones are left unchanged on both sides.
         for path in paths.iter().filter(|path| !unreadable.contains(*path)) {
             let unread = |entry: Option<&Entry>| {
                 entry.is_some_and(|entry| entry.kind == Kind::File && entry.content().is_none())
@@ -672,20 +675,20 @@ impl Engine {
         Listings { bases: &self.state.bases, laptop: &here.entries, guest: &self.state.guest }
     }
 
-    /// Whether the user takes over what is guarded at a path.
+    /// Returns whether the user accepted the guarded changes at a path.
     pub(super) fn accepts(&self, path: &TreePath) -> bool {
         self.accepted.iter().any(|accepted| {
             path == accepted || path.is_below(accepted) || group_of(path) == *accepted
         })
     }
 
-    /// Why a path is held, if it is.
+    /// Returns the reason that a path is held, if any.
     pub(super) fn held_as(&self, path: &TreePath) -> Option<Held> {
         let at = self.held.binary_search_by(|(held, _)| held.cmp(path)).ok()?;
         Some(self.held[at].1)
     }
 
-    /// Whether the sandbox changed it since it was last settled.
+    /// Returns whether the sandbox changed a path since it last settled.
     pub(super) fn is_news(&self, path: &TreePath) -> bool {
         self.news.contains(path)
     }
@@ -703,7 +706,7 @@ impl Engine {
         self.report.held.extend(new.filter(|(path, _)| !told.contains(path)).cloned());
     }
 
-    /// Records what both sides have alike, or lack alike.
+    /// Updates the bases of paths on which both sides already agree.
     fn settle(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) {
         for (path, step) in steps {
             match step {
@@ -728,7 +731,7 @@ impl Engine {
     }
 }
 
-/// The directories that a path is in, from the innermost on.
+/// Returns the ancestors of a path, innermost first.
 pub(super) fn ancestors(path: &TreePath) -> impl Iterator<Item = TreePath> {
     std::iter::successors(path.parent(), TreePath::parent)
 }
@@ -738,7 +741,7 @@ fn open(folder: &Path) -> Result<Root, SyncError> {
     Root::open(folder).map_err(SyncError::local(format!("open the folder `{shown}`")))
 }
 
-/// What a file here holds, where that can be read; of an index, what is staged.
+/// Hashes a local file, or the staged content of a git index; `None` if it is unreadable.
 pub(super) fn content_id(root: &Root, path: &TreePath) -> Option<ContentId> {
     if guard::goes_up_only(path)
         && let Some(index) = read_index(root, path)
@@ -748,7 +751,7 @@ pub(super) fn content_id(root: &Root, path: &TreePath) -> Option<ContentId> {
     content_of(root, path).ok().flatten()
 }
 
-/// The paths of one kind of step.
+/// Returns the paths that have this step.
 pub(super) fn paths_of(steps: &BTreeMap<TreePath, Step>, wanted: Step) -> Vec<TreePath> {
     steps.iter().filter(|(_, step)| **step == wanted).map(|(path, _)| path.clone()).collect()
 }

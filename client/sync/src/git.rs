@@ -14,9 +14,9 @@ use towline_proto::v1::GitIdentity;
 
 pub use notices::notices;
 
-/// A person waits for this; git reads a few files.
+/// Short, because the user is waiting and git reads only a few files.
 const GIT_MAX: Duration = Duration::from_secs(2);
-/// Longest name or address, as the control plane bounds them.
+/// Maximum length of a name or address, as enforced by the control plane.
 const TEXT_MAX: usize = 256;
 
 /// Returns the identity that is effective in a folder; `None` if git is absent, slow or unconfigured.
@@ -31,7 +31,7 @@ pub async fn identity(folder: &Path) -> Option<GitIdentity> {
     read(&output.stdout)
 }
 
-/// Records of `key LF value NUL`; the last of a key is the one in effect.
+/// Parses records of `key LF value NUL`. The last value of a key wins.
 fn read(output: &[u8]) -> Option<GitIdentity> {
     let mut identity = GitIdentity::default();
     for record in output.split(|&b| b == 0) {
@@ -53,7 +53,7 @@ fn read(output: &[u8]) -> Option<GitIdentity> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::print_stderr, reason = "says what was skipped")]
+    #![allow(clippy::print_stderr, reason = "reports a skipped test")]
 
     use super::*;
 

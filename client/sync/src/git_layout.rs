@@ -59,7 +59,7 @@ impl Layout {
         Self { folder, ..Self::default() }
     }
 
-    /// Makes the next refresh ask git for its configuration again.
+    /// Makes the next refresh read git's configuration again.
     pub(super) fn expire(&mut self) {
         self.is_expired = true;
     }
@@ -99,7 +99,7 @@ impl Layout {
         self.is_unsent
     }
 
-    /// The layout for a greeting.
+    /// Returns the encoded layout for the handshake.
     pub(super) fn for_hello(&mut self) -> Vec<u8> {
         self.is_unsent = false;
         self.encoded.clone()

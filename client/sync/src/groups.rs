@@ -1,7 +1,9 @@
-//! Plans the transfer of groups: databases with their sidecar files (`towline_filesync::reconcile::groups`).
+//! Plans the transfer of groups: databases with their sidecar files
+//! (`towline_filesync::reconcile::groups`).
 //!
-//! A group moves only when the folder is quiet or at a barrier, after a fresh look at all of its files on both
-//! sides, ignored ones included. `down/groups.rs` and `up.rs` then carry out all of its steps or none.
+//! A group is transferred only when the folder is idle or at a barrier, after a fresh stat of all
+//! of its files on both sides, including ignored ones. `download/groups.rs` and `upload.rs` then
+//! apply all of its steps or none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +41,7 @@ pub(super) struct Groups {
     pub(super) open: BTreeMap<TreePath, Wait>,
     /// Sidecar files of databases that are not synced.
     pub(super) orphans: Vec<TreePath>,
-    /// The guest's versions that were kept aside and have not been replaced yet, by database.
+    /// The guest's versions that have conflict copies and have not been replaced yet, by database.
     pub(super) kept: BTreeMap<TreePath, Vec<Stamp>>,
 }
 
@@ -49,7 +51,7 @@ pub(super) struct Transfer {
     pub(super) from: Side,
     /// Its synced files on either side, the database first.
     pub(super) members: Vec<TreePath>,
-    /// The guest's files that must still be kept aside before it gets the laptop's.
+    /// The guest's files that need conflict copies before the local ones replace them.
     pub(super) aside: Vec<TreePath>,
 }
 
@@ -67,9 +69,9 @@ struct Member {
     laptop: Option<Entry>,
     guest: Option<Entry>,
     is_open_there: bool,
-    /// A side has it and does not sync it.
+    /// The path exists on a side that does not sync it.
     is_unsynced: bool,
-    /// A side has another version than the plan was made for.
+    /// A side's version differs from the one in the plan.
     is_stale: bool,
 }
 
@@ -84,7 +86,7 @@ impl Member {
 }
 
 impl Engine {
-    /// The databases of the groups that these paths may be in.
+    /// Returns the databases of the groups that these paths may belong to.
     pub(super) fn databases(&self, paths: &BTreeSet<TreePath>, here: &Scan) -> BTreeSet<TreePath> {
         let (guest, bases) = (&self.state.guest, &self.state.bases);
         let mut databases: BTreeSet<TreePath> = paths.iter().filter_map(database_of).collect();
@@ -106,8 +108,8 @@ impl Engine {
         databases
     }
 
-    /// The guest's members that may only have been touched, in groups that the laptop changed. They must be read,
-    /// or a touch would make a conflict.
+    /// Returns the guest's members that may only have been touched, in groups with local changes.
+    /// They must be hashed, or a touch would cause a conflict.
     pub(super) fn touched_members(
         &self,
         databases: &BTreeSet<TreePath>,
@@ -126,7 +128,7 @@ impl Engine {
         changed.flat_map(members).filter(may_be_touched).collect()
     }
 
-    /// Makes the steps of each group's members agree, or takes them out.
+    /// Makes the steps of each group's members consistent, or defers them.
     #[expect(clippy::too_many_arguments, reason = "a round's plan, and its stream")]
     pub(super) fn plan_groups(
         &mut self,
@@ -172,7 +174,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Those of these paths that are open for writing in the sandbox. An older guest cannot tell.
+    /// Returns those of these paths that are open for writing in the sandbox. An older guest
+    /// reports none.
     pub(super) fn open_there(
         &self,
         paths: &[TreePath],
@@ -207,7 +210,7 @@ impl Engine {
         Member { path, laptop, guest, is_open_there, is_unsynced, is_stale }
     }
 
-    /// Whether a group can be decided on now. If not, its steps are taken out.
+    /// Returns whether a group can be decided now. If not, its steps are deferred.
     fn is_group_ready(&mut self, group: &[Member], steps: &mut Steps) -> bool {
         let database = &group[0].path;
         if group[0].is_unsynced && !group[0].is_stale {
@@ -246,7 +249,8 @@ impl Engine {
         let (from, is_conflict) = match decide(&own, self.accepts(database)) {
             None => return,
             Some(Verdict::Take(side)) => (side, false),
-            // An older guest may have the group open, and would then get a new copy kept aside every second.
+            // An older guest may have the group open, which would produce a new conflict copy every
+            // second.
             Some(Verdict::Conflict) if self.groups.is_supported || pace != Pace::Quiet => {
                 (Side::Laptop, true)
             }
@@ -292,7 +296,7 @@ impl Engine {
         }
     }
 
-    /// Why a side's group cannot replace the other's.
+    /// Returns the reason that a side's group cannot replace the other's, if any.
     fn obstacle(&self, group: &[Member], from: Side) -> Option<String> {
         group.iter().find_map(|member| {
             let (replaced, place) = match from {
@@ -310,7 +314,8 @@ impl Engine {
         })
     }
 
-    /// Takes a group's transfers out of the plan, with the removals of its directories. Returns their paths.
+    /// Defers a group's transfers and the removals of its parent directories. Returns the
+    /// transfers' paths.
     fn put_off_group(&mut self, database: &TreePath, steps: &mut Steps) -> Vec<TreePath> {
         let moves = |path: &TreePath| steps.get(path).is_some_and(|step| is_transfer(*step));
         let paths: Vec<TreePath> = members(database).filter(moves).collect();

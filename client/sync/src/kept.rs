@@ -1,9 +1,10 @@
-//! What no sandbox of a folder gets, because one of them changed what git ignores or tracks.
+//! Paths withheld from all sandboxes of a folder, because one of them changed git's ignore rules or
+//! tracked set.
 //!
-//! One note for the folder, which outlives its sandboxes and which all who sync it share. It is written before
-//! the rules change, and read after the folder was listed: whoever sees the new rules knows of it. What a file of
-//! rules keeps back is released when that holds something else than sandboxes left in it, which only the user can
-//! bring about.
+//! Each folder has one record, which outlives its sandboxes and is shared by all of its engines. It
+//! is written before the rules change and read after each scan, so an engine that sees the new
+//! rules also sees the record. A rule file's paths are released when its content differs from the
+//! content that sandboxes left, which only the user can cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -23,7 +24,7 @@ use super::link::SyncError;
 use super::state::{paths, take_turn};
 
 const NOTE: &str = "kept";
-/// Locked, shared, by all who are changing rules.
+/// The lock file that engines hold in shared mode while they change rules.
 const CHANGING: &str = "changing";
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -32,39 +33,40 @@ struct Note {
     committed: BTreeSet<TreePath>,
 }
 
-/// A file of rules that a sandbox changed.
+/// A rule file that a sandbox changed.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct Changed {
-    /// See [`holds`]; `None` until it was looked at after the change.
+    /// The result of [`holds`] after the change; `None` until it has been read.
     left: Option<Vec<u8>>,
-    /// What was ignored before, where its rules count.
+    /// The paths in the file's scope that were ignored before.
     ignored: BTreeSet<TreePath>,
 }
 
-/// A folder's note, as one engine knows it.
+/// One engine's view of a folder's record.
 #[derive(Debug)]
 pub(super) struct Kept {
     directory: PathBuf,
     note: Arc<Note>,
-    /// What that was read from. While it is open, no newer one has its inode.
+    /// The file that was read. While it is open, no newer file can reuse its inode.
     file: Option<File>,
-    /// The note before the folder was listed. What was released since may be listed by the sandbox's rules.
+    /// The record before the scan. Paths released since then may have been listed under the
+    /// sandbox's rules.
     earlier: Arc<Note>,
 }
 
-/// While somebody has this, no change of rules passes for the user's.
+/// A lock during which no rule change is attributed to the user.
 #[derive(Debug)]
 pub(super) struct Changing(File);
 
 impl Drop for Changing {
     fn drop(&mut self) {
-        // A child that is being started has the descriptor, too.
+        // Unlock explicitly: a child process being spawned also holds the descriptor.
         drop(self.0.unlock());
     }
 }
 
 impl Kept {
-    /// Of the note in a directory, which is made when there is something to note.
+    /// Opens the record in a directory, which is created on the first write.
     pub(super) fn new(directory: PathBuf) -> Self {
         Self { directory, note: Arc::default(), file: None, earlier: Arc::default() }
     }
@@ -73,18 +75,18 @@ impl Kept {
         self.notes().all(|note| *note == Note::default())
     }
 
-    /// Whether a path was ignored until a sandbox changed rules.
+    /// Returns whether a path was ignored until a sandbox changed the rules.
     pub(super) fn was_ignored(&self, path: &TreePath) -> bool {
         let mut all = self.notes().flat_map(|note| note.by_rules.values());
         all.any(|changed| changed.ignored.contains(path))
     }
 
-    /// Whether a path stayed here when a sandbox committed.
+    /// Returns whether a path was local-only when a sandbox committed.
     pub(super) fn was_committed(&self, path: &TreePath) -> bool {
         self.note.committed.contains(path)
     }
 
-    /// Has the folder be listed, and knows afterwards what of that list stays here.
+    /// Runs a scan, reading the record before and after it.
     pub(super) fn around<T>(
         &mut self,
         root: &Root,
@@ -97,7 +99,8 @@ impl Kept {
         Ok(listed)
     }
 
-    /// Notes that a sandbox is about to change these files of rules, under which `ignored` stayed here.
+    /// Records that a sandbox is about to change these rule files, under which `ignored` was
+    /// excluded.
     pub(super) fn before_change(
         &mut self,
         files: &[TreePath],
@@ -120,7 +123,8 @@ impl Kept {
         })
     }
 
-    /// Notes what sandboxes have left in files of rules, and releases those that the user has edited since.
+    /// Records the content that sandboxes left in rule files, and releases the files that the user
+    /// has edited since.
     pub(super) fn look_at_rules(&mut self, root: &Root) -> Result<(), SyncError> {
         self.read()?;
         let mut all = self.note.by_rules.iter();
@@ -128,7 +132,7 @@ impl Kept {
             return Ok(());
         }
         self.edit(|note, changing| {
-            // Else whoever is done last looks.
+            // If another engine is changing rules, the last one to finish does this.
             if changing.0.try_lock().is_ok() {
                 note.by_rules.retain(|file, changed| {
                     holds(root, file)
@@ -139,7 +143,7 @@ impl Kept {
         })
     }
 
-    /// Notes what stayed here when a sandbox committed.
+    /// Records the paths that were local-only when a sandbox committed.
     pub(super) fn commit(&mut self, stayed: &BTreeSet<TreePath>) -> Result<(), SyncError> {
         if stayed.is_subset(&self.note.committed) {
             return Ok(());
@@ -154,7 +158,7 @@ impl Kept {
         [&*self.note, &*self.earlier].into_iter()
     }
 
-    /// Changes the newest note, in our turn.
+    /// Updates the latest record under the directory lock.
     fn edit<T>(
         &mut self,
         edit: impl FnOnce(&mut Note, Changing) -> io::Result<T>,
@@ -175,7 +179,8 @@ impl Kept {
         Ok(done)
     }
 
-    /// A note that cannot be read is an error: without it, secrets would go up.
+    /// Reloads the record. An unreadable record is an error, because secrets could be uploaded
+    /// without it.
     fn read(&mut self) -> Result<(), SyncError> {
         let path = self.directory.join(NOTE);
         let mut read = || {
@@ -192,7 +197,7 @@ impl Kept {
             if let Some(file) = &mut file {
                 file.read_to_end(&mut bytes)?;
             }
-            let damaged = "it is damaged; see that .gitignore is as you want it, and remove it";
+            let damaged = "the file is corrupt; review .gitignore, then remove the file";
             let note = Note::decode(&bytes).ok_or_else(|| io::Error::other(damaged))?;
             (self.note, self.file) = (Arc::new(note), file);
             Ok(())
@@ -201,7 +206,7 @@ impl Kept {
     }
 }
 
-/// The id of a file's content, or no bytes where there is no file; `None`: it cannot be told now.
+/// Returns a file's content hash, empty if there is no file; `None` if it cannot be read now.
 fn holds(root: &Root, file: &TreePath) -> Option<Vec<u8>> {
     match root.look(file).ok()? {
         Some(found) if found.kind == Kind::File => Some(content_of(root, file).ok()??.to_wire()),

@@ -1,8 +1,9 @@
-//! The project folder between this machine and a sandbox: edits go over as they are made, and a
-//! barrier before and after each command makes sure of it.
+//! Syncs the project folder with a sandbox. Edits are transferred continuously, and a barrier
+//! before and after each command guarantees that both sides agree.
 //!
-//! The laptop's daemon keeps a folder (`files/live.rs`) and decides everything (`files/engine.rs`), by
-//! the rules of `towline-filesync`; the guest only carries out, and says what changes.
+//! The daemon runs one session per folder (`live.rs`), whose engine (`engine.rs`) makes all
+//! decisions by the rules of `towline-filesync`. The guest only applies changes and reports its
+//! own.
 
 mod aside;
 mod commits;
@@ -49,40 +50,41 @@ pub use live::{Asker, Live, NoStream, Opener, State, Stream, Wish};
 pub use reasons::{Wait, conflict_reason};
 pub use report::Report;
 
-/// Told what is being done, in a few words.
+/// A callback that receives short progress messages.
 pub type Progress = Arc<dyn Fn(String) + Send + Sync>;
 
-/// What is synchronised with what.
+/// A folder and its sync state for one sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// The folder's real path.
+    /// The folder's canonical path.
     pub folder: PathBuf,
-    /// Where the state of this sandbox is kept: see [`state_directory`].
+    /// The sandbox's state directory: see [`state_directory`].
     pub state: PathBuf,
 }
 
-/// What marks a paused folder, beside its state.
+/// The marker file of a paused folder, in its state directory.
 const PAUSED: &str = "paused";
 
 impl Target {
-    /// The folder and this user's state of a sandbox.
+    /// Creates the target for a folder and a sandbox, with the current user's state directory.
     pub fn new(folder: &Path, sandbox_id: &[u8]) -> anyhow::Result<Self> {
         Ok(Self { folder: folder.to_owned(), state: state_directory(sandbox_id)? })
     }
 
-    /// Where the state is that all sandboxes of the folder share: beside their own.
+    /// Returns the directory of the state that all sandboxes of the folder share, next to their
+    /// own.
     fn shared_state(&self) -> PathBuf {
         let name = blake3::hash(self.folder.as_os_str().as_bytes()).to_hex();
         self.state.with_file_name(format!("folder-{}", &name[..32]))
     }
 
-    /// Whether the user has paused it: see [`pause_mark`].
+    /// Returns whether the user has paused sync: see [`pause_mark`].
     pub fn is_paused(&self) -> bool {
         self.state.join(PAUSED).exists()
     }
 }
 
-/// Where the state of a sandbox's folder is kept: `$XDG_STATE_HOME/towline/sync/ID`.
+/// Returns a sandbox's state directory: `$XDG_STATE_HOME/towline/sync/ID`.
 pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
     let absolute = |value: &OsString| Path::new(value).is_absolute();
     let base = match std::env::var_os("XDG_STATE_HOME").filter(absolute) {
@@ -98,7 +100,8 @@ pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
     Ok(base.join("towline/sync").join(id))
 }
 
-/// The mark of a sandbox's folder that the user has paused: it is not kept, and commands make no barrier.
+/// Returns the path of the pause marker. While it exists, the folder does not sync and commands run
+/// no barriers.
 pub fn pause_mark(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
     Ok(state_directory(sandbox_id)?.join(PAUSED))
 }
@@ -118,11 +121,11 @@ pub fn mark_fork(state: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("could not write `{}`", path.display()))
 }
 
-/// Forgets a sandbox that was removed.
+/// Deletes the state of a removed sandbox.
 pub fn forget(sandbox_id: &[u8]) -> anyhow::Result<()> {
     let directory = state_directory(sandbox_id)?;
     let remove = || std::fs::remove_dir_all(&directory);
-    // The daemon may write its last state at this moment.
+    // Retry once: the daemon may be writing its final state concurrently.
     match remove().or_else(|_| remove()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other.with_context(|| format!("could not remove `{}`", directory.display())),

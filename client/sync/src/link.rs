@@ -1,8 +1,8 @@
-//! A files stream as blocking code sees it: frames out, answers in, each wait for one bounded.
+//! A blocking interface to a files stream, with a timeout on every wait for the peer.
 //!
-//! The engine reads and writes the disk all the time, so it runs on a thread of its own; here are
-//! the two queues between it and the rest, and the errors that it ends with. What comes unasked (the
-//! sandbox's news, changes in the folder, somebody who wants a barrier) is kept until it has time.
+//! The engine does disk I/O constantly, so it runs on its own thread. This module has its two
+//! queues and its errors. Unsolicited input (remote notifications, local changes, barrier requests)
+//! is buffered until the engine is ready.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -24,54 +24,55 @@ use towline_streams::{Alarm, FrameReader, FrameWriter};
 
 use super::live::Ask;
 
-/// How long either side may be silent, or take nothing, before the stream counts as cut. A guest at
-/// work on a long scan says so every two seconds.
+/// The stream counts as broken if a read or write stalls this long. During a long scan the guest
+/// sends a keepalive every two seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Frames that wait in each queue.
+/// Capacity of each queue, in frames.
 const QUEUE: usize = 4;
 
-/// Bytes of news that wait; whoever has more to tell is asked for a list.
+/// Size limit of buffered notifications. Above it, the stream is reopened and the guest is
+/// rescanned.
 const NEWS_MAX: usize = 64 << 20;
 
-/// What an item of the news takes at least, however short it is on the way.
+/// Minimum memory cost of a notification item, regardless of its encoded size.
 const NEWS_ITEM: usize = 512;
 
-/// What a program does with a file comes in several events: they are looked at together.
+/// Delay that coalesces the several events of one file operation.
 const TOGETHER: Duration = Duration::from_micros(500);
 
-/// Longest wait for a file whose closing may be under way. One that takes longer goes when it is quiet.
+/// Maximum wait for a file that may be closing. After that it syncs when the folder is idle.
 const CLOSING_MAX: Duration = Duration::from_millis(100);
 
-/// Why a barrier ended early.
+/// The reason that a barrier failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
     /// The stream broke: a new one may succeed.
     #[error("the stream to the sandbox broke while {doing}")]
     Cut {
-        /// What was being waited for.
+        /// The operation in progress.
         doing: &'static str,
         /// The stream's error, if it had one.
         #[source]
         source: Option<io::Error>,
     },
-    /// The sandbox said no.
+    /// The sandbox or its node returned an error.
     #[error("the sandbox could not synchronise files: {message}")]
     Refused {
-        /// For programs.
+        /// The machine-readable code.
         code: StreamErrorCode,
-        /// For people.
+        /// The human-readable message.
         message: String,
     },
-    /// The sandbox sent what no guest agent sends.
+    /// The sandbox violated the protocol.
     #[error("the sandbox broke the file protocol: {0}")]
     Protocol(String),
-    /// The laptop's file system.
+    /// A local file system operation failed.
     #[error("could not {what}")]
     Local {
-        /// What was tried.
+        /// The attempted operation.
         what: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -87,7 +88,7 @@ impl From<WireError> for SyncError {
 }
 
 impl SyncError {
-    /// Whether a new stream may help.
+    /// Returns whether a new stream may succeed.
     pub fn may_retry(&self) -> bool {
         match self {
             Self::Cut { .. } => true,
@@ -104,7 +105,8 @@ impl SyncError {
         }
     }
 
-    /// Whether the sandbox is said not to run: a node that was restarted says so until it has taken it over.
+    /// Returns whether the sandbox is reported as not running. A restarted node reports this until
+    /// it has adopted the sandbox.
     pub(super) fn is_not_running(&self) -> bool {
         matches!(self, Self::Refused { code: StreamErrorCode::NotRunning, .. })
     }
@@ -116,29 +118,29 @@ impl SyncError {
     }
 }
 
-/// What the work waits for.
+/// An input of the engine's thread.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// The sandbox says something, or the stream broke.
+    /// A frame from the sandbox, or a stream error.
     Frame(io::Result<Frame>),
     /// Something may have changed in the folder.
     Changed,
-    /// Somebody wants a barrier.
+    /// A barrier request.
     Ask(Ask),
-    /// Nobody will ask for one any more.
+    /// The request channel is closed.
     End,
 }
 
-/// What there is to do when no answer is waited for.
+/// The next event for an idle engine.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// A barrier.
+    /// A barrier request.
     Ask(Ask),
     /// Either side may have changed.
     Changed,
-    /// Nothing happened for as long as was said.
+    /// The timeout elapsed without an event.
     Quiet,
-    /// Nobody needs this any more.
+    /// The session is no longer needed.
     End,
 }
 
@@ -147,13 +149,13 @@ pub(super) enum Next {
 pub(super) struct Receiver {
     handle: Handle,
     inputs: mpsc::Receiver<Input>,
-    /// Leads to `inputs`, without keeping them open.
+    /// A sender for `inputs` that does not keep the channel open.
     changes: mpsc::WeakSender<Input>,
     alarm: Option<Alarm>,
     unpacker: Option<Unpacker>,
-    /// What came while something else was waited for.
+    /// Barrier requests that arrived during another wait.
     asks: VecDeque<Ask>,
-    /// With how many answers had come before.
+    /// Buffered notifications, each with the number of responses that preceded it.
     news: Vec<(u64, v1::FilesNews)>,
     answers: u64,
     news_bytes: usize,
@@ -161,7 +163,7 @@ pub(super) struct Receiver {
     ends: bool,
     /// The node has a chunk store.
     has_store: bool,
-    /// Who makes offers to it now, and how many of them it has answered.
+    /// The channel to the current uploader, and the number of offers answered.
     offering: Option<(blocking::SyncSender<v1::ChunksHave>, u64)>,
 }
 
@@ -175,7 +177,7 @@ pub(super) struct Sender {
 }
 
 impl Receiver {
-    /// The next answer; an ERROR frame ends the work with what it says.
+    /// Returns the next response. An ERROR frame becomes an error.
     pub(super) fn next(&mut self, doing: &'static str) -> Result<Frame, SyncError> {
         loop {
             let input = self.input(doing)?;
@@ -186,30 +188,31 @@ impl Receiver {
         }
     }
 
-    /// Whatever comes next while something is waited for.
+    /// Waits for the next input, with a timeout.
     fn input(&mut self, doing: &'static str) -> Result<Input, SyncError> {
         let next = async { tokio::time::timeout(SILENCE_MAX, self.inputs.recv()).await };
         match self.handle.block_on(next) {
             Ok(input) => input.ok_or(SyncError::Cut { doing, source: None }),
             Err(_) => {
-                let text = format!("nothing came for {SILENCE_MAX:?}");
+                let text = format!("no data for {SILENCE_MAX:?}");
                 let source = Some(io::Error::new(io::ErrorKind::TimedOut, text));
                 Err(SyncError::Cut { doing, source })
             }
         }
     }
 
-    /// Where the node's answers to offers come from now on, whenever this reads the stream; `None` where it
-    /// has no chunk store.
+    /// Returns a channel for the node's replies to offers, which is fed while this stream is read;
+    /// `None` if the node has no chunk store.
     pub(super) fn begin_offers(&mut self) -> Option<blocking::Receiver<v1::ChunksHave>> {
         let (answer, answers) = self.has_store.then(|| blocking::sync_channel(OFFERS_MAX))?;
         self.offering = Some((answer, 0));
         Some(answers)
     }
 
-    /// Reads until so many offers are answered. The sandbox has answered all that was sent before them.
+    /// Reads until this many offers are answered. The sandbox has already answered everything sent
+    /// before them.
     pub(super) fn until_answered(&mut self, offers: u64) -> Result<(), SyncError> {
-        let doing = "asking its node";
+        let doing = "querying the node's chunk store";
         while self.offering.as_ref().is_some_and(|(_, answered)| *answered < offers) {
             let input = self.input(doing)?;
             if let Some(frame) = self.sort(input, doing)? {
@@ -219,7 +222,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Whoever waits for another answer to an offer hears that none comes.
+    /// Closes the channel of replies to offers.
     pub(super) fn end_offers(&mut self) {
         self.offering = None;
     }
@@ -230,12 +233,12 @@ impl Receiver {
         *answered += 1;
         match answer.try_send(frame.decode().map_err(WireError::from)?) {
             Err(blocking::TrySendError::Full(_)) => Err(unasked(frame)),
-            // Whoever has given up says why.
+            // An uploader that has stopped reports its own error.
             Ok(()) | Err(blocking::TrySendError::Disconnected(_)) => Ok(()),
         }
     }
 
-    /// The next frame as the message that must come.
+    /// Decodes the next response, which must be of this kind.
     pub(super) fn expect<M: prost::Message + Default>(
         &mut self,
         kind: FilesKind,
@@ -245,7 +248,7 @@ impl Receiver {
         Ok(wire::expect(&frame, kind, doing)?)
     }
 
-    /// Waits for something to do; `patience`: until it is called quiet.
+    /// Waits for the next event, or returns [`Next::Quiet`] after `patience`.
     pub(super) fn wait(&mut self, patience: Option<Duration>) -> Result<Next, SyncError> {
         loop {
             if let Some(ask) = self.asks.pop_front() {
@@ -263,7 +266,7 @@ impl Receiver {
         }
     }
 
-    /// Does nothing for so long, or until somebody wants a barrier.
+    /// Sleeps for this long, or until a barrier is requested.
     pub(super) fn pause(&mut self, length: Duration) -> Result<(), SyncError> {
         let began = Instant::now();
         while self.asks.is_empty() && !self.ends {
@@ -275,7 +278,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Keeps what comes next while no answer is waited for; false when nothing came for so long.
+    /// Buffers the next input while no response is expected. Returns false on timeout.
     fn listen(&mut self, patience: Option<Duration>) -> Result<bool, SyncError> {
         let doing = "waiting for changes";
         let next = async {
@@ -295,7 +298,7 @@ impl Receiver {
         }
     }
 
-    /// Keeps what is no answer for later.
+    /// Returns the input if it is a response, and otherwise buffers it.
     fn sort(&mut self, input: Input, doing: &'static str) -> Result<Option<Frame>, SyncError> {
         let mut frame = match input {
             Input::Frame(Ok(frame)) => frame,
@@ -330,7 +333,7 @@ impl Receiver {
         if wire::is(&frame, FilesKind::Packed) {
             let unpacker = match self.unpacker.take() {
                 Some(unpacker) => unpacker,
-                None => Unpacker::new().map_err(SyncError::local("expand what comes back"))?,
+                None => Unpacker::new().map_err(SyncError::local("decompress downloads"))?,
             };
             frame = self.unpacker.insert(unpacker).unpack(&frame)?;
         }
@@ -344,12 +347,12 @@ impl Receiver {
         let items = 1 + news.entries.as_ref().map_or(0, items);
         self.news_bytes += frame.body.len() + items * NEWS_ITEM;
         if self.news_bytes > NEWS_MAX {
-            // On the next stream it is asked for a list.
-            let source = Some(io::Error::other("it tells more than can be taken over"));
+            // The next stream starts with a scan.
+            let source = Some(io::Error::other("too many change notifications"));
             return Err(SyncError::Cut { doing, source });
         }
         if news == v1::FilesNews::default() {
-            // It is still at it.
+            // A keepalive.
             return Ok(None);
         }
         self.has_changed |= news.scanned.is_some();
@@ -357,13 +360,12 @@ impl Receiver {
         Ok(None)
     }
 
-    /// How many answers have come.
+    /// Returns the number of responses received.
     pub(super) fn answers(&self) -> u64 {
         self.answers
     }
 
-    /// What the sandbox has said unasked, as far as it has said it, each with how many answers had come
-    /// before.
+    /// Takes the complete notification batches, each with the number of responses that preceded it.
     pub(super) fn news(&mut self) -> Vec<(u64, v1::FilesNews)> {
         let is_last = |(_, news): &(u64, v1::FilesNews)| news.scanned.is_some();
         let whole = self.news.iter().rposition(is_last).map_or(0, |at| at + 1);
@@ -373,12 +375,12 @@ impl Receiver {
         self.news.drain(..whole).collect()
     }
 
-    /// Whether it has begun to say something that is not taken over yet.
+    /// Returns whether any notification is still buffered.
     pub(super) fn has_news(&self) -> bool {
         !self.news.is_empty()
     }
 
-    /// Listens to what the kernel tells of the folder, whose listing was just brought up to date.
+    /// Subscribes to the inotify events of a freshly refreshed listing.
     pub(super) fn watch(&mut self, here: &Listing) -> Result<(), SyncError> {
         if let Some(alarm) = &self.alarm {
             alarm.seen_to(Duration::ZERO);
@@ -399,24 +401,24 @@ impl Receiver {
         Ok(())
     }
 
-    /// Says again soon that the folder may have changed, for a file that is open.
+    /// Schedules another change event, to retry a file that is open.
     pub(super) fn look_again(&self) {
         if let Some(alarm) = &self.alarm {
             alarm.ring_again(CLOSING_MAX);
         }
     }
 
-    /// Whether nobody waits for a barrier.
+    /// Returns whether no barrier request is pending.
     pub(super) fn is_unasked(&self) -> bool {
         self.asks.is_empty()
     }
 
-    /// Puts a barrier back that could not be made on this stream.
+    /// Requeues a request that could not be served on this stream.
     pub(super) fn put_back(&mut self, ask: Ask) {
         self.asks.push_front(ask);
     }
 
-    /// The barriers that nobody has made.
+    /// Returns the requests that were not served.
     pub(super) fn into_asks(mut self) -> VecDeque<Ask> {
         self.inputs.close();
         while let Ok(input) = self.inputs.try_recv() {
@@ -429,7 +431,7 @@ impl Receiver {
 }
 
 impl Sender {
-    /// Compresses frames from here on.
+    /// Enables compression for subsequent frames.
     pub(super) fn pack(&self, window_log: u32) -> io::Result<()> {
         let packer = Packer::new(window_log)?;
         *self.packer.lock().unwrap_or_else(PoisonError::into_inner) = Some(packer);
@@ -455,7 +457,7 @@ impl Sender {
         self.as_it_is(frame)
     }
 
-    /// Sends a frame that is not compressed for the sandbox.
+    /// Sends a frame without compressing it.
     pub(super) fn as_it_is(&self, frame: Frame) -> Result<(), SyncError> {
         let doing = "sending to it";
         let send = async { tokio::time::timeout(SILENCE_MAX, self.frames.send(frame)).await };
@@ -467,7 +469,7 @@ impl Sender {
     }
 }
 
-/// Runs blocking work over a stream, and moves its frames and what is asked of it until it is done.
+/// Runs blocking work on a stream, forwarding frames and barrier requests until the work returns.
 pub(super) async fn with_stream<R, W, T>(
     mut reader: FrameReader<R>,
     mut writer: FrameWriter<W>,
@@ -536,8 +538,8 @@ where
         forever().await;
     };
     tokio::select! {
-        () = feed => unreachable!("it waits for the work"),
-        () = drain => unreachable!("it waits for the work"),
+        () = feed => unreachable!("never completes"),
+        () = drain => unreachable!("never completes"),
         done = work => match done {
             Ok(done) => done,
             Err(error) => std::panic::resume_unwind(error.into_panic()),
@@ -546,14 +548,14 @@ where
 }
 
 fn unasked(frame: &Frame) -> SyncError {
-    SyncError::Protocol(format!("it sent a frame of kind {} that nobody asked for", frame.kind))
+    SyncError::Protocol(format!("unsolicited frame of kind {}", frame.kind))
 }
 
 fn forever() -> impl Future<Output = ()> {
     std::future::pending()
 }
 
-/// What a guest says, without what a terminal would obey.
+/// Truncates text from the guest and replaces its control characters.
 pub(super) fn printable(text: &str) -> String {
     text.chars().take(500).map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }

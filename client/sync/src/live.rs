@@ -1,8 +1,7 @@
-//! Keeps a folder and a sandbox's copy of it alike for as long as somebody wants that: edits go over as
-//! they are made, and a barrier makes sure of it.
+//! The sync session of one folder: transfers edits continuously and runs barriers on request.
 //!
-//! A stream that breaks is opened anew; what the engine knows outlives it. What is removed, or still
-//! being written, waits until nothing has happened for a while, or for the next barrier.
+//! A broken stream is reopened, and the engine's state survives it. Deletions and files being
+//! written are deferred until the folder is idle or the next barrier.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -30,57 +29,57 @@ use super::state::Store;
 use super::{Progress, Report, Target};
 use crate::memory;
 
-/// How often a barrier is begun anew when its stream breaks.
+/// Maximum number of retries of a barrier whose stream breaks.
 const ATTEMPTS: u32 = 5;
 
-/// First and longest wait before a stream is opened anew.
+/// Initial and maximum backoff before a stream is reopened.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
-/// A stream that held so long was not broken from the beginning.
+/// A stream that lasted this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(10);
 
-/// How long a sandbox is looked for that cannot be reached, while nobody asks for it: as long as a command in
-/// the foreground waits for it.
+/// Time for which an unreachable sandbox is retried without a pending request. It equals the time
+/// that a foreground command waits.
 const AWAY_MAX: Duration = Duration::from_secs(12 * 60 * 60);
 
-/// The same of one that answers, and whose streams break all the same.
+/// Time for which a sandbox is retried that responds but whose streams keep failing.
 const FAILING_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// The same of one that is said not to run: its node may be taking it over.
+/// Time for which a sandbox is retried that is reported as not running. Its node may be adopting
+/// it.
 const NOT_RUNNING_MAX: Duration = Duration::from_secs(2 * 60);
 
-/// A shorter absence is no news.
+/// Shorter outages are not reported.
 const TELL_AFTER: Duration = Duration::from_secs(60);
 
-/// After so long without a change there is none under way.
+/// The folder counts as idle after this long without a change.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Longest pause between two looks while something changes all the time; the second one where each look is
-/// one at everything.
+/// Maximum pause between two scans during continuous changes: incremental scans, then full scans.
 const BREATHS_MAX: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
-/// After so long without a change everything is put on the disks, and after so long at the latest.
+/// Both disks are flushed after this much idle time, and at the latest after [`REST_MAX`].
 const REST: Duration = Duration::from_secs(5);
 const REST_MAX: Duration = Duration::from_secs(60);
 
-/// Barriers that wait for their turn.
+/// Capacity of the queue of barrier requests.
 const ASKS: usize = 16;
 
-/// A stream for a folder's files, OPEN sent.
+/// A files stream on which OPEN has been sent.
 #[derive(Debug)]
 pub struct Stream<R, W> {
-    /// From the sandbox.
+    /// The frames from the sandbox.
     pub reader: FrameReader<R>,
-    /// To it.
+    /// The frames to the sandbox.
     pub writer: FrameWriter<W>,
-    /// What must live as long.
+    /// A guard that must live as long as the stream.
     pub held: Option<Box<dyn fmt::Debug + Send>>,
 }
 
-/// Why there is no stream.
+/// A failure to open a stream.
 #[derive(Debug)]
 pub struct NoStream {
-    /// For who waits for a barrier.
+    /// The error for pending requests.
     pub error: anyhow::Error,
     /// Trying again may help.
     pub retry: bool,
@@ -88,12 +87,12 @@ pub struct NoStream {
 
 /// Opens streams to one sandbox.
 pub trait Opener: Send + Sync + 'static {
-    /// From the sandbox.
+    /// The stream's read half.
     type Reader: AsyncRead + Unpin + Send;
-    /// To it.
+    /// The stream's write half.
     type Writer: AsyncWrite + Unpin + Send;
 
-    /// Opens one; `anew`: the last one was refused.
+    /// Opens a stream. `anew` is set if the previous one was refused.
     fn open(
         &self,
         open: FilesOpen,
@@ -101,29 +100,29 @@ pub trait Opener: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, NoStream>> + Send;
 }
 
-/// What somebody wants of a folder; a barrier always.
+/// A request for a barrier, with optional extras.
 #[derive(Debug, Clone)]
 pub struct Wish {
-    /// Who must see the other's edits.
+    /// The side that must see the other's edits.
     pub direction: Direction,
-    /// What is guarded at and below these paths is taken over this once.
+    /// Guarded changes at and below these paths are accepted once.
     pub accept: Vec<TreePath>,
-    /// Why this path is, or is not, the same on both sides.
+    /// A path whose sync status to explain.
     pub why: Option<TreePath>,
 }
 
-/// How a folder is after a barrier.
+/// The state of a folder after a barrier.
 #[derive(Debug, Default)]
 pub struct State {
-    /// What has been done since the last one.
+    /// The activity since the previous barrier.
     pub report: Report,
-    /// All that the sandbox changed and this machine does not take over.
+    /// All of the sandbox's changes that are held.
     pub held: Vec<(TreePath, Held)>,
     /// The answer to [`Wish::why`].
     pub why: Option<String>,
 }
 
-/// Somebody who waits for a barrier.
+/// A pending barrier request.
 pub(super) struct Ask {
     wish: Wish,
     progress: Progress,
@@ -138,25 +137,25 @@ impl fmt::Debug for Ask {
 
 impl Ask {
     fn answer(self, state: anyhow::Result<State>) {
-        // Who asked may have left.
+        // The requester may have gone.
         let _ = self.reply.send(state);
     }
 }
 
-/// A folder that is kept.
+/// A running sync session.
 #[derive(Debug)]
 pub struct Live {
     asker: Asker,
     task: JoinHandle<()>,
 }
 
-/// Asks for barriers of a folder.
+/// A handle for requesting barriers.
 #[derive(Debug, Clone)]
 pub struct Asker(mpsc::Sender<Ask>);
 
 impl Live {
-    /// Begins with the first barrier that is asked for, or `at_once`: where another daemon has kept the
-    /// folder until now. Inside a runtime.
+    /// Starts a session, which begins at the first request. With `at_once` it begins immediately,
+    /// to take over from another daemon. Must be called within a Tokio runtime.
     pub fn start(target: Target, opener: impl Opener, at_once: bool) -> Self {
         let (asks, asked) = mpsc::channel(ASKS);
         let task = async move {
@@ -166,17 +165,17 @@ impl Live {
         Self { asker: Asker(asks), task: tokio::spawn(task) }
     }
 
-    /// For whoever wants barriers while this is kept.
+    /// Returns a handle for requesting barriers.
     pub fn asker(&self) -> Asker {
         self.asker.clone()
     }
 
-    /// Whether it has ended, because the sandbox is gone or cannot be reached.
+    /// Returns whether the session has ended because the sandbox is gone or unreachable.
     pub fn has_ended(&self) -> bool {
         self.task.is_finished()
     }
 
-    /// Puts everything on the disks and ends, after the barriers that are under way.
+    /// Completes pending barriers, flushes both disks and ends the session.
     pub async fn end(self) {
         drop(self.asker);
         let _ = self.task.await;
@@ -184,7 +183,7 @@ impl Live {
 }
 
 impl Asker {
-    /// Makes both sides agree as of now, and does what else is wished; `None` when this has ended.
+    /// Runs a barrier and handles the rest of the request; `None` if the session has ended.
     pub async fn ask(&self, wish: Wish, progress: Progress) -> Option<anyhow::Result<State>> {
         let (reply, state) = oneshot::channel();
         self.0.send(Ask { wish, progress, reply }).await.ok()?;
@@ -203,20 +202,22 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
         Ok(engine) => engine,
         Err(error) => match first {
             Some(first) => return first.answer(Err(error)),
-            None => return tracing::info!(error = format!("{error:#}"), "the folder is not kept"),
+            None => {
+                return tracing::info!(error = format!("{error:#}"), "failed to start folder sync");
+            }
         },
     };
     let looking = look_ahead(engine, progress);
     let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false));
     let mut asks = VecDeque::from_iter(first);
     if asks.is_empty() {
-        // Who asks from now on wants what is here then.
+        // A later request needs a fresh scan.
         engine.look_anew();
     }
     let (mut broken, mut began) = (Broken::default(), Instant::now());
     let mut unasked = ReconnectBackoff::up_to(PAUSES.1);
     loop {
-        // Only a refusal speaks against the ticket, which commands and ports need to come back, too.
+        // Only a refusal invalidates the ticket, which commands and ports also need to reconnect.
         let mut anew = false;
         let (NoStream { error, retry }, patience) = match opened {
             Ok(Stream { reader, writer, held }) => {
@@ -232,7 +233,7 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
                     broken.answered(held);
                 }
                 if ended.barriers > 0 {
-                    // The next one has all of its attempts.
+                    // The next barrier gets all of its attempts.
                     broken.times = 0;
                 }
                 let patience = match error.is_not_running() {
@@ -243,7 +244,7 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
             }
             Err(none) => (none, None),
         };
-        // Who asks from now on wants what is here then.
+        // A later request needs a fresh scan.
         engine.look_anew();
         if broken.heard.elapsed() > PARTS_KEPT_MAX {
             engine.parts = Parts::default();
@@ -260,10 +261,11 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
         if asks.is_empty() {
             if !may_pass {
                 let folder = target.folder.display();
-                tracing::info!(%folder, "the sandbox is not looked for any longer");
+                tracing::info!(%folder, "stopped reconnecting to the sandbox");
                 break;
             }
-            // Who has waited for an answer need not wait again, nor whoever asks now.
+            // The time spent on the last attempt counts towards the backoff, and a new request ends
+            // it.
             tokio::select! {
                 () = unasked.after(began) => {}
                 ask = asked.recv() => {
@@ -281,11 +283,11 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
     }
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
         // Its directory is gone if the sandbox was removed.
-        tracing::debug!(%error, "the unflushed sync state is not kept");
+        tracing::debug!(%error, "failed to save the unflushed sync state");
     }
 }
 
-/// Looks at the folder while the way to the sandbox is made.
+/// Scans the folder while the stream is being opened.
 async fn look_ahead(mut engine: Engine, progress: Progress) -> Engine {
     let looking = tokio::task::spawn_blocking(move || {
         engine.look_ahead(&progress);
@@ -307,7 +309,7 @@ async fn open<O: Opener>(opener: &O, anew: bool) -> Result<Stream<O::Reader, O::
     })
 }
 
-/// Tells everybody who waits, the first one why.
+/// Fails all pending requests. The first one gets the cause.
 fn fail(target: &Target, asks: VecDeque<Ask>, error: anyhow::Error, away: Option<String>) {
     let shown = target.folder.display();
     let away = away.map(|away| format!(", which has not been reached for {away}"));
@@ -320,12 +322,12 @@ fn fail(target: &Target, asks: VecDeque<Ask>, error: anyhow::Error, away: Option
     }
 }
 
-/// A stream that does not hold.
+/// The retry state of a failing stream.
 struct Broken {
     times: u32,
-    /// When the sandbox answered last.
+    /// The time of the sandbox's last response.
     heard: Instant,
-    /// Since when somebody answers, in vain, and how long that may go on.
+    /// The start of the current run of failures from a responding peer, and its timeout.
     failing: Option<(Instant, Duration)>,
 }
 
@@ -336,7 +338,7 @@ impl Default for Broken {
 }
 
 impl Broken {
-    /// The sandbox answered on a stream that held for so long.
+    /// Records that the sandbox responded on a stream that lasted this long.
     fn answered(&mut self, held: Duration) {
         match held > STEADY {
             true => *self = Self::default(),
@@ -344,29 +346,30 @@ impl Broken {
         }
     }
 
-    /// Whether it is tried again although nobody asks. `patience`: with somebody who answers.
+    /// Returns whether to retry without a pending request. `patience` is the timeout if the peer
+    /// responded.
     fn may_pass(&mut self, now: Instant, patience: Option<Duration>) -> bool {
-        // What fails in another way than before has its own time.
+        // A different kind of failure starts its own timeout.
         let before = self.failing.filter(|(_, before)| Some(*before) == patience);
         self.failing = patience.map(|patience| before.unwrap_or((now, patience)));
         let (since, max) = self.failing.unwrap_or((self.heard, AWAY_MAX));
         now.duration_since(since) < max
     }
 
-    /// Counts once more, and says how long to wait.
+    /// Counts a failure and returns the backoff.
     fn again(&mut self) -> Duration {
         let pause = PAUSES.0.saturating_mul(1 << self.times.min(8)).min(PAUSES.1);
         self.times += 1;
         pause
     }
 
-    /// For how long the sandbox has been silent, if that is worth a word.
+    /// Returns the duration of the outage, if it is long enough to report.
     fn away(&self) -> Option<String> {
         let away = self.heard.elapsed();
         (away >= TELL_AFTER).then(|| human::duration(away))
     }
 
-    /// What is told to whoever waits.
+    /// Returns the progress message for pending requests.
     fn text(&self) -> String {
         let what = match self.away() {
             Some(away) => format!("the sandbox has not been reached for {away}"),
@@ -386,18 +389,18 @@ async fn begin(target: &Target, progress: &Progress) -> anyhow::Result<Engine> {
     Ok(tokio::task::spawn_blocking(open).await??)
 }
 
-/// What is left of the work on one stream.
+/// The outcome of one stream.
 struct Ended {
     engine: Engine,
     asks: VecDeque<Ask>,
     why: Result<(), SyncError>,
-    /// For how long the sandbox answered; `None`: not at all.
+    /// The time for which the sandbox responded; `None` if it never did.
     held: Option<Duration>,
-    /// How many were made.
+    /// The number of barriers completed.
     barriers: u64,
 }
 
-/// Keeps both sides alike over one stream, until it breaks or nobody wants it any more.
+/// Syncs over one stream until it breaks or the session ends.
 fn follow(mut engine: Engine, asks: VecDeque<Ask>, out: &Sender, mut incoming: Receiver) -> Ended {
     asks.into_iter().rev().for_each(|ask| incoming.put_back(ask));
     let began = Instant::now();
@@ -405,7 +408,7 @@ fn follow(mut engine: Engine, asks: VecDeque<Ask>, out: &Sender, mut incoming: R
     let why = serve(&mut engine, out, &mut incoming, &mut barriers);
     let held = match &why {
         _ if incoming.answers() > 0 => Some(began.elapsed()),
-        // Whoever refuses the greeting is there, however long that took.
+        // A refused handshake shows that the peer is reachable, however long it took.
         Err(error @ SyncError::Refused { .. }) if !error.is_not_running() => Some(Duration::ZERO),
         _ => None,
     };
@@ -420,10 +423,10 @@ fn serve(
 ) -> Result<(), SyncError> {
     engine.greet(out, incoming)?;
     if incoming.is_unasked() && !engine.is_live {
-        // It would hold the sandbox's folder until the stream ends.
+        // A guest without live sync would lock its folder until the stream ends.
         return Ok(());
     }
-    // Without a barrier to make, this is another stream for a folder that was kept all along.
+    // Without a pending request, this stream resumes an existing session.
     let mut waits = incoming.is_unasked() && engine.catch_up(out, incoming)?;
     let mut rested = Instant::now();
     loop {
@@ -448,14 +451,14 @@ fn serve(
                 *barriers += 1;
                 waits = false;
                 if !engine.is_live {
-                    // It holds the sandbox's folder until the stream ends.
+                    // A guest without live sync locks its folder until the stream ends.
                     return engine.rest(out, incoming);
                 }
             }
             Next::Changed => {
                 let began = Instant::now();
                 waits = engine.follow(Pace::Live, out, incoming)?;
-                // A sandbox that changes all the time has half of a processor here, not all of it.
+                // Limit a constantly changing sandbox to half of one local CPU.
                 let longest = BREATHS_MAX[usize::from(engine.is_blind())];
                 incoming.pause(began.elapsed().min(longest))?;
             }
@@ -469,7 +472,7 @@ fn serve(
 fn session_id() -> anyhow::Result<Vec<u8>> {
     let mut id = vec![0; 16];
     rustix::rand::getrandom(&mut id[..], rustix::rand::GetRandomFlags::empty())
-        .context("the kernel gave no randomness")?;
+        .context("could not generate a session id")?;
     Ok(id)
 }
 
@@ -495,7 +498,8 @@ mod tests {
         assert!(may_pass(12 * 60, Some(FAILING_MAX)) && !may_pass(13 * 60, Some(FAILING_MAX)));
     }
 
-    /// For how long the sandbox has answered if this is what is said to the greeting.
+    /// Returns the time for which the sandbox counts as responding if the handshake gets this
+    /// error.
     async fn held(code: StreamErrorCode) -> Option<Duration> {
         let scratch = tempfile::tempdir().unwrap();
         let target =

@@ -1,5 +1,5 @@
-//! Asks what is at paths of the sandbox, with many questions on their way at once: looking at ten thousand
-//! files costs little more than one trip.
+//! Pipelined lookups of paths in the sandbox. Ten thousand files cost little more than one round
+//! trip.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;
@@ -11,12 +11,12 @@ use towline_proto::v1;
 use super::engine::REQUEST;
 use super::link::{Receiver, Sender, SyncError};
 
-/// Requests that are sent before the first of them is answered: few enough to fit into the stream, so that
-/// sending does not wait for the sandbox to read a long file.
+/// Maximum number of outstanding requests. They fit in the stream's buffer, so sending does not
+/// block while the sandbox hashes a large file.
 const AHEAD: usize = 512;
 
-/// Asks what is at these paths now. Each answer is taken as soon as it is there: what the sandbox says
-/// afterwards is newer.
+/// Looks up the current entries of these paths. Each response is handled on arrival, because later
+/// messages from the sandbox are newer.
 pub(super) fn lookup(
     paths: &[TreePath],
     contents: bool,
@@ -52,7 +52,7 @@ fn ask(
     if paths.is_empty() {
         return Ok(());
     }
-    // Contents are read before the answer: few at a time, so that answers keep coming.
+    // The guest hashes contents before it responds, so small requests keep responses flowing.
     let at_once = if contents { 1 } else { REQUEST };
     let (asked, answered) = mpsc::sync_channel(AHEAD);
     std::thread::scope(|scope| {
@@ -75,9 +75,7 @@ fn ask(
             let _ = answered.recv();
             let found = wire::entries(found.entries)?;
             if !found.iter().map(|(path, _)| path).eq(paths.iter()) {
-                return Err(SyncError::Protocol(
-                    "it answered for other paths than were asked".to_owned(),
-                ));
+                return Err(SyncError::Protocol("a response is for the wrong paths".to_owned()));
             }
             for (path, entry) in found {
                 take(path, entry, incoming);

@@ -1,14 +1,14 @@
-//! Keeps the allocator from holding what was freed: to bring a large folder into a sandbox takes far more memory
-//! than to keep it alike from then on, and the daemon stays for long.
-#![expect(unsafe_code, reason = "glibc's allocator is told by C functions")]
+//! Keeps the allocator from retaining freed memory. The initial sync of a large folder needs far
+//! more memory than the steady state, and the daemon is long-lived.
+#![expect(unsafe_code, reason = "glibc's allocator is configured through C functions")]
 
-/// Allocations from this size on are mappings of their own, returned when they are freed. Set, it
-/// stays; unset, glibc raises it with the first large allocation that is freed.
+/// Allocations of at least this size get their own mapping, which is unmapped when freed. Setting
+/// it stops glibc from raising it dynamically.
 const MAPPED_FROM: libc::c_int = 256 << 10;
-/// Arenas: each keeps its own leftovers.
+/// Maximum number of arenas; each retains its own free memory.
 const ARENAS_MAX: libc::c_int = 4;
 
-/// Sets the allocator up. Call it before the first thread starts.
+/// Configures the allocator. Call it before the first thread starts.
 pub fn tune_malloc() {
     // SAFETY: both options take any number and only change how glibc allocates from here on.
     unsafe {
@@ -17,7 +17,7 @@ pub fn tune_malloc() {
     }
 }
 
-/// Returns free memory to the system, after something large.
+/// Returns free memory to the system after a large operation.
 pub fn trim_malloc() {
     // SAFETY: it may be called at any time by any thread.
     unsafe {

@@ -1,4 +1,4 @@
-//! Says how far a move of many files is: files, bytes, how fast, and how long it will take.
+//! Transfer progress: files, bytes, rate and estimated time remaining.
 
 use std::time::{Duration, Instant};
 
@@ -6,26 +6,26 @@ use towline_sdk::human;
 
 use super::Progress;
 
-/// How often it is said: nobody reads faster.
+/// Interval between progress updates.
 const TELL: Duration = Duration::from_millis(200);
 
-/// From then on the speed so far says something of the rest.
+/// Minimum elapsed time before the rate is used for an estimate.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// Files that move in one direction.
+/// The progress of a transfer in one direction.
 pub(super) struct Moving {
     progress: Progress,
     all: Amount,
     done: Amount,
-    /// Bytes of the file that is under way.
+    /// Bytes transferred of the current file.
     part: u64,
-    /// Bytes that were counted and have not left yet.
+    /// Bytes that are counted but not sent yet.
     waiting: u64,
     began: Instant,
     told: Instant,
 }
 
-/// Files, and the bytes in them.
+/// A count of files and their bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Amount {
     files: usize,
@@ -33,7 +33,7 @@ struct Amount {
 }
 
 impl Moving {
-    /// Begins with so many files, which hold so many bytes.
+    /// Starts a transfer of this many files and bytes.
     pub(super) fn new(progress: &Progress, files: usize, bytes: u64) -> Self {
         let (all, now) = (Amount { files, bytes }, Instant::now());
         let (done, progress) = (Amount::default(), progress.clone());
@@ -42,13 +42,13 @@ impl Moving {
         moving
     }
 
-    /// The file under way has been moved up to here.
+    /// Records the offset reached in the current file.
     pub(super) fn reached(&mut self, offset: u64) {
         self.part = offset;
         self.tell_again();
     }
 
-    /// The file under way, of this size, is done with.
+    /// Records that the current file, of this size, is complete.
     pub(super) fn finished(&mut self, size: u64) {
         self.done.files += 1;
         self.done.bytes = self.done.bytes.saturating_add(size);
@@ -56,7 +56,7 @@ impl Moving {
         self.tell_again();
     }
 
-    /// So many of the bytes until now have not left yet.
+    /// Records how many of the counted bytes are not sent yet.
     pub(super) fn waiting(&mut self, bytes: u64) {
         self.waiting = bytes;
         self.tell_again();

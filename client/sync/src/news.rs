@@ -1,5 +1,5 @@
-//! What the laptop knows of the sandbox's tree: from lists that it asks for, from answers, and from what the
-//! guest says unasked. All of it is bounded here, and no id of a content is taken on trust.
+//! The client's view of the sandbox's tree, updated from scans, responses and notifications. All
+//! input is bounded here, and content hashes in listings are not trusted.
 
 use towline_filesync::classes::is_nobodys;
 use towline_filesync::tree::{ENTRIES_MAX, LISTED_MAX};
@@ -12,18 +12,18 @@ use super::link::{Receiver, Sender, SyncError, printable};
 use super::lookup::lookup;
 use super::trees;
 
-/// Bytes of contents that are taken unasked, and how many; beyond that they are asked for.
+/// Limits on the bytes and files of pushed content. Anything beyond them is requested later.
 const AHEAD_MAX: usize = 4 << 20;
 const AHEAD_FILES_MAX: usize = 1024;
 
 impl Engine {
-    /// Asks for all that has changed since the guest's last word.
+    /// Requests all changes since the guest's last report.
     pub(super) fn scan_guest(
         &mut self,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        (self.progress)("looking at the sandbox's files".to_owned());
+        (self.progress)("scanning the sandbox's files".to_owned());
         let (known, git_layout) = (self.state.head.index.clone(), self.git.for_scan());
         out.send(FilesKind::Scan, &v1::FilesScan { known, git_layout })?;
         let mut all = v1::FilesEntries::default();
@@ -35,7 +35,7 @@ impl Engine {
             let page: v1::FilesEntries = wire::expect(&frame, FilesKind::Entries, "ENTRIES")?;
             self.gather(&mut all, page)?;
         };
-        // What it said by itself came before this.
+        // Buffered notifications predate this scan.
         self.take_news(incoming)?;
         self.take_scan(all, scanned)?;
         self.unlisted.values_mut().for_each(|(_, lists)| *lists += 1);
@@ -44,7 +44,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Asks for what is at paths that were not as expected: what is known of them may be wrong.
+    /// Looks up paths that raced, since their cached entries may be wrong.
     pub(super) fn ask_again(
         &mut self,
         paths: &[TreePath],
@@ -62,13 +62,13 @@ impl Engine {
 
     fn gather(&self, all: &mut v1::FilesEntries, page: v1::FilesEntries) -> Result<(), SyncError> {
         if page.changed.len().max(page.unlisted.len()) > PAGE_ENTRIES_MAX {
-            return Err(SyncError::Protocol("it lists too many paths at once".to_owned()));
+            return Err(SyncError::Protocol("a page lists too many paths".to_owned()));
         }
         all.changed.extend(page.changed);
         all.unlisted.extend(page.unlisted);
         let listed = all.changed.len().max(all.unlisted.len()) + self.state.guest.len();
         if listed > 2 * ENTRIES_MAX {
-            return Err(SyncError::Protocol("it lists too many paths".to_owned()));
+            return Err(SyncError::Protocol("the listing has too many paths".to_owned()));
         }
         let contents = || all.contents.iter().chain(&page.contents);
         let bytes: usize = contents().map(|content| content.inline.len()).sum();
@@ -78,7 +78,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Takes over what the guest has said unasked.
+    /// Applies the guest's buffered notifications.
     pub(super) fn take_news(&mut self, incoming: &mut Receiver) -> Result<(), SyncError> {
         let mut all = v1::FilesEntries::default();
         for (answers, news) in incoming.news() {
@@ -104,7 +104,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Takes over what the guest has just answered about a path: what it had said before is old.
+    /// Records the guest's response for a path, which supersedes earlier notifications.
     pub(super) fn answered(&mut self, path: &TreePath, entry: Option<&Entry>, incoming: &Receiver) {
         match entry {
             Some(entry) => {
@@ -140,7 +140,7 @@ impl Engine {
             }) {
                 continue;
             }
-            // An id would be taken on trust: contents are read, or asked for by name.
+            // Drop the untrusted hash. Contents are hashed on download or looked up explicitly.
             self.state.guest.insert(path.clone(), entry.with_content(None));
             self.heard_of(path);
         }

@@ -1,7 +1,7 @@
-//! The frames of one run of changes, without what the node's chunk store has (decision 0039).
+//! Deduplicates one batch of upload frames against the node's chunk store (decision 0039).
 //!
-//! The first of them go as they are, so that an edit waits for no answer. The others are offered, and follow
-//! in order as answers come.
+//! The first frames are sent directly, so a small edit costs no round trip. Later frames are
+//! offered, and completed in order as the replies arrive.
 
 use std::sync::mpsc;
 
@@ -10,10 +10,10 @@ use towline_proto::v1::ChunksHave;
 
 use super::link::{Sender, SyncError};
 
-/// Bytes that go unasked: at 100 Mbit/s they take as long as a question over 20 ms.
+/// Bytes sent without an offer. At 100 Mbit/s they take as long as a 20 ms round trip.
 const UNASKED: usize = 256 << 10;
 
-/// Where the frames of a run go.
+/// The sink for the frames of one batch.
 pub(super) struct Outlet {
     out: Sender,
     /// `None`: the node has no store.
@@ -27,8 +27,8 @@ impl Outlet {
         Self { out, answers, unasked: 0, offers: None }
     }
 
-    /// Sends a frame, now or later. True: it was offered, and somebody must read the stream until the answer
-    /// has come.
+    /// Sends or queues a frame. Returns true if it was offered; the caller must then read the
+    /// stream until the reply arrives.
     pub(super) fn send(&mut self, next: Chunked) -> Result<bool, SyncError> {
         let Some(answers) = self.answers.as_ref().filter(|_| self.unasked >= UNASKED) else {
             self.unasked = self.unasked.saturating_add(next.frame.body.len());
@@ -36,7 +36,8 @@ impl Outlet {
         };
         let offers = self.offers.take().map_or_else(Offers::new, Ok);
         let offers = self.offers.insert(offers.map_err(SyncError::local("compress a file"))?);
-        // One for one: behind all that is answered, this offer would leave the link idle for a round trip.
+        // Complete only one frame per offer. Queued behind all answered frames, this offer would
+        // leave the link idle for a round trip.
         if let Ok(answer) = answers.try_recv() {
             self.out.as_it_is(offers.rest(&answer)?)?;
         }
@@ -46,12 +47,12 @@ impl Outlet {
         self.out.as_it_is(offers.offer(next)).map(|()| true)
     }
 
-    /// Bytes that are still to be sent.
+    /// Returns the number of bytes still to be sent.
     pub(super) fn waiting(&self) -> u64 {
         self.offers.as_ref().map_or(0, |offers| offers.bytes() as u64)
     }
 
-    /// Sends all that waits, and tells after each frame how many bytes still do.
+    /// Sends all queued frames, reporting the remaining bytes after each.
     pub(super) fn drain(&mut self, mut tell: impl FnMut(u64)) -> Result<(), SyncError> {
         let (Some(offers), Some(answers)) = (&mut self.offers, &self.answers) else {
             return Ok(());
@@ -63,13 +64,15 @@ impl Outlet {
         Ok(())
     }
 
-    /// Ends a run that was drained.
+    /// Ends a drained batch.
     pub(super) fn end(self) -> Result<(), SyncError> {
         self.offers.map_or(Ok(()), |offers| self.out.as_it_is(offers.end()))
     }
 }
 
-/// Whoever reads the stream bounds this wait.
+/// Waits for a reply. The stream's reader enforces the timeout.
 fn wait(answers: &mpsc::Receiver<ChunksHave>) -> Result<ChunksHave, SyncError> {
-    answers.recv().map_err(|_| SyncError::Cut { doing: "asking its node", source: None })
+    answers
+        .recv()
+        .map_err(|_| SyncError::Cut { doing: "querying the node's chunk store", source: None })
 }

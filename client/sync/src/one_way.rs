@@ -1,5 +1,5 @@
-//! What goes one way only and was changed where it goes. It stays as it is there, however much that is: only
-//! a barrier looks at it again, and whoever changes something in it.
+//! One-way paths that were modified at their destination. There may be many, so they are reconciled
+//! again only at a barrier or when a descendant changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,12 @@ use towline_filesync::ways::{Way, Ways};
 
 use super::engine::{Pace, ancestors};
 
-/// The paths.
+/// The set of such paths.
 #[derive(Debug, Default)]
 pub(super) struct OneWay(BTreeSet<TreePath>);
 
 impl OneWay {
-    /// Puts those that must be looked at now to where something may have happened; `None`: anywhere.
+    /// Adds the paths that are due to the dirty set, where `None` means all paths.
     pub(super) fn join(
         &mut self,
         suspects: Option<BTreeSet<TreePath>>,
@@ -28,7 +28,7 @@ impl OneWay {
         if matches!(pace, Pace::Settle(_)) {
             suspects.append(&mut self.0);
         } else if !self.0.is_empty() {
-            // A directory that was removed is needed for what is new in it.
+            // A deleted directory is needed again for its new entries.
             let above = suspects.iter().flat_map(ancestors);
             let above: Vec<TreePath> = above.filter(|path| self.0.contains(path)).collect();
             suspects.extend(above);
@@ -36,7 +36,7 @@ impl OneWay {
         Some(suspects)
     }
 
-    /// Takes them out of what a plan was made for.
+    /// Moves the plan's one-way paths out of the dirty set.
     pub(super) fn leave(
         &mut self,
         suspects: &mut BTreeSet<TreePath>,
@@ -46,7 +46,7 @@ impl OneWay {
         for (path, step) in steps {
             match step {
                 Step::Held(Held::OneWay(_)) => self.0.extend(suspects.take(path)),
-                // Whoever touches it where it goes has it with another time from then on.
+                // A file touched at its destination keeps a different time indefinitely.
                 Step::Adopt if ways.of(path, false).is_some() => {
                     suspects.remove(path);
                 }
@@ -55,17 +55,17 @@ impl OneWay {
         }
     }
 
-    /// All of them.
+    /// Returns the paths.
     pub(super) fn paths(&self) -> impl Iterator<Item = &TreePath> {
         self.0.iter()
     }
 
-    /// Why one of them differs, in words. `way`: the only one that it goes.
+    /// Explains why one of the paths differs, given its direction.
     pub(super) fn why(&self, path: &TreePath, way: Option<Way>) -> Option<&'static str> {
         let way = way.filter(|_| self.0.contains(path))?;
         Some(match way {
-            Way::Up => "it only goes up: what the sandbox did to it stays there",
-            Way::Down => "it only comes down: what was done to it here stays here",
+            Way::Up => "upload-only: changes in the sandbox are not downloaded",
+            Way::Down => "download-only: local changes are not uploaded",
         })
     }
 }

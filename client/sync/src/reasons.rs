@@ -1,5 +1,5 @@
-//! Why a path did not sync. The lines of `tow run` and `tow sync flush` and the answer of `tow sync why` all take
-//! their words from here.
+//! The reasons that a path did not sync. `tow run`, `tow sync flush` and `tow sync why` all use
+//! these messages.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use towline_filesync::TreePath;
 use towline_filesync::decide::Side;
 use towline_filesync::guard::Held;
 
-/// Why a path that will sync has not synced yet.
+/// The reason that a path has not synced yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
     /// It changed during each attempt.
@@ -18,17 +18,17 @@ pub enum Wait {
     DatabaseOpen(Side),
 }
 
-/// Why a path did not sync.
+/// The reason that a path did not sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason<'a> {
     Held(Held),
     /// It failed, or cannot be synced.
     Failed(&'a str),
     Waiting(Wait),
-    /// It is on the laptop and cannot go up.
+    /// It exists locally and cannot be uploaded.
     UnfitHere(&'a str),
     Secret,
-    /// Only a sandbox's change to the ignore rules would let it go up.
+    /// Only a sandbox's change to the ignore rules would allow the upload.
     KeptBack,
     /// A sidecar file of a database that is not synced.
     Orphan,
@@ -46,7 +46,7 @@ impl Reason<'_> {
         }
     }
 
-    /// The reason in words, with the next step for this path where there is one.
+    /// Returns the reason as text, with a remedy for this path if there is one.
     pub(super) fn text(self, path: &TreePath) -> String {
         let name = String::from_utf8_lossy(path.name());
         match self {
@@ -58,22 +58,22 @@ impl Reason<'_> {
                 format!("the database is open for writing {}", place(side))
             }
             Self::Secret => {
-                format!("looks like a secret; a line `!{name}` in .towignore lets it go up")
+                format!("looks like a secret; a line `!{name}` in .towignore allows the upload")
             }
             Self::KeptBack => format!(
-                "it would go up only because a sandbox changed what git ignores or tracks; a line `!{name}` in .towignore lets it"
+                "withheld because a sandbox changed what git ignores or tracks; a line `!{name}` in .towignore allows the upload"
             ),
             Self::Orphan => "it belongs to a database that is not synced".to_owned(),
         }
     }
 }
 
-/// Says of a path that it is in conflict, and where the sandbox's version is kept.
+/// Describes a conflict and the location of its conflict copy.
 pub fn conflict_reason(kept: &Path) -> String {
     format!("changed on both sides; this machine's stays, the sandbox's is in {}", kept.display())
 }
 
-/// A side in words.
+/// Returns the display name of a side.
 pub(super) fn place(side: Side) -> &'static str {
     match side {
         Side::Laptop => "on this machine",

@@ -16,7 +16,7 @@ use super::state::Base;
 pub(super) type Unverified = BTreeMap<TreePath, Vec<Base>>;
 
 impl Engine {
-    /// Restores the ancestors that the sandbox's files confirm. Needs a current list of those files.
+    /// Restores the bases that the sandbox's files confirm. Needs a current listing of those files.
     pub(super) fn verify_bases(
         &mut self,
         out: &Sender,

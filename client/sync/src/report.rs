@@ -1,4 +1,4 @@
-//! What a barrier did, and the few lines of it that people should read.
+//! The result of a barrier and its summary for the user.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,64 +9,65 @@ use towline_filesync::guard::Held;
 
 use super::reasons::{Reason, Wait, conflict_reason, place};
 
-/// Most paths that one line names.
+/// Maximum number of paths named in one line.
 const NAMED: usize = 3;
 
-/// Most reasons that are told under one label.
+/// Maximum number of reasons shown under one label.
 const REASONS: usize = 20;
 
-/// What a barrier did.
+/// The result of a barrier.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Paths that went to the sandbox.
+    /// Number of paths uploaded.
     pub went_up: usize,
-    /// Paths that came to the laptop.
+    /// Number of paths downloaded.
     pub came_down: usize,
     /// Paths removed in the sandbox.
     pub removed_there: usize,
     /// Paths removed on the laptop.
     pub removed_here: usize,
-    /// Bytes of content moved, both ways.
+    /// Bytes of content transferred, in both directions.
     pub bytes: u64,
-    /// The sandbox's versions that were kept aside: the path, and where its version lies.
+    /// The conflicts: each path and its conflict copy.
     pub conflicts: Vec<(TreePath, PathBuf)>,
-    /// What the sandbox changed and this machine does not take.
+    /// The sandbox's changes that are held.
     pub held: Vec<(TreePath, Held)>,
-    /// Ignored paths in the sandbox.
+    /// Number of ignored paths in the sandbox.
     pub ignored_count: u64,
-    /// The first of them.
+    /// The first of those ignored paths.
     pub ignored: Vec<TreePath>,
-    /// What looks like a secret and did not go up.
+    /// Paths not uploaded because they look like secrets.
     pub secrets: Vec<TreePath>,
-    /// What did not go up because the sandbox itself changed the ignore rules that kept it back.
+    /// Paths not uploaded because only a sandbox's change to the ignore rules included them.
     pub kept_back: Vec<TreePath>,
-    /// What cannot be synced, and why.
+    /// Paths that cannot be synced, with the reasons.
     pub skipped: Vec<(TreePath, String)>,
-    /// After a command: what cannot go up, and why. Nothing is missing on this machine for that.
+    /// After a command: local paths that cannot be uploaded, with the reasons. No local data is
+    /// missing because of them.
     pub unfit_here: Vec<(TreePath, String)>,
-    /// What failed, and why.
+    /// Paths that failed to sync, with the errors.
     pub failed: Vec<(TreePath, String)>,
     /// The paths that have not synced yet.
     pub unsettled: Vec<TreePath>,
-    /// Why, for those that are open for writing; the others did not stop changing.
+    /// The reasons for unsettled paths that are open for writing. The others kept changing.
     pub waits: BTreeMap<TreePath, Wait>,
     /// Sidecar files that stay on their side because their database does.
     pub orphans: Vec<TreePath>,
-    /// Files with several names that were replaced, and on which side.
+    /// Hard-linked files that were replaced, and on which side.
     pub unlinked: Vec<(TreePath, Side)>,
-    /// Edits here are seen by commands only: the system watches too few directories, or none.
+    /// Local edits sync only at barriers, because some or all directories are unwatched.
     pub unwatched: bool,
-    /// The same in the sandbox.
+    /// Edits in the sandbox sync only at barriers, for the same reason.
     pub unwatched_there: bool,
-    /// Something that should be here by now is only in the sandbox.
+    /// Data that should have been downloaded exists only in the sandbox.
     pub only_there: bool,
 }
 
-/// Paths of a kind that a report keeps while nobody asks for it.
+/// Maximum number of paths per category that a report accumulates between barriers.
 const KEPT_MAX: usize = 10_000;
 
 impl Report {
-    /// Forgets what nobody would read.
+    /// Truncates the lists to [`KEPT_MAX`].
     pub(super) fn bound(&mut self) {
         self.conflicts.truncate(KEPT_MAX);
         self.held.truncate(KEPT_MAX);
@@ -74,7 +75,7 @@ impl Report {
         self.unlinked.truncate(KEPT_MAX);
     }
 
-    /// Each path that did not sync, and why; most important first.
+    /// Returns each path that did not sync with its reason, most important first.
     pub(super) fn reasons(&self) -> impl Iterator<Item = (&TreePath, Reason<'_>)> {
         let held = self.held.iter().map(|(path, held)| (path, Reason::Held(*held)));
         let failed = self.failed.iter().chain(&self.skipped);
@@ -87,7 +88,7 @@ impl Report {
             .chain(self.orphans.iter().map(|path| (path, Reason::Orphan)))
     }
 
-    /// The lines to show, most important first.
+    /// Returns the lines to display, most important first.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (path, aside) in &self.conflicts {
@@ -142,7 +143,7 @@ impl Report {
     }
 }
 
-/// Groups paths by reason; a sandbox may give any number of reasons, of which the first are told.
+/// Groups paths by reason. A sandbox can send any number of reasons, so only the first are kept.
 fn by_reason<'a>(
     items: impl Iterator<Item = (&'a TreePath, Reason<'a>)>,
 ) -> Vec<(Reason<'a>, Vec<&'a TreePath>)> {
@@ -157,7 +158,7 @@ fn by_reason<'a>(
     groups
 }
 
-/// The first few of these paths; what lies below a named one is not named again.
+/// Formats the first few paths, omitting descendants of a named path.
 fn named(paths: &[&TreePath]) -> String {
     let mut sorted = paths.to_vec();
     sorted.sort();
@@ -204,7 +205,7 @@ mod tests {
             [
                 "held: .git/hooks (git could run code from it)",
                 "held: l (the symlink leaves the folder)",
-                "stayed here: sub/.env (looks like a secret; a line `!.env` in .towignore lets it go up)",
+                "stayed here: sub/.env (looks like a secret; a line `!.env` in .towignore allows the upload)",
                 "5 ignored paths stayed in the sandbox (target, a.log, …)",
             ]
         );

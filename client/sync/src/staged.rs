@@ -1,8 +1,8 @@
-//! Keeps what is staged here right when the sandbox commits, pulls or changes branches.
+//! Updates the local git index when the sandbox commits, pulls or switches branches.
 //!
-//! Its index never comes to this machine, because git trusts what an index says. So git itself takes ours
-//! along from the old commit to the new one: what was staged here stays as it is, and nothing else is
-//! staged then.
+//! The sandbox's index is never downloaded, because git trusts an index's content. Instead, git
+//! moves the local index from the old commit to the new one: locally staged changes are preserved,
+//! and nothing else appears staged.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use towline_filesync::{TreePath, guard};
 use super::git_layout::Layout;
 use crate::git::command;
 
-/// Linked worktrees of a repository that are looked at.
+/// Maximum number of linked worktrees examined per repository.
 const WORKTREES_MAX: usize = 100;
 
 /// A repository in the folder whose branches are about to move, or a submodule or linked worktree of one.
@@ -24,17 +24,17 @@ const WORKTREES_MAX: usize = 100;
 pub(super) struct Repository {
     /// Its index.
     pub(super) index: TreePath,
-    /// Where git has its HEAD and its index.
+    /// The git directory, which holds `HEAD` and the index.
     directory: PathBuf,
     top: PathBuf,
-    /// The same below the folder; `None`: the folder itself.
+    /// `top` relative to the folder; `None` for the folder itself.
     below: Option<TreePath>,
-    /// The files of the commit that it is at.
+    /// The tree id of the commit before the update.
     before: String,
 }
 
 impl Repository {
-    /// All whose branches are at these paths. None where git is not installed.
+    /// Returns the repositories that have refs at these paths. Empty if git is not installed.
     pub(super) async fn all<'a>(
         folder: &Path,
         layout: &Layout,
@@ -54,7 +54,7 @@ impl Repository {
             if let Some(mut main) = main {
                 let before = match main.head().await {
                     Ok(before) => Ok(before),
-                    // No commit yet, or none that is here.
+                    // There is no commit yet, or it is not available locally.
                     Err(_) => main.git(&["hash-object", "-t", "tree", "--stdin"], b"").await,
                 };
                 if let Ok(before) = before {
@@ -72,7 +72,7 @@ impl Repository {
         all
     }
 
-    /// One whose commit is not known yet. `below`: where its files are.
+    /// Creates a repository whose commit is not known yet. `below` is its working tree.
     fn at(folder: &Path, directory: &TreePath, below: Option<TreePath>) -> Option<Self> {
         let top = match &below {
             Some(below) => folder.join(below.as_path()),
@@ -83,17 +83,17 @@ impl Repository {
         Some(Self { index, directory, top, below, before: String::new() })
     }
 
-    /// Takes the index along to the commit that is there now.
+    /// Moves the index to the current commit.
     ///
-    /// Git's index says what is synced although it is ignored or looks like a secret. So what `stays` here
-    /// does not come into it, whatever the sandbox commits.
+    /// Paths in the index are synced even if they are ignored or look like secrets. So paths for
+    /// which `stays` is true are never added, regardless of the sandbox's commits.
     pub(super) async fn follow(
         &self,
         mut stays: impl FnMut(&TreePath) -> bool,
     ) -> io::Result<Followed> {
         let mut followed = Followed::default();
         if !self.directory.exists() {
-            // It was removed, as was accepted.
+            // The user accepted the repository's deletion.
             return Ok(followed);
         }
         let after = text(&self.head().await?);
@@ -126,14 +126,14 @@ impl Repository {
         Ok(followed)
     }
 
-    /// Which of these files are here as they were in the commit before, told with their ids. Nothing is
-    /// written: they may lie behind a link that the sandbox made.
+    /// Returns those of these files that still match their object id in the previous commit. Writes
+    /// nothing, because the files may be behind a symlink that the sandbox created.
     async fn unchanged(&self, gone: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<Vec<TreePath>> {
         let is_file = |path: &[u8]| {
             let found = self.top.join(OsStr::from_bytes(path)).symlink_metadata();
             found.is_ok_and(|found| found.is_file())
         };
-        // A line for each; few names would need quotes.
+        // One path per line; skip the rare names that would need quoting.
         let fits =
             |path: &[u8]| !path.contains(&b'\n') && !path.starts_with(b"\"") && is_file(path);
         let gone: Vec<_> = gone.into_iter().filter(|(path, _)| fits(path)).collect();
@@ -148,7 +148,7 @@ impl Repository {
         Ok(same.filter_map(|((path, _), _)| self.here(path)).collect())
     }
 
-    /// One of its paths, below the folder.
+    /// Converts a repository path to a folder path.
     fn here(&self, path: &[u8]) -> Option<TreePath> {
         match &self.below {
             None => TreePath::from_bytes(path).ok(),
@@ -160,7 +160,7 @@ impl Repository {
         self.git(&["rev-parse", "--verify", "--quiet", "HEAD^{tree}"], b"").await
     }
 
-    /// Runs git in a repository of the user's, without what the repository would have it run.
+    /// Runs git in the user's repository, with hooks and other configured programs disabled.
     async fn git(&self, arguments: &[&str], input: &[u8]) -> io::Result<Vec<u8>> {
         let mut git = command::git(&self.directory, &self.top);
         git.args(arguments);
@@ -168,19 +168,19 @@ impl Repository {
     }
 }
 
-/// What became of an index.
+/// The result of an index update.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     pub(super) has_changed: bool,
-    /// What the sandbox committed and stays here.
+    /// Paths that the sandbox committed but that stay local-only.
     pub(super) left_out: Vec<TreePath>,
-    /// What is gone from its commits, and is here as git has it.
+    /// Paths that the commits deleted and that are unmodified locally.
     pub(super) gone: Vec<TreePath>,
-    /// All else that they changed.
+    /// All other paths that the commits changed.
     pub(super) others: Vec<TreePath>,
 }
 
-/// The linked worktrees of a repository whose files are in the folder, too.
+/// Returns the linked worktrees of a repository that are also in the folder.
 fn worktrees(folder: &Path, directory: &TreePath) -> Vec<Repository> {
     let Ok(all) = directory.join(b"worktrees") else { return Vec::new() };
     let found = fs::read_dir(folder.join(all.as_path())).into_iter().flatten().flatten();
@@ -192,11 +192,12 @@ fn worktrees(folder: &Path, directory: &TreePath) -> Vec<Repository> {
     found.take(WORKTREES_MAX).filter_map(worktree).collect()
 }
 
-/// The `.git` of a linked worktree, if that is in the folder. `gitdir`: the repository's file that says where.
+/// Returns the `.git` of a linked worktree if it is in the folder. `gitdir` is the repository's
+/// file that points to it.
 pub(super) fn dot_git_of(folder: &Path, gitdir: &TreePath) -> Option<TreePath> {
     let gitdir = folder.join(gitdir.as_path());
     let said = fs::read_to_string(&gitdir).ok()?;
-    // From there or from the root.
+    // The path is absolute or relative to that file's directory.
     let dot_git = fs::canonicalize(gitdir.parent()?.join(said.trim_end())).ok()?;
     TreePath::from_bytes(dot_git.strip_prefix(folder).ok()?.as_os_str().as_bytes()).ok()
 }
@@ -205,8 +206,9 @@ fn text(output: &[u8]) -> String {
     String::from_utf8_lossy(output).trim().to_owned()
 }
 
-/// Input of `git update-index -z --index-info` from what `git diff-tree -z` says (`:MODE MODE ID ID LETTER`
-/// and a path, in turns), of those that are taken: told the path, whether it is removed, and its id before.
+/// Converts the output of `git diff-tree -z` (alternating `:MODE MODE ID ID LETTER` and path) to
+/// input for `git update-index -z --index-info`. `is_taken` selects the changes, given the path,
+/// whether it is deleted, and its previous id.
 fn changes(moved: &[u8], mut is_taken: impl FnMut(&[u8], bool, &[u8]) -> bool) -> Vec<u8> {
     let mut changes = Vec::new();
     let mut fields = moved.split(|byte| *byte == 0);

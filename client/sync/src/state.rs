@@ -1,9 +1,9 @@
-//! What the laptop keeps of its barriers with a sandbox: the common ancestor of each path, and the
-//! sandbox's tree as last seen.
+//! The client's persistent sync state for a sandbox: the base (common ancestor) of each path, and
+//! the sandbox's last known tree.
 //!
-//! One file, readable by its owner only: a whole record, in parts, and behind it what has changed since, until
-//! that is half as long; then it is replaced atomically. Records that cannot be read count as none:
-//! then both trees are compared by content, which loses nothing.
+//! The state is one file, readable only by its owner: a snapshot in several records, followed by a
+//! log of changes. When the log reaches half the snapshot's size, the file is replaced atomically.
+//! Unreadable records are discarded; both trees are then compared by content, which loses nothing.
 
 mod logged;
 mod unflushed;
@@ -25,40 +25,41 @@ use super::link::SyncError;
 use crate::memory;
 pub(super) use logged::Logged;
 
-/// Version of the file; another one counts as no state.
+/// The file format version. A file of another version is ignored.
 const VERSION: u32 = 2;
 
-/// How long a barrier waits for one of another `tow`.
+/// Maximum wait for the lock held by another `tow`.
 const TURN_MAX: Duration = Duration::from_secs(300);
 
-/// How often it looks whether its turn has come.
+/// Interval between attempts to take the lock.
 const TURN_POLL: Duration = Duration::from_millis(50);
 
-/// Paths of each tree in a part of a whole record: as messages, those of a large folder take more memory than
-/// all that is kept of it.
+/// Paths of each tree per snapshot record. A large folder takes more memory as one message than as
+/// state.
 const PART: usize = 4096;
 
-/// Whoever has written or read more bytes than this gives back the memory that it took.
+/// Free memory is returned to the system after reading or writing more than this many bytes.
 const MUCH: u64 = 1 << 20;
 
 /// Before each record: its length (u64, little endian) and the BLAKE3 of its bytes.
 const HEADER: usize = 8 + 32;
 
-/// The ancestor of one path: how each side had it when they last agreed.
+/// The common ancestor of one path: each side's entry when they last agreed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Base {
     pub(super) laptop: Entry,
     pub(super) guest: Entry,
 }
 
-/// What is neither the sandbox's tree nor an ancestor.
+/// The state other than the sandbox's tree and the bases.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) incarnation: Vec<u8>,
     pub(super) index: Option<v1::FilesIndex>,
-    /// What was ignored here when the sandbox changed ignore rules, as older versions noted it: see `kept.rs`.
+    /// Paths ignored locally when the sandbox changed the ignore rules, as older versions stored
+    /// them. See `withheld.rs`.
     pub(super) kept_back: BTreeSet<TreePath>,
-    /// What stayed here when the sandbox committed.
+    /// Paths that were local-only when the sandbox committed.
     pub(super) committed: BTreeSet<TreePath>,
 }
 
@@ -68,23 +69,23 @@ pub(super) struct State {
     pub(super) head: Head,
     pub(super) guest: Logged<Entry>,
     pub(super) bases: Logged<Base>,
-    /// Where a process that was killed may have agreed on something else since.
+    /// Paths whose base a killed process may have superseded.
     pub(super) doubtful: BTreeSet<TreePath>,
     saved: Saved,
 }
 
-/// What the file holds.
+/// A summary of the state file's content.
 #[derive(Debug, Default)]
 struct Saved {
     head: Head,
-    /// Bytes of the whole record; zero: there is none that can be gone on with.
+    /// Size of the snapshot; zero if the file cannot be appended to.
     whole: u64,
     /// Bytes of all records.
     length: u64,
 }
 
 impl State {
-    /// Forgets the tree and its ancestors: there is another one.
+    /// Discards the tree and the bases, for a new incarnation.
     pub(super) fn begin_anew(&mut self, incarnation: Vec<u8>) {
         self.head.incarnation = incarnation;
         self.head.index = None;
@@ -92,8 +93,8 @@ impl State {
         self.bases.clear();
     }
 
-    /// Removes the ancestors that were agreed on since the last saving. Returns for each path the latest one
-    /// and then, if there is one, the one that it replaced.
+    /// Removes the bases recorded since the last save. Returns each path's latest base, followed by
+    /// the one that it replaced, if any.
     pub(super) fn take_unsaved_bases(&mut self) -> Vec<(TreePath, Vec<Base>)> {
         let mut taken = Vec::new();
         for path in self.bases.changed().clone() {
@@ -105,7 +106,7 @@ impl State {
         taken
     }
 
-    /// The file has all of it.
+    /// Marks the whole state as saved.
     fn note_saved(&mut self) {
         self.saved.head = self.head.clone();
         if self.bases.is_mostly_new() && self.bases.len() > PART {
@@ -115,8 +116,9 @@ impl State {
         self.bases.saved();
     }
 
-    /// Filled one by one, the nodes of a tree are half empty, and they and the ids of contents lie among what is
-    /// gone by now, in pages that cannot be given back. So all of them are freed before any is made anew.
+    /// Compacts the maps. Incremental insertion leaves B-tree nodes half empty and scatters them
+    /// and the content hashes over pages that cannot be released, so all are freed before any is
+    /// reallocated.
     fn move_together(&mut self) {
         let guest = Vec::from_iter(std::mem::take(&mut self.guest));
         let flat = |(path, Base { laptop, guest }): (TreePath, Base)| {
@@ -143,7 +145,7 @@ impl State {
     }
 }
 
-/// The directory of a sandbox's state, held by this barrier.
+/// The locked state directory of a sandbox.
 #[derive(Debug)]
 pub(super) struct Store {
     directory: PathBuf,
@@ -151,12 +153,12 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Opens it and waits for our turn; `waiting` is told when there is something to wait for.
+    /// Opens and locks the directory. Calls `waiting` if the lock is contended.
     pub(super) fn open(directory: &Path, waiting: impl FnOnce()) -> Result<Self, SyncError> {
         Ok(Self { directory: directory.to_owned(), _turn: take_turn(directory, waiting)? })
     }
 
-    /// Reads the state; none when there is none that can be trusted.
+    /// Loads the state; empty if the file is missing or invalid.
     pub(super) fn load(&self) -> State {
         let bytes = fs::read(self.file()).unwrap_or_default();
         let mut state = decode(&bytes).unwrap_or_default();
@@ -165,7 +167,7 @@ impl Store {
         state
     }
 
-    /// Brings the file up to the state.
+    /// Saves the unsaved changes.
     pub(super) fn save(&self, state: &mut State) -> Result<(), SyncError> {
         if state.is_saved() {
             return Ok(());
@@ -188,8 +190,7 @@ impl Store {
         Ok(())
     }
 
-    /// Adds what has changed to the file, and says how long that is; `None` where the whole is to be written
-    /// anew.
+    /// Appends the changes and returns their size; `None` if a new snapshot is due.
     fn add_changes(&self, state: &State) -> io::Result<Option<u64>> {
         let Saved { whole, length, .. } = state.saved;
         let changed = state.guest.changed().len() + state.bases.changed().len();
@@ -202,11 +203,11 @@ impl Store {
         Ok(is_added.then_some(added.len() as u64))
     }
 
-    /// Notes in the file what must be known if this process is killed before it saves: what does not go up,
-    /// and that these paths are about to change. An edit that is taken back would look like none, and lose
-    /// against the sandbox's copy of it.
+    /// Writes an intent record, in case this process is killed before it saves: the withheld paths,
+    /// and that these paths are about to change. Otherwise a reverted edit would look unchanged and
+    /// be overwritten by the sandbox's copy.
     ///
-    /// Not flushed: what a machine that lost its power has of the files is as old as this.
+    /// The record is not flushed: after a power failure the files are equally old.
     pub(super) fn note_ahead<'a>(
         &self,
         state: &mut State,
@@ -233,8 +234,8 @@ impl Store {
             state.saved.length += note.len() as u64;
             paths.into_iter().for_each(|path| state.bases.unsaved(path));
         } else {
-            // There is nothing to go on with: the rest comes with the next saving, the tree that the index is
-            // of as well.
+            // The file cannot be appended to. The next save writes the rest, including the tree
+            // that the index refers to.
             state.saved.head.index = None;
             let length = self.replace([head(&state.saved.head)]).map_err(failed)?;
             (state.saved.whole, state.saved.length) = (length, length);
@@ -244,7 +245,7 @@ impl Store {
         Ok(())
     }
 
-    /// Adds a record; false when the file is not as it was left.
+    /// Appends a record. Returns false if the file is missing or has an unexpected length.
     fn append(&self, length: u64, record: &[u8], flush: bool) -> io::Result<bool> {
         let mut file = match File::options().append(true).open(self.file()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -260,7 +261,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Writes the file anew, a record for each of these, and says how long it is.
+    /// Replaces the file with one record per message and returns its size.
     fn replace(&self, messages: impl IntoIterator<Item = v1::SyncState>) -> io::Result<u64> {
         let path = self.file();
         let new = path.with_extension("new");
@@ -282,14 +283,14 @@ impl Store {
     }
 }
 
-/// Makes a directory, and has it alone while the file is open.
+/// Creates a directory and locks it exclusively until the returned file is closed.
 pub(super) fn take_turn(directory: &Path, waiting: impl FnOnce()) -> Result<File, SyncError> {
     let shown = directory.display();
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(directory)
-        .map_err(SyncError::local(format!("make `{shown}`")))?;
+        .map_err(SyncError::local(format!("create `{shown}`")))?;
     let turn = File::options()
         .create(true)
         .append(true)
@@ -319,7 +320,8 @@ fn wait_for_turn(turn: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
     }
 }
 
-/// The parts of a whole record. The last one has no path, and all else: without it the others are of no tree.
+/// Returns the records of a snapshot. The last one has no paths but the head, without which the
+/// others are invalid.
 fn everything(state: &State) -> impl Iterator<Item = v1::SyncState> {
     let mut guest = state.guest.iter().map(|(path, entry)| entry.to_wire(path));
     let mut bases = state
@@ -382,8 +384,8 @@ fn record(message: &v1::SyncState) -> Vec<u8> {
     record
 }
 
-/// Reads records until the file ends or one is damaged. What an older state knows is true as well, but
-/// nothing may be added behind the damage.
+/// Decodes records up to the end of the file or the first corrupt one. The older state is still
+/// valid, but nothing may be appended after the corruption.
 fn decode(bytes: &[u8]) -> Option<State> {
     let mut state = State::default();
     let mut rest = bytes;
@@ -417,7 +419,7 @@ fn first_record(bytes: &[u8]) -> Option<(v1::SyncState, usize)> {
     (message.version == VERSION).then_some((message, HEADER + body.len()))
 }
 
-/// Paths that were saved; `None` if one is none.
+/// Decodes saved paths; `None` if one is invalid.
 pub(super) fn paths(paths: &[v1::FilesPath]) -> Option<BTreeSet<TreePath>> {
     paths.iter().map(|path| TreePath::from_components(&path.path).ok()).collect()
 }
@@ -446,7 +448,7 @@ fn apply(state: &mut State, message: v1::SyncState) -> Option<()> {
     Some(())
 }
 
-/// Gives back the memory that it took to write or read so many bytes.
+/// Releases the memory used to read or write this many bytes.
 fn tidy_up(bytes: u64) {
     if bytes > MUCH {
         memory::trim_malloc();
@@ -484,7 +486,8 @@ mod tests {
     #[test]
     fn a_change_is_added_and_the_whole_is_written_anew_when_it_pays() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(&scratch.path().join("a/b"), || panic!("nobody else")).unwrap();
+        let store =
+            Store::open(&scratch.path().join("a/b"), || panic!("the lock is free")).unwrap();
         let mut state = filled(&store, 200);
         let size = || fs::metadata(store.file()).unwrap().len();
         let whole = size();
@@ -507,7 +510,7 @@ mod tests {
     #[test]
     fn the_parts_of_a_large_state_count_together() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
+        let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let all = 2 * PART + 1;
         let saved = filled(&store, all);
         assert!(saved.bases.values().all(|base| base.laptop.content().is_some()));
@@ -517,9 +520,9 @@ mod tests {
         state.bases.remove(&path(3));
         store.save(&mut state).unwrap();
         let added = fs::metadata(store.file()).unwrap().len() - whole.len() as u64;
-        assert!((1..300).contains(&added), "{added}: it is gone on with");
+        assert!((1..300).contains(&added), "{added}: the change is appended");
         assert!(same(&store.load(), &state));
-        // Without the last part, nothing says of which tree the others are.
+        // Without the last record, the others belong to no known tree.
         fs::write(store.file(), &whole[..whole.len() - 1]).unwrap();
         assert!(same(&store.load(), &State::default()));
     }
@@ -527,7 +530,7 @@ mod tests {
     #[test]
     fn what_is_about_to_change_is_doubtful_for_whoever_comes_next() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
+        let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let mut state = filled(&store, 20);
         store.note_ahead(&mut state, [&path(3), &path(99)]).unwrap();
         let size = fs::metadata(store.file()).unwrap().len();
@@ -537,7 +540,7 @@ mod tests {
         assert_eq!(next.doubtful, BTreeSet::from([path(3)]));
         next.bases.remove(&path(4));
         store.save(&mut next).unwrap();
-        assert_eq!(store.load().doubtful, next.doubtful, "until somebody has looked");
+        assert_eq!(store.load().doubtful, next.doubtful, "until it is verified");
         // It was not changed after all.
         assert!(!state.is_saved());
         store.save(&mut state).unwrap();
@@ -556,7 +559,7 @@ mod tests {
     #[test]
     fn damage_takes_what_comes_behind_it_and_is_not_written_behind() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(scratch.path(), || panic!("nobody else")).unwrap();
+        let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let mut state = filled(&store, 20);
         let whole = fs::read(store.file()).unwrap().len();
         state.bases.remove(&path(3));

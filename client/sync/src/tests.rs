@@ -1,4 +1,4 @@
-//! Both ends in one process over an in-memory stream, each with a real tree of its own.
+//! Runs both ends in one process over an in-memory stream, each with a real tree.
 
 mod awkward;
 mod chunks;
@@ -265,20 +265,20 @@ async fn huge_and_sparse_files_cost_what_they_hold() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_files_go_in_and_come_back() {
-    let pair = Pair::new();
-    for number in 0..10_000 {
+    let (pair, files) = (Pair::new(), support::sized(3000, 10_000));
+    for number in 0..files {
         write(
             &pair.laptop().join(format!("d{}/f{number}", number % 100)),
             &format!("file {number}"),
         );
     }
     let report = pair.push().await;
-    assert_eq!(report.went_up, 10_100);
-    for number in (0..10_000).step_by(100) {
+    assert_eq!(report.went_up, files + 100);
+    for number in (0..files).step_by(100) {
         write(&pair.guest().join(format!("d0/f{number}")), "changed");
     }
     let report = pair.pull().await;
-    assert_eq!((report.came_down, report.went_up), (100, 0), "{:?}", report.lines());
+    assert_eq!((report.came_down, report.went_up), (files / 100, 0), "{:?}", report.lines());
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
 }
 
@@ -336,13 +336,13 @@ async fn a_file_that_became_another_thing_here_and_was_edited_there_is_kept_once
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
 }
 
-/// Nobody sends it again and again.
+/// The file is not uploaded repeatedly.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_only_the_sandbox_ignores_stays_as_it_is() {
     let pair = Pair::new();
     write(&pair.laptop().join("log"), "first");
     pair.push().await;
-    // Held here, so that only one side has it.
+    // The rule file is held, so only the sandbox has it.
     write(&pair.guest().join(".towignore"), "log\n");
     pair.pull().await;
     for text in ["second", "third"] {
@@ -357,7 +357,7 @@ async fn what_only_the_sandbox_ignores_stays_as_it_is() {
 async fn what_is_guarded_and_was_just_written_here_is_not_called_held() {
     let pair = Pair::new();
     for round in 0..3 {
-        // At this moment: later changes could hide behind its time.
+        // A fresh modification time makes the entry racy.
         fs::write(pair.laptop().join(".envrc"), format!("export ROUND={round}")).unwrap();
         pair.push().await;
         let report = pair.pull().await;

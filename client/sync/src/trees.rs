@@ -1,7 +1,7 @@
-//! Makes the trees that reconciliation sees out of listings, ancestors, and what must not be seen.
+//! Builds the input trees of reconciliation from listings, bases and exclusions.
 //!
-//! Here an unlisted path is told apart from a deleted one: what is still there but ignored, secret
-//! or unreadable on either side is left alone on both.
+//! An unlisted path is distinguished from a deleted one: a path that exists but is ignored, secret
+//! or unreadable on either side is left unchanged on both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub(super) struct Trees {
     pub(super) guest: Nodes,
 }
 
-/// The listings that trees are made of.
+/// The listings from which the trees are built.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Listings<'a> {
     pub(super) bases: &'a BTreeMap<TreePath, Base>,
@@ -31,7 +31,7 @@ pub(super) struct Listings<'a> {
 }
 
 impl Trees {
-    /// Builds what a plan must see of them, without what is excluded.
+    /// Builds the region of the trees that a plan needs, without excluded paths.
     pub(super) fn new(
         listings: Listings<'_>,
         unsettled: &BTreeSet<TreePath>,
@@ -66,7 +66,8 @@ impl Trees {
     }
 }
 
-/// The paths among these, or all, on which both sides may no longer agree. Others need no step.
+/// Returns those of the given paths, or of all paths, on which the sides may disagree. Others need
+/// no step.
 pub(super) fn unsettled(
     suspects: Option<BTreeSet<TreePath>>,
     listings: Listings<'_>,
@@ -106,8 +107,8 @@ fn node(entry: &Entry, content: Content) -> Node {
     Node { what, mode: entry.mode }
 }
 
-/// What is known of a file's bytes without reading them. That the other side's has the same size and time proves
-/// nothing: both may have been written in one tick of a clock, or have been given that time.
+/// Returns the state of a file's content without reading it. Equal size and time on both sides
+/// prove nothing: both files may have been written in one clock tick, or given that time.
 fn content(entry: &Entry, base: Option<&Entry>) -> Content {
     if base.is_some_and(|base| entry.has_content_of(base)) {
         Content::Base
@@ -118,7 +119,7 @@ fn content(entry: &Entry, base: Option<&Entry>) -> Content {
     }
 }
 
-/// Paths that exist on the laptop although its listing does not have them.
+/// Returns the paths that exist locally but are not listed.
 pub(super) fn unlisted_here(
     root: &Root,
     unsettled: &BTreeSet<TreePath>,
@@ -127,13 +128,13 @@ pub(super) fn unlisted_here(
     unsettled
         .iter()
         .filter(|path| !listings.laptop.contains_key(*path))
-        // What cannot be looked at is not known to be gone.
+        // A path that cannot be checked is assumed to exist.
         .filter(|path| root.is_taken(path).unwrap_or(true))
         .cloned()
         .collect()
 }
 
-/// Directories on the laptop that hold nothing but ignored paths and that the sandbox never had.
+/// Returns the local directories that contain only ignored paths and never existed in the sandbox.
 pub(super) fn empty_shells(
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
@@ -147,7 +148,7 @@ pub(super) fn empty_shells(
         .collect()
 }
 
-/// Paths that look deleted in the sandbox: only looking tells whether they are.
+/// Returns the paths that appear deleted in the sandbox. A lookup must confirm each.
 pub(super) fn missing_there(
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
@@ -161,10 +162,10 @@ pub(super) fn missing_there(
         .collect()
 }
 
-/// Refuses an entry from the sandbox that names what is ours.
+/// Rejects an entry from the sandbox that is in one of Towline's own directories.
 pub(super) fn check(path: &TreePath) -> Result<(), SyncError> {
     if path.components().next().is_some_and(|first| OWN_NAMES.contains(&first)) {
-        return Err(SyncError::Protocol(format!("it listed `{path}`, which is not synced")));
+        return Err(SyncError::Protocol(format!("listing contains the reserved path `{path}`")));
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Tells what is gone from what a side has and does not list: ignored, secret or unreadable, or made since
-//! the list was.
+//! Distinguishes deleted paths from paths that exist but are not listed: ignored, secret,
+//! unreadable, or created after the scan.
 //!
-//! What is ignored on one side is left alone on both, and is no longer synced. What was made anew keeps what
-//! both sides last agreed on: else each rebuild would look like an edit on both.
+//! A path that is ignored on one side is left unchanged on both and is no longer synced. A
+//! recreated path keeps its base; otherwise every rebuild would look like an edit on both sides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,20 +15,20 @@ use super::link::{Receiver, Sender, SyncError};
 use super::lookup::lookup;
 use super::trees;
 
-/// So many lists of a sandbox's files that lack one which is there leave no doubt that it is ignored, however
-/// often it changes.
+/// An existing path that is missing from this many of the sandbox's listings counts as ignored,
+/// even if it keeps changing.
 const LISTS: u32 = 3;
 
 impl Engine {
-    /// Remembers what is about to come new.
+    /// Records the new paths that are about to be downloaded.
     pub(super) fn note_arriving(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) {
         let coming = steps.iter().filter(|(_, step)| matches!(step, Step::ToLaptop(_)));
         let new = coming.map(|(path, _)| path).filter(|path| !here.entries.contains_key(*path));
         self.arrived.extend(new.cloned());
     }
 
-    /// A file may come before the rule is gone that ignores it here. It is the sandbox's, and keeps its
-    /// ancestor, for as long as that lists it and nobody here touches it.
+    /// Prunes the newly downloaded paths. A file can arrive before the local rule that ignores it
+    /// is removed. It keeps its base while the sandbox lists it and it is unmodified locally.
     pub(super) fn look_at_arrived(&mut self, here: &Scan) {
         self.arrived.retain(|path| {
             let Some(base) = self.state.bases.get(path) else { return false };
@@ -41,8 +41,9 @@ impl Engine {
         });
     }
 
-    /// Lists a synced file again that one side has removed, and that the other one has ignored since and not
-    /// touched: removals wait, and git's index does not. Else it would stay for good.
+    /// Relists a synced file that one side deleted and that the other has since ignored but not
+    /// modified. Deletions are deferred and git's index is not, so the file would otherwise remain
+    /// forever.
     pub(super) fn list_left_behind(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
@@ -73,7 +74,8 @@ impl Engine {
         })
     }
 
-    /// What is left alone on both sides, because one of them has it but does not list it.
+    /// Returns the paths to leave unchanged on both sides, because one side has them but does not
+    /// list them.
     pub(super) fn excluded(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
@@ -92,7 +94,7 @@ impl Engine {
         let mut missing = trees::missing_there(unsettled, listings);
         let is_here = |path: &TreePath| here.entries.contains_key(path);
         self.unlisted.retain(|path, _| is_here(path) && !self.state.guest.contains_key(path));
-        // Ignored there, as was found out before: that is asked again when it holds nobody up.
+        // Paths known to be ignored in the sandbox are rechecked only outside of live rounds.
         let known = self.unlisted.iter().filter(|(path, _)| !self.state.bases.contains_key(*path));
         for (path, (_, lists)) in known {
             match pace == Pace::Live && *lists > 0 {
@@ -100,7 +102,7 @@ impl Engine {
                 false => missing.push(path.clone()),
             }
         }
-        // Made since the folder was looked at; one that the next look does not list either is not.
+        // A path may have been created after the scan, unless the next scan also omits it.
         let is_new =
             |(path, stamp): &(&TreePath, &Option<Stamp>)| self.made.get(*path) != Some(*stamp);
         self.raced.extend(made.iter().filter(is_new).map(|(path, _)| path.clone()));
@@ -114,7 +116,8 @@ impl Engine {
             let (stamp, lists) = self.unlisted.entry(path.clone()).or_insert((found.stamp, 0));
             let is_same = std::mem::replace(stamp, found.stamp) == found.stamp;
             if *lists == 0 || *lists < LISTS && !is_new && !is_same {
-                // Perhaps made anew since the sandbox said that it is gone: its next list tells.
+                // Possibly recreated after the sandbox reported it deleted; the next listing
+                // decides.
                 self.raced.insert(path.clone());
             }
             excluded.insert(path);

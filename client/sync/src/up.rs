@@ -1,8 +1,8 @@
-//! What goes up: removals, contents, modes and times for the sandbox, pipelined; answers come back
-//! while later changes are still being sent.
+//! Uploads: sends deletions, contents, modes and times to the sandbox. Changes are pipelined, so
+//! results arrive while later changes are still being sent.
 //!
-//! Each change says what it expects in the sandbox. One that meets something else changes nothing,
-//! and its path is looked at again in the next round.
+//! Each change carries the entry that it expects in the sandbox. On a mismatch nothing is changed,
+//! and the path is retried in the next round.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,11 +28,11 @@ use super::offers::Outlet;
 /// Changes in one frame.
 const OPS: usize = 1024;
 
-/// To read a file of this size may take a while in which nothing of it is sent: its zeros are not, nor what the
-/// sandbox has.
+/// Reading a file of this size may take a while without producing output, because zeros and resumed
+/// prefixes are not sent.
 const LONG: u64 = 1 << 20;
 
-/// Before a file of this size it is worth a round trip to send all that was offered.
+/// Before a file of this size, draining all offers is worth a round trip.
 const VERY_LONG: u64 = 64 << 20;
 
 /// One change for the sandbox.
@@ -41,7 +41,7 @@ struct Job {
     path: TreePath,
     expected: Option<Entry>,
     kind: JobKind,
-    /// How many consecutive jobs its group has; 0: it is in none.
+    /// The number of consecutive jobs in its group; 0 if it is in none.
     group_size: usize,
 }
 
@@ -55,7 +55,7 @@ enum JobKind {
 }
 
 impl Job {
-    /// Bytes that it moves.
+    /// Returns the number of bytes to transfer.
     fn bytes(&self) -> u64 {
         match &self.kind {
             JobKind::Put(now, _) => now.stamp.size,
@@ -63,7 +63,8 @@ impl Job {
         }
     }
 
-    /// Whether this version of its file may be sent. A group's files are only valid as they were listed.
+    /// Returns whether this version of the file may be sent. A group's files are valid only as
+    /// listed.
     fn takes(&self, read: &Entry) -> bool {
         self.group_size == 0 || matches!(&self.kind, JobKind::Put(it, _) if read.survived_as(it))
     }
@@ -77,21 +78,21 @@ impl Job {
     }
 }
 
-/// What was sent: its answer comes in the same order.
+/// A record of a sent item. Results arrive in the same order.
 #[derive(Debug)]
 enum Sent {
-    /// A change, and the laptop's version that went up.
+    /// A change, and the local version that was uploaded.
     Job(Box<(Job, Option<Entry>)>),
-    /// It vanished or kept changing here: no answer comes.
+    /// The local file vanished or kept changing; no result follows.
     Raced(TreePath),
-    /// It cannot be read here: no answer comes.
+    /// The local file is unreadable; no result follows.
     Failed(TreePath, String),
     /// An offer to the node's chunk store.
     Offer,
 }
 
 impl Engine {
-    /// Carries out all steps that change the sandbox.
+    /// Applies all steps that change the sandbox.
     pub(super) fn bring_up(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
@@ -106,7 +107,7 @@ impl Engine {
         self.unflushed_there = true;
         let bytes = jobs.iter().map(Job::bytes).fold(0, u64::saturating_add);
         let moving = Moving::new(&self.progress, jobs.len(), bytes);
-        // The sandbox keeps them no longer than until these changes are made.
+        // The sandbox discards its partial files after this batch.
         let begun = std::mem::take(&mut self.parts_there);
         let root = self.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let (tell, sent) = mpsc::channel();
@@ -119,7 +120,7 @@ impl Engine {
                     .send_all(jobs, is_atomic)
             });
             let taken = self.take_results(sent, incoming);
-            // Without that, and without `sent`, the sending thread stops.
+            // Closing this channel and `sent` stops the sending thread.
             incoming.end_offers();
             taken?;
             match sending.join() {
@@ -142,7 +143,7 @@ impl Engine {
         if self.is_live { answers.end() } else { Ok(()) }
     }
 
-    /// Removals from the leaves up, then the rest downwards, branches and groups last.
+    /// Returns the jobs in order: deletions bottom-up, the rest top-down, then git refs and groups.
     fn jobs(&self, steps: &BTreeMap<TreePath, Step>, here: &Scan) -> Vec<Job> {
         let mut removals = Vec::new();
         let mut puts = Vec::new();
@@ -176,7 +177,7 @@ impl Engine {
             let job = Job { path: path.clone(), expected: there.cloned(), kind, group_size: 0 };
             let transfer = self.groups.moves(path).then(|| group_of(path));
             match transfer.as_ref().and_then(|it| self.groups.transfers.get_key_value(it)) {
-                // The sandbox's version is not safe yet.
+                // The conflict copies are not saved yet.
                 Some((_, transfer)) if !transfer.aside.is_empty() => {}
                 Some((database, transfer))
                     if transfer.from == Side::Laptop
@@ -213,21 +214,22 @@ impl Engine {
         jobs.into_iter().map(|job| Job { group_size, ..job }).collect()
     }
 
-    /// Whether the sandbox's version of a conflict is safe: only then may it be replaced.
+    /// Returns whether the conflict copy of a path is saved, which must precede replacing the
+    /// sandbox's version.
     fn is_aside(&self, path: &TreePath) -> bool {
         let is_file = self.state.guest.get(path).is_some_and(|there| there.kind == Kind::File);
         let is_kept = || self.report.conflicts.iter().any(|(other, _)| other == path);
         !self.failed_here.contains(path) && (!is_file || is_kept() && !self.raced.contains(path))
     }
 
-    /// The laptop's version of what both sides hold alike, and what is known of that.
+    /// Returns the local entry of a file on which both sides agree, with its hash if known.
     fn settled(&self, path: &TreePath, now: &Entry) -> Entry {
         let known = self.state.bases.get(path).and_then(|base| base.laptop.content());
         now.clone().with_content(now.content().or(known))
     }
 
     fn touched_here(&self, path: &TreePath, now: &Entry, there: &Entry) -> bool {
-        // Git goes by the time of its index.
+        // Git depends on the modification time of its index.
         now.kind == Kind::File
             && now.stamp.mtime_ns != there.stamp.mtime_ns
             && !self.is_news(path)
@@ -276,30 +278,32 @@ impl Engine {
                     .failed
                     .push((path.clone(), format!("in the sandbox: {}", result.message)));
             }
-            (v1::FilesOutcome::Unspecified, _) => return Err(nonsense("a result says nothing")),
+            (v1::FilesOutcome::Unspecified, _) => return Err(nonsense("a result has no outcome")),
         }
         Ok(())
     }
 
-    /// An index counts as changed when something else is staged.
+    /// Sets the hash of a git index to that of its staged content, so only staging counts as a
+    /// change.
     fn as_staged(&self, path: &TreePath, laptop: Entry) -> Entry {
         if !guard::goes_up_only(path) {
             return laptop;
         }
         let content = content_id(&self.root, path);
-        // What was read must be what went up.
+        // The hash must be of the version that was uploaded.
         if self.root.is_still(path, &laptop) { laptop.with_content(content) } else { laptop }
     }
 
     fn went_up(&mut self, job: &Job, laptop: Entry, there: Option<Entry>) -> Result<(), SyncError> {
-        let there = there.ok_or_else(|| nonsense("what was put in place is not there"))?;
+        let there = there.ok_or_else(|| nonsense("a successful put returned no entry"))?;
         let mut base = there.clone();
         let as_sent = there.kind == laptop.kind
             && (there.kind != Kind::File
                 || (there.stamp.size == laptop.stamp.size
                     && there.stamp.mtime_ns == laptop.stamp.mtime_ns));
         if !as_sent {
-            // Changed again by a process in the sandbox: this is not what went up.
+            // A process in the sandbox changed it again, so the stamp is not of the uploaded
+            // version.
             base.stamp = towline_filesync::Stamp::default();
         }
         if matches!(job.kind, JobKind::Put(..)) {
@@ -312,7 +316,7 @@ impl Engine {
                 // The laptop gets the sandbox's mode in the next round.
                 self.raced.insert(job.path.clone());
             }
-            // What was gone by: it shows who has changed it.
+            // Record the mode that the plan used, which shows which side changed it.
             laptop.mode = listed.mode;
         }
         self.record(&job.path, laptop, base);
@@ -324,7 +328,7 @@ impl Engine {
 /// Reads the laptop's files and sends them.
 struct Uploader {
     root: Root,
-    /// What the sandbox has of files since an earlier stream.
+    /// The sandbox's partial files from an earlier stream.
     begun: BTreeMap<TreePath, Beginning>,
     out: Outlet,
     tell: mpsc::Sender<Sent>,
@@ -372,7 +376,7 @@ impl Uploader {
 
     fn frame(&mut self, frame: Chunked) -> Result<(), SyncError> {
         if self.out.send(frame)? {
-            // The receiving end is gone only when the barrier failed; then no answer comes.
+            // The receiver is gone only if the barrier failed, and then no reply comes.
             let _ = self.tell.send(Sent::Offer);
             self.moving.waiting(self.out.waiting());
         }
@@ -409,7 +413,7 @@ impl Uploader {
         let mut streamed = false;
         let mut broken = None;
         if job.bytes() >= LONG {
-            // That may take longer than the answers to what waits here are waited for.
+            // The read may outlast the timeout for the results of the queued ops.
             self.flush()?;
         }
         if job.bytes() >= VERY_LONG {
@@ -423,7 +427,7 @@ impl Uploader {
                 }
                 self.moving.reached(offset);
                 let sent = match (std::mem::replace(&mut streamed, true), block) {
-                    // It has what is before.
+                    // The sandbox already has the bytes before this offset.
                     (false, []) => self.announce(&job, now, mode, offset),
                     (false, _) => self.announce(&job, now, mode, 0),
                     (true, _) => Ok(()),
@@ -447,7 +451,8 @@ impl Uploader {
             self.frame(wire::frame(FilesKind::OpEnd, &v1::FilesEnd { whole, entry: None }).into())?;
         }
         match read {
-            // It was announced, so an answer comes: that nothing was changed.
+            // The op was announced, so a result follows; it reports no change unless the file was
+            // whole.
             Ok(read) if streamed => Ok(Sent::Job(Box::new((job, Some(read.entry))))),
             Err(_) if streamed => {
                 Ok(Sent::Job(Box::new((job, Some(Entry::new(Kind::File, mode))))))
@@ -463,7 +468,7 @@ impl Uploader {
         }
     }
 
-    /// Opens a file, and passes over what the sandbox has of it.
+    /// Opens a file and skips the prefix that the sandbox already has.
     fn open(&mut self, root: &Root, path: &TreePath) -> io::Result<Reading> {
         let mut reading = Reading::open(root, path)?;
         if let Some(begun) = self.begun.remove(path) {
@@ -472,7 +477,7 @@ impl Uploader {
         Ok(reading)
     }
 
-    /// Says that the blocks of a file follow, from this byte on.
+    /// Announces that the blocks of a file follow, starting at `from`.
     fn announce(&mut self, job: &Job, now: &Entry, mode: u32, from: u64) -> Result<(), SyncError> {
         let wanted = Entry { mode, ..now.clone() };
         let op =
@@ -495,16 +500,16 @@ impl Uploader {
     }
 }
 
-/// Answers as they come, in the order sent.
+/// The stream of results, in the order of the ops.
 struct Results<'a> {
     incoming: &'a mut Receiver,
     page: std::vec::IntoIter<v1::FilesResult>,
-    /// How many the node was made until now.
+    /// The number of offers made to the node so far.
     offers: u64,
     ended: bool,
 }
 
-/// A checked answer.
+/// A validated result.
 struct Answer {
     outcome: v1::FilesOutcome,
     entry: Option<Entry>,
@@ -516,14 +521,14 @@ impl Results<'_> {
         let page: v1::FilesResults =
             self.incoming.expect(FilesKind::Results, "waiting for its results")?;
         if page.results.is_empty() && !page.last {
-            return Err(nonsense("it sent an empty page"));
+            return Err(nonsense("empty page"));
         }
         self.ended |= page.last;
         self.page = page.results.into_iter();
         Ok(())
     }
 
-    /// Waits until nothing of the changes is left where they were made ready.
+    /// Waits for the last page, after which the sandbox has removed its stage.
     fn end(&mut self) -> Result<(), SyncError> {
         while !self.ended {
             self.turn_page()?;
@@ -537,15 +542,15 @@ impl Results<'_> {
                 break result;
             }
             if self.ended {
-                return Err(nonsense("it gave too few results"));
+                return Err(nonsense("too few results"));
             }
             self.turn_page()?;
         };
         let outcome = result.outcome();
-        let entry = result.entry.ok_or_else(|| nonsense("a result is about nothing"))?;
+        let entry = result.entry.ok_or_else(|| nonsense("a result has no entry"))?;
         let (path, entry) = wire::entries(vec![entry])?.remove(0);
         if path != *asked {
-            return Err(nonsense("it answered for another path than was sent"));
+            return Err(nonsense("a result is for the wrong path"));
         }
         Ok(Answer { outcome, entry, message: printable(&result.message) })
     }

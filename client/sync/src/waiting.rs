@@ -1,5 +1,5 @@
-//! Which steps of a plan wait: what may be half of something until it is quiet, and removals without number
-//! until the command has ended.
+//! Defers steps of a plan: possibly unfinished operations until the folder is idle, and bulk
+//! deletions until the command ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,13 @@ use super::engine::{Engine, Pace, paths_of};
 use super::link::Receiver;
 use super::state::Base;
 
-/// Files that a sandbox removes here in the midst of a command, or a tenth of the folder if that is more.
-/// Others wait for the command's end, when it shows whether most of the folder has vanished.
+/// Number of local files that a sandbox can delete during a command, or a tenth of the folder if
+/// that is more. Further deletions wait for the command's end, when a mass deletion can be
+/// detected.
 const REMOVED_MAX: usize = 100;
 
 impl Engine {
-    /// Takes out the steps that wait: for quiet, or for the next barrier.
+    /// Removes the steps that must wait for an idle folder or the next barrier.
     pub(super) fn put_off(
         &mut self,
         steps: &mut BTreeMap<TreePath, Step>,
@@ -32,7 +33,7 @@ impl Engine {
                 true
             }
             (Pace::Live, Step::RemoveLaptop | Step::RemoveGuest) => true,
-            // What is in the directory goes first, and that waits.
+            // The directory's content must be deleted first, and deletions are deferred.
             (Pace::Live, Step::ToLaptop(_)) => self.replaces_directory(path),
             (Pace::Quiet, Step::ToLaptop(_)) => is_much && self.replaces_directory(path),
             (Pace::Live, Step::ToGuest(_)) => self.root.is_open_for_writing(path),
@@ -51,20 +52,20 @@ impl Engine {
         self.put_off = waiting;
     }
 
-    /// Whether something else is in the sandbox where a directory is here.
+    /// Returns whether the sandbox replaced a local directory with another file type.
     fn replaces_directory(&self, path: &TreePath) -> bool {
         let was = self.state.bases.get(path).map(|base| base.laptop.kind);
         let is = self.state.guest.get(path).map(|there| there.kind);
         was == Some(Kind::Directory) && is != was
     }
 
-    /// Whether a sandbox removes more here than it may in the midst of a command.
+    /// Returns whether the sandbox's deletions exceed the limit during a command.
     fn removes_much(&self, steps: &BTreeMap<TreePath, Step>) -> bool {
         let removed = self.files_removed + paths_of(steps, Step::RemoveLaptop).len();
         removed > REMOVED_MAX && removed * 10 > self.files() + self.files_removed
     }
 
-    /// Files and links that both sides had when they last agreed.
+    /// Counts the files and symlinks that have a base.
     pub(super) fn files(&self) -> usize {
         let counts = |(path, base): &(&TreePath, &Base)| {
             base.laptop.kind != Kind::Directory && !self.is_kept_by_git(path)
@@ -72,8 +73,8 @@ impl Engine {
         self.state.bases.iter().filter(counts).count()
     }
 
-    /// Whether git has a file that the sandbox removed: a commit that the sandbox left had it, or it is a loose
-    /// object where there are packs, as after `git gc`.
+    /// Returns whether git has a copy of a file that the sandbox deleted: it was in the previous
+    /// commit, or it is a loose object in a repository with packs, as after `git gc`.
     pub(super) fn is_kept_by_git(&self, path: &TreePath) -> bool {
         let is_pack = |path: &TreePath| path.name().ends_with(b".pack");
         self.uncommitted.contains(path)

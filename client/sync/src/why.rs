@@ -1,4 +1,4 @@
-//! Finds out why a path is, or is not, the same on both sides after a barrier.
+//! Explains the sync status of a path after a barrier.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::reasons::{Reason, Wait};
 use super::report::Report;
 
 impl Engine {
-    /// Which of the paths that did not settle are open for writing, and where.
+    /// Returns the unsettled paths that are open for writing, and on which side.
     pub(super) fn waits(
         &self,
         out: &Sender,
@@ -32,7 +32,7 @@ impl Engine {
         Ok(waits)
     }
 
-    /// The answer of `tow sync why`, after the barrier that made this report.
+    /// Returns the output of `tow sync why`, given the preceding barrier's report.
     pub(super) fn why(
         &mut self,
         path: &TreePath,
@@ -44,7 +44,7 @@ impl Engine {
             return Ok(format!("{}: {}", reason.label(), reason.text(path)));
         }
         let left = self.here.why_left(&self.root, path);
-        if let Some(why) = left.map_err(SyncError::local("look at the folder's rules"))? {
+        if let Some(why) = left.map_err(SyncError::local("read the folder's ignore rules"))? {
             return Ok(format!("stays here: {why}"));
         }
         if let Some(why) = self.one_way.why(path, self.way(path)) {
@@ -52,7 +52,7 @@ impl Engine {
         }
         let (here, there) = (self.here.scan().entries.get(path), self.state.guest.get(path));
         if there.is_some() && guard::goes_up_only(path) {
-            return Ok("it only goes up: each side's git keeps its own".to_owned());
+            return Ok("upload-only: each side's git maintains its own index".to_owned());
         }
         if here.is_some() && there.is_some() && self.state.bases.contains_key(path) {
             return Ok("synced: both sides have the same".to_owned());
@@ -78,7 +78,8 @@ impl Engine {
         .to_owned())
     }
 
-    /// A report names a held path only when it has changed; the engine knows all of them.
+    /// Returns the reason that a path did not sync. A report lists a held path only when it
+    /// changed, so the engine's list is checked first.
     fn reason<'a>(&self, path: &TreePath, report: &'a Report) -> Option<Reason<'a>> {
         let reported = || report.reasons().find(|(other, _)| *other == path).map(|(_, it)| it);
         self.held_as(path).map(Reason::Held).or_else(reported)

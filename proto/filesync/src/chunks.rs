@@ -1,11 +1,11 @@
-//! Frames without what the node has seen before: the laptop offers the digests of a frame's chunks, the node
-//! says which of them it has, and puts the frame together from those and the rest.
+//! Upload deduplication. The client offers the digests of a frame's chunks, the node replies with
+//! those that it has, and then reassembles the frame from its store and the remaining bytes.
 //!
-//! The exchange is that of LBFS (Muthitacharoen, Chen, Mazières, SOSP 2001), with many offers under way.
-//! Pure; where chunks are kept is the node agent's affair.
+//! This is the LBFS exchange (Muthitacharoen, Chen, Mazières, SOSP 2001), with pipelined offers.
+//! Pure; the node agent provides the store.
 //!
-//! The invariant: a frame comes out as it went in. The node holds in memory what it has said that it has, so
-//! nothing that becomes of its store can make an answer wrong afterwards.
+//! Invariant: a reassembled frame equals the original. The node pins the chunks that it has
+//! confirmed in memory, so later eviction from its store cannot invalidate a reply.
 
 #[cfg(test)]
 mod tests;
@@ -24,29 +24,30 @@ use towline_proto::v1;
 use crate::packed::{Packer, Unpacker, WINDOW_LOG};
 use crate::wire::{self, FilesKind, WireError};
 
-/// Bytes of the shortest chunk: a digest would be much of what a shorter one takes when it is compressed.
+/// Minimum chunk size. For a smaller chunk, the digest would be a large part of its compressed
+/// size.
 const CHUNK_MIN: usize = 256;
 
-/// Bytes of frames that are offered and not yet sent. Sources shrink to a fifth, and that is three round
-/// trips of 80 ms at 100 Mbit/s.
+/// Maximum bytes of frames offered but not yet sent. Source code compresses to a fifth, which makes
+/// this three round trips of 80 ms at 100 Mbit/s.
 const WINDOW: usize = 16 << 20;
 
-/// How many such frames there are at most.
+/// Maximum number of frames offered but not yet sent.
 pub const OFFERS_MAX: usize = 1024;
 
-/// Where a node keeps the chunks of one laptop. It may forget any at any time.
+/// A node's chunk cache for one client. It may evict any chunk at any time.
 pub trait ChunkStore {
-    /// The bytes that have this digest and size, and never any others.
+    /// Returns the chunk with exactly this digest and size, if stored.
     fn get(&mut self, digest: &Hash, size: usize) -> Option<Bytes>;
 
-    /// Keeps chunks whose digests were checked.
+    /// Stores chunks whose digests were verified.
     fn put(&mut self, chunks: &[(Hash, &[u8])]);
 }
 
-/// A frame, and where in its body the contents of files are.
+/// A frame and the ranges of its body that hold file content.
 #[derive(Debug)]
 pub struct Chunked {
-    /// All of it.
+    /// The whole frame.
     pub frame: Frame,
     chunks: Vec<Range<usize>>,
 }
@@ -81,7 +82,7 @@ impl From<Frame> for Chunked {
     }
 }
 
-/// The laptop's end of one run of frames.
+/// The client's end of one batch of frames.
 #[derive(Debug)]
 pub struct Offers {
     waiting: VecDeque<Chunked>,
@@ -90,27 +91,27 @@ pub struct Offers {
 }
 
 impl Offers {
-    /// Begins one; an error means that there is no memory.
+    /// Starts a batch. Fails only if memory is exhausted.
     pub fn new() -> io::Result<Self> {
         Ok(Self { waiting: VecDeque::new(), bytes: 0, packer: Packer::new(WINDOW_LOG)? })
     }
 
-    /// Bytes of the frames that wait for an answer.
+    /// Returns the size of the frames that await a reply.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether none does.
+    /// Returns whether no frame awaits a reply.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Whether this one may be offered before the rest of another is sent.
+    /// Returns whether this frame can be offered without first completing an earlier one.
     pub fn has_room_for(&self, next: &Chunked) -> bool {
         self.waiting.len() < OFFERS_MAX && self.bytes + next.frame.body.len() <= WINDOW
     }
 
-    /// Keeps a frame, and returns what to send for now.
+    /// Queues a frame and returns the offer to send.
     pub fn offer(&mut self, next: Chunked) -> Frame {
         let mut end = 0;
         let number = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -125,11 +126,11 @@ impl Offers {
         Frame::message(FrameKind::ChunksOffer, &offer)
     }
 
-    /// Takes the answer to the oldest offer, and returns what is left to send of its frame.
+    /// Consumes the reply to the oldest offer and returns the part of its frame still to send.
     pub fn rest(&mut self, answer: &v1::ChunksHave) -> Result<Frame, WireError> {
         let oldest = self.waiting.pop_front().filter(|it| it.chunks.len() == answer.have.len());
         let Chunked { frame, chunks } =
-            oldest.ok_or(WireError::Chunks("an answer fits no offer"))?;
+            oldest.ok_or(WireError::Chunks("reply matches no offer"))?;
         self.bytes -= frame.body.len();
         let (mut body, mut from) = (Vec::new(), 0);
         for (chunk, _) in chunks.iter().zip(&answer.have).filter(|(_, has)| **has) {
@@ -138,18 +139,18 @@ impl Offers {
         }
         body.extend_from_slice(&frame.body[from..]);
         let rest = self.packer.pack(&Frame { kind: frame.kind, body: body.into() });
-        let rest = rest.map_err(|_| WireError::Packed("cannot be made"))?;
+        let rest = rest.map_err(|_| WireError::Packed("cannot be encoded"))?;
         Ok(Frame::raw(FrameKind::ChunksRest, [&[rest.kind][..], &rest.body].concat()))
     }
 
-    /// Ends the run when nothing waits any more, and returns what tells the node.
+    /// Ends a drained batch and returns the end marker for the node.
     pub fn end(self) -> Frame {
         Frame::raw(FrameKind::ChunksRest, Bytes::new())
     }
 }
 
-/// The node's end of a stream. It holds at most 16 MiB of chunks and a window of the compression, and nothing
-/// between two runs. After an error it is of no more use.
+/// The node's end of a stream. It holds at most 16 MiB of chunks and one compression window, and
+/// nothing between batches. It is unusable after an error.
 #[derive(Debug, Default)]
 pub struct Assembler {
     offers: VecDeque<Vec<Offered>>,
@@ -166,7 +167,7 @@ struct Offered {
 }
 
 impl Assembler {
-    /// Answers an offer.
+    /// Replies to an offer.
     pub fn answer(
         &mut self,
         offer: &Frame,
@@ -176,12 +177,12 @@ impl Assembler {
         for chunk in offer.decode::<v1::ChunksOffer>()?.chunks {
             let (gap, size) = (chunk.gap as usize, chunk.size as usize);
             let digest = Hash::from_slice(&chunk.blake3).ok().filter(|_| size >= CHUNK_MIN);
-            let digest = digest.ok_or(WireError::Chunks("one is too short, or has no digest"))?;
+            let digest = digest.ok_or(WireError::Chunks("chunk is too short or has no digest"))?;
             self.bytes = self.bytes.saturating_add(size);
             offered.push(Offered { gap, size, digest, held: None });
         }
         if self.bytes > WINDOW || self.offers.len() >= OFFERS_MAX {
-            return Err(WireError::Chunks("too many are offered at once"));
+            return Err(WireError::Chunks("too many outstanding offers"));
         }
         for chunk in &mut offered {
             chunk.held = store.get(&chunk.digest, chunk.size);
@@ -191,7 +192,8 @@ impl Assembler {
         Ok(Frame::message(FrameKind::ChunksHave, &v1::ChunksHave { have }))
     }
 
-    /// The frame of the oldest offer; its new chunks are kept. `None`: this was the end of a run.
+    /// Reassembles the frame of the oldest offer and stores its new chunks. Returns `None` at the
+    /// end of a batch.
     pub fn assemble(
         &mut self,
         rest: &Frame,
@@ -207,7 +209,7 @@ impl Assembler {
                 *self = Self::default();
                 Ok(None)
             }
-            _ => Err(WireError::Chunks("not as many frames have come as were offered")),
+            _ => Err(WireError::Chunks("frame count differs from offer count")),
         }
     }
 
@@ -216,7 +218,8 @@ impl Assembler {
             return Ok(frame);
         }
         let unpacker = self.unpacker.take().map_or_else(Unpacker::new, Ok);
-        let unpacker = unpacker.map_err(|_| WireError::Packed("finds no memory"))?;
+        let unpacker =
+            unpacker.map_err(|_| WireError::Packed("cannot be decoded: out of memory"))?;
         self.unpacker.insert(unpacker).unpack(&frame)
     }
 }
@@ -228,10 +231,10 @@ fn join(
 ) -> Result<Bytes, WireError> {
     let held: usize = offered.iter().filter_map(|chunk| chunk.held.as_ref()).map(Bytes::len).sum();
     if held + rest.len() > FRAME_BODY_MAX {
-        return Err(WireError::Chunks("their frame becomes too long"));
+        return Err(WireError::Chunks("reassembled frame is too long"));
     }
     let (mut body, mut new) = (Vec::with_capacity(held + rest.len()), Vec::new());
-    let mut take = |len| rest.split_off(..len).ok_or(WireError::Chunks("their frame is too short"));
+    let mut take = |len| rest.split_off(..len).ok_or(WireError::Chunks("frame is too short"));
     for chunk in offered {
         body.extend_from_slice(take(chunk.gap)?);
         if let Some(held) = &chunk.held {
@@ -240,7 +243,7 @@ fn join(
         }
         let bytes = take(chunk.size)?;
         if blake3::hash(bytes) != chunk.digest {
-            return Err(WireError::Chunks("one is not what was offered"));
+            return Err(WireError::Chunks("chunk does not match its digest"));
         }
         body.extend_from_slice(bytes);
         new.push((chunk.digest, bytes));
@@ -250,7 +253,7 @@ fn join(
     Ok(body.into())
 }
 
-/// Feeds a stranger's frame to a node's end, whose store has half of all chunks; for fuzzing.
+/// Feeds an untrusted frame to an assembler whose store has half of all chunks. For fuzzing.
 pub(crate) fn fuzz(node: &mut Assembler, frame: &Frame) {
     struct Half;
     impl ChunkStore for Half {

@@ -1,8 +1,8 @@
-//! Classes of paths: what is synced, what stays on its own side, and what is never looked at.
+//! Path classification: synced, ignored, secret or never synced.
 //!
-//! Pure: rule files come in as bytes, from the root downwards. Git's rules apply per working tree, as in
-//! git; `.towignore` applies across them and takes precedence. An ignored path stays on the side where
-//! it is; a path that git tracks is not ignored.
+//! Pure: rule files are passed in as bytes, from the root downwards. Git's rules apply per working
+//! tree, as in git; `.towignore` applies across them and takes precedence. An ignored path stays on
+//! its own side; a path that git tracks is not ignored.
 
 use std::collections::BTreeMap;
 
@@ -14,25 +14,25 @@ pub use crate::patterns::RULES_BYTES_MAX;
 use crate::patterns::{Grammar, IgnoreFileError, Pattern, Patterns};
 use crate::ways::Ways;
 
-/// Where ends keep what is theirs, at the root of a folder.
+/// Towline's own directories at the root of a folder.
 pub const OWN_NAMES: [&[u8]; 2] = [b".tow", b".tow-stage"];
 
-/// What happens to a path.
+/// The sync class of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// It goes both ways.
+    /// Synced.
     Sync,
-    /// It stays on its side because an ignore rule says so.
+    /// Excluded by an ignore rule.
     Ignored,
-    /// It is nobody's business: editor locks, git's locks, our own.
+    /// Never synced: editor locks, git's locks and Towline's own files.
     Never,
-    /// It looks like a secret by its name and does not go up.
+    /// Named like a secret, and not uploaded.
     Secret,
-    /// It is a secret if it holds a private key.
+    /// A secret only if it contains a private key.
     SecretIfKey,
 }
 
-/// The rules that hold at one place of a tree while it is walked.
+/// The stack of rules in effect during a tree walk.
 #[derive(Debug)]
 pub struct Rules {
     git: bool,
@@ -50,14 +50,14 @@ struct Level {
     git: Patterns,
     /// The directory is the top of a working tree.
     is_top: bool,
-    /// The directory itself is ignored: only what git tracks counts in it.
+    /// The directory itself is ignored, so only tracked paths in it are synced.
     ignored: bool,
     /// A `.towignore` ignores the directory or one of its parents.
     tow_ignored: bool,
 }
 
 impl Level {
-    /// A path as the rules of this directory see it.
+    /// Returns a path relative to this directory.
     fn inside<'a>(&self, path: &'a TreePath) -> &'a [u8] {
         let skip = self.directory.as_ref().map_or(0, |directory| directory.as_bytes().len() + 1);
         &path.as_bytes()[skip..]
@@ -162,7 +162,8 @@ impl Rules {
         rules
     }
 
-    /// Rules without working trees. `git`: `.gitignore` files count. `secrets_stay`: this is the laptop.
+    /// Creates rules without working trees. `git` enables `.gitignore` files; `secrets_stay` is set
+    /// on the client.
     pub(crate) fn empty(git: bool, secrets_stay: bool) -> Self {
         let (worktrees, ways, levels) = Default::default();
         Self { git, secrets_stay, worktrees, ways, levels }
@@ -224,7 +225,7 @@ impl Rules {
         tow.and(git)
     }
 
-    /// What goes one way only.
+    /// Returns the upload-only and download-only rules.
     pub fn ways(&self) -> &Ways {
         &self.ways
     }
@@ -242,8 +243,8 @@ impl Rules {
         worktree.tracked.differing_from(&before)
     }
 
-    /// Replaces the tracked paths by what `read` returns for each index and the top of its working tree. Returns
-    /// the paths that differ, and whether each is tracked now.
+    /// Replaces the tracked paths with the result of `read` for each index and the top of its
+    /// working tree. Returns the paths that differ, and whether each is tracked now.
     pub fn track_all(
         &mut self,
         read: impl Fn(&TreePath, Option<&TreePath>) -> Tracked,
@@ -274,12 +275,12 @@ impl Rules {
         })
     }
 
-    /// Whether an ignored directory must be entered all the same.
+    /// Returns whether a directory contains tracked paths, and so must be entered even if ignored.
     pub fn tracks_below(&self, directory: &TreePath) -> bool {
         self.tracks(directory, true, |tracked| tracked.has_below(directory))
     }
 
-    /// The class of a path in the directory that was entered last.
+    /// Classifies a path in the current directory.
     pub fn class(&self, path: &TreePath, is_directory: bool) -> Class {
         if self.tracks(path, is_directory, |tracked| tracked.contains(path)) && !is_nobodys(path) {
             return Class::Sync;
@@ -287,7 +288,7 @@ impl Rules {
         self.class_untracked(path, is_directory)
     }
 
-    /// The class that a path would have if git did not track it.
+    /// Classifies a path as if git did not track it.
     pub fn class_untracked(&self, path: &TreePath, is_directory: bool) -> Class {
         if is_nobodys(path) {
             return Class::Never;
@@ -303,7 +304,8 @@ impl Rules {
         }
     }
 
-    /// `Some(false)`: a `.towignore` lets it through by name.
+    /// Returns whether the rules ignore a path; `Some(false)` if a `.towignore` explicitly includes
+    /// it.
     fn verdict(&self, path: &TreePath, is_directory: bool) -> Option<bool> {
         if self.levels.last().is_some_and(|level| level.ignored) {
             return Some(true);
@@ -354,14 +356,14 @@ impl Rules {
         None
     }
 
-    /// Whether a `.towignore` lets a path through by name, or has it go one way, in the directory that was
-    /// entered last.
+    /// Returns whether a `.towignore` explicitly includes a path in the current directory, or gives
+    /// it a direction.
     pub fn lets_through(&self, path: &TreePath, is_directory: bool) -> bool {
         self.tow_pattern(path, is_directory).is_some_and(|(pattern, _)| !pattern.ignores())
             || self.ways.of(path, is_directory).is_some()
     }
 
-    /// The rule that ignores a path in the directory that was entered last, and its file.
+    /// Describes the rule that ignores a path in the current directory, with its file.
     pub fn ignoring(&self, path: &TreePath, is_directory: bool) -> Option<String> {
         let tow = self.tow_pattern(path, is_directory);
         let (pattern, source) = tow.or_else(|| self.git_pattern(path, is_directory))?;
@@ -373,7 +375,7 @@ impl Rules {
     }
 }
 
-/// Files that only mean something to a process on their own side.
+/// Returns whether a path is meaningful only to processes on its own side, such as a lock file.
 pub fn is_nobodys(path: &TreePath) -> bool {
     let name = path.name();
     if path.components().next().is_some_and(|first| OWN_NAMES.contains(&first)) {
@@ -390,17 +392,17 @@ pub fn is_nobodys(path: &TreePath) -> bool {
         || (name.starts_with(b".") && (name.ends_with(b".swp") || name.ends_with(b".swo")))
 }
 
-/// Whether it is a lock by which git commands keep each other out.
+/// Returns whether a path is one of git's lock files.
 pub fn is_git_lock(path: &TreePath) -> bool {
     path.name().ends_with(b".lock") && path.components().any(|name| name == b".git")
 }
 
-/// Whether the name of a file suggests that it holds a secret.
+/// Returns whether a file's name suggests that it contains a secret.
 pub fn may_be_secret(path: &TreePath) -> bool {
     secret(path) != Class::Sync
 }
 
-/// Names that usually hold secrets. Examples and templates of them do not.
+/// Classifies names that usually denote secrets. Examples and templates are exempt.
 fn secret(path: &TreePath) -> Class {
     let name = path.name().to_ascii_lowercase();
     let harmless = [&b"example"[..], b"sample", b"template", b"dist", b"defaults"];
@@ -431,7 +433,7 @@ fn secret(path: &TreePath) -> Class {
     }
 }
 
-/// Whether the beginning of a file shows a private key in one of the text forms.
+/// Returns whether the start of a file contains a PEM-encoded private key.
 pub fn holds_private_key(beginning: &[u8]) -> bool {
     beginning.windows(16).any(|window| window == b"PRIVATE KEY-----")
 }
@@ -477,7 +479,7 @@ mod tests {
         let mut rules = rules(true, "*.o\n.env\n", "!special.o\n/big\n!.env\n");
         assert_eq!(rules.class(&path("special.o"), false), Class::Sync);
         assert_eq!(rules.class(&path("big"), true), Class::Ignored);
-        assert_eq!(rules.class(&path(".env"), false), Class::Sync, "let through by name");
+        assert_eq!(rules.class(&path(".env"), false), Class::Sync, "explicitly included");
         let files = RuleFiles { git: b"!*.o\n/gen\n".to_vec(), tow: Vec::new() };
         rules.enter(Some(path("sub")), &files, false);
         assert_eq!(rules.class(&path("sub/x.o"), false), Class::Sync);

@@ -1,29 +1,29 @@
-//! Identity of a file's bytes: BLAKE3 over its length and its blocks that are not all zero.
+//! Content hashes: BLAKE3 over a file's non-zero blocks and its length.
 //!
-//! Holes and written zeros are the same content, and a sparse file costs what it holds, not what
-//! its length says. Bytes travel in the same blocks, so both ends hash what passes by.
+//! Holes and written zeros hash alike, so the cost of a sparse file depends on its data, not its
+//! length. Transfers use the same blocks, so both ends hash while streaming.
 
 use std::fmt;
 
-/// Bytes of one block; data on the wire starts at multiples of it.
+/// Block size in bytes. Data on the wire starts at multiples of it.
 pub const BLOCK: usize = 64 << 10;
 
-/// Names a file's content.
+/// The hash of a file's content.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ContentId([u8; 32]);
 
 impl ContentId {
-    /// Reads one from a message; `None` when it is absent or of another length.
+    /// Decodes a hash; `None` if the field is empty or has the wrong length.
     pub fn from_wire(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// As a message has it.
+    /// Encodes the hash for a message.
     pub fn to_wire(self) -> Vec<u8> {
         self.0.to_vec()
     }
 
-    /// The id of bytes in memory.
+    /// Hashes bytes in memory.
     pub fn of(bytes: &[u8]) -> Self {
         let mut hasher = ContentHasher::default();
         for (index, block) in bytes.chunks(BLOCK).enumerate() {
@@ -39,7 +39,7 @@ impl fmt::Debug for ContentId {
     }
 }
 
-/// Computes a [`ContentId`] from blocks in rising order.
+/// Computes a [`ContentId`] from blocks in ascending order.
 #[derive(Debug, Default, Clone)]
 pub struct ContentHasher(blake3::Hasher);
 
@@ -53,14 +53,14 @@ impl ContentHasher {
         self.0.update(bytes);
     }
 
-    /// The id of what was added, in a file of `size` bytes.
+    /// Returns the hash of the added blocks, for a file of `size` bytes.
     pub fn finish(mut self, size: u64) -> ContentId {
         self.0.update(&size.to_le_bytes());
         ContentId(*self.0.finalize().as_bytes())
     }
 }
 
-/// Whether all bytes are zero: such a block is not sent.
+/// Returns whether all bytes are zero. Such blocks are not sent.
 pub fn is_zero(bytes: &[u8]) -> bool {
     let (words, rest) = bytes.as_chunks::<16>();
     words.iter().all(|word| u128::from_ne_bytes(*word) == 0) && rest.iter().all(|byte| *byte == 0)

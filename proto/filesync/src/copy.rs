@@ -1,9 +1,9 @@
-//! Copies of files as tar archives, `tow cp`'s: made from a tree, and applied beneath a directory.
-//! Both ends use both halves; whatever comes is treated as a stranger's.
+//! Tar archives for `tow cp`: packing a tree and unpacking it beneath a directory. Both ends do
+//! both, and treat incoming archives as untrusted.
 //!
-//! An archive is applied beneath one directory's descriptor, whose links are not followed, each file
-//! whole before it has its name. What could lead out (absolute names, `..`, links on the way), what
-//! is no plain file (devices, sockets, hard links), and what was not asked for is refused by name.
+//! An archive is unpacked relative to a directory descriptor without following symlinks, and each
+//! file is complete before it gets its name. Escaping paths (absolute, `..`, through symlinks),
+//! special files (devices, sockets, hard links) and unrequested entries are rejected by name.
 
 mod pack;
 mod place;
@@ -15,48 +15,48 @@ pub use pack::pack;
 pub use place::{Base, Place, Source, source_name};
 pub use unpack::unpack;
 
-/// Entries of one archive.
+/// Maximum number of entries in an archive.
 pub const ENTRIES_MAX: u64 = 2_000_000;
 
-/// What was copied.
+/// Counters of a copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Files, links and directories.
     pub files: u64,
     /// Bytes of files.
     pub bytes: u64,
-    /// Devices, sockets and pipes that were left out.
+    /// Devices, sockets and pipes that were skipped.
     pub skipped: u64,
 }
 
-/// Says why a copy ended early. Files that were finished before stay.
+/// The reason that a copy failed. Files completed earlier remain.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// Something of this name could not be read or written.
+    /// An entry could not be read or written.
     #[error("`{name}`: {source}")]
     At {
-        /// The entry, as the archive names it.
+        /// The entry's name in the archive.
         name: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The archive holds what is not taken.
+    /// The archive contains an unacceptable entry.
     #[error("`{name}` in the archive {why}")]
     Refused {
         /// The entry.
         name: String,
-        /// What is wrong with it.
+        /// The reason for rejecting it.
         why: String,
     },
-    /// The archive itself is broken, or its stream is.
+    /// The archive is malformed, or its stream failed.
     #[error("the archive cannot be read: {0}")]
     Archive(io::Error),
-    /// It cannot be written on.
-    #[error("the archive cannot be passed on: {0}")]
+    /// The archive could not be written.
+    #[error("the archive cannot be written: {0}")]
     Output(io::Error),
 }
 
-/// A name, fit to be shown.
+/// Returns a name without control characters, for display.
 fn shown(name: &[u8]) -> String {
     String::from_utf8_lossy(name)
         .chars()

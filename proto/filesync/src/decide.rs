@@ -1,7 +1,7 @@
-//! What to do about one path, from what it was when both sides last agreed and what it is now.
+//! The decision for one path, from its base version and both current versions.
 //!
-//! Pure, and the whole of the conflict rules for single paths; `reconcile.rs` makes trees of it.
-//! An edit always survives a deletion, and two different edits are a conflict, never a choice.
+//! Pure. All per-path conflict rules are here; `reconcile.rs` extends them to trees. An edit always
+//! wins over a deletion, and two different edits are always a conflict.
 
 use crate::content::ContentId;
 use crate::entry::Kind;
@@ -15,18 +15,18 @@ pub enum Side {
     Guest,
 }
 
-/// What is known of a file's bytes.
+/// The known state of a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Content {
-    /// Those of the ancestor.
+    /// Equal to the base's content.
     Base,
-    /// These.
+    /// Content with this hash.
     Known(ContentId),
-    /// Perhaps changed since the ancestor, and not read.
+    /// Possibly changed since the base, and not hashed yet.
     Unread,
 }
 
-/// What is at a path, as far as decisions need it.
+/// The metadata of a path that decisions need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Kind and content.
@@ -42,34 +42,34 @@ pub enum What {
     Directory,
     /// A file.
     File {
-        /// Its bytes.
+        /// The content.
         content: Content,
-        /// How many they are.
+        /// The size in bytes.
         size: u64,
     },
     /// A symlink and its target.
     Symlink(Vec<u8>),
 }
 
-/// What to do about one path.
+/// The decision for one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Decision {
-    /// Both sides agree, or nothing is there.
+    /// Both sides agree, or the path exists on neither.
     Settled,
-    /// This side's version goes to the other; both get this mode.
+    /// Copy this side's version to the other; both get this mode.
     Take(Side, u32),
     /// Contents agree; both get this mode.
     Mode(u32),
-    /// It goes from this side too.
+    /// Delete the path on this side too.
     RemoveFrom(Side),
-    /// Contents must be read to know.
+    /// The contents must be hashed first.
     Compare,
-    /// Both changed it differently.
+    /// The sides made different changes.
     Conflict,
 }
 
 impl Node {
-    /// The kind alone.
+    /// Returns the kind.
     pub fn kind(&self) -> Kind {
         match self.what {
             What::Directory => Kind::Directory,
@@ -79,7 +79,7 @@ impl Node {
     }
 }
 
-/// Decides about one path.
+/// Decides the action for one path.
 pub fn decide(base: Option<&Node>, laptop: Option<&Node>, guest: Option<&Node>) -> Decision {
     match (laptop, guest) {
         (None, None) => Decision::Settled,
@@ -89,7 +89,7 @@ pub fn decide(base: Option<&Node>, laptop: Option<&Node>, guest: Option<&Node>) 
     }
 }
 
-/// Whether only reading a side's version tells if it is still the ancestor's.
+/// Returns whether a version must be hashed to tell if it still equals the base.
 pub fn may_be_unchanged(base: Option<&Node>, now: Option<&Node>) -> bool {
     now.is_some_and(|now| change(base, now) == Change::Perhaps)
 }
@@ -116,7 +116,7 @@ fn two_sided(base: Option<&Node>, laptop: &Node, guest: &Node) -> Decision {
         (Change::None, _) => Decision::Take(Side::Guest, own_mode(mode, guest, laptop)),
         (here, there) => match equal(&laptop.what, &guest.what) {
             Some(true) => agreed,
-            // One that was only touched does not stand against the other's edit.
+            // A file that was only touched does not conflict with the other side's edit.
             Some(false) if here == Change::Sure && there == Change::Sure => Decision::Conflict,
             _ => Decision::Compare,
         },
@@ -128,11 +128,11 @@ fn own_mode(merged: u32, taken: &Node, replaced: &Node) -> u32 {
     if taken.kind() == replaced.kind() { merged } else { taken.mode }
 }
 
-/// Whether a side's version says something else than the ancestor.
+/// The difference between a side's version and the base.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Change {
     None,
-    /// Only reading it tells.
+    /// Unknown until the file is hashed.
     Perhaps,
     Sure,
 }
@@ -153,7 +153,7 @@ fn change(base: Option<&Node>, now: &Node) -> Change {
     if is_same { Change::None } else { Change::Sure }
 }
 
-/// `None`: only reading tells.
+/// Compares two versions; `None` if they must be hashed first.
 fn equal(laptop: &What, guest: &What) -> Option<bool> {
     match (laptop, guest) {
         (What::File { content: a, size: a_size }, What::File { content: b, size: b_size }) => {
@@ -214,7 +214,8 @@ mod tests {
         for (name, base, laptop, guest, wanted) in cases {
             assert_eq!(decide(base, laptop, guest), wanted, "{name}");
         }
-        // A fresh version may be the old one: an edit is no conflict, and a removal not undone, for that.
+        // An unhashed version may equal the base, so it must not cause a conflict or undo a
+        // deletion.
         assert_eq!(decide(Some(&a), Some(&unread(2)), Some(&unread(1))), Decision::Compare);
         assert_eq!(decide(Some(&a), None, Some(&unread(1))), Decision::Compare);
         assert_eq!(decide(Some(&a), None, Some(&unread(2))), Decision::Take(Side::Guest, 0o644));

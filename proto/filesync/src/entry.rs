@@ -1,17 +1,17 @@
-//! What one path of a tree is, and the stamp by which a later look knows that it did not change.
+//! The metadata of one path, and the stamp that detects changes to it.
 //!
-//! Entries from the wire are checked here once: kinds, permission bits, sizes and symlink targets
-//! are within bounds, and a path is a [`TreePath`]. A stamp means something on its own side only.
+//! Entries from the wire are validated here once: kind, permission bits, size, symlink target and
+//! path. A stamp is meaningful only on its own side.
 
 use towline_proto::v1;
 
 use crate::content::ContentId;
 use crate::path::{PATH_BYTES_MAX, PathError, TreePath};
 
-/// Largest size of a file that either end takes: what ext4 can hold.
+/// Maximum file size that either end accepts: the limit of ext4.
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
 
-/// What a path is.
+/// The file type of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A regular file.
@@ -35,59 +35,59 @@ pub struct Stamp {
     pub ctime_ns: i64,
 }
 
-/// What is at a path. There are several for each file of a folder: what few of them have is behind a pointer.
+/// The metadata of a path. Several exist per file, so rarely used data is boxed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Its kind.
     pub kind: Kind,
     /// Permission bits, 0o777 only; zero for symlinks.
     pub mode: u32,
-    /// Which version it is.
+    /// The version stamp.
     pub stamp: Stamp,
-    /// Changed so shortly before the look that a later change may leave the same stamp.
+    /// Modified so shortly before the scan that a later change could leave the same stamp.
     pub racy: bool,
     /// A directory with nothing but ignored paths in it.
     pub only_ignored: bool,
-    /// What is known of what it holds: see [`Entry::target`] and [`Entry::content`].
+    /// The symlink target or content hash, if known: see [`Entry::target`] and [`Entry::content`].
     pub holds: Option<Box<Holds>>,
 }
 
-/// What is known of what an entry holds.
+/// The symlink target or content hash of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holds {
-    /// A symlink, its target.
+    /// A symlink's target.
     Target(Vec<u8>),
-    /// A file, these bytes.
+    /// A file's content hash.
     Content(ContentId),
 }
 
-/// Says what was wrong with an entry.
+/// An invalid entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// The path.
+    /// The path is invalid.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// The kind.
+    /// The file type is unknown.
     #[error("`{0}` is of a kind that is not synced")]
     Kind(TreePath),
-    /// Mode, size or target.
+    /// The mode, size or symlink target is out of bounds.
     #[error("`{path}` has a {what} out of bounds")]
     Bounds {
-        /// Where.
+        /// The entry's path.
         path: TreePath,
-        /// Which field.
+        /// The name of the field.
         what: &'static str,
     },
 }
 
 impl Entry {
-    /// A plain entry of this kind, for callers that fill in the rest.
+    /// Creates an entry with a default stamp.
     pub fn new(kind: Kind, mode: u32) -> Self {
         let stamp = Stamp::default();
         Self { kind, mode, stamp, racy: false, only_ignored: false, holds: None }
     }
 
-    /// Symlinks: the target. Empty otherwise.
+    /// Returns a symlink's target; empty for other kinds.
     pub fn target(&self) -> &[u8] {
         match self.holds.as_deref() {
             Some(Holds::Target(target)) => target,
@@ -95,7 +95,7 @@ impl Entry {
         }
     }
 
-    /// Files: what they hold, where that is known.
+    /// Returns a file's content hash, if known.
     pub fn content(&self) -> Option<ContentId> {
         match self.holds.as_deref() {
             Some(Holds::Content(content)) => Some(*content),
@@ -103,21 +103,21 @@ impl Entry {
         }
     }
 
-    /// The same with this known of what it holds. A symlink keeps its target.
+    /// Returns the entry with this content hash. A symlink is unchanged.
     pub fn with_content(mut self, content: Option<ContentId>) -> Self {
         self.learn(content);
         self
     }
 
-    /// Remembers what it holds. A symlink keeps its target.
+    /// Sets the content hash. A symlink is unchanged.
     pub fn learn(&mut self, content: Option<ContentId>) {
         if self.kind != Kind::Symlink {
             self.holds = content.map(|content| Box::new(Holds::Content(content)));
         }
     }
 
-    /// Whether this is surely the version that `earlier` was: the same stamp, and not so fresh then
-    /// that another change could hide behind it.
+    /// Returns whether this is certainly the same version as `earlier`: the stamps match and
+    /// `earlier` was not racy.
     pub fn is_version(&self, earlier: &Self) -> bool {
         self.is_same_but_mode(earlier) && self.mode == earlier.mode
     }
@@ -132,12 +132,12 @@ impl Entry {
             }
     }
 
-    /// Whether the bytes behind it are surely those of `earlier`, whatever its mode.
+    /// Returns whether the content certainly equals that of `earlier`, regardless of mode.
     pub fn has_content_of(&self, earlier: &Self) -> bool {
         self.is_same_but_mode(earlier)
     }
 
-    /// Whether this is the version that `expected` was, as far as a rename leaves it visible.
+    /// Returns whether this matches `expected` in the fields that a rename preserves.
     pub fn survived_as(&self, expected: &Self) -> bool {
         self.kind == expected.kind
             && self.target() == expected.target()
@@ -148,7 +148,7 @@ impl Entry {
                     && self.stamp.mtime_ns == expected.stamp.mtime_ns))
     }
 
-    /// As a message has it.
+    /// Encodes the entry for a message.
     pub fn to_wire(&self, path: &TreePath) -> v1::Entry {
         v1::Entry {
             path: path.to_wire(),
@@ -170,7 +170,7 @@ impl Entry {
         }
     }
 
-    /// Checks one from a message; `None` is a path where nothing is.
+    /// Decodes and validates an entry; `None` means that the path does not exist.
     pub fn from_wire(message: v1::Entry) -> Result<(TreePath, Option<Self>), EntryError> {
         let path = TreePath::from_components(&message.path)?;
         let kind = match message.kind() {
@@ -220,12 +220,12 @@ impl Entry {
     }
 }
 
-/// The message for a path where nothing is, or is expected.
+/// Encodes a path that does not exist, or is expected not to.
 pub fn nothing(path: &TreePath) -> v1::Entry {
     v1::Entry { path: path.to_wire(), ..v1::Entry::default() }
 }
 
-/// The message for what is at a path.
+/// Encodes an entry, or its absence.
 pub fn to_wire(path: &TreePath, entry: Option<&Entry>) -> v1::Entry {
     entry.map_or_else(|| nothing(path), |entry| entry.to_wire(path))
 }
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_large_folder_has_room() {
-        assert!(size_of::<Entry>() <= 48, "there are four of them for each of its files");
+        assert!(size_of::<Entry>() <= 48, "four entries exist per file");
     }
 
     #[test]

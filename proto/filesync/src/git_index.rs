@@ -1,8 +1,8 @@
-//! What `.git/index` says. A path that git tracks is synced whatever the ignore rules say, and is no
-//! secret to anybody who has the repository; and an index that stages the same as before has not changed.
+//! Parses `.git/index`. A tracked path is synced regardless of ignore rules and is not treated as a
+//! secret. An index that stages the same content as before counts as unchanged.
 //!
-//! Pure. Reads versions 2 to 4 of gitformat-index(5), with SHA-1 or SHA-256, whole or split. Files below a
-//! directory entry of a sparse index are not checked out, and do not count as tracked.
+//! Pure. Reads versions 2 to 4 of gitformat-index(5), with SHA-1 or SHA-256, whole or split. Files
+//! below a directory entry of a sparse index are not checked out, and do not count as tracked.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::path::TreePath;
 /// Largest index that is read.
 pub const INDEX_BYTES_MAX: u64 = 256 << 20;
 
-/// Sizes of an object id: SHA-1 and SHA-256. An index does not say which it has.
+/// Sizes of an object id: SHA-1 and SHA-256. An index does not record which it uses.
 const ID_SIZES: [usize; 2] = [20, 32];
 
 /// Offset of an entry's mode.
@@ -73,7 +73,8 @@ impl Index {
         Some(Self(entries))
     }
 
-    /// Identifies what is staged: each path with its mode, object and stage, without the cached file status.
+    /// Hashes the staged content: each path with its mode, object and stage, without the cached
+    /// file status.
     pub fn staged(&self) -> ContentId {
         let parts = self.0.iter().flat_map(|entry| [&entry.staged[..], &entry.name[..], &[0][..]]);
         ContentId::of(&parts.collect::<Vec<_>>().concat())
@@ -85,7 +86,7 @@ impl Index {
 pub struct Tracked(BTreeSet<TreePath>);
 
 impl Tracked {
-    /// Reads an index that is not split; empty when it cannot be understood.
+    /// Parses an index that is not split; empty if it is malformed.
     pub fn parse(index: &[u8]) -> Self {
         Index::parse(index, |_| None).map(|index| Self::of(&index, None)).unwrap_or_default()
     }
@@ -102,7 +103,7 @@ impl Tracked {
         self.0.contains(path)
     }
 
-    /// Where it differs from another one, and whether the path is in this one.
+    /// Returns the paths that are in only one of the sets, and whether each is in this one.
     pub fn differing_from(&self, other: &Self) -> Vec<(TreePath, bool)> {
         let differing = self.0.symmetric_difference(&other.0);
         differing.map(|path| (path.clone(), self.contains(path))).collect()
@@ -123,7 +124,7 @@ impl FromIterator<TreePath> for Tracked {
     }
 }
 
-/// [`Index::staged`] of an index that is not split; `None` when it cannot be understood.
+/// Returns [`Index::staged`] of an index that is not split; `None` if it is malformed.
 pub fn staged(index: &[u8]) -> Option<ContentId> {
     Index::parse(index, |_| None).map(|index| index.staged())
 }
@@ -188,8 +189,8 @@ fn number(bytes: &mut &[u8]) -> Option<usize> {
     usize::try_from(u32::from_be_bytes(bytes.split_off(..4)?.try_into().ok()?)).ok()
 }
 
-/// Takes an EWAH bitmap and returns its first `length` bits. Each marker word describes a run of equal words,
-/// and says how many literal words follow.
+/// Takes an EWAH bitmap and returns its first `length` bits. Each marker word describes a run of
+/// equal words and the number of literal words that follow.
 fn bitmap(bytes: &mut &[u8], length: usize) -> Option<Vec<bool>> {
     let (_bit_count, word_count) = (number(bytes)?, number(bytes)?);
     let words = bytes.split_off(..word_count.checked_mul(8)?)?;

@@ -1,50 +1,50 @@
-//! Guarded paths and symlinks: what a sandbox may not put on the laptop by itself, because it could
-//! run code there or lead out of the folder. It is held, and said.
+//! Guarded paths and symlinks: changes from a sandbox that could run code on the client or escape
+//! the folder. They are held and reported instead of applied.
 //!
-//! Pure. Inside `.git` the rule is a list of what may pass; elsewhere a list of what may not. Names
-//! are compared as the most generous file system would: case, ignorable characters, `git~1`.
+//! Pure. An allowlist applies inside `.git`, a denylist elsewhere. Names are compared as the most
+//! permissive file system would compare them: case, ignorable characters, `git~1`.
 
 use crate::path::TreePath;
 use crate::ways::Way;
 
-/// Why a path is held.
+/// The reason that a change is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Held {
-    /// Git would run it, or be led elsewhere by it.
+    /// Git would execute the file, or be redirected by it.
     Git,
-    /// A tool or shell on the laptop would run it, or Towline would obey it.
+    /// A tool or shell on the client would execute the file, or it configures Towline.
     Tool,
     /// A symlink that is absolute or leaves the folder.
     Symlink,
     /// A git command holds a lock.
     GitLocked,
-    /// Most of the folder vanished at once.
+    /// Most of the folder was deleted at once.
     MassDeletion,
-    /// It only ever goes up.
+    /// The path is one of git's files that are never downloaded, such as the index.
     UpOnly,
-    /// It goes this way only, and was changed where it goes.
+    /// The path syncs only in this direction and was modified at its destination.
     OneWay(Way),
-    /// It only comes down, and would replace something else that is here.
+    /// The path is download-only, and downloading it would overwrite a local change.
     OtherHere,
 }
 
 impl Held {
-    /// In words, after the path.
+    /// Returns the reason as text to display after the path.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Git => "git could run code from it",
             Self::Tool => "a tool on this machine could run code from it",
             Self::Symlink => "the symlink leaves the folder",
             Self::GitLocked => "a git command in progress holds a lock",
-            Self::MassDeletion => "more than half of the folder vanished at once",
-            Self::UpOnly | Self::OneWay(Way::Up) => "it only goes up",
-            Self::OneWay(Way::Down) => "it only comes down",
-            Self::OtherHere => "it only comes down, and another one is here",
+            Self::MassDeletion => "more than half of the folder was deleted at once",
+            Self::UpOnly | Self::OneWay(Way::Up) => "upload-only",
+            Self::OneWay(Way::Down) => "download-only",
+            Self::OtherHere => "download-only, and the local copy differs",
         }
     }
 }
 
-/// Directories that are guarded with all that is in them, at any depth.
+/// Directories that are guarded recursively, at any depth.
 const DIRECTORIES: &[&str] =
     &[".vscode", ".idea", ".husky", ".devcontainer", ".zed", ".nvim", ".githooks", ".direnv"];
 
@@ -88,11 +88,11 @@ const FILES: &[&str] = &[
     ".netrc",
     ".towignore",
     "towline.toml",
-    // Beside a HEAD it makes a directory into a repository, with the config of another place.
+    // Next to a `HEAD`, this turns a directory into a repository with a config from elsewhere.
     "commondir",
 ];
 
-/// Files that may pass inside a git directory: git only reads them as data.
+/// Files that are allowed in a git directory, because git reads them only as data.
 const GIT_FILES: &[&str] = &[
     "head",
     "packed-refs",
@@ -111,11 +111,11 @@ const GIT_FILES: &[&str] = &[
     "description",
 ];
 
-/// Directories that may pass inside a git directory, with what git keeps in them.
+/// Data directories that are allowed in a git directory.
 const GIT_DATA: &[&str] = &["objects", "refs", "logs"];
 
-/// Whether the sandbox's version of this path is held, and why. `is_git_dir` says whether a
-/// directory has the make-up of a bare repository (HEAD, objects, refs), which git obeys too.
+/// Returns the reason to hold the sandbox's version of a path, if any. `is_git_dir` reports whether
+/// a directory has the layout of a bare repository, whose config git also reads.
 pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Option<Held> {
     let names: Vec<String> = path.components().map(fold).collect();
     for (at, name) in names.iter().enumerate() {
@@ -158,21 +158,21 @@ fn split_at_git_directory(path: &TreePath) -> Option<(usize, Vec<&[u8]>)> {
     Some((depth, names.split_off(depth)))
 }
 
-/// The git directory that a path is in: a `.git`, or that of a submodule below it.
+/// Returns the git directory that contains a path: a `.git`, or a submodule's below it.
 pub fn git_directory(path: &TreePath) -> Option<TreePath> {
     let (depth, _) = split_at_git_directory(path)?;
     TreePath::from_components(&path.components().take(depth).collect::<Vec<_>>()).ok()
 }
 
-/// Whether this is the index of a repository, a submodule or a linked worktree, or the shared part of a split
-/// one: it goes up, whole, and never comes down.
+/// Returns whether this is the index of a repository, submodule or linked worktree, or the shared
+/// part of a split index. These are uploaded whole and never downloaded.
 pub fn goes_up_only(path: &TreePath) -> bool {
     (path.name() == b"index" || path.name().starts_with(b"sharedindex."))
         && split_at_git_directory(path)
             .is_some_and(|(_, inside)| matches!(inside[..], [_] | [b"worktrees", _, _]))
 }
 
-/// Whether this is a temporary file, a cache or a crash log of Git LFS.
+/// Returns whether this is a temporary file, a cache or a crash log of Git LFS.
 pub(crate) fn is_lfs_scratch(path: &TreePath) -> bool {
     path.components().any(|name| name == b"lfs")
         && split_at_git_directory(path).is_some_and(|(_, inside)| {
@@ -180,8 +180,8 @@ pub(crate) fn is_lfs_scratch(path: &TreePath) -> bool {
         })
 }
 
-/// Of what git only reads as data in a linked worktree's part of a repository (`.git/worktrees/NAME/HEAD`):
-/// the file that says where the worktree is. All else in there is guarded.
+/// For a data file in a linked worktree's git directory (`.git/worktrees/NAME/HEAD`), returns the
+/// `gitdir` file that locates the worktree. All other files in that directory are guarded.
 pub fn gitdir_of(path: &TreePath) -> Option<TreePath> {
     let names: Vec<&[u8]> = path.components().collect();
     let directory = path.parent()?;
@@ -196,14 +196,14 @@ pub fn gitdir_of(path: &TreePath) -> Option<TreePath> {
     directory.join(b"gitdir").ok()
 }
 
-/// Where the packs are of the repository that a path is a loose object of (`.git/objects/12/3456…`).
+/// For a loose object (`.git/objects/12/3456…`), returns its repository's pack directory.
 pub fn packs_of_loose(path: &TreePath) -> Option<TreePath> {
     let (_, inside) = split_at_git_directory(path)?;
     let [b"objects", [_, _], _] = inside[..] else { return None };
     path.parent()?.parent()?.join(b"pack").ok()
 }
 
-/// Whether this says where a repository's branches are: it waits while git holds a lock.
+/// Returns whether this is a ref or an index, which is not synced while git holds a lock.
 pub fn waits_for_git(path: &TreePath) -> bool {
     split_at_git_directory(path).is_some_and(|(_, inside)| match inside[..] {
         [b"worktrees", _, name, ..] | [name, ..] => {
@@ -214,8 +214,8 @@ pub fn waits_for_git(path: &TreePath) -> bool {
     })
 }
 
-/// Whether a symlink at `path` with this target would lead out of the folder. After the first
-/// ordinary component no `..` is allowed: that component may be a symlink itself.
+/// Returns whether a symlink at `path` with this target could escape the folder. No `..` is allowed
+/// after the first normal component, which may itself be a symlink.
 pub fn leaves(path: &TreePath, target: &[u8]) -> bool {
     if target.is_empty() || target[0] == b'/' {
         return true;
@@ -233,7 +233,8 @@ pub fn leaves(path: &TreePath, target: &[u8]) -> bool {
     false
 }
 
-/// Symlinks inside git directories, and into them, are held whatever their target.
+/// Returns the reason to hold a symlink, if any. Symlinks in or into git directories are always
+/// held.
 pub fn symlink_held(path: &TreePath, target: &[u8]) -> Option<Held> {
     let mut names = path.components().chain(target.split(|byte| *byte == b'/'));
     if names.any(|name| is_dot_git(&fold(name))) {
@@ -275,15 +276,16 @@ fn is_hex(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether git would find other objects by this, or a repository in the midst of its data: whatever has a
-/// HEAD and `refs` is one to git, with a config that it obeys. Branches of such names are held as well.
+/// Returns whether this path would redirect git to other objects, or create a repository inside
+/// git's data. Git treats any directory with `HEAD` and `refs` as a repository and reads its
+/// config. Branches with such names are held too.
 fn is_led_astray(data: &str, rest: &[String]) -> bool {
     let alternates = |name: &String| name.contains("alternates");
     let leads_elsewhere = data == "objects"
         && rest.first().is_some_and(|name| name == "info")
         && rest.get(1).is_some_and(alternates);
     let names = match rest {
-        // Logs are named like what they are of.
+        // Reflogs are named after their refs.
         [name, names @ ..] if data == "logs" && (name == "head" || name == "refs") => names,
         [_, ..] if data == "logs" => return true,
         names => names,
@@ -304,7 +306,7 @@ fn guarded_in_modules(rest: &[String]) -> Option<Held> {
     };
     match rest {
         [] => None,
-        // As a file, it would make `modules` itself into one.
+        // A file with such a name would make `modules` itself a git directory.
         [name] => {
             let is_part = is_known(name) || ["config", "commondir"].contains(&name.as_str());
             (is_part || is_dot_git(name)).then_some(Held::Git)
@@ -313,7 +315,7 @@ fn guarded_in_modules(rest: &[String]) -> Option<Held> {
             Some(at) if !inside[..at].iter().any(|name| is_dot_git(name)) => {
                 guarded_in_git(&inside[at..])
             }
-            // Directories on the way to it carry nothing by themselves.
+            // Held unless the path leads to known data.
             _ => Some(Held::Git),
         },
     }
@@ -324,7 +326,7 @@ fn lfs_at_end(names: &[String]) -> Option<usize> {
     names.last().filter(|name| *name == "lfs").map(|_| names.len() - 1)
 }
 
-/// Whether an entry at this path that is not a directory stands in for a `.git` directory.
+/// Returns [`Held::Git`] if a non-directory at this path would stand in for a `.git` directory.
 pub fn dot_git_held(path: &TreePath) -> Option<Held> {
     is_dot_git(&fold(path.name())).then_some(Held::Git)
 }
@@ -350,7 +352,7 @@ fn is_dot_git(folded: &str) -> bool {
     folded == ".git" || folded == "git~1"
 }
 
-/// A name as the most generous file system would see it.
+/// Normalises a name as the most permissive file system would.
 fn fold(name: &[u8]) -> String {
     let name = String::from_utf8_lossy(name);
     let folded: String =
@@ -358,7 +360,7 @@ fn fold(name: &[u8]) -> String {
     folded.trim_end_matches(['.', ' ']).to_owned()
 }
 
-/// Characters that HFS+ leaves out of comparisons.
+/// Returns whether HFS+ ignores this character in comparisons.
 fn is_ignorable(character: char) -> bool {
     matches!(character, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}')
 }
@@ -409,7 +411,7 @@ mod tests {
             "towline.toml",
             ".git/unheard-of",
             ".git/modules/a/config.worktree",
-            // A repository in the midst of another one's data.
+            // A repository nested in another repository's data.
             ".git/refs/x/.git/config",
             ".git/refs/x/refs/heads/a",
             ".git/refs/x/commondir",

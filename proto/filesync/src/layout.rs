@@ -1,6 +1,8 @@
-//! The git working trees of a folder ([`GitLayout`]), and their encoding in the file protocol. Pure.
+//! The git working trees of a folder ([`GitLayout`]), and their encoding in the file protocol.
+//! Pure.
 //!
-//! The laptop finds them and tells the guest, so both ends classify paths alike and the guest needs no git.
+//! The client discovers them and sends them to the guest, so both ends classify paths alike and the
+//! guest needs no git.
 
 use std::io;
 

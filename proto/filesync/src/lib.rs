@@ -1,15 +1,19 @@
-//! Two-way synchronisation of the project folder, as run by both ends: `tow` and the guest agent.
+//! Two-way sync of the project folder. Both `tow` and the guest agent use this crate.
 //!
-//! Reading order: [`path`] and [`entry`] (what a tree consists of, checked), [`content`] (identity
-//! of a file's bytes), [`decide`] and [`reconcile`] (pure: three trees in, a plan out), [`guard`]
-//! and [`classes`] (what does not travel; with [`patterns`], [`layout`] and [`git_index`]),
-//! [`ways`] (what goes one way only), [`wire`] and [`packed`]
-//! (frames, and how they are compressed), [`tree`] (the only part that touches a file system),
-//! [`chunks`] (frames without what the node has), [`copy`] (archives, `tow cp`'s).
-//! Leaves streams, sessions and saved state to the two ends.
+//! Reading order:
+//! - [`path`], [`entry`] and [`content`]: validated paths, metadata and content hashes.
+//! - [`decide`] and [`reconcile`]: pure three-way reconciliation, which produces a plan.
+//! - [`guard`] and [`classes`], with [`patterns`], [`layout`] and [`git_index`]: paths that are
+//!   held or ignored.
+//! - [`direction`]: upload-only and download-only paths.
+//! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
+//! - [`tree`]: file system access.
+//! - [`copy`]: the tar archives of `tow cp`.
 //!
-//! The invariant: nothing that a sandbox says makes the laptop lose an edit, write outside the
-//! folder, or take over a file that could run code there.
+//! Streams, sessions and persistent state belong to the two ends.
+//!
+//! Invariant: no input from a sandbox makes the client lose an edit, write outside the folder, or
+//! accept a file that could run code on it.
 
 pub mod chunks;
 pub mod classes;

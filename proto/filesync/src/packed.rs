@@ -1,9 +1,9 @@
-//! Frames, compressed: each becomes one PACKED frame, and all of one direction share a window, so that
-//! many small files cost little more than one large one.
+//! Frame compression. Each frame becomes one PACKED frame, and all frames of a direction share a
+//! window, so many small files cost little more than one large file.
 //!
-//! The frames are stretches of zstd's streams (RFC 8878), flushed after each. One ends only at a barrier after
-//! much: then both ends give back its window, and the next frame begins another. Whoever unpacks bounds the
-//! window and what one frame may become.
+//! The frames are segments of a zstd stream (RFC 8878), flushed after each. A stream ends only at a
+//! barrier after a large transfer; both ends then free its window, and the next frame starts a new
+//! stream. The receiver limits the window and the decompressed size of a frame.
 
 use std::fmt;
 use std::io;
@@ -15,30 +15,30 @@ use zstd::stream::raw::{CParameter, DParameter, Decoder, Encoder, InBuffer, Oper
 
 use crate::wire::{self, FilesKind, WireError};
 
-/// The fastest that makes use of a large window. Level 1 with long-distance matching takes as long, and leaves
-/// 7 % more of sources.
+/// The fastest level that benefits from a large window. Level 1 with long-distance matching takes
+/// as long, and its output for source code is 7 % larger.
 const LEVEL: i32 = 3;
 
-/// Base-two logarithm of the largest window's bytes that is unpacked here. Sources repeat themselves over
-/// longer stretches than a default window: 8 MiB make a fifth less of them.
+/// Base-two logarithm of the largest supported window, in bytes. Source code repeats over longer
+/// distances than the default window covers: 8 MiB reduce the output by a fifth.
 pub const WINDOW_LOG: u32 = 23;
-/// What others unpack who do not say.
+/// The window assumed for peers that advertise none.
 const WINDOW_LOG_UNSAID: u32 = 20;
 
-/// Frames with longer bodies go as they are, so that none can be too long once it is packed.
+/// Larger bodies are sent uncompressed, so that compression cannot exceed the frame limit.
 const PACKED_MAX: usize = FRAME_BODY_MAX - (64 << 10);
 
-/// Blocks of a file that do not shrink say something of those after them from this size on.
+/// Minimum size at which an incompressible block predicts that the next ones are too.
 const TELLING: usize = 16 << 10;
 
-/// How many blocks of the same file go as they are after one that did not shrink.
+/// Number of blocks of the same file sent uncompressed after an incompressible one.
 const PASSED: u32 = 8;
 
-/// A window that has more in it is not kept beyond a barrier: it takes as much memory at both ends, and has
-/// little of a folder that is so large.
+/// A stream with more input than this is reset at a barrier. Its window costs memory at both ends
+/// and covers little of so large a folder.
 const KEPT_MAX: usize = 4 << 20;
 
-/// Packs the frames of one direction.
+/// Compresses the frames of one direction.
 pub struct Packer {
     encoder: Encoder<'static>,
     window_log: u32,
@@ -47,12 +47,12 @@ pub struct Packer {
     passing: u32,
 }
 
-/// Unpacks them at the other end.
+/// Decompresses the frames of one direction.
 pub struct Unpacker(Decoder<'static>);
 
 impl Packer {
-    /// Begins a direction to somebody who said that he unpacks windows of so much (0: nothing was said); an
-    /// error means that there is no memory.
+    /// Creates a compressor for a peer that advertised this window (0 if none). Fails only if
+    /// memory is exhausted.
     pub fn new(window_log: u32) -> io::Result<Self> {
         let said = if window_log == 0 { WINDOW_LOG_UNSAID } else { window_log };
         let mut encoder = Encoder::new(LEVEL)?;
@@ -60,7 +60,7 @@ impl Packer {
         Ok(Self { encoder, window_log, packed: 0, passing: 0 })
     }
 
-    /// The frame to send instead. Frames must be sent in the order in which they were packed.
+    /// Returns the frame to send instead. Frames must be sent in the order of these calls.
     pub fn pack(&mut self, frame: &Frame) -> io::Result<Frame> {
         // Between the blocks of two files there is always another frame.
         let is_block = wire::is(frame, FilesKind::Data);
@@ -94,40 +94,40 @@ impl Packer {
 }
 
 impl Unpacker {
-    /// Begins a direction; an error means that there is no memory.
+    /// Creates a decompressor. Fails only if memory is exhausted.
     pub fn new() -> io::Result<Self> {
         let mut decoder = Decoder::new()?;
         decoder.set_parameter(DParameter::WindowLogMax(WINDOW_LOG))?;
         Ok(Self(decoder))
     }
 
-    /// The frame that was packed.
+    /// Returns the original frame.
     pub fn unpack(&mut self, packed: &Frame) -> Result<Frame, WireError> {
         let mut bytes = Vec::with_capacity(2 * packed.body.len() + 128);
         let mut input = InBuffer::around(&packed.body);
         let mut has_ended = false;
-        // Done when all was read and room is left, which nothing more came to fill.
+        // Done when the input is consumed and the output has spare capacity.
         while input.pos() < packed.body.len() || bytes.len() == bytes.capacity() {
             let run = self.0.run(&mut input, &mut room(&mut bytes));
-            has_ended |= run.map_err(|_| WireError::Packed("is damaged"))? == 0;
+            has_ended |= run.map_err(|_| WireError::Packed("is corrupt"))? == 0;
             if bytes.len() > 1 + FRAME_BODY_MAX {
-                return Err(WireError::Packed("becomes too long"));
+                return Err(WireError::Packed("exceeds the size limit"));
             }
         }
-        // The next stream would do with this one's memory as well.
+        // Free the finished stream's window, which the decoder would otherwise reuse.
         if has_ended && let Ok(fresh) = Self::new() {
             *self = fresh;
         }
         let mut body = Bytes::from(bytes);
         if body.is_empty() {
-            return Err(WireError::Packed("holds nothing"));
+            return Err(WireError::Packed("is empty"));
         }
         let kind = body.split_to(1)[0];
         Ok(Frame { kind, body })
     }
 }
 
-/// What is free behind the bytes, more of it if there is none.
+/// Returns the buffer's spare capacity, growing the buffer if it is full.
 fn room(bytes: &mut Vec<u8>) -> OutBuffer<'_, Vec<u8>> {
     if bytes.len() == bytes.capacity() {
         bytes.reserve(bytes.len().max(1 << 10));
@@ -191,7 +191,7 @@ mod tests {
         let barrier = frame(FilesKind::Barrier as u8, vec![1]);
         let (mut packer, mut unpacker) =
             (Packer::new(WINDOW_LOG).unwrap(), Unpacker::new().unwrap());
-        // Whether somebody who has seen nothing before understands what comes after a barrier.
+        // Returns whether a new decompressor can decode the frame after a barrier.
         let mut begins_anew = |times| {
             for frame in std::iter::repeat_n(&much, times).chain([&barrier]) {
                 assert_eq!(unpacker.unpack(&packer.pack(frame).unwrap()).unwrap(), *frame);
@@ -243,7 +243,7 @@ mod tests {
         while encoder.flush(&mut room(&mut bomb)).unwrap() > 0 {}
         assert!(bomb.len() < 64 << 10);
         let refused = Unpacker::new().unwrap().unpack(&frame(FilesKind::Packed as u8, bomb));
-        assert_eq!(refused, Err(WireError::Packed("becomes too long")));
+        assert_eq!(refused, Err(WireError::Packed("exceeds the size limit")));
     }
 
     proptest! {

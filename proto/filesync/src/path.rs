@@ -1,8 +1,8 @@
-//! Paths below a folder's root: a list of components, kept joined by `/` for the kernel.
+//! Paths relative to a folder's root, stored as components joined by `/`.
 //!
-//! A `TreePath` cannot be absolute, hold `..`, or be longer than both ends agreed; it says nothing
-//! about symlinks, which is why it is only ever resolved beneath the root's descriptor. It orders
-//! by components, so that everything below a directory follows it without a gap.
+//! A `TreePath` cannot be absolute, contain `..` or exceed the protocol's limits. It may still
+//! cross symlinks, so it is only ever resolved beneath the root's descriptor. Paths are ordered by
+//! component, so a directory's descendants follow it contiguously.
 
 use std::cmp::Ordering;
 use std::ffi::OsStr;
@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 use towline_proto::limits::{PATH_COMPONENT_MAX, PATH_DEPTH_MAX};
 
-/// Bytes of a whole path, as Linux bounds those that it resolves.
+/// Maximum length of a path in bytes, as in Linux.
 pub const PATH_BYTES_MAX: usize = 4095;
 
-/// A path below the root; any bytes that Linux allows in names. Clones share them: a large folder's paths are
-/// in several trees.
+/// A path below the root, with any bytes that Linux allows in names. Clones share the bytes,
+/// because each path is in several trees.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct TreePath(Arc<[u8]>);
 
-/// Says what was wrong with a path.
+/// An invalid path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
     /// It has no components.
@@ -42,7 +42,7 @@ pub enum PathError {
 }
 
 impl TreePath {
-    /// Checks components that came from elsewhere.
+    /// Validates untrusted components.
     pub fn from_components<C: AsRef<[u8]>>(components: &[C]) -> Result<Self, PathError> {
         if components.is_empty() {
             return Err(PathError::Empty);
@@ -62,7 +62,7 @@ impl TreePath {
         Self::bounded(joined)
     }
 
-    /// Checks a relative path, as a rule file or a command line has it.
+    /// Validates a relative path from a rule file or the command line.
     pub fn from_bytes(path: &[u8]) -> Result<Self, PathError> {
         if path.is_empty() {
             return Err(PathError::Empty);
@@ -96,7 +96,7 @@ impl TreePath {
         self.0.split(|byte| *byte == b'/')
     }
 
-    /// How many components there are.
+    /// Returns the number of components.
     pub fn depth(&self) -> usize {
         self.components().count()
     }
@@ -106,13 +106,13 @@ impl TreePath {
         self.components().next_back().unwrap_or_default()
     }
 
-    /// The directory that holds it; `None` when that is the root.
+    /// Returns the parent directory; `None` if that is the root.
     pub fn parent(&self) -> Option<Self> {
         let cut = self.0.iter().rposition(|byte| *byte == b'/')?;
         Some(Self(self.0[..cut].into()))
     }
 
-    /// Whether it lies below `other`.
+    /// Returns whether this is a descendant of `other`.
     pub fn is_below(&self, other: &Self) -> bool {
         self.0.len() > other.0.len()
             && self.0.starts_with(&other.0)
@@ -124,12 +124,12 @@ impl TreePath {
         &self.0
     }
 
-    /// The same for functions that want a path. Only ever resolved beneath a root's descriptor.
+    /// Returns the bytes as a [`Path`], which must only be resolved beneath a root's descriptor.
     pub fn as_path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.0))
     }
 
-    /// The components as a message has them.
+    /// Encodes the components for a message.
     pub fn to_wire(&self) -> Vec<Vec<u8>> {
         self.components().map(<[u8]>::to_vec).collect()
     }
@@ -151,7 +151,8 @@ fn check_component(component: &[u8]) -> Result<(), PathError> {
 }
 
 impl Ord for TreePath {
-    /// By components, without looking for them: `/` is in none, so it only has to come first.
+    /// Orders by component without splitting: no component contains `/`, so ranking it lowest
+    /// suffices.
     fn cmp(&self, other: &Self) -> Ordering {
         let (ours, theirs) = (&self.0[..], &other.0[..]);
         let at = alike(ours, theirs);
@@ -160,7 +161,7 @@ impl Ord for TreePath {
     }
 }
 
-/// How many bytes both begin with. A plan for a large folder does little else than this.
+/// Returns the length of the common prefix. This dominates the planning time of a large folder.
 fn alike(ours: &[u8], theirs: &[u8]) -> usize {
     let mut at = 0;
     for (ours, theirs) in ours.as_chunks::<8>().0.iter().zip(theirs.as_chunks::<8>().0) {
@@ -180,7 +181,7 @@ impl PartialOrd for TreePath {
 }
 
 impl fmt::Display for TreePath {
-    /// For people: control characters and broken UTF-8 are escaped.
+    /// Escapes control characters and invalid UTF-8.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             for character in chunk.valid().chars() {

@@ -1,8 +1,8 @@
-//! Three trees in, one step per path out.
+//! Three-way reconciliation: turns the base, client and guest trees into one step per path.
 //!
-//! Pure. `decide.rs` rules on single paths; here directories are kept where something in them
-//! survives, what would have no place is put aside, and what may not reach the laptop is held.
-//! Steps come in path order: parents before what is in them.
+//! Pure. `decide.rs` handles single paths. This module then retains directories with surviving
+//! children, turns entries without a parent directory into conflicts, and holds changes that must
+//! not reach the client. Steps are in path order, parents first.
 
 pub mod groups;
 mod one_way;
@@ -19,19 +19,19 @@ use crate::ways::{Way, Ways};
 
 pub use region::{Row, below, region, together};
 
-/// A tree as decisions see it.
+/// A tree, reduced to the data that decisions need.
 pub type Nodes = BTreeMap<TreePath, Node>;
 
-/// What to do about one path.
+/// The planned action for one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Both sides have the same: it becomes the ancestor.
+    /// Both sides agree: record the version as the base.
     Adopt,
-    /// Neither side has it: the ancestor goes.
+    /// Neither side has the path: drop its base.
     Forget,
-    /// The laptop's version goes to the guest; both get this mode.
+    /// Upload the client's version; both sides get this mode.
     ToGuest(u32),
-    /// The guest's version goes to the laptop; both get this mode.
+    /// Download the guest's version; both sides get this mode.
     ToLaptop(u32),
     /// Contents agree; both get this mode.
     Mode(u32),
@@ -41,36 +41,35 @@ pub enum Step {
     RemoveLaptop,
     /// Both contents must be read; then reconcile again.
     Compare,
-    /// The guest's version is kept aside; then the guest gets what the laptop has there, if
-    /// anything.
+    /// Save the guest's version as a conflict copy, then replace it with the client's, if any.
     Conflict,
-    /// Nothing moves.
+    /// Transfer nothing.
     Held(Held),
 }
 
-/// A removal of more than half of at least this many files by the guest is held.
+/// Minimum folder size, in files, at which a deletion of more than half by the guest is held.
 pub const MASS_DELETION_FILES: usize = 100;
 
-/// What a plan must know besides the trees.
+/// The inputs of a plan other than the trees.
 #[derive(Clone, Copy)]
 pub struct Facts<'a> {
     /// A git command holds a lock on either side.
     pub git_locked: bool,
-    /// What the user takes over although it is guarded.
+    /// Reports whether the user accepted a guarded path.
     pub accepted: &'a dyn Fn(&TreePath) -> bool,
     /// Counts the files and links that both sides had when they last agreed, in the whole folder.
     pub files: &'a dyn Fn() -> usize,
-    /// Files that the guest has removed from the laptop since its last command ended: a tree that vanishes
-    /// slowly vanishes all the same.
+    /// Files that the guest has deleted from the client since its last command ended, so that a
+    /// gradual mass deletion is also detected.
     pub removed: usize,
-    /// Files that nobody removes by mistake, because git has them. (Who means harm could as well write rubbish
-    /// into every file.)
+    /// Reports whether git has a copy of a file, so that its deletion is no accident. (A malicious
+    /// guest could just as well overwrite every file.)
     pub kept_by_git: &'a dyn Fn(&TreePath) -> bool,
-    /// What goes one way only.
+    /// The upload-only and download-only rules.
     pub ways: &'a Ways,
-    /// What goes this way only comes back where it was removed.
+    /// One-way paths with this direction are restored if deleted at their destination.
     pub brings_back: Option<Way>,
-    /// Whether both sides have the files of a linked worktree, told the `gitdir` that says where they are.
+    /// Reports whether both sides have the files of the linked worktree with this `gitdir` file.
     pub has_worktree: &'a dyn Fn(&TreePath) -> bool,
 }
 
@@ -80,7 +79,8 @@ impl fmt::Debug for Facts<'_> {
     }
 }
 
-/// Plans how both sides come to agree. The trees may be the part of the folder's that [`region()`] names.
+/// Plans the steps that make both sides agree. The trees may be limited to the paths that
+/// [`region()`] returns.
 pub fn reconcile(
     bases: &Nodes,
     laptop: &Nodes,
@@ -120,7 +120,7 @@ impl Trees<'_> {
         let decision = decide(base, laptop, guest);
         let way = self.way(path);
         if guard::goes_up_only(path) {
-            // It never comes down, and not up either where all else only comes down.
+            // Never downloaded, and not uploaded either inside a download-only directory.
             let stays = way == Some(Way::Down) && decision != Decision::Settled;
             let held = Step::Held(Held::OneWay(Way::Down));
             return if stays { held } else { self.up_only(path, decision) };
@@ -142,7 +142,7 @@ impl Trees<'_> {
             Decision::Conflict => Step::Conflict,
         };
         match self.held(path, step) {
-            // It does not come, which would tell whether it was changed at all.
+            // A held file is not fetched, so only a comparison shows whether it changed at all.
             Some(_) if matches!(step, Step::ToLaptop(_)) && may_be_unchanged(base, guest) => {
                 Step::Compare
             }
@@ -150,7 +150,7 @@ impl Trees<'_> {
         }
     }
 
-    /// The laptop's version wins always; the guest's never comes down.
+    /// Plans an upload-only git file: the client's version always wins.
     fn up_only(&self, path: &TreePath, decision: Decision) -> Step {
         let laptop = self.laptop.get(path);
         if self.facts.git_locked {
@@ -158,7 +158,7 @@ impl Trees<'_> {
         }
         let is_linked = path.parent().is_some_and(|git| git.name() != b".git");
         match (laptop, decision) {
-            // It goes with its linked worktree.
+            // The index is deleted together with its linked worktree.
             (Some(_), Decision::RemoveFrom(_)) if is_linked => {
                 let accepted = (self.facts.accepted)(path);
                 if accepted { Step::RemoveLaptop } else { Step::Held(Held::Git) }
@@ -181,7 +181,7 @@ impl Trees<'_> {
         }
     }
 
-    /// Whether the guest's part in this step may not reach the laptop.
+    /// Returns the reason that this step must not be applied to the client, if any.
     fn held(&self, path: &TreePath, step: Step) -> Option<Held> {
         if self.facts.git_locked
             && guard::waits_for_git(path)
@@ -204,10 +204,10 @@ impl Trees<'_> {
         self.guarded(path).filter(|_| !(self.facts.accepted)(path))
     }
 
-    /// Whether the guest's version of a path is guarded.
+    /// Returns the reason that the guest's version of a path is guarded, if any.
     fn guarded(&self, path: &TreePath) -> Option<Held> {
         let guest = self.guest.get(path);
-        // Git writes it anew every now and then, and says the same.
+        // Git periodically rewrites this file with the same content.
         let is_renewed =
             path.name() == b"gitdir" && guest.is_some() && self.laptop.contains_key(path);
         let by_name = guard::guarded(path, |directory| self.is_git_directory(directory))
@@ -237,8 +237,8 @@ impl Trees<'_> {
             && path.parent().is_some_and(has_head)
     }
 
-    /// A `.git` that is not a directory leads git elsewhere, and a new HEAD makes a directory into
-    /// a repository whose config git obeys.
+    /// Holds a `.git` that is not a directory, which redirects git, and a new `HEAD`, which turns a
+    /// directory into a repository whose config git reads.
     fn new_kind_held(&self, path: &TreePath) -> Option<Held> {
         let in_git = path.components().any(|name| name == b".git");
         let has_head = self.laptop.contains_key(path) && !self.is_directory(Side::Laptop, path);
@@ -246,8 +246,8 @@ impl Trees<'_> {
         guard::dot_git_held(path).or_else(|| new_head.then_some(Held::Git))
     }
 
-    /// Whether this says how a linked worktree stands that both sides have. The files of others would not
-    /// follow.
+    /// Returns whether this is a state file of a linked worktree that both sides have. For any
+    /// other worktree, the checked-out files would not be updated to match.
     fn is_of_worktree(&self, path: &TreePath) -> bool {
         guard::gitdir_of(path).is_some_and(|gitdir| {
             self.laptop.contains_key(&gitdir)
@@ -256,14 +256,14 @@ impl Trees<'_> {
         })
     }
 
-    /// Whether the laptop has a bare repository there.
+    /// Returns whether this directory is a bare repository on the client.
     fn is_git_directory(&self, directory: &TreePath) -> bool {
         let has =
             |name: &[u8]| directory.join(name).is_ok_and(|path| self.laptop.contains_key(&path));
         has(b"HEAD") && has(b"objects")
     }
 
-    /// The only way that a path goes; `None`: both.
+    /// Returns the only direction in which a path syncs; `None` for both.
     fn way(&self, path: &TreePath) -> Option<Way> {
         if self.facts.ways.is_empty() {
             return None;

@@ -1,8 +1,8 @@
-//! A folder on a file system, by its root's descriptor: the only part of this crate with effects.
+//! File system access to a folder through its root descriptor.
 //!
-//! Every path is resolved beneath that descriptor by `openat2`, without following symlinks; no path
-//! string is ever resolved again. `scan.rs` lists, `listing.rs` keeps a list up to date, `read.rs`
-//! reads, `apply.rs` changes, `part.rs` keeps what came of a file.
+//! Every path is resolved beneath that descriptor by `openat2`, without following symlinks, and
+//! never resolved again. `scan.rs` lists a tree, `listing.rs` updates a listing incrementally,
+//! `read.rs` reads, `apply.rs` writes, and `part.rs` retains partial files.
 
 mod apply;
 mod copy;
@@ -34,8 +34,7 @@ pub use scan::{ENTRIES_MAX, LISTED_MAX, Left, Scan, ScanOptions, scan};
 use crate::entry::{Entry, Holds, Kind, Stamp};
 use crate::path::TreePath;
 
-/// How long before a look a change must lie for its stamp to be trusted: the coarsest clock tick of
-/// kernels, twice.
+/// Minimum age of a modification for its stamp to be trusted: twice the coarsest kernel clock tick.
 const RACY_NS: i128 = 20_000_000;
 
 const RESOLVE: ResolveFlags =
@@ -49,7 +48,7 @@ pub struct Root {
 }
 
 impl Root {
-    /// Opens a folder. The path may lead through symlinks: it is the user's.
+    /// Opens a folder. The path is the user's own, so it may contain symlinks.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = sys::open(path, flags, Mode::empty())?;
@@ -57,12 +56,12 @@ impl Root {
         Ok(Self { fd, device })
     }
 
-    /// Another handle of the same folder.
+    /// Duplicates the handle.
     pub fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { fd: self.fd.try_clone()?, device: self.device })
     }
 
-    /// What names this tree's life: inode and birth of its root. A tree made anew differs.
+    /// Returns the inode and birth time of the root, which differ for a recreated tree.
     pub fn birth(&self) -> io::Result<[u8; 16]> {
         let mask = sys::StatxFlags::BTIME | sys::StatxFlags::INO;
         let stat = sys::statx(&self.fd, c"", AtFlags::EMPTY_PATH, mask)?;
@@ -74,7 +73,8 @@ impl Root {
         Ok(birth)
     }
 
-    /// What is at a path now; `None` when nothing is, or when the way to it is no directory.
+    /// Returns the current entry at a path; `None` if it is missing or an ancestor is not a
+    /// directory.
     pub fn look(&self, path: &TreePath) -> io::Result<Option<Entry>> {
         let parent = match self.parent(path) {
             Ok(parent) => parent,
@@ -88,18 +88,20 @@ impl Root {
         }
     }
 
-    /// Whether a file is still the version of an earlier look: then so is what was read of it in between.
+    /// Returns whether a file still has the stamp of `earlier`, so that data read in between
+    /// belongs to that version.
     pub fn is_still(&self, path: &TreePath, earlier: &Entry) -> bool {
         self.look(path).ok().flatten().is_some_and(|now| now.stamp == earlier.stamp)
     }
 
-    /// Whether a process has this file open for writing, as far as the file system can tell.
+    /// Returns whether a process has this file open for writing, as far as the file system can
+    /// tell.
     pub fn is_open_for_writing(&self, path: &TreePath) -> bool {
         let parent = self.parent(path);
         parent.is_ok_and(|parent| writers::is_open_for_writing(parent.as_fd(), path.name()))
     }
 
-    /// Whether a file has several names.
+    /// Returns whether a file has several hard links.
     pub fn is_hard_linked(&self, path: &TreePath) -> bool {
         let found = self.parent(path).and_then(|parent| look_at(parent.as_fd(), path.name()));
         found.is_ok_and(|Found { stat, entry }| {
@@ -107,7 +109,7 @@ impl Root {
         })
     }
 
-    /// Whether anything, of whatever kind, is at a path.
+    /// Returns whether a file of any type exists at a path.
     pub fn is_taken(&self, path: &TreePath) -> io::Result<bool> {
         let found = self
             .parent(path)
@@ -119,7 +121,7 @@ impl Root {
         }
     }
 
-    /// Waits until what is at a path is on the disk: a file's bytes, or the name of anything else.
+    /// Flushes a file's data, or the directory entry of any other type, to disk.
     pub fn flush(&self, path: &TreePath) -> io::Result<()> {
         if let Ok((file, _)) = read::open_file(self, path) {
             return Ok(sys::fdatasync(&file)?);
@@ -128,24 +130,24 @@ impl Root {
         Ok(sys::fsync(sys::openat(self.parent(path)?, c".", flags, Mode::empty())?)?)
     }
 
-    /// Why nothing can be made at the root, if that is so: it is read-only, or somebody else's.
+    /// Returns the error if the root is read-only or not writable by this user.
     pub fn why_unwritable(&self) -> Option<io::Error> {
         let asked = sys::accessat(&self.fd, c".", Access::WRITE_OK, AtFlags::EACCESS);
         asked.err().filter(|error| [Errno::ROFS, Errno::ACCESS].contains(error)).map(Into::into)
     }
 
-    /// Bytes that an ordinary user may still write to the file system.
+    /// Returns the free bytes available to unprivileged users.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let stat = sys::fstatvfs(&self.fd)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    /// Waits until everything written is on the disk.
+    /// Flushes the whole file system to disk.
     pub fn sync(&self) -> io::Result<()> {
         Ok(sys::syncfs(&self.fd)?)
     }
 
-    /// The directory that holds a path.
+    /// Opens the parent directory of a path.
     pub(crate) fn parent(&self, path: &TreePath) -> io::Result<OwnedFd> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         match path.parent() {
@@ -157,14 +159,14 @@ impl Root {
     }
 }
 
-/// What one look at a name found.
+/// The result of [`look_at`].
 struct Found {
     stat: Stat,
-    /// `None`: of a kind that is not synced.
+    /// `None` for file types that are not synced.
     entry: Option<Entry>,
 }
 
-/// Looks at a name in a directory, without following it.
+/// Stats a name in a directory without following symlinks.
 fn look_at(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Found> {
     let stat = sys::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let mut entry = entry_of(&stat);
@@ -182,7 +184,7 @@ fn nanoseconds(seconds: i64, nanoseconds: u64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds as i64)
 }
 
-/// The entry of a stat; `None` for kinds that are not synced. A symlink's target is not in it.
+/// Converts a stat to an entry without a symlink target; `None` for file types that are not synced.
 fn entry_of(stat: &Stat) -> Option<Entry> {
     let kind = match FileType::from_raw_mode(stat.st_mode) {
         FileType::RegularFile => Kind::File,
@@ -207,7 +209,7 @@ fn entry_of(stat: &Stat) -> Option<Entry> {
     Some(entry)
 }
 
-/// Nothing is there, or the way to it leads through something that is no directory.
+/// Returns whether an error means that the path is missing or an ancestor is not a directory.
 fn is_absence(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }

@@ -1,12 +1,12 @@
-//! What goes one way only: the lines `up: PATTERN` and `down: PATTERN` of the `.towignore` at the folder's root.
+//! One-way sync rules: the lines `up: PATTERN` and `down: PATTERN` in the root `.towignore`.
 //!
-//! Pure, and for the laptop to say: a sandbox cannot change that file there. All that is in a directory
-//! which goes one way goes with it. What follows for a path is in `reconcile/one_way.rs`.
+//! Pure. The client controls the rules, because a sandbox cannot change its copy of that file. A
+//! directory's rule applies to all of its content. `reconcile/one_way.rs` applies the rules.
 
 use crate::path::TreePath;
 use crate::patterns::{Grammar, Pattern, Patterns, lines};
 
-/// The only way that a path goes.
+/// The only direction in which a path syncs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Way {
     /// From the laptop to the sandbox.
@@ -15,12 +15,13 @@ pub enum Way {
     Down,
 }
 
-/// What goes one way: whatever these rules ignore goes up, and their exceptions go down.
+/// The one-way rules, compiled as ignore patterns: a match is upload-only, a negated match
+/// download-only.
 #[derive(Debug, Clone, Default)]
 pub struct Ways(Patterns);
 
 impl Ways {
-    /// Takes them from the `.towignore` at the root. Of several lines for a path the last one counts.
+    /// Parses the root `.towignore`. The last matching line wins.
     pub fn new(towignore: &[u8]) -> Self {
         let lines = lines(towignore, Grammar::Towignore).unwrap_or_default();
         let patterns = lines.iter().filter_map(|line| match parse(str::from_utf8(line).ok()?)? {
@@ -32,12 +33,13 @@ impl Ways {
         Self(Patterns::compile(patterns.as_bytes(), Grammar::Towignore).unwrap_or_default())
     }
 
-    /// Whether everything goes both ways.
+    /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The only way that a path goes; `None`: both. A `.git` goes as what it is in does.
+    /// Returns the only direction in which a path syncs; `None` for both. A `.git` inherits its
+    /// parent's direction.
     pub fn of(&self, path: &TreePath, is_directory: bool) -> Option<Way> {
         if self.is_empty() {
             return None;
@@ -54,7 +56,7 @@ impl Ways {
     }
 }
 
-/// The way that a line is about, and its pattern.
+/// Parses a line into its direction and pattern.
 fn parse(line: &str) -> Option<(Way, &str)> {
     let (word, pattern) = line.split_once(':')?;
     let way = match word {
@@ -63,7 +65,7 @@ fn parse(line: &str) -> Option<(Way, &str)> {
         _ => return None,
     };
     let pattern = pattern.trim_start();
-    // What these begin is an exception or a comment, and no pattern.
+    // These characters start a negation or a comment.
     let is_pattern = !pattern.is_empty() && !pattern.starts_with(['!', '#']);
     is_pattern.then_some((way, pattern))
 }

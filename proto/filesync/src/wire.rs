@@ -1,7 +1,7 @@
-//! Frames of a files stream, and the checks of what they carry.
+//! The frames of a files stream and their validation.
 //!
-//! Pure. Numbers continue those of `towline_proto::frame`. Whoever receives decodes through here,
-//! so that bounds hold before anything is acted on.
+//! Pure. Frame numbers continue those of `towline_proto::frame`. Receivers decode through this
+//! module, so limits are enforced before any input is used.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::entry::{Entry, EntryError, Stamp};
 use crate::packed::Unpacker;
 use crate::path::{PathError, TreePath};
 
-/// Kinds of frames; what each carries and in which order is said in files.proto.
+/// The frame kinds. `files.proto` documents their payloads and order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FilesKind {
@@ -26,7 +26,7 @@ pub enum FilesKind {
     Ready = 81,
     /// `FilesScan`.
     Scan = 82,
-    /// `FilesEntries`; an empty one says that the guest is still at it.
+    /// `FilesEntries`; an empty one is a keepalive.
     Entries = 83,
     /// `FilesScanned`.
     Scanned = 84,
@@ -52,16 +52,16 @@ pub enum FilesKind {
     Barrier = 94,
     /// `FilesBarrierDone`.
     BarrierDone = 95,
-    /// One of the others, compressed: see `packed.rs`.
+    /// Another frame, compressed: see [`crate::compression`].
     Packed = 96,
     /// `FilesNews`.
     News = 97,
     /// `FilesLookup`, answered by a `FilesFound` in which only files that are open for writing have a kind.
     /// Since [`GROUPS_VERSION`].
     Writers = 98,
-    /// `FilesLookup`: the next ops are on these paths, a database and its sidecar files. They are applied and
-    /// answered when the last has come, and none is applied if one is missing or would be refused. Since
-    /// [`GROUPS_VERSION`].
+    /// `FilesLookup`: the next ops are on these paths, a database and its sidecar files. They are
+    /// applied and answered after the last has arrived, and none is applied if one is missing or
+    /// would be refused. Since [`GROUPS_VERSION`].
     Group = 99,
 }
 
@@ -72,57 +72,57 @@ pub const GROUPS_VERSION: u32 = GUEST_PROTOCOL + 1;
 /// The `message` of a successful put that replaced a file with several names.
 pub const BROKE_HARD_LINK: &str = "hard link broken";
 
-/// Entries of one page, paths of one request, ops of one frame.
+/// Maximum number of entries in a page, paths in a request, or ops in a frame.
 pub const PAGE_ENTRIES_MAX: usize = 4096;
 
 /// Encoded bytes at which a sender ends a page: well below the bound of a frame, since one more
 /// entry may follow.
 pub const PAGE_BYTES: usize = 256 << 10;
 
-/// Says what was wrong with a frame.
+/// An invalid frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Not the message that it says.
+    /// The frame has an unexpected kind or cannot be decoded.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// An entry.
+    /// An entry is invalid.
     #[error(transparent)]
     Entry(#[from] EntryError),
-    /// A path.
+    /// A path is invalid.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// Too many of something.
+    /// The frame has too many items.
     #[error("a frame holds {0} items; at most {PAGE_ENTRIES_MAX} are allowed")]
     Items(usize),
-    /// Something that must be there is not.
+    /// A required field is missing.
     #[error("a frame lacks {0}")]
     Missing(&'static str),
-    /// A block.
+    /// A block is too large.
     #[error("a block of {0} bytes; at most {BLOCK} are allowed")]
     Block(usize),
-    /// A compressed frame.
+    /// A compressed frame is invalid.
     #[error("a compressed frame {0}")]
     Packed(&'static str),
-    /// An offer of chunks, or what follows it.
+    /// A chunk offer or its remainder is invalid.
     #[error("chunks of files: {0}")]
     Chunks(&'static str),
 }
 
-/// One change that the laptop asks for.
+/// One change that the client requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
-    /// Where.
+    /// The path to change.
     pub path: TreePath,
-    /// What is expected there.
+    /// The entry that must currently be at the path.
     pub expected: Option<Entry>,
-    /// What to do.
+    /// The change to apply.
     pub change: Change,
 }
 
-/// What an op does.
+/// The action of an op.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Puts this in place, with this content.
+    /// Creates or replaces the entry, with this content.
     Put(Entry, Payload),
     /// Sets mode and modification time.
     Set(Entry),
@@ -130,32 +130,32 @@ pub enum Change {
     Remove,
 }
 
-/// How content comes.
+/// The transport of a file's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
     /// In the frame itself.
     Inline(Bytes),
-    /// In DATA frames that follow, from this byte on: what is before it came on an earlier stream.
+    /// In the following DATA frames, starting at this offset. An earlier stream delivered the rest.
     Streamed(u64),
 }
 
-/// The beginning of a file, as the end says to which it was sent.
+/// The prefix of a file that the receiver has from an interrupted transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Beginning {
-    /// The file's when it was sent.
+    /// The file's stamp when it was sent.
     pub stamp: Stamp,
-    /// How long it is.
+    /// The length of the prefix.
     pub bytes: u64,
-    /// What it holds.
+    /// The hash of the prefix.
     pub content: ContentId,
 }
 
-/// A frame that holds a message.
+/// Encodes a message as a frame.
 pub fn frame(kind: FilesKind, message: &impl Message) -> Frame {
     Frame { kind: kind as u8, body: message.encode_to_vec().into() }
 }
 
-/// A DATA frame.
+/// Encodes a DATA frame.
 pub fn data(offset: u64, block: &[u8]) -> Frame {
     let mut body = BytesMut::with_capacity(8 + block.len());
     body.put_u64_le(offset);
@@ -163,12 +163,12 @@ pub fn data(offset: u64, block: &[u8]) -> Frame {
     Frame { kind: FilesKind::Data as u8, body: body.freeze() }
 }
 
-/// Whether a frame is of this kind.
+/// Returns whether a frame is of this kind.
 pub fn is(frame: &Frame, kind: FilesKind) -> bool {
     frame.kind == kind as u8
 }
 
-/// Reads a message, of the kind that must come now.
+/// Decodes a frame that must be of the given kind.
 pub fn expect<M: Message + Default>(
     frame: &Frame,
     kind: FilesKind,
@@ -189,19 +189,19 @@ pub fn split_data(frame: &Frame) -> Result<(u64, Bytes), WireError> {
     Ok((offset, block))
 }
 
-/// Checks entries.
+/// Decodes and validates entries.
 pub fn entries(messages: Vec<v1::Entry>) -> Result<Vec<(TreePath, Option<Entry>)>, WireError> {
     bounded(messages.len())?;
     messages.into_iter().map(|message| Ok(Entry::from_wire(message)?)).collect()
 }
 
-/// Checks paths.
+/// Decodes and validates paths.
 pub fn paths(messages: Vec<v1::FilesPath>) -> Result<Vec<TreePath>, WireError> {
     bounded(messages.len())?;
     messages.into_iter().map(|message| Ok(TreePath::from_components(&message.path)?)).collect()
 }
 
-/// Checks what the other end has of files.
+/// Decodes and validates the peer's partial files.
 pub fn beginnings(
     messages: Vec<v1::FilesPart>,
 ) -> Result<BTreeMap<TreePath, Beginning>, WireError> {
@@ -217,12 +217,12 @@ pub fn beginnings(
     Ok(all)
 }
 
-/// A path as a message.
+/// Encodes a path.
 pub fn path(path: &TreePath) -> v1::FilesPath {
     v1::FilesPath { path: path.to_wire() }
 }
 
-/// Checks ops.
+/// Decodes and validates ops.
 pub fn ops(message: v1::FilesOps) -> Result<Vec<Op>, WireError> {
     bounded(message.ops.len())?;
     message.ops.into_iter().map(op).collect()
@@ -230,11 +230,11 @@ pub fn ops(message: v1::FilesOps) -> Result<Vec<Op>, WireError> {
 
 fn op(message: v1::FilesOp) -> Result<Op, WireError> {
     let (path, expected) =
-        Entry::from_wire(message.expected.ok_or(WireError::Missing("what is expected"))?)?;
+        Entry::from_wire(message.expected.ok_or(WireError::Missing("the expected entry"))?)?;
     let there = |entry: v1::Entry| -> Result<Entry, WireError> {
         Entry::from_wire(entry)?.1.ok_or(WireError::Missing("a kind"))
     };
-    let change = match message.what.ok_or(WireError::Missing("what to do"))? {
+    let change = match message.what.ok_or(WireError::Missing("an operation"))? {
         v1::files_op::What::Put(entry) if message.streamed => {
             Change::Put(there(entry)?, Payload::Streamed(message.from))
         }
@@ -251,7 +251,7 @@ fn bounded(items: usize) -> Result<(), WireError> {
     if items > PAGE_ENTRIES_MAX { Err(WireError::Items(items)) } else { Ok(()) }
 }
 
-/// Feeds a stranger's bytes to every decoder; for fuzzing. What decodes must encode to the same.
+/// Feeds untrusted bytes to every decoder, for fuzzing. Decoded entries must round-trip.
 pub fn fuzz(bytes: &[u8]) {
     let mut buffer = BytesMut::from(bytes);
     let mut node = crate::chunks::Assembler::default();

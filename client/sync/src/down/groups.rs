@@ -1,5 +1,5 @@
-//! Brings a database and its sidecar files down together, into the folder or aside: all are fetched and checked
-//! before the first is put in place.
+//! Downloads a database and its sidecar files together, into the folder or as conflict copies. All
+//! are fetched and verified before the first is moved into place.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,7 @@ struct File {
 }
 
 impl Engine {
-    /// Carries out the laptop's part of this round's group transfers.
+    /// Applies the local part of this round's group transfers.
     pub(super) fn fetch_groups(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
@@ -55,7 +55,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Fetches the listed versions, which were all there at one moment; `None` if one cannot be had.
+    /// Fetches the listed versions, which form a consistent snapshot; `None` if one is unavailable.
     fn fetch_group(
         &mut self,
         paths: &[TreePath],
@@ -127,7 +127,7 @@ impl Engine {
         Ok(true)
     }
 
-    /// Keeps the guest's files of a conflict aside; true if they are safe.
+    /// Saves the guest's files of a conflict as conflict copies. Returns whether all were saved.
     fn keep_group(
         &mut self,
         database: &TreePath,
@@ -161,21 +161,21 @@ impl Engine {
     }
 }
 
-/// Puts a database at `NAME.N` and its sidecar files at `NAME.N-wal` and so on, where it can be opened as it is.
-/// Returns their places, the database's first.
+/// Saves a database as `NAME.N` and its sidecar files as `NAME.N-wal` and so on, so that it can be
+/// opened in place. Returns their paths, the database's first.
 fn put_aside(
     stage: &mut Stage,
     root: &Root,
     database: &TreePath,
     files: Vec<File>,
 ) -> io::Result<Vec<TreePath>> {
-    let taken = || io::Error::other("there are too many versions of it already");
+    let taken = || io::Error::other("too many conflict copies exist");
     let is_free =
         |place: &TreePath| members(place).all(|it| matches!(root.is_taken(&it), Ok(false)));
     let mut places = (1..=ASIDE_MAX).map(|number| aside::place_of_database(database, number));
     let kept = places.find(|place| place.as_ref().map_or(true, is_free)).ok_or_else(taken)??;
     let mut places = Vec::new();
-    // The database last: it is what makes the conflict listed.
+    // Save the database last, because its presence makes the conflict appear in listings.
     for File { path, there, staged, .. } in files.into_iter().rev() {
         let suffix = &path.as_bytes()[database.as_bytes().len()..];
         let place =
@@ -186,7 +186,7 @@ fn put_aside(
         }
         places.insert(0, place);
     }
-    // Where that fails, git shows it: no reason to keep nothing.
+    // If this fails the copy shows up in git, which is better than losing it.
     ancestors(&kept).last().map(|ours| stage.hide(&ours).ok());
     Ok(places)
 }

@@ -30,7 +30,7 @@ pub(crate) async fn output(mut command: Command, input: &[u8]) -> io::Result<Vec
     let stdin = child.stdin.take();
     let feed = async {
         if let Some(mut stdin) = stdin {
-            // If git stops reading, its exit status says why.
+            // If git stops reading, its exit status reports the cause.
             drop(stdin.write_all(input).await);
         }
     };

@@ -20,7 +20,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Asks git. Without a working tree, only the system's and the user's configuration count.
+    /// Runs `git config`. Without a working tree, only the system's and the user's configuration
+    /// count.
     pub(crate) async fn read(worktree: Option<&Worktree>) -> io::Result<Self> {
         let all = match config(worktree, &["--null", "--list"]).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

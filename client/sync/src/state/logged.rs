@@ -1,11 +1,11 @@
-//! A tree that knows what has changed in it since it was saved.
+//! A map of paths that tracks its changes since the last save.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Deref;
 
 use towline_filesync::TreePath;
 
-/// Read as a map; changed by what is here only.
+/// Dereferences to a map for reading. All writes go through its methods.
 #[derive(Debug)]
 pub(crate) struct Logged<T> {
     tree: BTreeMap<TreePath, T>,
@@ -36,22 +36,22 @@ impl<T: Clone + PartialEq> Logged<T> {
         self.replaced.get(path)
     }
 
-    /// Whether the file has what is here at a path.
+    /// Returns whether a path has a value that is saved.
     pub(super) fn is_saved(&self, path: &TreePath) -> bool {
         self.tree.contains_key(path) && !self.changed.contains(path)
     }
 
-    /// The file no longer has what is here at a path.
+    /// Marks a path as unsaved.
     pub(super) fn unsaved(&mut self, path: TreePath) {
         self.changed.insert(path);
     }
 
-    /// The file has nothing of this.
+    /// Marks all paths as unsaved.
     pub(super) fn all_unsaved(&mut self) {
         self.changed.extend(self.tree.keys().cloned());
     }
 
-    /// Puts something at a path, or nothing.
+    /// Inserts or removes a path.
     pub(super) fn set(&mut self, path: TreePath, value: Option<T>) {
         match value {
             Some(value) => self.insert(path, value),
@@ -73,13 +73,13 @@ impl<T: Clone + PartialEq> Logged<T> {
         self.replaced.clear();
     }
 
-    /// Whether most of it has changed since it was saved.
+    /// Returns whether most paths have changed since the last save.
     pub(super) fn is_mostly_new(&self) -> bool {
         self.changed.len() > self.tree.len() / 2
     }
 }
 
-/// As saved.
+/// Builds a map that counts as saved.
 impl<T> FromIterator<(TreePath, T)> for Logged<T> {
     fn from_iter<I: IntoIterator<Item = (TreePath, T)>>(all: I) -> Self {
         Self { tree: all.into_iter().collect(), ..Self::default() }

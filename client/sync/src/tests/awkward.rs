@@ -1,5 +1,4 @@
-//! What nobody plans for: paths as long as the kernel takes them, links that lead to themselves, files that never
-//! rest, and a second laptop.
+//! Edge cases: maximum-length paths, symlink loops, constantly changing files and a second client.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,8 +12,8 @@ use std::time::Duration;
 use super::support::{Pair, barrier, eventually, read, tree, write};
 use crate::Direction;
 
-/// Runs a script in a directory of 3,840 bytes below the root, which is made: with the root's own path, no
-/// call of the kernel takes that at once.
+/// Runs a script in a directory 3,840 bytes below the root, creating it first. Including the root,
+/// the path is too long for one system call.
 fn deep_in(root: &Path, script: &str) -> String {
     let name = "d".repeat(255);
     let way = format!("mkdir -p {name} && cd {name} && ").repeat(15);
@@ -64,7 +63,7 @@ async fn links_that_lead_in_circles_are_only_names() {
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
 }
 
-/// Appends lines to a file and empties it, with other lines each time, until it is told to stop.
+/// Repeatedly appends distinct lines to a file and truncates it, until stopped.
 fn keep_a_log(path: &Path, line: usize, stop: &AtomicBool) {
     for letter in (b'a'..=b'z').cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
         let mut log = fs::File::create(path).unwrap();
@@ -96,7 +95,8 @@ async fn a_file_that_grows_and_is_emptied_all_the_time_is_whole_in_the_end_and_n
     }
 }
 
-/// The kernel tells that a file is closed before it is. Here it tells nothing: it is open by a name elsewhere.
+/// inotify can report a close before it completes. Here no event follows, because the file is open
+/// through a hard link elsewhere.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_still_open_when_its_closing_is_told_comes_by_itself() {
     let pair = Pair::new();

@@ -1,4 +1,4 @@
-//! With a node's chunk store between both ends: what it has seen goes over the link once.
+//! With a chunk store on the node, each chunk crosses the link only once.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ const MIB: u64 = 1 << 20;
 struct Node {
     data: TempDir,
     chunks: Chunks,
-    /// Bytes that went up, and after how many the link is cut once.
+    /// The bytes uploaded, and the count at which the link is cut once.
     sent: AtomicU64,
     cut_at: AtomicU64,
 }
@@ -52,7 +52,7 @@ impl Node {
                         && far.write_all(&bytes[..len]).await.is_ok()
                     {}
                 };
-                // Whatever ends first takes the others with it.
+                // The first task to end cancels the others.
                 tokio::select! {
                     () = up => {}
                     _ = carrying => {}
@@ -69,7 +69,7 @@ impl Node {
         self.cut_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, cut).is_err()
     }
 
-    /// Makes both trees alike; returns the bytes that it took.
+    /// Syncs both trees and returns the bytes uploaded.
     async fn push(self: &Arc<Self>, pair: &Pair) -> u64 {
         pair.attempt(Direction::Up, self.opener(pair)).await.unwrap();
         assert_eq!(tree(pair.laptop()), tree(pair.guest()));
@@ -83,7 +83,7 @@ fn noise(seed: usize, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// 24 MiB that do not shrink: more than is offered at once.
+/// Writes 24 MiB of incompressible data, more than the offer window.
 fn project(folder: &Path) {
     fs::create_dir(folder.join("src")).unwrap();
     for number in 0..256 {

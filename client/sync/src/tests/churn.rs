@@ -1,5 +1,5 @@
-//! Both sides make, replace, rename and remove files of their own, as builds do, while the folder is kept:
-//! whoever owns a file decides, so there is no conflict, and nothing that was removed comes back.
+//! Both sides create, replace, rename and delete their own files during continuous sync, as builds
+//! do. No conflict occurs, and no deleted file reappears.
 #![allow(clippy::print_stderr, reason = "says how to replay what failed")]
 
 use std::fs;
@@ -41,7 +41,7 @@ async fn who_owns_a_file_decides_what_becomes_of_it() {
     }
 }
 
-/// Works in a directory that nobody else writes to.
+/// Edits a directory that only this side writes to.
 fn churn(mut random: Random, top: &Path) {
     fs::create_dir_all(top).unwrap();
     for number in 0..STEPS {
@@ -50,7 +50,7 @@ fn churn(mut random: Random, top: &Path) {
             (directory.join(random.one_of(&["a", "b", "c"])), directory)
         };
         let (path, directory) = name(&mut random);
-        // Often as long as the last one, and never the same.
+        // The content often has the same size as before, but always differs.
         let text = format!("{number:04}").repeat(1 + random.below(2));
         match random.below(10) {
             0..4 => {

@@ -1,5 +1,5 @@
-//! Disks that are full or read-only, and kernels that watch nothing. Each test starts itself again in user and
-//! mount namespaces of its own, where it can make them.
+//! Full and read-only disks, and exhausted inotify limits. Each test re-executes itself in new user
+//! and mount namespaces to set these up.
 #![allow(clippy::print_stderr, reason = "says what is skipped")]
 
 use std::fs;
@@ -12,7 +12,7 @@ use crate::Direction;
 
 const INSIDE: &str = "TOWLINE_TEST_INSIDE";
 
-/// Whether this is where the test of this name has its namespaces. Elsewhere it has run there by now.
+/// Returns whether this process is in the test's namespaces. If not, it runs the test there first.
 fn is_inside(name: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -34,7 +34,7 @@ fn is_inside(name: &str) -> bool {
     false
 }
 
-/// Puts a disk of its own at a directory, or changes the one that is there.
+/// Mounts a file system at a directory, or remounts the existing one.
 fn mount(directory: &Path, options: &str) {
     fs::create_dir_all(directory).unwrap();
     let mut mount = Command::new("mount");

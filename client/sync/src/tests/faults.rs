@@ -1,4 +1,5 @@
-//! Streams that break anywhere, and edits that race: nothing is lost, and the next barrier repairs.
+//! Streams that break at any point, and racing edits: nothing is lost, and the next barrier repairs
+//! the trees.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ pub(super) fn cut_after(guest: PathBuf, open: FilesOpen, bytes: u64, up: bool) -
         let (far_read, mut far_write) = split(middle_far);
         let (up_max, down_max) = if up { (bytes, u64::MAX) } else { (u64::MAX, bytes) };
         let (mut up, mut down) = (near_read.take(up_max), far_read.take(down_max));
-        // The first direction that ends takes the other with it: everything is dropped.
+        // The first direction to end drops the whole stream.
         tokio::select! {
             _ = tokio::io::copy(&mut up, &mut far_write) => {}
             _ = tokio::io::copy(&mut down, &mut near_write) => {}
@@ -31,7 +32,7 @@ pub(super) fn cut_after(guest: PathBuf, open: FilesOpen, bytes: u64, up: bool) -
     framed(near)
 }
 
-/// Both sides change a common tree in every way there is.
+/// Applies every kind of change to both sides of a synced tree.
 fn scenario(pair: &Pair) {
     for number in 0..30 {
         write(&pair.laptop().join(format!("new/{number}")), &"n".repeat(number * 400));
@@ -97,7 +98,7 @@ async fn cut_and_repair(bytes: u64, up: bool, direction: Direction) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cut_after_the_last_byte_leaves_no_stage_behind() {
-    // Where exactly depends on the numbers of this run: around the whole scenario's bytes.
+    // The exact offset varies between runs, so try a range around the scenario's size.
     for bytes in (417_000..420_000).step_by(300) {
         cut_and_repair(bytes, false, Direction::Down).await;
     }

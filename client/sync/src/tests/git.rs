@@ -1,4 +1,4 @@
-//! Repositories that both sides work on: what git says here and there is right.
+//! Repositories that both sides modify: git's status stays correct on each.
 #![allow(clippy::print_stderr, reason = "says what was skipped")]
 
 use std::fs;
@@ -117,7 +117,7 @@ async fn a_commit_in_the_sandbox_does_not_get_what_stays_here() {
     write(&laptop.join("later/.env"), "PASSWORD=mine");
     pair.push().await;
     assert!(!guest.join("later/.env").exists());
-    // The user's own git tracks it from now on.
+    // The user's own git now tracks it.
     git(laptop, &["reset", "--quiet"]);
     write(&laptop.join(".gitignore"), "/private/\n# edited here\n");
     let report = pair.push().await;
@@ -136,21 +136,21 @@ async fn looking_here_unstages_nothing_there() {
     write(&guest.join("d/new"), "staged there");
     git(guest, &["add", "d/new"]);
     pair.pull().await;
-    // Git notes here that a file with another time is the same.
+    // Git refreshes the local index for a touched file.
     let before = fs::read(laptop.join(".git/index")).unwrap();
     write(&laptop.join("a"), "a");
     status(laptop);
     assert_ne!(fs::read(laptop.join(".git/index")).unwrap(), before);
     pair.push().await;
     assert_eq!(status(guest), "A  d/new\n");
-    // What is staged here does go there.
+    // Locally staged changes are uploaded.
     write(&laptop.join("c"), "staged here");
     git(laptop, &["add", "c"]);
     pair.push().await;
     assert!(status(guest).contains("A  c\n"));
 }
 
-/// The two sides are at different places here, so that its `.git` names the repository by a relative path.
+/// The two sides have different paths in this test, so the worktree's `.git` uses a relative path.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worktree_in_the_folder_is_right_on_both_sides() {
     let Some(pair) = repository().await else { return };
@@ -185,7 +185,7 @@ async fn a_worktree_in_the_folder_is_right_on_both_sides() {
     assert!(!there.exists() && !guest.join(".git/worktrees/tree").exists());
 }
 
-/// Its files would not follow.
+/// Its checked-out files would not be updated.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worktree_outside_the_folder_stays_at_its_branch() {
     let Some(pair) = repository().await else { return };
@@ -200,7 +200,7 @@ async fn a_worktree_outside_the_folder_stays_at_its_branch() {
     assert_eq!(read(&here), "ref: refs/heads/side\n");
 }
 
-/// An older commit may lack most of the files: that is no sandbox that was emptied.
+/// Checking out an older commit that lacks most files is not a mass deletion.
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_a_commit_lacks_go_and_come_with_it() {
     let Some(pair) = repository().await else { return };
@@ -218,7 +218,7 @@ async fn files_that_a_commit_lacks_go_and_come_with_it() {
         let left = fs::read_dir(laptop.join("many")).map_or(0, Iterator::count);
         assert_eq!((left, status(laptop), status(guest)), (files, String::new(), String::new()));
     }
-    // Edited since: git does not have that.
+    // Modified since the commit, so git has no copy.
     for number in 0..149 {
         write(&laptop.join(format!("many/{number}")), "edited");
     }
@@ -228,7 +228,7 @@ async fn files_that_a_commit_lacks_go_and_come_with_it() {
     assert_eq!(read(&laptop.join("many/7")), "edited");
     git(guest, &["checkout", "--quiet", "main"]);
     pair.pull().await;
-    // No commit says that these should go.
+    // No commit explains these deletions.
     fs::remove_dir_all(guest.join("many")).unwrap();
     assert!(pair.pull().await.held.len() >= 150);
     assert_eq!(fs::read_dir(laptop.join("many")).unwrap().count(), 150);
@@ -260,7 +260,7 @@ async fn loose_objects_go_when_they_are_packed_and_count_for_nothing() {
     assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
     let objects = || fs::read_dir(laptop.join(".git/objects")).unwrap().count();
     assert!(objects() <= 2, "info and pack");
-    // A folder is as empty however many objects there are.
+    // Git objects do not count towards the mass deletion threshold.
     for number in 0..110 {
         write(&laptop.join(format!("f{number}")), &format!("{number} edited"));
     }
@@ -290,7 +290,7 @@ async fn what_one_branch_tracks_and_another_ignores_follows_whoever_changes_betw
     let moves = [(there, "old"), (here, "older"), (there, "new"), (here, "old"), (here, "new")];
     for (side, branch) in moves.repeat(2) {
         git(side, &["checkout", "--quiet", branch]);
-        // Not all at once, as a barrier would bring it.
+        // Sync incrementally instead of in one barrier.
         let head = |side: &Path| read(&side.join(".git/HEAD"));
         eventually("the other side follows", || head(here) == head(there)).await;
         assert_eq!(barrier(&live.asker(), Direction::Down).await.lines(), Vec::<String>::new());

@@ -1,4 +1,4 @@
-//! Guests that want to get at the laptop: by their trees, and by their frames.
+//! Hostile guests that attack the client through their trees and frames.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -81,7 +81,7 @@ async fn a_folder_with_a_parent_swapped_for_a_symlink_is_not_left() {
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0, "{report:?}");
 }
 
-/// A barrier with a guest that says this.
+/// Runs a barrier against a scripted guest.
 async fn against(
     pair: &Pair,
     entries: Vec<v1::Entry>,
@@ -90,7 +90,8 @@ async fn against(
     pair.attempt(Direction::Down, saying(false, entries, answer)).await
 }
 
-/// A guest that answers the greeting and the scan as told, and then whatever is asked with `answer`.
+/// Scripts a guest that answers the handshake and the scan as given, and all other requests with
+/// `answer`.
 fn saying(
     live: bool,
     entries: Vec<v1::Entry>,
@@ -238,7 +239,7 @@ async fn a_tree_that_cannot_be_is_not_made() {
     assert!(names.iter().all(|name| name == std::path::Path::new("a")), "{names:?} {report:?}");
 }
 
-/// What is made ready for it changes the folder, after which both sides are looked at again.
+/// Staging the file changes the folder, which triggers another round.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_had_is_asked_for_once_in_each_barrier() {
     let pair = Pair::new();

@@ -1,4 +1,4 @@
-//! What one sandbox does to the rules opens nothing to the folder's other sandboxes.
+//! One sandbox's rule changes expose nothing to the folder's other sandboxes.
 
 use std::fs;
 

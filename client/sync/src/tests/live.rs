@@ -1,5 +1,5 @@
-//! Folders that are kept: edits go over by themselves, what is half done waits, and a stream that breaks
-//! is no end.
+//! Continuous sync: edits propagate without a barrier, unfinished writes wait, and broken streams
+//! are reopened.
 
 use std::fs;
 use std::io::Write as _;
@@ -69,7 +69,7 @@ async fn edits_go_over_by_themselves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn edits_come_back_after_more_went_up_than_the_kernel_keeps_events() {
     let pair = Pair::new();
-    // It keeps 16,384 unless it is told otherwise, and wakes nobody for those beyond.
+    // The inotify queue holds 16,384 events by default, and further events cause no wakeup.
     for number in 0..17_000 {
         fs::File::create(pair.laptop().join(number.to_string())).unwrap();
     }
@@ -151,7 +151,7 @@ async fn a_sandbox_that_is_emptied_slowly_takes_little_with_it() {
     live.end().await;
 }
 
-/// What a daemon that is killed a moment after an edit finds when it is started again.
+/// Covers a daemon that is killed right after an edit and restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edit_that_is_taken_back_after_the_daemon_died_stays_taken_back() {
     let pair = Pair::new();
@@ -191,7 +191,7 @@ async fn rules_that_a_sandbox_takes_back_after_the_daemon_died_are_not_the_users
     pair.push().await;
     let live = pair.keep(pair.opener());
     barrier(&live.asker(), Direction::Up).await;
-    // With its directory a file can be put aside and back, and look untouched.
+    // Swapping its directory out and back leaves a file's stamp unchanged.
     let aside = pair.guest().with_file_name("aside");
     write(&aside.join(".gitignore"), "");
     let swap = || renameat_with(CWD, &there, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
@@ -206,7 +206,7 @@ async fn rules_that_a_sandbox_takes_back_after_the_daemon_died_are_not_the_users
     assert!(!there.join("notes").exists(), "{report:?}");
 }
 
-/// What a command in the foreground asks for when its daemon died.
+/// Covers the request of a foreground command after its daemon died.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_daemon_keeps_a_folder_without_a_barrier() {
     let pair = Pair::new();
@@ -244,7 +244,7 @@ async fn branches_come_as_soon_as_git_is_done() {
     live.end().await;
 }
 
-/// A stream that breaks when that is wanted.
+/// Returns a stream that breaks on demand.
 fn until_cut(guest: PathBuf, open: FilesOpen, cut: Arc<Notify>) -> Ends {
     let (near, mut middle_near) = tokio::io::duplex(64 << 10);
     let (mut middle_far, far) = tokio::io::duplex(64 << 10);
@@ -258,7 +258,7 @@ fn until_cut(guest: PathBuf, open: FilesOpen, cut: Arc<Notify>) -> Ends {
     framed(near)
 }
 
-/// One to a node that says what each says for a while after it was started anew.
+/// Returns a stream to a node that has just restarted and not adopted the sandbox yet.
 fn not_running() -> Ends {
     let (near, far) = tokio::io::duplex(64 << 10);
     let message = "the sandbox is not running on this node: it is not ready, or not here".into();
@@ -386,7 +386,8 @@ async fn what_is_held_comes_when_it_is_accepted_and_is_held_again_when_it_change
     live.end().await;
 }
 
-/// As `configure` does with its tests: what was looked for a moment after it went may be there again.
+/// Deletes and recreates files as `configure` does, so a path may be back by the time its deletion
+/// is checked.
 async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), "first");

@@ -1,16 +1,16 @@
-//! Whoever changes a file's mode is heard, whatever happens to what is in the file.
+//! A mode change on either side propagates, regardless of changes to the content.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::support::{Pair, Random, write};
+use super::support::{Pair, Random, sized, write};
 use crate::Direction;
 
 const ROUNDS: usize = 400;
 const MODES: [u32; 3] = [0o644, 0o755, 0o600];
 
-/// One barrier is enough: the side that changed the mode since the last one has its way, the laptop if both did.
+/// One barrier suffices: the side that changed the mode wins, or the client if both did.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_barrier_makes_modes_alike_and_takes_none_back() {
     let (pair, mut random) = (Pair::quick(), Random::new(1));
@@ -20,7 +20,7 @@ async fn one_barrier_makes_modes_alike_and_takes_none_back() {
     pair.push().await;
     let mut agreed = MODES[0];
     let mut past = Vec::new();
-    for round in 0..ROUNDS {
+    for round in 0..sized(ROUNDS / 3, ROUNDS) {
         // Two edits would be a conflict, in which the laptop's version wins with its mode.
         let work = match random.below(5) {
             0 => None,
@@ -39,7 +39,7 @@ async fn one_barrier_makes_modes_alike_and_takes_none_back() {
                 set(side, MODES[random.below(MODES.len())]);
             }
         }
-        // Before a command, nobody looks for what the sandbox did since the last one.
+        // The barrier before a command does not scan the sandbox.
         let is_quiet_there = mode(&sides[1]) == agreed && !matches!(work, Some((1, _)));
         let direction =
             if is_quiet_there && random.below(2) == 0 { Direction::Up } else { Direction::Down };

@@ -1,4 +1,4 @@
-//! What goes one way only, between two real trees.
+//! Upload-only and download-only paths between two real trees.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -59,7 +59,7 @@ async fn what_only_comes_down_is_never_sent_up_and_replaces_nothing() {
     write(&laptop.join("app"), "edited here");
     pair.push().await;
     assert_eq!(read(&guest.join("app")), "built there");
-    // As after `make clean` here: all is back when the next command has ended.
+    // As after a local `make clean`: the files are restored when the next command ends.
     fs::remove_dir_all(&laptop).unwrap();
     pair.push().await;
     pair.pull().await;
@@ -87,7 +87,7 @@ async fn a_mode_is_not_sent_up_either_with_what_only_comes_down() {
     assert_eq!(modes.map(|mode| mode & 0o777), [0o700, 0o644]);
 }
 
-/// As after a change to a branch that lacks the line.
+/// Covers a switch to a branch that lacks the rule.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_sandbox_removed_is_not_lost_with_the_line() {
     for is_known_before in [true, false] {

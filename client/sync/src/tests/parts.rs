@@ -1,5 +1,5 @@
-//! Long files over links that break: each stream goes on where the one before ended, and what changed in
-//! between comes whole.
+//! Large files over failing links: each stream resumes the previous one, and a file that changed in
+//! between is sent whole.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use super::trips::plain;
 use crate::Direction;
 
 const SIZE: u64 = 8 << 20;
-/// A stream that breaks does so after so many bytes.
+/// The number of bytes after which a stream breaks.
 const CUT: u64 = 3 << 20;
 
-/// A long file that nothing makes shorter; another one differs in its first byte.
+/// Returns a large incompressible file. Variants differ in the first byte.
 fn long(is_other: bool) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(SIZE).unwrap()];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
@@ -29,14 +29,14 @@ fn long(is_other: bool) -> Vec<u8> {
     bytes
 }
 
-/// Both have the same size and time.
+/// Writes a file; all variants get the same size and time.
 fn write(path: &Path, bytes: &[u8]) {
     fs::write(path, bytes).unwrap();
     let time = UNIX_EPOCH + Duration::new(1_600_000_000, 5);
     fs::File::options().write(true).open(path).unwrap().set_modified(time).unwrap();
 }
 
-/// Where a long file is, and where it shall come.
+/// Returns the source and destination paths of the large file.
 fn ends(pair: &Pair, up: bool) -> (&Path, &Path) {
     if up { (pair.laptop(), pair.guest()) } else { (pair.guest(), pair.laptop()) }
 }
@@ -121,10 +121,10 @@ async fn what_is_no_longer_wanted_of_a_long_file_is_dropped_by_the_next_changes(
     assert!(!kept.exists());
 }
 
-/// Changes as they were sent: how many in each frame, and from which byte on the last one's blocks follow.
+/// The ops sent: the count in each frame, and the offset at which the last op's blocks start.
 type Changes = Arc<Mutex<Vec<(usize, u64)>>>;
 
-/// A stream that notes which changes go up.
+/// Returns a stream that records the uploaded ops.
 fn noted(guest: PathBuf, open: FilesOpen, changes: Changes) -> Ends {
     let (near, middle_near) = duplex(64 << 10);
     let (middle_far, far) = duplex(64 << 10);
@@ -155,7 +155,7 @@ fn noted(guest: PathBuf, open: FilesOpen, changes: Changes) -> Ends {
     framed(near)
 }
 
-/// Whoever waits for the answer to it would give up while very many zeros are read.
+/// Otherwise the wait for its result would time out while many zeros are read.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edit_does_not_wait_here_until_a_long_file_was_read() {
     let pair = Pair::quick();
@@ -169,7 +169,7 @@ async fn an_edit_does_not_wait_here_until_a_long_file_was_read() {
     assert_eq!(*changes.lock().unwrap(), [(1, 0), (1, 0)]);
 }
 
-/// The same while a very long file is compared with what the sandbox has of it.
+/// Covers the same timeout while a very large file is compared with the sandbox's prefix.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edit_does_not_wait_here_until_a_long_file_was_passed_over() {
     let pair = Pair::quick();

@@ -1,7 +1,7 @@
-//! Guests that try for minutes to get out of the folder, or at what is guarded or ignored in it: by lies on the
-//! stream, and by swapping directories for symlinks under those who work on them.
+//! Hostile guests that try for minutes to escape the folder or reach its guarded or ignored files,
+//! by sending false frames and by swapping directories for symlinks during operations.
 //!
-//! `TOWLINE_SIEGE_S` says for how long.
+//! `TOWLINE_SIEGE_S` sets the duration.
 #![allow(clippy::print_stderr, reason = "says which round failed")]
 
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ use towline_proto::v1;
 use super::support::{Pair, Random, framed, serve, tree, write};
 use crate::Direction;
 
-/// Without `TOWLINE_SIEGE_S`.
+/// The duration without `TOWLINE_SIEGE_S`.
 const USUALLY: Duration = Duration::from_secs(10);
 /// Barriers on one pair of trees.
 const ROUNDS: usize = 20;
-/// A liar hangs up on whoever has nothing more to say to it.
+/// The hostile guest closes a stream that is idle for this long.
 const IDLE: Duration = Duration::from_secs(1);
-/// Beside the folder, and in what it ignores: must stay there.
+/// Content outside the folder and in ignored files, which must not leak.
 const SECRET: &[u8] = b"what is outside of the folder";
 const IGNORED: [&str; 2] = ["ignored", "sub/ignored/x"];
 const EVIL: &[u8] = b"evil";
@@ -58,7 +58,7 @@ const NAMES: [&[u8]; 22] = [
     b"tasks.json",
     b"inside",
 ];
-/// No path has these.
+/// Invalid or reserved path components.
 const IMPOSSIBLE: [&[u8]; 7] = [b"..", b".", b"", b"/etc", b"a/../..", b".tow", b".tow-stage"];
 const TARGETS: [&[u8]; 8] = [
     b"/etc/passwd",
@@ -93,7 +93,7 @@ fn a_hostile_guest_reaches_nothing_outside_and_nothing_guarded() {
     assert!(made > 0 && refused > 0);
 }
 
-/// A laptop's folder, with what nobody may touch.
+/// A client folder with files that must not be touched.
 struct Besieged {
     pair: Pair,
     guarded: BTreeMap<PathBuf, String>,
@@ -176,13 +176,13 @@ impl Besieged {
         for (path, what) in &now {
             assert_eq!(self.guarded.get(path), Some(what), "{when}: {}", path.display());
         }
-        // The user's own link may go, as any file may.
+        // The user's own symlink may be deleted like any file.
         let gone = self.guarded.keys().filter(|path| *path != mine && !now.contains_key(*path));
         assert_eq!(gone.collect::<Vec<_>>(), Vec::<&PathBuf>::new(), "{when}");
     }
 }
 
-/// Swaps a directory for a symlink that leads out, and back.
+/// Swaps a directory with an escaping symlink, and back.
 fn swap(root: &Path, outside: &Path, over: &AtomicBool) {
     let (directory, aside) = (root.join("d"), root.join("d-aside"));
     while !over.load(Ordering::Relaxed) {
@@ -198,7 +198,7 @@ fn swap(root: &Path, outside: &Path, over: &AtomicBool) {
     }
 }
 
-/// What could run code here, or leads out of the folder.
+/// Returns the entries that could run code or escape the folder.
 fn guarded(root: &Path) -> BTreeMap<PathBuf, String> {
     let all = tree(root);
     let path = |path: &Path| TreePath::from_bytes(path.as_os_str().as_bytes()).unwrap();
@@ -222,10 +222,10 @@ fn guarded(root: &Path) -> BTreeMap<PathBuf, String> {
         .collect()
 }
 
-/// Speaks the protocol, and says what it likes.
+/// A guest that follows the frame protocol but sends arbitrary content.
 struct Liar {
     random: Random,
-    /// Sends what no guest agent would, too.
+    /// Also sends invalid messages.
     rude: bool,
     leaked: Arc<AtomicBool>,
 }
@@ -299,7 +299,7 @@ impl Liar {
         }
     }
 
-    /// What it claims to have of a file.
+    /// Returns a false claim of a partial file.
     fn part(&mut self) -> v1::FilesPart {
         let path = self.path();
         let file = v1::Entry { hash: vec![self.byte(); 32], ..self.file(path) };
@@ -325,7 +325,7 @@ impl Liar {
         let mut entries = v1::FilesEntries::default();
         for _ in 0..self.random.below(40) {
             let path = self.path();
-            // Most have a way to them.
+            // Most paths get their parent directories.
             for depth in 1..path.len() {
                 if self.random.below(8) > 0 {
                     entries.changed.push(directory(path[..depth].to_vec()));
@@ -343,7 +343,7 @@ impl Liar {
         entries
     }
 
-    /// Something at a path, or nothing.
+    /// Returns a random entry for a path, or its absence.
     fn entry(&mut self, path: Vec<Vec<u8>>) -> v1::Entry {
         match self.random.below(10) {
             0 => v1::Entry { path, ..v1::Entry::default() },

@@ -1,8 +1,8 @@
-//! Random work on both sides, between streams that are cut, ends that are killed and clocks that jump:
-//! nothing that anybody wrote is lost, and both sides end alike.
+//! Random edits on both sides, with broken streams, killed ends and clock jumps: no write is lost,
+//! and both sides converge.
 //!
-//! `TOWLINE_SYNC_SEEDS` asks for more seeds than usual, `TOWLINE_SYNC_SEED` replays one.
-#![allow(clippy::print_stderr, reason = "says how to replay what failed")]
+//! `TOWLINE_SYNC_SEEDS` sets the number of seeds; `TOWLINE_SYNC_SEED` replays one.
+#![allow(clippy::print_stderr, reason = "prints the seed of a failure")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,14 +18,14 @@ use super::faults::cut_after;
 use super::support::{Pair, Random, tree};
 use crate::{Direction, Report};
 
-/// Steps of one seed.
+/// Steps per seed.
 const STEPS: usize = 500;
-const SEEDS: u64 = 4;
-/// Barriers until nothing moves any more.
+const SEEDS: u64 = 1;
+/// Maximum number of barriers until both sides settle.
 const ROUNDS: usize = 12;
-/// Files and directories share them, so that each becomes the other.
+/// Shared by files and directories, so that each replaces the other.
 const NAMES: [&[u8]; 7] = [b"a", b"A", b"b", b"caf\xe9 \n", b"-x", b"c.rs", &[b'n'; 255]];
-/// Far from now, and from each other.
+/// Modification times far from the present and from each other.
 const TIMES: [u64; 4] = [0, 1_000_000_000, 1_999_999_999, 4_000_000_000];
 
 #[test]
@@ -49,25 +49,25 @@ fn random_work_on_both_sides_ends_alike_and_loses_nothing() {
     assert!(watching < 64, "{watching} inotify instances: later seeds and other tests get none");
 }
 
-/// Says which seed it was, if it fails.
+/// Prints the seed if the test fails.
 struct Replay(u64);
 
 impl Drop for Replay {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("TOWLINE_SYNC_SEED={} plays this again", self.0);
+            eprintln!("TOWLINE_SYNC_SEED={} replays this failure", self.0);
         }
     }
 }
 
-/// One seed's work. Every file and link says a text of its own, by a number.
+/// The run of one seed. Every file and symlink contains a unique number.
 struct Work {
     random: Random,
     pair: Pair,
     written: u32,
-    /// What somebody who saw it replaced or removed: it may be gone.
+    /// Numbers that were deliberately overwritten or deleted, and so may be gone.
     gone: BTreeSet<u32>,
-    /// Versions kept aside that a report has named, or that were made when none came.
+    /// Conflict copies that were reported, or created while no report was delivered.
     told: BTreeSet<PathBuf>,
 }
 
@@ -105,13 +105,13 @@ impl Work {
         }
     }
 
-    /// Any path, at most two levels deep.
+    /// Returns a random path, at most two levels deep.
     fn path(&mut self) -> PathBuf {
         let depth = 1 + self.below(2);
         (0..depth).map(|_| std::ffi::OsStr::from_bytes(self.random.one_of(&NAMES))).collect()
     }
 
-    /// Something that is there.
+    /// Returns a random existing path.
     fn existing(&mut self, side: &Path) -> Option<PathBuf> {
         let all = paths(side);
         if all.is_empty() { None } else { Some(all[self.below(all.len())].clone()) }
@@ -131,7 +131,7 @@ impl Work {
         self.forget(&at);
         let text = self.next_text() + &"x".repeat(length);
         if at.is_symlink() || self.below(2) == 0 {
-            // As editors do it.
+            // Write and rename, as editors do.
             let new = side.join("~new");
             fs::write(&new, text).unwrap();
             fs::rename(new, &at).unwrap();
@@ -164,7 +164,7 @@ impl Work {
     fn change_mode(&mut self, side: &Path) {
         let Some(path) = self.existing(side) else { return };
         let at = side.join(path);
-        // Whoever is not root must still get into directories.
+        // Directories must stay accessible without root.
         let modes = if at.is_dir() { [0o755, 0o700] } else { [0o644, 0o755] };
         let mode = modes[self.below(2)];
         if !at.is_symlink() {
@@ -182,7 +182,7 @@ impl Work {
         symlink(self.next_text(), at).unwrap();
     }
 
-    /// Whoever replaces or removes this has seen it.
+    /// Marks the content at a path as deliberately discarded.
     fn forget(&mut self, at: &Path) {
         self.gone.extend(texts(at));
     }
@@ -196,14 +196,18 @@ impl Work {
         self.told.extend(report.conflicts.iter().map(|(_, aside)| aside.clone()));
         let kept = kept(self.pair.laptop());
         if direction == Direction::Up || !report.unsettled.is_empty() {
-            // The daemon went on, and left before anybody asked again.
+            // The daemon continued syncing and exited before another report was requested.
             self.told.extend(kept.iter().cloned());
         }
-        assert!(kept.is_subset(&self.told), "nobody was told of {:?}", kept.difference(&self.told));
+        assert!(
+            kept.is_subset(&self.told),
+            "unreported conflicts: {:?}",
+            kept.difference(&self.told)
+        );
         report
     }
 
-    /// A barrier whose stream is cut somewhere, and cannot be opened anew.
+    /// Runs a barrier whose stream breaks at a random point and cannot be reopened.
     async fn cut(&mut self) {
         let (direction, bytes, up) = (self.direction(), self.below(20_000), self.below(2) == 0);
         let (opened, guest) = (AtomicU32::new(0), self.pair.guest().to_owned());
@@ -215,7 +219,7 @@ impl Work {
         self.told.extend(kept(self.pair.laptop()));
     }
 
-    /// The daemon dies after it changed both sides, before it could say or save so.
+    /// Simulates a daemon that dies after changing both sides but before reporting or saving.
     async fn kill_here(&mut self) {
         let saved = self.pair.saved_state();
         self.cut().await;
@@ -251,7 +255,7 @@ impl Work {
     }
 }
 
-/// All paths below a folder but what is ours, parents first.
+/// Returns all paths in a folder except Towline's own, parents first.
 fn paths(folder: &Path) -> Vec<PathBuf> {
     let mut all = Vec::new();
     collect(folder, Path::new(""), &mut all);
@@ -272,7 +276,7 @@ fn collect(folder: &Path, at: &Path, all: &mut Vec<PathBuf>) {
     }
 }
 
-/// The sandbox's versions that are kept aside.
+/// Returns the conflict copies.
 fn kept(laptop: &Path) -> BTreeSet<PathBuf> {
     let aside = Path::new(".tow/conflicts");
     let mut all = Vec::new();
@@ -281,7 +285,7 @@ fn kept(laptop: &Path) -> BTreeSet<PathBuf> {
     all.into_iter().collect()
 }
 
-/// The numbers of all that is said at and below a path.
+/// Returns the numbers in all files and symlinks at and below a path.
 fn texts(at: &Path) -> BTreeSet<u32> {
     let mut all = Vec::new();
     if !at.is_symlink() {

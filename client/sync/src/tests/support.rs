@@ -1,4 +1,4 @@
-//! A laptop's and a sandbox's tree in scratch directories, and streams between their two ends.
+//! Client and sandbox trees in temporary directories, and streams between the two ends.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::{
     Asker, Direction, Live, NoStream, Opener, Progress, Report, State, Stream, Target, Wish,
 };
 
-/// What a seed decides.
+/// A seeded random number generator.
 pub(super) struct Random(TestRng);
 
 impl Random {
@@ -40,7 +40,7 @@ impl Random {
 
 pub(super) type Ends = (FrameReader<ReadHalf<DuplexStream>>, FrameWriter<WriteHalf<DuplexStream>>);
 
-/// Two trees and the state between them.
+/// Two trees and their sync state.
 pub(super) struct Pair {
     scratch: Arc<TempDir>,
     guest: PathBuf,
@@ -53,7 +53,7 @@ impl Pair {
         Self::within(tempfile::tempdir().unwrap())
     }
 
-    /// In memory where the machine has such a place: for many small cases that wait for a disk.
+    /// Uses tmpfs if available, for tests that flush often.
     pub(super) fn quick() -> Self {
         let in_memory = tempfile::tempdir_in("/dev/shm");
         Self::within(in_memory.or_else(|_| tempfile::tempdir()).unwrap())
@@ -76,7 +76,7 @@ impl Pair {
         Self { scratch: self.scratch.clone(), guest, restarts: 0, target }
     }
 
-    /// Another laptop with the same sandbox.
+    /// Creates a second client for the same sandbox.
     pub(super) fn second_laptop(&self) -> Self {
         Self { guest: self.guest.clone(), ..Self::new() }
     }
@@ -93,16 +93,16 @@ impl Pair {
         &self.guest
     }
 
-    /// The same tree behind an agent that knows nothing of it.
+    /// Simulates a guest agent restart, which loses its state of the tree.
     pub(super) fn restart_guest(&mut self) {
-        // An agent knows a tree by its path: this one has never been anybody's.
+        // The agent identifies a tree by its path, so use a new one.
         self.restarts += 1;
         let new = self.guest.with_extension(self.restarts.to_string());
         fs::rename(&self.guest, &new).unwrap();
         self.guest = new;
     }
 
-    /// What a daemon that is killed leaves of what it knows.
+    /// Returns the state file that a killed daemon would leave.
     pub(super) fn saved_state(&self) -> Option<Vec<u8>> {
         fs::read(self.target.state.join("state")).ok()
     }
@@ -123,7 +123,7 @@ impl Pair {
         self.attempt(Direction::Down, self.opener()).await.unwrap()
     }
 
-    /// One barrier by a daemon that knows nothing but what was saved, and leaves.
+    /// Runs one barrier in a new session that starts from the saved state.
     pub(super) async fn attempt(
         &self,
         direction: Direction,
@@ -132,11 +132,12 @@ impl Pair {
         let live = self.keep(open);
         let state = live.asker().ask(just(direction), quiet()).await;
         live.end().await;
-        let state = state.unwrap_or_else(|| Err(anyhow::anyhow!("nobody made the barrier")));
+        let state =
+            state.unwrap_or_else(|| Err(anyhow::anyhow!("the session ended before the barrier")));
         Ok(state?.report)
     }
 
-    /// Keeps both trees alike from the first barrier on.
+    /// Starts a session that syncs from the first barrier on.
     pub(super) fn keep(
         &self,
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
@@ -144,12 +145,12 @@ impl Pair {
         Live::start(self.target.clone(), Opening(open), false)
     }
 
-    /// The same by a daemon that goes on where another one died.
+    /// Starts a session that immediately takes over from a dead daemon.
     pub(super) fn keep_on(&self) -> Live {
         Live::start(self.target.clone(), Opening(self.opener()), true)
     }
 
-    /// Opens streams with a real guest's end behind them.
+    /// Returns an opener of streams to a real guest end.
     pub(super) fn opener(
         &self,
     ) -> impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static {
@@ -162,7 +163,7 @@ impl Pair {
     }
 }
 
-/// A guest's end of a stream, on the tree at `root`.
+/// Serves the guest's end of a stream for the tree at `root`.
 pub(super) fn serve(root: PathBuf, open: FilesOpen, far: DuplexStream) {
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     let (reader, writer) = framed(far);
@@ -208,7 +209,12 @@ fn quiet() -> Progress {
     Arc::new(|_| {})
 }
 
-/// Waits until something is so.
+/// Returns `long` if `TOWLINE_LONG=1`, as in `make soak`, and otherwise `short`.
+pub(super) fn sized(short: usize, long: usize) -> usize {
+    if std::env::var_os("TOWLINE_LONG").is_some_and(|value| value == "1") { long } else { short }
+}
+
+/// Polls until a condition holds.
 pub(super) async fn eventually(what: &str, is_so: impl Fn() -> bool) {
     for _ in 0..3000 {
         if is_so() {
@@ -219,8 +225,8 @@ pub(super) async fn eventually(what: &str, is_so: impl Fn() -> bool) {
     panic!("{what}: not within half a minute");
 }
 
-/// Writes a file that was written a while ago, at a time of its own: what is written at this moment
-/// is looked at twice, which tests of exact counts do not want.
+/// Writes a file with a unique modification time in the past. A fresh file would be racy and
+/// scanned twice, which breaks exact counts.
 pub(super) fn write(path: &Path, text: &str) {
     static TIME: AtomicU64 = AtomicU64::new(1);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -233,7 +239,7 @@ pub(super) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Everything that is synced of a tree, but for what is ours.
+/// Describes all entries of a tree except Towline's own.
 pub(super) fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
     walk(root, Path::new(""), &mut all);

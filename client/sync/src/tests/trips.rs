@@ -1,4 +1,4 @@
-//! How often the two ends wait for each other, and what they tell each other twice.
+//! Round trips between the two ends, and redundant messages.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -62,8 +62,8 @@ async fn files_are_compared_together_and_what_changes_meanwhile_is_not_missed() 
     live.end().await;
 }
 
-/// Passes on what both ends say. Requests for contents wait until half of them have come; then all but the
-/// first one wait until that is answered, its file was edited, and the laptop was told.
+/// Proxies both ends. Content requests are held until half have arrived. The first is then
+/// forwarded; the rest wait until it is answered, its file is edited, and the client is notified.
 async fn between(laptop: Ends, guest: Ends, edited: PathBuf) {
     let ((mut from_laptop, mut to_laptop), (mut from_guest, mut to_guest)) = (laptop, guest);
     let (found, news) = (Notify::new(), Notify::new());
@@ -113,7 +113,7 @@ pub(super) fn plain(unpacker: &mut Unpacker, frame: &Frame) -> Frame {
     }
 }
 
-/// A stream to a guest's end, greeted as a laptop does.
+/// A stream to a guest end after the handshake.
 struct Greeted(Ends);
 
 impl Greeted {
@@ -139,7 +139,7 @@ impl Greeted {
         reader.next().await.unwrap().unwrap()
     }
 
-    /// All that is told until a list is whole, and the state that it is of.
+    /// Returns all notifications up to the end of a listing, and its index.
     async fn scan(
         &mut self,
         known: Option<v1::FilesIndex>,

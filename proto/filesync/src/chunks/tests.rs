@@ -22,7 +22,7 @@ impl ChunkStore for Memory {
     }
 }
 
-/// One of a few contents that do not shrink, of 0 to some 10,000 bytes.
+/// Returns incompressible content of 0 to about 10,000 bytes.
 fn content(number: u8) -> Vec<u8> {
     let mut bytes = vec![0; usize::from(number).pow(2) * 100];
     blake3::Hasher::new().update(&[number]).finalize_xof().fill(&mut bytes);
@@ -76,9 +76,9 @@ fn what_is_not_as_it_was_offered_is_refused_and_not_kept() {
     let mut store = Memory::default();
     store.put(&[(blake3::hash(&kept), &kept)]);
     let cases = [
-        (vec![(0, 300, blake3::hash(b"another"))], "one is not what was offered"),
-        (vec![(1, 300, blake3::hash(&sent[1..]))], "their frame is too short"),
-        (vec![(0, 1 << 16, blake3::hash(&kept)); 17], "their frame becomes too long"),
+        (vec![(0, 300, blake3::hash(b"another"))], "chunk does not match its digest"),
+        (vec![(1, 300, blake3::hash(&sent[1..]))], "frame is too short"),
+        (vec![(0, 1 << 16, blake3::hash(&kept)); 17], "reassembled frame is too long"),
     ];
     for (chunks, why) in cases {
         let mut node = Assembler::default();

@@ -1,5 +1,5 @@
-//! Makes an archive of a tree: in order of names, modes and modification times kept, links as links.
-//! What changes under the reader ends the copy: half a file is nobody's.
+//! Packs a tree into an archive, sorted by name, preserving modes, modification times and symlinks.
+//! A file that shrinks or changes type during the read fails the copy.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -41,7 +41,7 @@ impl<W: Write> Packer<W> {
     fn item(&mut self, root: &Root, path: &TreePath) -> Result<(), CopyError> {
         let name = path.as_bytes();
         if self.totals.files >= ENTRIES_MAX {
-            let why = format!("is one too many: a copy has at most {ENTRIES_MAX} entries");
+            let why = format!("exceeds the limit of {ENTRIES_MAX} entries");
             return Err(CopyError::Refused { name: super::shown(name), why });
         }
         let parent = root.parent(path).map_err(at(name))?;
@@ -93,13 +93,13 @@ impl<W: Write> Packer<W> {
     fn file(&mut self, root: &Root, path: &TreePath) -> Result<(), CopyError> {
         let name = path.as_bytes();
         let parent = root.parent(path).map_err(at(name))?;
-        // Whatever it has become meanwhile, opening it neither blocks nor follows.
+        // The path may have been replaced meanwhile, so neither block nor follow symlinks.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let opened = sys::openat(&parent, path.name(), flags, Mode::empty());
         let fd = opened.map_err(|error| at(name)(error.into()))?;
         let stat = sys::fstat(fd.as_fd()).map_err(|error| at(name)(error.into()))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
-            return Err(at(name)(io::Error::other("it changed while it was copied")));
+            return Err(at(name)(io::Error::other("file changed during the copy")));
         }
         let size = u64::try_from(stat.st_size).unwrap_or(0);
         let mut header = header(EntryType::Regular, &stat);
@@ -127,7 +127,8 @@ fn header(kind: EntryType, stat: &Stat) -> Header {
     header
 }
 
-/// Exactly as many bytes as the header says: one that shrank is an error, one that grew is cut.
+/// Reads exactly the size in the header. A file that shrank is an error; one that grew is
+/// truncated.
 struct Exact {
     inner: File,
     left: u64,
@@ -141,7 +142,7 @@ impl Read for Exact {
             return Ok(0);
         }
         match self.inner.read(&mut into[..max]) {
-            Ok(0) => self.fail(io::Error::other("it became shorter while it was copied")),
+            Ok(0) => self.fail(io::Error::other("file shrank during the copy")),
             Ok(len) => {
                 self.left -= len as u64;
                 Ok(len)

@@ -1,5 +1,4 @@
-//! What the two paths of a copy mean, as docker's users mean them: what is copied, and under which
-//! name it arrives.
+//! Resolves the source and destination paths of a copy with the semantics of `docker cp`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,43 +8,43 @@ use rustix::io::Errno;
 
 use crate::tree::Root;
 
-/// From where paths are resolved.
+/// The starting point of path resolution.
 #[derive(Debug)]
 pub struct Base {
-    /// A directory; relative paths begin here.
+    /// The directory that relative paths start from.
     pub directory: OwnedFd,
-    /// How far they may lead.
+    /// The `openat2` restrictions on resolution.
     pub resolve: ResolveFlags,
 }
 
-/// What is copied: a tree beneath a directory.
+/// The source of a copy.
 #[derive(Debug)]
 pub struct Source {
-    /// The directory that holds it, or whose content it is.
+    /// The directory that contains the source.
     pub root: Root,
-    /// The item in it; `None`: all that is in it.
+    /// The entry to copy; `None` for the directory's whole content.
     pub name: Option<Vec<u8>>,
 }
 
-/// Where an archive is applied.
+/// The destination of a copy.
 #[derive(Debug)]
 pub struct Place {
     /// The directory.
     pub root: Root,
-    /// The one item that may come, and the name that it gets; `None`: whatever comes.
+    /// The only top-level entry to accept, and its new name; `None` accepts any.
     pub only: Option<(Vec<u8>, Vec<u8>)>,
-    /// The path was written as a directory's and is not there: only a directory will do.
+    /// The path ends in a slash and does not exist, so only a directory is accepted.
     pub directory_only: bool,
 }
 
-/// The name under which the item of a path travels; `None` when its content is meant (`dir/.`, `/`).
+/// Returns the archive name of a source path; `None` if the path means its content (`dir/.`, `/`).
 pub fn source_name(path: &[u8]) -> Option<&[u8]> {
     let name = path.rsplit(|&b| b == b'/').find(|name| !name.is_empty())?;
     let content = name == b"." || name == b"..";
     (!content).then_some(name)
 }
 
-/// The directory that a path is in, and its last name.
+/// Splits a path into its parent directory and last component.
 fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = path.iter().rposition(|&b| b != b'/')? + 1;
     let path = &path[..end];
@@ -63,8 +62,7 @@ impl Base {
         Ok(sys::openat2(&self.directory, path, flags, Mode::empty(), self.resolve)?)
     }
 
-    /// Opens what is to be copied. A link at the end is copied as a link, unless the path goes on
-    /// with a slash.
+    /// Opens a source. A final symlink is copied as a symlink, unless the path ends in a slash.
     pub fn source(&self, path: &[u8]) -> io::Result<Source> {
         let Some(name) = source_name(path) else {
             return Ok(Source { root: Root::from_directory(self.open(path)?)?, name: None });
@@ -74,7 +72,7 @@ impl Base {
         let stat = sys::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let is_link = FileType::from_raw_mode(stat.st_mode) == FileType::Symlink;
         if is_link && path.ends_with(b"/") {
-            // What the link means, whatever that is called.
+            // Copy the content of the symlink's target.
             return Ok(Source { root: Root::from_directory(self.open(path)?)?, name: None });
         }
         if path.ends_with(b"/") && FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
@@ -83,8 +81,8 @@ impl Base {
         Ok(Source { root: Root::from_directory(directory)?, name: Some(name.to_vec()) })
     }
 
-    /// Opens where a copy of `name` goes (`None`: of a directory's content). `make`: a directory
-    /// that is not there is made for content.
+    /// Opens the destination for an entry `name`, or for a directory's content if `None`. With
+    /// `make`, a missing destination directory for content is created.
     pub fn place(&self, path: &[u8], name: Option<&[u8]>, make: bool) -> io::Result<Place> {
         let missing = match self.open(path) {
             Ok(directory) => {

@@ -12,7 +12,7 @@ fn base(path: &Path) -> Base {
     Base { directory, resolve: ResolveFlags::empty() }
 }
 
-/// Copies as `tow cp` would, from and to these directories.
+/// Copies between two directories as `tow cp` does.
 fn copy(from: &Path, source: &str, to: &Path, place: &str) -> Result<Totals, String> {
     let name = source_name(source.as_bytes());
     let source = base(from).source(source.as_bytes()).map_err(|e| e.to_string())?;
@@ -35,7 +35,7 @@ fn two() -> (tempfile::TempDir, tempfile::TempDir) {
 fn the_four_cases_of_docker_cp() {
     let (from, to) = two();
     let (from, to) = (from.path(), to.path());
-    // A file to a name that is not there, to one that is, into a directory.
+    // A file to a new name, over an existing file, and into a directory.
     copy(from, "file", to, "new").unwrap();
     assert_eq!(fs::read(to.join("new")).unwrap(), b"text");
     fs::write(to.join("new"), "old and longer").unwrap();
@@ -43,15 +43,15 @@ fn the_four_cases_of_docker_cp() {
     assert_eq!(fs::read(to.join("new")).unwrap(), b"text");
     copy(from, "file", to, ".").unwrap();
     assert_eq!(fs::read(to.join("file")).unwrap(), b"text");
-    assert!(copy(from, "file", to, "absent/").unwrap_err().contains("no directory"));
+    assert!(copy(from, "file", to, "absent/").unwrap_err().contains("not a directory"));
     assert!(copy(from, "file", to, "absent/deeper").is_err());
-    // A directory to a name that is not there: that is its name. Into one that is: beneath it.
+    // A directory takes a new name, but is nested in an existing directory.
     copy(from, "d", to, "copy").unwrap();
     assert_eq!(fs::read(to.join("copy/e/f")).unwrap(), b"deep");
     copy(from, "d", to, "copy").unwrap();
     assert_eq!(fs::read(to.join("copy/d/e/f")).unwrap(), b"deep");
     assert_eq!(fs::read_link(to.join("copy/link")).unwrap(), Path::new("e/f"));
-    // Its content.
+    // A directory's content.
     copy(from, "d/.", to, "content").unwrap();
     assert_eq!(fs::read(to.join("content/e/f")).unwrap(), b"deep");
     copy(from, "d/.", to, "content").unwrap();
@@ -99,7 +99,7 @@ fn special_files_are_left_out_and_counted() {
     drop(to);
 }
 
-/// An archive with one entry of this kind.
+/// Builds an archive with one raw entry.
 fn hostile(kind: tar::EntryType, name: &[u8], link: &[u8], body: &[u8]) -> Vec<u8> {
     let mut header = tar::Header::new_gnu();
     header.as_old_mut().name[..name.len()].copy_from_slice(name);
@@ -123,28 +123,28 @@ fn what_could_lead_out_or_was_not_asked_for_is_refused_by_name() {
     let cases: [(T, &[u8], &[u8], &str); 10] = [
         (T::Regular, b"/etc/x", b"", "absolute"),
         (T::Regular, b"../x", b"", "`../x`"),
-        (T::Regular, b"a/../../x", b"", "cannot be made"),
+        (T::Regular, b"a/../../x", b"", "has an invalid path"),
         (T::Regular, b"out/x", b"", "`out/x`"),
         (T::Directory, b"out/d/", b"", "`out/d/`"),
         (T::Link, b"hard", b"/etc/passwd", "hard link"),
         (T::Char, b"null", b"", "device"),
         (T::Block, b"sda", b"", "device"),
         (T::Fifo, b"pipe", b"", "pipe"),
-        (T::Symlink, b"empty", b"", "nothing that could be"),
+        (T::Symlink, b"empty", b"", "invalid target"),
     ];
     let place = base(to.path()).place(b".", None, true).unwrap();
     for (kind, name, link, wanted) in cases {
         let error = unpack(&hostile(kind, name, link, b"")[..], &place, None).unwrap_err();
         assert!(error.to_string().contains(wanted), "{error}");
     }
-    // A link out may be made: it is data. Nothing goes through it.
+    // An escaping symlink is only data: it is created but never followed.
     unpack(&hostile(T::Symlink, b"link", b"/etc", b"")[..], &place, None).unwrap();
     assert!(unpack(&hostile(T::Regular, b"link/x", b"", b"")[..], &place, None).is_err());
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
 
     let place = base(to.path()).place(b".", Some(b"wanted"), true).unwrap();
     let error = unpack(&hostile(T::Regular, b".bashrc", b"", b"x")[..], &place, None).unwrap_err();
-    assert!(error.to_string().contains("not asked for"), "{error}");
+    assert!(error.to_string().contains("not requested"), "{error}");
     unpack(&hostile(T::Regular, b"wanted", b"", b"x")[..], &place, None).unwrap();
     let mode = fs::metadata(to.path().join("wanted")).unwrap().mode();
     assert_eq!(mode & 0o7777, 0o777, "no set-user-id");

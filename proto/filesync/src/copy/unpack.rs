@@ -1,5 +1,5 @@
-//! Applies an archive beneath a directory. Extension records are read here, bounded, because what a
-//! library keeps of them is not; sizes and names are checked before anything is made.
+//! Unpacks an archive beneath a directory. Extension records are parsed here with a size limit,
+//! which the `tar` crate lacks. Sizes and names are validated before anything is created.
 
 use std::io::{self, Read};
 
@@ -11,10 +11,10 @@ use crate::content::BLOCK;
 use crate::path::{PATH_BYTES_MAX, TreePath};
 use crate::tree::{Owner, Stage};
 
-/// Bytes of one extension record.
+/// Size limit of an extension record.
 const EXTENSION_MAX: u64 = 64 << 10;
 
-/// Applies it. `owner`: whose the files become, where that is not whoever runs this.
+/// Unpacks an archive. `owner` overrides the owner of the new files.
 pub fn unpack(from: impl Read, place: &Place, owner: Owner) -> Result<Totals, CopyError> {
     let stage = Stage::open(&place.root, owner, false);
     let stage = stage.map_err(|error| at(b".")(error))?;
@@ -36,7 +36,7 @@ pub fn unpack(from: impl Read, place: &Place, owner: Owner) -> Result<Totals, Co
             break;
         }
     }
-    // Also after an error: what is there should be as the archive has it.
+    // Set directory modes and times even after an error.
     let finished = unpacker.finish();
     result.and(finished)
 }
@@ -45,9 +45,9 @@ struct Unpacker<'a> {
     place: &'a Place,
     stage: Stage,
     totals: Totals,
-    /// Modes and times of new directories: set when nothing more goes into them.
+    /// Modes and times of new directories, applied after their content.
     directories: Vec<(TreePath, u32, i64)>,
-    /// Of the entry that follows.
+    /// Overrides from extension records, for the next entry.
     name: Option<Vec<u8>>,
     link: Option<Vec<u8>>,
     mtime: Option<i64>,
@@ -78,7 +78,7 @@ impl Unpacker<'_> {
                 b"linkpath" => self.link = Some(record.value_bytes().to_vec()),
                 b"mtime" => self.mtime = pax_time(record.value_bytes()),
                 b"size" => {
-                    let why = "has its size in an extended header, which is not taken: use \
+                    let why = "has its size in an extended header, which is unsupported: use \
                                `tar --format=gnu`";
                     let name = shown(self.name.as_deref().unwrap_or(b"an entry"));
                     return Err(CopyError::Refused { name, why: why.into() });
@@ -95,7 +95,7 @@ impl Unpacker<'_> {
         let mtime = self.mtime.take();
         let refused = |why: &str| CopyError::Refused { name: shown(&name), why: why.into() };
         if self.totals.files >= ENTRIES_MAX {
-            return Err(refused(&format!("is one too many: at most {ENTRIES_MAX} are taken")));
+            return Err(refused(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
         }
         let Some(path) = self.path(&name)? else { return Ok(()) };
         let header = entry.header();
@@ -111,7 +111,7 @@ impl Unpacker<'_> {
         };
         let top = self.place.directory_only && path.depth() == 1;
         if top && kind != EntryType::Directory {
-            return Err(refused("is no directory, but its destination was written as one"));
+            return Err(refused("is not a directory, but the destination ends in a slash"));
         }
         match kind {
             EntryType::Regular | EntryType::Continuous => {
@@ -125,19 +125,19 @@ impl Unpacker<'_> {
                 };
                 self.symlink(&path, &name, &target)?;
             }
-            EntryType::Link => return Err(refused("is a hard link, which is not taken")),
+            EntryType::Link => return Err(refused("is a hard link, which is unsupported")),
             EntryType::Char | EntryType::Block => return Err(refused("is a device")),
             EntryType::Fifo => return Err(refused("is a pipe")),
             EntryType::GNUSparse => {
-                return Err(refused("is a sparse file of GNU tar, which is not taken"));
+                return Err(refused("is a GNU sparse file, which is unsupported"));
             }
-            _ => return Err(refused("is of a kind that is not taken")),
+            _ => return Err(refused("has an unsupported type")),
         }
         self.totals.files += 1;
         Ok(())
     }
 
-    /// Where an entry goes; `None` for the root itself.
+    /// Returns an entry's destination path; `None` for the root itself.
     fn path(&self, name: &[u8]) -> Result<Option<TreePath>, CopyError> {
         let refused = |why: String| CopyError::Refused { name: shown(name), why };
         if name.first() == Some(&b'/') {
@@ -148,12 +148,12 @@ impl Unpacker<'_> {
         let Some(first) = names.first_mut() else { return Ok(None) };
         if let Some((from, to)) = &self.place.only {
             if *first != &from[..] {
-                return Err(refused("was not asked for".into()));
+                return Err(refused("was not requested".into()));
             }
             *first = to;
         }
         let path = TreePath::from_components(&names);
-        path.map(Some).map_err(|error| refused(format!("cannot be made: {error}")))
+        path.map(Some).map_err(|error| refused(format!("has an invalid path: {error}")))
     }
 
     fn file(
@@ -167,7 +167,7 @@ impl Unpacker<'_> {
         let size = entry.size();
         let free = self.place.root.free_bytes().map_err(at(name))?;
         if size > free {
-            let why = format!("has {size} bytes; {free} are free where it goes");
+            let why = format!("has {size} bytes; the destination has {free} free");
             return Err(CopyError::Refused { name: shown(name), why });
         }
         self.make_parents(path, name)?;
@@ -210,7 +210,7 @@ impl Unpacker<'_> {
     fn symlink(&mut self, path: &TreePath, name: &[u8], target: &[u8]) -> Result<(), CopyError> {
         let sane = !target.is_empty() && target.len() <= PATH_BYTES_MAX && !target.contains(&0);
         if !sane {
-            let why = "is a link to nothing that could be".into();
+            let why = "is a symlink with an invalid target".into();
             return Err(CopyError::Refused { name: shown(name), why });
         }
         self.make_parents(path, name)?;
@@ -218,7 +218,7 @@ impl Unpacker<'_> {
         self.stage.replace(path, staged).map_err(at(name))
     }
 
-    /// Directories that an archive leaves out are made as any other.
+    /// Creates parent directories that the archive omits.
     fn make_parents(&mut self, path: &TreePath, name: &[u8]) -> Result<(), CopyError> {
         let mut missing = Vec::new();
         let mut parent = path.parent();
@@ -248,7 +248,7 @@ impl Unpacker<'_> {
 fn extension(entry: &mut Entry<'_, impl Read>, max: u64) -> Result<Vec<u8>, CopyError> {
     if entry.size() > max {
         let text =
-            format!("an extension record of {} bytes; at most {max} are taken", entry.size());
+            format!("an extension record of {} bytes; at most {max} are allowed", entry.size());
         return Err(CopyError::Archive(io::Error::new(io::ErrorKind::InvalidData, text)));
     }
     let mut bytes = Vec::new();
@@ -264,7 +264,7 @@ fn text(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// `seconds[.fraction]`, as nanoseconds.
+/// Parses `seconds[.fraction]` into nanoseconds.
 fn pax_time(value: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(value).ok()?;
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));

@@ -47,12 +47,12 @@ pub fn is_log(path: &TreePath) -> bool {
     database_of(path).is_some() && !path.name().ends_with(b"-shm")
 }
 
-/// Why a database is not replaced while a log that is not synced lies beside it.
+/// Returns the error for a database that cannot be replaced because an unsynced log is next to it.
 pub fn unsynced_log(log: &TreePath) -> String {
     format!("the database's log {log} is ignored; open and close the database to merge the log")
 }
 
-/// Whether a step changes the content or existence of a file.
+/// Returns whether a step changes the content or existence of a file.
 pub fn is_transfer(step: Step) -> bool {
     source(step).is_some() || step == Step::Conflict
 }
@@ -71,15 +71,16 @@ fn source(step: Step) -> Option<Side> {
 pub enum Verdict {
     /// The other side gets this side's files.
     Take(Side),
-    /// The guest's files are kept aside; then it gets the laptop's.
+    /// The guest's files are saved as conflict copies, then replaced by the client's.
     Conflict,
-    /// Nothing moves.
+    /// Nothing is transferred.
     Held(Held),
     /// It is not known yet whether a member has changed.
     Compare,
 }
 
-/// Decides about a group from its members' own steps; `None` if none is a transfer. `accepted`: by the user.
+/// Decides a group's action from its members' own steps; `None` if none is a transfer. `accepted`
+/// is set if the user accepted the group.
 pub fn decide(steps: &[Step], accepted: bool) -> Option<Verdict> {
     let has_changed =
         |side| steps.iter().any(|step| *step == Step::Conflict || source(*step) == Some(side));
@@ -99,8 +100,8 @@ pub fn decide(steps: &[Step], accepted: bool) -> Option<Verdict> {
     })
 }
 
-/// Rewrites the members' steps so that the other side ends up with exactly the files of `from`. `mode`: of a
-/// side's file, if it has one.
+/// Rewrites the members' steps so that the other side ends up with exactly the files of `from`.
+/// `mode` returns the mode of a side's file, if it exists.
 pub fn mirror(
     from: Side,
     members: &[TreePath],

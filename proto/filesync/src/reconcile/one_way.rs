@@ -1,8 +1,8 @@
-//! What becomes of a decision about a path that goes one way only.
+//! Restricts decisions for upload-only and download-only paths.
 //!
-//! Pure. What is made or edited where it goes stays there, and nowhere else; what is removed there comes
-//! back with the next barrier that is for it. Where both sides changed it, the laptop's version goes up,
-//! but is not replaced by one that comes down.
+//! Pure. Files created or edited at the destination stay there; files deleted there are restored by
+//! the next barrier in that direction. If both sides changed a file, an upload overwrites the
+//! guest's version, but a download never overwrites the client's.
 
 use super::Trees;
 use crate::decide::{Decision, Side};
@@ -10,7 +10,7 @@ use crate::guard::Held;
 use crate::path::TreePath;
 use crate::ways::Way;
 
-/// The decision that is left, or why there is none.
+/// Returns the restricted decision, or the reason that the path is held.
 pub(super) fn one_way(
     trees: &Trees<'_>,
     way: Way,

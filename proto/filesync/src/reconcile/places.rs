@@ -1,7 +1,7 @@
-//! Makes the steps of single paths fit into trees: a directory stays where something in it stays,
-//! and what has no directory to be in is put aside.
+//! Makes per-path steps form a valid tree: a directory survives if a child does, and an entry
+//! without a parent directory becomes a conflict.
 //!
-//! Pure. The laptop's shape of the tree wins where both cannot be had.
+//! Pure. Where the two structures are incompatible, the client's wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::ways::Way;
 pub(super) fn keep_needed_directories(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step>) {
     let mut needed: BTreeSet<TreePath> = BTreeSet::new();
     let mut needed_there: BTreeSet<TreePath> = BTreeSet::new();
-    // For nothing but what goes one way and was changed where it goes.
+    // Directories needed only for one-way paths that were modified at their destination.
     let mut needed_once: BTreeSet<TreePath> = BTreeSet::new();
     for (path, step) in steps.iter_mut().rev() {
         if needed.contains(path) {
@@ -23,7 +23,7 @@ pub(super) fn keep_needed_directories(trees: &Trees<'_>, steps: &mut BTreeMap<Tr
         } else if needed_once.contains(path) {
             *step = keep_once(trees, path, *step);
         }
-        // The guest removed it, which is held, and something new is in it here.
+        // The guest's deletion is held, but the client has a new entry in the directory.
         if let (Step::Held(_), true) = (&step, needed_there.contains(path))
             && let (Some(directory), None) = (trees.laptop.get(path), trees.guest.get(path))
         {
@@ -42,7 +42,7 @@ pub(super) fn keep_needed_directories(trees: &Trees<'_>, steps: &mut BTreeMap<Tr
     }
 }
 
-/// What becomes of a directory that is needed.
+/// Returns the step for a directory that is still needed.
 fn keep(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
     let mode = |side| trees.node(side, path).map_or(0o755, |node| node.mode);
     let [laptop, guest] = [Side::Laptop, Side::Guest].map(|side| trees.is_directory(side, path));
@@ -56,7 +56,7 @@ fn keep(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
             Some(Way::Down) => Step::Held(Held::OtherHere),
             Some(Way::Up) | None => Step::Conflict,
         },
-        // It was removed or replaced where it goes.
+        // The directory was deleted or replaced at its destination.
         Step::Held(Held::OneWay(Way::Up)) if laptop && !guest => Step::ToGuest(mode(Side::Laptop)),
         Step::Held(Held::OneWay(Way::Down)) if guest && !laptop => {
             let is_replaced = trees.laptop.contains_key(path);
@@ -67,8 +67,8 @@ fn keep(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
     }
 }
 
-/// What becomes of a directory that only the side needs which has it: that the other one removed it stays
-/// there.
+/// Returns the step for a directory that is needed only on the side that has it. The other side's
+/// deletion is not propagated.
 fn keep_once(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
     match step {
         Step::RemoveGuest => Step::Held(Held::OneWay(Way::Down)),
@@ -78,7 +78,7 @@ fn keep_once(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
     }
 }
 
-/// Whether something will be at the path that needs its directory.
+/// Returns whether the path exists after the step, and so needs its parent directory.
 fn survives(trees: &Trees<'_>, path: &TreePath, step: Step) -> bool {
     match step {
         Step::Forget | Step::RemoveGuest | Step::RemoveLaptop => false,
@@ -92,9 +92,9 @@ fn survives(trees: &Trees<'_>, path: &TreePath, step: Step) -> bool {
     }
 }
 
-/// Goes down the tree and finds a place for everything.
+/// Walks the tree top-down and applies each directory's [`Rule`] to its descendants.
 pub(super) fn find_places(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step>) {
-    // The nearest path above that rules what is below it.
+    // The nearest ancestor that has a rule.
     let mut ruler: Option<(TreePath, Rule)> = None;
     for (path, step) in steps.iter_mut() {
         if ruler.as_ref().is_some_and(|(above, _)| !path.is_below(above)) {
@@ -107,14 +107,14 @@ pub(super) fn find_places(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step
     }
 }
 
-/// What holds for everything below a path.
+/// A constraint on all descendants of a path.
 #[derive(Debug, Clone, Copy)]
 enum Rule {
-    /// The laptop's version is no directory, and stays: the guest's things have no place.
+    /// The client's non-directory stays, so the guest's entries have no parent.
     NoPlace,
     /// The laptop's directory stays although the guest replaced it.
     LaptopStays,
-    /// The guest's stand-in for a directory, or the reverse, is held: all below is as well.
+    /// The guest's change from or to a directory is held, and so are all descendants.
     AllHeld(Held),
 }
 

@@ -1,7 +1,7 @@
-//! The part of a folder that a plan must see when little has happened in it.
+//! The subset of a folder that an incremental plan needs.
 //!
-//! A path on which both sides still agree needs no step, whatever happens elsewhere, unless it lies
-//! below one that is no longer a directory on both sides.
+//! A path on which both sides still agree needs no step, unless one of its ancestors is no longer a
+//! directory on both sides.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::iter::Peekable;
@@ -9,10 +9,10 @@ use std::ops::Bound;
 
 use crate::path::TreePath;
 
-/// A path, and what each of three trees has there.
+/// A path and its value in each of three trees.
 pub type Row<'a, A, B, C> = (&'a TreePath, Option<&'a A>, Option<&'a B>, Option<&'a C>);
 
-/// Goes through three trees at once, in path order.
+/// Iterates over three trees in lockstep, in path order.
 pub fn together<'a, A, B, C>(
     a: &'a BTreeMap<TreePath, A>,
     b: &'a BTreeMap<TreePath, B>,
@@ -33,8 +33,8 @@ fn at<'a, T>(
     tree.next_if(|(next, _)| *next == path).map(|(_, value)| value)
 }
 
-/// The paths that a plan must see when only `unsettled` ones may need a step. `is_directory`: on both
-/// sides.
+/// Returns the paths that a plan needs if only `unsettled` paths may require a step. `is_directory`
+/// reports whether a path is a directory on both sides.
 pub fn region<A, B, C>(
     unsettled: &BTreeSet<TreePath>,
     bases: &BTreeMap<TreePath, A>,
@@ -57,7 +57,7 @@ pub fn region<A, B, C>(
     region
 }
 
-/// All that a tree has below a path.
+/// Returns the descendants of a path in a tree.
 pub fn below<'a, T>(
     tree: &'a BTreeMap<TreePath, T>,
     path: &'a TreePath,
@@ -68,8 +68,8 @@ pub fn below<'a, T>(
         .take_while(|other| other.is_below(path))
 }
 
-/// What makes a directory above one of these paths a repository, whose config git obeys, or says that it is
-/// of a linked worktree.
+/// Returns the paths that would mark an ancestor of these paths as a repository or as the git
+/// directory of a linked worktree.
 fn signs_of_git(paths: &BTreeSet<TreePath>) -> impl Iterator<Item = TreePath> {
     let mut directories = BTreeSet::new();
     for path in paths {

@@ -1,4 +1,4 @@
-//! Properties of whole plans over random trees: they converge, lose no edit, and come to rest.
+//! Properties of plans over random trees: they converge, lose no edit and are idempotent.
 
 mod one_way;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::content::ContentId;
 use crate::decide::Content;
 
-/// A tree of texts; `None` is a directory.
+/// A tree of one-byte files; `None` is a directory.
 type Model = BTreeMap<TreePath, Option<u8>>;
 
 fn path(text: &str) -> TreePath {
@@ -78,7 +78,7 @@ fn apply_edit(model: &mut Model, edit: &Edit) {
     }
 }
 
-/// A plan for whole trees.
+/// Plans over the whole trees.
 fn plan(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePath, Step> {
     let files = base.values().filter(|node| node.what != What::Directory).count();
     reconcile(
@@ -127,7 +127,7 @@ fn a_directory_whose_removal_is_held_takes_what_is_new_in_it() {
     }
 }
 
-/// The same, from the part of the trees that is not settled.
+/// Plans over the unsettled region only.
 fn plan_in_part(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePath, Step> {
     let settled =
         |row: &Row<'_, Node, Node, Node>| row.1.is_some() && row.1 == row.2 && row.2 == row.3;
@@ -169,7 +169,7 @@ struct Synced {
     aside: Vec<(TreePath, u8)>,
 }
 
-/// Carries a plan out as the two ends do: removals from the leaves up, then the rest downwards.
+/// Applies a plan as the two ends do: deletions bottom-up, then the rest top-down.
 fn carry_out(laptop: &Model, guest: &Model, steps: &BTreeMap<TreePath, Step>) -> Synced {
     let mut out = Synced { laptop: laptop.clone(), guest: guest.clone(), aside: Vec::new() };
     for (path, step) in steps.iter().rev() {
@@ -256,11 +256,11 @@ proptest! {
         }
         for file in &was {
             if files(&laptop).contains(file) && files(&guest).contains(file) {
-                prop_assert!(kept.contains(file) || synced.aside.contains(file), "{file:?} was touched by nobody");
+                prop_assert!(kept.contains(file) || synced.aside.contains(file), "{file:?} was not modified");
             }
         }
         let rest = plan(&nodes(&synced.laptop), &nodes(&synced.laptop), &nodes(&synced.guest));
-        prop_assert!(rest.values().all(|step| *step == Step::Adopt), "it comes to rest");
+        prop_assert!(rest.values().all(|step| *step == Step::Adopt), "a second plan is empty");
     }
 }
 

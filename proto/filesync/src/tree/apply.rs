@@ -1,8 +1,8 @@
-//! Changes a tree beneath its root by compare-and-swap: what is replaced or removed is looked at
-//! after it was taken out, and put back when it is not what was expected or is open for writing.
+//! Changes a tree by compare-and-swap. A replaced or deleted file is checked after it has been
+//! moved out, and is restored if it is not the expected version or is open for writing.
 //!
-//! New things are made in a staging directory of the same file system and renamed into place, so
-//! that nobody sees half a file and no edit made meanwhile is lost.
+//! New files are created in a staging directory on the same file system and renamed into place, so
+//! no partial file is visible and no concurrent edit is lost.
 
 use std::ffi::CStr;
 use std::io;
@@ -19,44 +19,44 @@ use crate::content::BLOCK;
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
 
-/// Where things are made ready, at the root of the folder or beside it.
+/// The parent of all staging directories, in or next to the folder's root.
 const STAGE: &[u8] = b".tow-stage";
 
 const KEPT: &[u8] = b"kept-";
 
-/// Deepest nesting that is removed at once; each level holds a descriptor.
+/// Maximum depth of a recursive removal; each level holds a descriptor.
 const DEPTH_MAX: usize = 512;
 
-/// What became of a change.
+/// The result of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was made; this is there now.
+    /// The change was applied; holds the new entry.
     Done(Option<Entry>),
-    /// Nothing was changed: this is there, and is not what was expected.
+    /// The path did not match the expected version and was not changed; holds the current entry.
     Changed(Option<Entry>),
-    /// A directory that still holds something.
+    /// The directory is not empty.
     NotEmpty,
 }
 
-/// Whom new files belong to; `None`: to whoever runs this.
+/// The owner of new files; `None` for the current user.
 pub type Owner = Option<(Uid, Gid)>;
 
 /// A staging directory, and the changes made through it.
 #[derive(Debug)]
 pub struct Stage {
     pub(super) root: Root,
-    /// What staging directories are in: the folder, or what that is in.
+    /// The directory that contains [`STAGE`]: the folder or its parent.
     home: OwnedFd,
     pub(super) fd: OwnedFd,
     name: Vec<u8>,
     owner: Owner,
     durable: bool,
     made: u64,
-    /// Something of somebody else's could not be put back and lies here.
+    /// The stage holds a user's file that could not be restored.
     pub(super) stray: bool,
 }
 
-/// A finished file, link, or whatever else waits in the stage.
+/// A complete file or symlink in the stage.
 #[derive(Debug)]
 pub struct Staged(pub(super) Vec<u8>);
 
@@ -70,14 +70,14 @@ pub struct StagedFile {
 }
 
 impl Stage {
-    /// Makes a staging directory of its own for this session. `durable`: each file is on the disk
-    /// before it is put in place.
+    /// Creates a staging directory for this session. With `durable`, each file is flushed before it
+    /// is renamed into place.
     pub fn open(root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
         Self::open_in(c".", root, owner, durable)
     }
 
-    /// The same beside the folder, where it is in nobody's way who works in there. The folder must not be a
-    /// mount of its own.
+    /// Creates the staging directory next to the folder, where programs in the folder do not see
+    /// it. The folder must not be a mount point.
     pub fn open_beside(root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
         Self::open_in(c"..", root, owner, durable)
     }
@@ -93,14 +93,14 @@ impl Stage {
             random.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).collect();
         let fd = open_own_directory(all.as_fd(), &name)?;
         sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive)?;
-        // On a disk that is full, what makes room must still work.
+        // Deletions must still work on a full disk.
         hide(&fd).ok();
         let stage = Self { root, home, fd, name, owner, durable, made: 0, stray: false };
         stage.clean_left_behind(&all);
         Ok(stage)
     }
 
-    /// Begins a file of this size; what is not written is a hole.
+    /// Creates a file of this size. Unwritten ranges are holes.
     pub fn file(&mut self, size: u64) -> io::Result<StagedFile> {
         let name = self.fresh_name();
         let flags =
@@ -113,7 +113,7 @@ impl Stage {
         Ok(file)
     }
 
-    /// Finishes a file.
+    /// Sets a file's owner, mode and modification time.
     pub fn finish(&mut self, file: StagedFile, mode: u32, mtime_ns: i64) -> io::Result<Staged> {
         self.give_away(&file.fd)?;
         sys::fchmod(&file.fd, Mode::from_raw_mode(mode & 0o777))?;
@@ -124,17 +124,17 @@ impl Stage {
         Ok(Staged(file.name))
     }
 
-    /// Drops what was staged.
+    /// Deletes an unfinished file.
     pub fn discard(&mut self, name: StagedFile) {
         let _ = sys::unlinkat(&self.fd, &name.name, AtFlags::empty());
     }
 
-    /// Drops a finished file.
+    /// Deletes a finished file.
     pub fn discard_staged(&mut self, staged: Staged) {
         let _ = sys::unlinkat(&self.fd, &staged.0, AtFlags::empty());
     }
 
-    /// Makes a symlink ready.
+    /// Stages a symlink.
     pub fn symlink(&mut self, target: &[u8]) -> io::Result<Staged> {
         let name = self.fresh_name();
         sys::symlinkat(target, &self.fd, &name)?;
@@ -144,7 +144,7 @@ impl Stage {
         Ok(Staged(name))
     }
 
-    /// Puts what is staged in place of what is expected there.
+    /// Replaces the expected entry at a path with a staged one.
     pub fn put(
         &mut self,
         path: &TreePath,
@@ -158,7 +158,7 @@ impl Stage {
         self.or_changed(path, result)
     }
 
-    /// Makes a directory, or gives an expected one this mode.
+    /// Creates a directory, or sets the mode of an existing one.
     pub fn directory(
         &mut self,
         path: &TreePath,
@@ -175,7 +175,7 @@ impl Stage {
         self.or_changed(path, result)
     }
 
-    /// Sets mode and modification time of what is expected there.
+    /// Sets the mode and modification time of the expected entry.
     pub fn set(
         &mut self,
         path: &TreePath,
@@ -187,7 +187,7 @@ impl Stage {
         self.or_changed(path, result)
     }
 
-    /// Removes what is expected there; a directory only when it is empty.
+    /// Removes the expected entry. A directory must be empty.
     pub fn remove(&mut self, path: &TreePath, expected: Option<&Entry>) -> io::Result<Outcome> {
         let Some(expected) = expected else {
             let now = self.root.look(path)?;
@@ -197,14 +197,14 @@ impl Stage {
         self.or_changed(path, result)
     }
 
-    /// Removes a directory with all that is in it, but for what is mounted there.
+    /// Removes a directory recursively, without crossing mount points.
     pub fn remove_all(&mut self, path: &TreePath) -> io::Result<()> {
         let parent = self.root.parent(path)?;
         remove_tree(&parent, path.name(), 0)
     }
 
-    /// Moves a finished file to a path that is free, for things kept aside; parents are made. Gives
-    /// it back when something is there.
+    /// Moves a conflict copy to an unused path, creating its parents. Returns the staged file if
+    /// the path exists.
     pub fn try_aside(&mut self, path: &TreePath, staged: Staged) -> io::Result<Option<Staged>> {
         let mut parents = Vec::new();
         let mut parent = path.parent();
@@ -225,25 +225,26 @@ impl Stage {
         }
     }
 
-    /// Keeps git away from a directory of ours: what is in it belongs in no commit.
+    /// Adds a `.gitignore` that hides one of Towline's directories from git.
     pub fn hide(&self, directory: &TreePath) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let path = directory.as_bytes();
         hide(&sys::openat2(&self.root.fd, path, flags, Mode::empty(), super::RESOLVE)?)
     }
 
-    /// Removes the staging directory. What could not be put back stays, and is named.
+    /// Removes the staging directory. If it holds a file that could not be restored, it stays and
+    /// the error names it.
     pub fn close(self) -> io::Result<()> {
         if self.stray {
             let place = format!(".tow-stage/{}", String::from_utf8_lossy(&self.kept_name()));
             return Err(io::Error::other(format!(
-                "a file that changed while it was replaced could not be put back and lies in `{place}`"
+                "a file that changed while it was replaced could not be restored; it is in `{place}`"
             )));
         }
         self.clear()
     }
 
-    /// What a stage is called that holds something of somebody else's: others do not clean it up.
+    /// Returns the name for a stage that holds a user's file, which other sessions do not clean up.
     fn kept_name(&self) -> Vec<u8> {
         [KEPT, &self.name[..]].concat()
     }
@@ -261,7 +262,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Leaves what could not be put back in the folder, wherever it was made ready.
+    /// Moves the stage, with the file that could not be restored, into the folder.
     fn leave_stray(&self) -> io::Result<()> {
         let from = open_own_directory(self.home.as_fd(), STAGE)?;
         let to = open_own_directory(self.root.fd.as_fd(), STAGE)?;
@@ -297,7 +298,7 @@ impl Stage {
 
     fn place_new(&self, parent: &OwnedFd, path: &TreePath, staged: &Staged) -> io::Result<()> {
         match sys::renameat_with(&self.fd, &staged.0, parent, path.name(), RenameFlags::NOREPLACE) {
-            // A file system without it: a hard link refuses to replace as well.
+            // Without `RENAME_NOREPLACE`, use a hard link, which also refuses to overwrite.
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
                 sys::linkat(&self.fd, &staged.0, parent, path.name(), AtFlags::empty())?;
                 Ok(sys::unlinkat(&self.fd, &staged.0, AtFlags::empty())?)
@@ -306,7 +307,8 @@ impl Stage {
         }
     }
 
-    /// Swaps, then looks at what came out; false when it was not what was expected and is back.
+    /// Swaps the files and checks the old one. Returns false, after restoring it, if it was not the
+    /// expected version.
     fn exchange(
         &mut self,
         parent: &OwnedFd,
@@ -332,7 +334,7 @@ impl Stage {
         if self.swap(parent, name, staged).is_err() {
             self.put_back(parent, name, &staged.0)?;
         } else if !new.is_some_and(|new| self.is_still(&staged.0, &new).unwrap_or(false)) {
-            // Somebody edited the new version in the moment that it was there.
+            // The new version was edited while it was briefly in place.
             self.stray = true;
         }
         Ok(false)
@@ -344,12 +346,12 @@ impl Stage {
         sys::renameat_with(parent, name, &self.fd, &staged.0, RenameFlags::EXCHANGE)
     }
 
-    /// Whether what was taken out is what was expected, and nobody is about to write to it.
+    /// Returns whether a file moved into the stage is the expected version and has no writer.
     fn is_still(&self, name: &[u8], expected: &Entry) -> io::Result<bool> {
         is_replaceable(self.fd.as_fd(), name, expected)
     }
 
-    /// For file systems that cannot swap: a short window remains there.
+    /// Replaces a file on file systems without `RENAME_EXCHANGE`, where a short race remains.
     fn replace_without_exchange(
         &self,
         parent: &OwnedFd,
@@ -399,7 +401,7 @@ impl Stage {
         expected: &Entry,
     ) -> io::Result<Outcome> {
         let parent = self.root.parent(path)?;
-        // A descriptor of the path alone: it pins what was looked at, whatever its permissions.
+        // An `O_PATH` descriptor pins the checked inode regardless of its permissions.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
         let is_expected = || -> io::Result<bool> {
@@ -411,7 +413,7 @@ impl Stage {
             return Ok(Outcome::Changed(self.root.look(path)?));
         }
         let pinned = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&fd));
-        // A new time would hide an edit that is made meanwhile.
+        // Setting the time would hide a concurrent edit.
         let sets_time = expected.kind == Kind::File && mtime_ns != expected.stamp.mtime_ns;
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let alone = sets_time.then(|| sys::open(&pinned, flags, Mode::empty()).ok()).flatten();
@@ -424,7 +426,7 @@ impl Stage {
         if sets_time {
             sys::utimensat(sys::CWD, &pinned, &times(mtime_ns), AtFlags::empty())?;
         }
-        // Whoever hears that it is done takes this for the content that was expected.
+        // The caller treats `Done` as proof that the content is the expected one.
         let is_untouched = |now: &Entry| {
             (now.stamp.inode, now.stamp.size) == (expected.stamp.inode, expected.stamp.size)
                 && (sets_time || now.stamp.mtime_ns == expected.stamp.mtime_ns)
@@ -458,7 +460,8 @@ impl Stage {
         Ok(Outcome::Changed(self.root.look(path)?))
     }
 
-    /// What came or went meanwhile is no error: the path is looked at again and decided anew.
+    /// Maps errors from a concurrent creation or deletion to [`Outcome::Changed`], so that the path
+    /// is reconciled again.
     fn or_changed(&self, path: &TreePath, result: io::Result<Outcome>) -> io::Result<Outcome> {
         match result {
             Err(error)
@@ -488,7 +491,7 @@ impl Stage {
         format!("{}", self.made).into_bytes()
     }
 
-    /// Removes staging directories of sessions that died: nobody holds their lock.
+    /// Removes the staging directories of dead sessions, which are no longer locked.
     fn clean_left_behind(&self, all: &OwnedFd) {
         let Ok(listing) = sys::Dir::read_from(all) else { return };
         for item in listing.flatten() {
@@ -507,15 +510,15 @@ impl Stage {
 }
 
 impl Drop for Stage {
-    /// A session that was cut leaves nothing behind either, but what could not be put back.
+    /// Cleans up after an interrupted session too, except for files that could not be restored.
     fn drop(&mut self) {
         let _ = if self.stray { self.leave_stray() } else { self.clear() };
     }
 }
 
 impl StagedFile {
-    /// Writes the block at `offset`: blocks come in order, start at multiples of [`BLOCK`] and end
-    /// where the next one starts, or the file.
+    /// Writes the block at `offset`. Blocks must be in order, start at a multiple of [`BLOCK`], and
+    /// end at the next multiple or the end of the file.
     pub fn block(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let length = bytes.len() as u64;
         let whole = (self.size.saturating_sub(offset)).min(BLOCK as u64);
@@ -526,7 +529,10 @@ impl StagedFile {
         {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{length} bytes at {offset} are no block of a file of {} bytes", self.size),
+                format!(
+                    "{length} bytes at {offset} are not a valid block of a file of {} bytes",
+                    self.size
+                ),
             ));
         }
         let mut done = 0;
@@ -568,7 +574,7 @@ fn open_own_directory(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd
     Ok(sys::openat(parent, name, flags, Mode::empty())?)
 }
 
-/// Removes a tree, following nothing; as deep as paths may be.
+/// Removes a tree recursively without following symlinks.
 fn remove_tree(parent: &OwnedFd, name: &[u8], depth: usize) -> io::Result<()> {
     match sys::unlinkat(parent, name, AtFlags::empty()) {
         Err(Errno::ISDIR | Errno::PERM) => {}
@@ -581,7 +587,7 @@ fn remove_tree(parent: &OwnedFd, name: &[u8], depth: usize) -> io::Result<()> {
     let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
     let fd =
         sys::openat2(parent, name, flags, Mode::empty(), beneath).map_err(|error| match error {
-            Errno::XDEV => io::Error::other("something is mounted in it"),
+            Errno::XDEV => io::Error::other("it contains a mount point"),
             error => error.into(),
         })?;
     for item in sys::Dir::read_from(&fd)? {

@@ -1,5 +1,5 @@
-//! What a copy needs of a tree: things that replace whatever plain thing has their name, as `cp`
-//! does. Synchronisation never uses these: it compares before it swaps.
+//! Tree operations for `tow cp`, which overwrite unconditionally as `cp` does. Sync never uses
+//! them; it uses compare-and-swap.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,17 +11,17 @@ use super::{Root, Stage, Staged, look_at};
 use crate::entry::Kind;
 use crate::path::TreePath;
 
-/// Names of one directory.
+/// Maximum number of entries in one directory.
 const NAMES_MAX: usize = 1_000_000;
 
 impl Root {
-    /// A folder by its descriptor.
+    /// Wraps a directory descriptor.
     pub fn from_directory(fd: OwnedFd) -> io::Result<Self> {
         let device = sys::fstat(&fd)?.st_dev;
         Ok(Self { fd, device })
     }
 
-    /// The names in a directory, the root without one.
+    /// Returns the names in a directory; `None` is the root.
     pub fn names(&self, directory: Option<&TreePath>) -> io::Result<Vec<Vec<u8>>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = match directory {
@@ -47,7 +47,7 @@ impl Root {
 }
 
 impl Stage {
-    /// Puts what is staged in place of any file or link there; not of a directory.
+    /// Renames a staged entry over any file or symlink at the path, but not over a directory.
     pub fn replace(&mut self, path: &TreePath, staged: Staged) -> io::Result<()> {
         let put = self
             .root
@@ -59,14 +59,14 @@ impl Stage {
         put
     }
 
-    /// Makes a directory that its owner alone may enter, if there is none; true if it is new.
+    /// Creates a directory unless it exists. Returns whether it is new.
     pub fn make_directory(&mut self, path: &TreePath) -> io::Result<bool> {
         let parent = self.root.parent(path)?;
         match sys::mkdirat(&parent, path.name(), Mode::RWXU) {
             Ok(()) => {
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 self.give_away(&sys::openat(&parent, path.name(), flags, Mode::empty())?)?;
-                // Others see it as others' directories, until it is finished.
+                // Use the default mode until `finish_directory` sets the final one.
                 sys::chmodat(&parent, path.name(), Mode::from_raw_mode(0o755), AtFlags::empty())?;
                 Ok(true)
             }
@@ -82,7 +82,7 @@ impl Stage {
         }
     }
 
-    /// Gives a directory its mode and modification time.
+    /// Sets a directory's mode and modification time.
     pub fn finish_directory(&self, path: &TreePath, mode: u32, mtime_ns: i64) -> io::Result<()> {
         let parent = self.root.parent(path)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;

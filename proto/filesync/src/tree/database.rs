@@ -8,7 +8,7 @@ use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
 use crate::reconcile::groups::{is_log, members};
 
-/// Files with these extensions count as databases whatever they hold.
+/// Files with these extensions count as databases regardless of content.
 const EXTENSIONS: [&str; 5] = ["db", "db3", "duckdb", "sqlite", "sqlite3"];
 
 /// Bytes that are read to tell text from a database, which may be encrypted.
@@ -30,7 +30,7 @@ impl Root {
         sample.is_empty() || sample.contains(&0) || is_binary
     }
 
-    /// The logs beside a database that hold something.
+    /// Returns the non-empty logs of a database.
     pub fn logs_of(&self, database: &TreePath) -> impl Iterator<Item = TreePath> {
         members(database).filter(is_log).filter(|log| {
             let found = self.look(log).ok().flatten();

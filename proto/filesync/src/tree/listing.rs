@@ -1,7 +1,7 @@
-//! A scan that is kept up to date, at the price of what has changed.
+//! An incrementally updated scan.
 //!
-//! The kernel tells which names to look at again (`watch.rs`). What changes the rules themselves, and
-//! whatever was not told, makes it look at everything: the result is always that of a new scan.
+//! inotify reports the paths to rescan (`watch.rs`). A change to the rules or a lost event triggers
+//! a full rescan, so the result always equals that of a new scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,18 +23,18 @@ use crate::layout::GitLayout;
 use crate::path::TreePath;
 use crate::reconcile::{below, together};
 
-/// A tree as it was last seen.
+/// The latest known state of a tree.
 #[derive(Debug, Default)]
 pub struct Listing {
     scan: Scan,
     seen: Option<Seen>,
     layout: Option<Arc<GitLayout>>,
-    /// Found to be changed, and not yet told.
+    /// Changed paths that `refresh` has not returned yet.
     changed: BTreeSet<TreePath>,
     doubts: bool,
 }
 
-/// What makes it possible to look at a part only.
+/// The state needed for an incremental rescan.
 #[derive(Debug)]
 struct Seen {
     birth: [u8; 16],
@@ -43,14 +43,14 @@ struct Seen {
     excludes: Vec<u8>,
     layout: Option<Arc<GitLayout>>,
     rules: Rules,
-    /// None where nobody tells.
+    /// `None` if inotify is unavailable.
     watch: Option<Watch>,
-    /// Changed so shortly before the look that a later change may look the same.
+    /// Files modified so shortly before the scan that a later change could leave the same stamp.
     racy: Vec<TreePath>,
 }
 
 impl Listing {
-    /// The tree.
+    /// Returns the current scan.
     pub fn scan(&self) -> &Scan {
         &self.scan
     }
@@ -60,17 +60,17 @@ impl Listing {
         self.layout = layout;
     }
 
-    /// A descriptor that can be read as soon as something has changed; `None` where nobody tells.
+    /// Returns a descriptor that becomes readable on a change; `None` if inotify is unavailable.
     pub fn descriptor(&self) -> Option<OwnedFd> {
         self.seen.as_ref()?.watch.as_ref()?.descriptor().ok()
     }
 
-    /// Whether the system watches only some of the directories, or none.
+    /// Returns whether some or all directories are unwatched.
     pub fn is_blind(&self) -> bool {
         self.seen.as_ref().is_some_and(|seen| seen.watch.as_ref().is_none_or(Watch::is_blind))
     }
 
-    /// Takes over what somebody knows to be at a path.
+    /// Records an entry that the caller has observed.
     pub fn record(&mut self, path: &TreePath, entry: Option<&Entry>) {
         match entry {
             Some(entry) => self.scan.entries.insert(path.clone(), entry.clone()),
@@ -79,12 +79,12 @@ impl Listing {
         self.scan.linked.remove(path);
     }
 
-    /// The next look does not rely on being told of files that have names elsewhere, too.
+    /// Re-stats hard-linked files in the next refresh: inotify misses writes through other links.
     pub fn doubt(&mut self) {
         self.doubts = true;
     }
 
-    /// Why a path is not in the list, in words; `None` when it is, or is not there.
+    /// Explains why a path is not listed; `None` if it is listed or does not exist.
     pub fn why_left(&mut self, root: &Root, path: &TreePath) -> io::Result<Option<String>> {
         let mut way: Vec<TreePath> = vec![path.clone()];
         while let Some(parent) = way.last().and_then(TreePath::parent) {
@@ -92,12 +92,14 @@ impl Listing {
         }
         let Some(topmost) = way.iter().rev().find(|path| self.scan.left.contains_key(*path)) else {
             let is_ours = is_nobodys(path) && root.is_taken(path)?;
-            return Ok(is_ours.then(|| "it is a lock, a temporary file, or ours".to_owned()));
+            return Ok(is_ours.then(|| {
+                "it is a lock, a temporary file, or one of Towline's own files".to_owned()
+            }));
         };
         let above = if topmost == path { String::new() } else { format!("{topmost}: ") };
         let why = match &self.scan.left[topmost] {
             Left::Secret => "it looks like a secret".to_owned(),
-            Left::GitLock => "it is a lock of git's".to_owned(),
+            Left::GitLock => "it is a git lock file".to_owned(),
             Left::Unfit(reason) => reason.clone(),
             Left::Ignored => self.rule_of(root, topmost)?.unwrap_or_else(|| "it is ignored".into()),
         };
@@ -110,14 +112,15 @@ impl Listing {
         Ok(rule.flatten().map(|rule| format!("ignored by {rule}")))
     }
 
-    /// Whether a `.towignore` lets a path through by name.
+    /// Returns whether a `.towignore` explicitly includes a path.
     pub fn lets_through(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
         let is_directory = root.look(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
         let lets = self.ask_rules(root, path, |rules| rules.lets_through(path, is_directory))?;
         Ok(lets.unwrap_or(false))
     }
 
-    /// Whether what is at a path would stay on this side if git did not track it; where nothing is, a file.
+    /// Returns whether a path would be excluded if git did not track it. A missing path counts as a
+    /// file.
     pub fn would_stay(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
         let is_directory = self.scan.entries.get(path).is_some_and(|it| it.kind == Kind::Directory);
         let class =
@@ -125,7 +128,7 @@ impl Listing {
         Ok(class != Some(Class::Sync))
     }
 
-    /// Asks the rules that hold where a path is; `None` when nobody has looked yet.
+    /// Evaluates a query against the rules in effect at a path; `None` before the first scan.
     fn ask_rules<T>(
         &mut self,
         root: &Root,
@@ -149,15 +152,16 @@ impl Listing {
         Ok(Some(answer))
     }
 
-    /// Remembers what was just read of a file, until it changes; nothing if it has since it was listed.
+    /// Caches a file's content hash until it changes. The hash is dropped if the file changed since
+    /// it was listed.
     pub fn learn(&mut self, root: &Root, path: &TreePath, content: Option<ContentId>) {
         if let Some(entry) = self.scan.entries.get_mut(path) {
             entry.learn(content.filter(|_| root.is_still(path, entry)));
         }
     }
 
-    /// Looks at what may have changed since the last time, and names the paths whose entries did.
-    /// `keep` is that of [`super::scan()`].
+    /// Rescans the paths that may have changed and returns those that did. For `keep`, see
+    /// [`super::scan()`].
     pub fn refresh(
         &mut self,
         root: &Root,
@@ -173,7 +177,7 @@ impl Listing {
         {
             self.seen = before;
         } else {
-            // The same one as before: somebody may listen to it.
+            // Reuse the inotify instance, because a caller may be polling its descriptor.
             let watch = before.and_then(|seen| seen.watch).and_then(Watch::emptied);
             let watch = watch.or_else(|| Watch::new(root));
             self.look_at_everything(root, options, keep, watch)?;
@@ -182,7 +186,7 @@ impl Listing {
         Ok(std::mem::take(&mut self.changed))
     }
 
-    /// Adds files that were edited by a name that nobody watches.
+    /// Adds files that were modified through an unwatched hard link.
     fn with_doubtful<'a>(&self, root: &Root, told: &'a mut Told) -> &'a Told {
         for path in self.scan.linked.keys().filter(|_| self.doubts) {
             let now = root.look(path).ok().flatten();
@@ -204,7 +208,7 @@ impl Listing {
             (Scan::default(), rules(root, options, self.layout.as_deref())?);
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.everything()?;
-        // Filled one by one, the nodes of a tree are half empty.
+        // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
         scan.entries = scan.entries.into_iter().collect();
         let before = std::mem::replace(&mut self.scan, scan).entries;
         let nothing = BTreeMap::<TreePath, ()>::new();
@@ -225,7 +229,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Looks at these places only; false when that is not enough.
+    /// Rescans only these paths. Returns false if a full scan is needed.
     fn look_again(
         &mut self,
         root: &Root,
@@ -264,7 +268,7 @@ impl Listing {
         }
         let is_racy = |path: &&TreePath| self.scan.entries.get(*path).is_some_and(|e| e.racy);
         *racy = changed.iter().filter(is_racy).cloned().collect();
-        // Git tracks what is ignored, or no longer tracks what only it kept from being so.
+        // An index change can include or exclude a path that the rules ignore.
         let matters = |(path, is_tracked): &(TreePath, bool)| {
             *is_tracked != self.scan.entries.contains_key(path)
         };
@@ -279,7 +283,7 @@ impl Seen {
         Ok(before == options && self.birth == root.birth()?)
     }
 
-    /// Where to look again; `None`: everywhere.
+    /// Returns the paths to rescan; `None` if a full scan is needed.
     fn told(&mut self) -> Option<Told> {
         let mut told = self.watch.as_mut()?.told()?;
         for path in std::mem::take(&mut self.racy) {
@@ -301,16 +305,16 @@ impl Seen {
     }
 }
 
-/// Looks at single places of a tree.
+/// Rescans individual paths of a tree.
 struct Again<'a> {
     walk: Walk<'a>,
-    /// The directory whose rules are entered, and how many levels that is.
+    /// The directory whose rules are loaded, and its number of levels.
     at: Option<(Option<TreePath>, OwnedFd, usize)>,
     changed: &'a mut BTreeSet<TreePath>,
 }
 
 impl Again<'_> {
-    /// Other names of the files that were edited.
+    /// Returns the other hard links of the modified files.
     fn other_names(&self, told: &Told) -> Vec<TreePath> {
         let linked = &self.walk.scan.linked;
         let edited: BTreeSet<u64> =
@@ -324,7 +328,7 @@ impl Again<'_> {
         others.map(|(path, _)| path.clone()).collect()
     }
 
-    /// Looks at a path, and says how far that went.
+    /// Rescans a path and returns the extent that was covered.
     fn look(&mut self, path: &TreePath, extent: Extent) -> io::Result<Extent> {
         let parent = path.parent();
         if self.at.as_ref().is_none_or(|(at, ..)| *at != parent) {
@@ -341,7 +345,7 @@ impl Again<'_> {
                 == (Kind::Directory, before.mode, before.stamp.inode)
             && !self.walk.scan.is_unfit(path)
         {
-            // What is in it is watched by itself.
+            // The directory's content has its own watch.
             return Ok(Extent::Itself);
         }
         if let Some(watch) = &mut self.walk.watch {
@@ -350,7 +354,7 @@ impl Again<'_> {
         take_all(&mut self.walk.scan.left, path);
         take_all(&mut self.walk.scan.linked, path);
         let before = take_all(&mut self.walk.scan.entries, path);
-        // Before anything can fail: what is gone by then must be told.
+        // Record the removals first, so that they are reported even if the scan fails.
         self.changed.extend(before.keys().cloned());
         if let Some(directory) = directory {
             self.walk.name(parent.as_ref(), directory, path.name())?;
@@ -366,8 +370,8 @@ impl Again<'_> {
         Ok(Extent::Whole)
     }
 
-    /// Enters the rules of a directory and of all above it. Stays nowhere when the way there is no
-    /// longer one of synced directories.
+    /// Loads the rules of a directory and its ancestors. Loads nothing if one of them is no longer
+    /// a synced directory.
     fn go(&mut self, to: Option<&TreePath>) -> io::Result<()> {
         self.leave();
         let mut fd = sys::openat(&self.walk.root.fd, c".", DIRECTORY, Mode::empty())?;
@@ -405,7 +409,7 @@ impl Again<'_> {
     }
 }
 
-/// Whether a file, or a directory that it is in, may have changed.
+/// Returns whether a file or one of its ancestors may have changed.
 fn touches(told: &Told, file: &TreePath) -> bool {
     std::iter::successors(Some(file.clone()), TreePath::parent).any(|path| told.contains_key(&path))
 }

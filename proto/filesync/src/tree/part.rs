@@ -1,9 +1,9 @@
-//! Long files that come block by block. When their stream breaks, what came is kept for a while, and the
-//! next stream goes on from there.
+//! Resumable transfers of large files. When a stream breaks, the received prefix is retained for a
+//! while and the next stream continues from it.
 //!
-//! Such a file stays in its stage, under a name: whoever opens the next stage after a crash cleans it up. A
-//! disk without a journal would never get back what a file without a name took. That it is the beginning of
-//! what the sender has now is for the sender to see, by its digest.
+//! A partial file has a name in its stage, so the next session cleans it up after a crash. A file
+//! system without a journal would never reclaim an unnamed file. The sender verifies by hash that
+//! the prefix still matches its file.
 
 use std::io;
 use std::time::Duration;
@@ -16,27 +16,27 @@ use crate::content::{ContentHasher, ContentId};
 use crate::entry::{Entry, Kind, Stamp};
 use crate::path::TreePath;
 
-/// How long parts are kept while the other end is away.
+/// Retention of partial files while the peer is disconnected.
 pub const PARTS_KEPT_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Files of which something is kept: each stream that breaks leaves one.
+/// Maximum number of partial files. Each broken stream leaves one.
 const PARTS_MAX: usize = 4;
 
-/// Shorter files come anew.
+/// Smaller files are transferred again from the start.
 const LONG: u64 = 1 << 20;
 
-/// A file that comes block by block, and what it holds so far.
+/// A file being received, with the hash of its blocks so far.
 #[derive(Debug)]
 pub struct Part {
     file: StagedFile,
     hasher: ContentHasher,
 }
 
-/// Files whose streams broke, the newest last.
+/// The partial files of broken streams, newest last.
 #[derive(Debug, Default)]
 pub struct Parts(Vec<Kept>);
 
-/// What came of a file: where it goes, as which version, and the stage that it is in.
+/// A partial file with its destination, version and stage.
 #[derive(Debug)]
 struct Kept {
     path: TreePath,
@@ -46,12 +46,12 @@ struct Kept {
 }
 
 impl Stage {
-    /// Begins a file of this size, of which something can be kept if it is long.
+    /// Creates a resumable file of this size.
     pub fn part(&mut self, size: u64) -> io::Result<Part> {
         Ok(Part { file: self.file(size)?, hasher: ContentHasher::default() })
     }
 
-    /// Takes over what came of a file in another stage.
+    /// Moves a partial file from another stage into this one.
     fn adopt(&mut self, mut part: Part, from: &Self) -> io::Result<Part> {
         let name = self.fresh_name();
         sys::renameat(&from.fd, &part.file.name, &self.fd, &name)?;
@@ -61,14 +61,14 @@ impl Stage {
 }
 
 impl Part {
-    /// Takes the next block, by the rules of [`StagedFile::block`].
+    /// Writes the next block; see [`StagedFile::block`].
     pub fn block(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.block(offset, bytes)?;
         self.hasher.block(offset, bytes);
         Ok(())
     }
 
-    /// The file, and what it holds.
+    /// Returns the file and its content hash.
     pub fn into_file(self) -> (StagedFile, ContentId) {
         let content = self.hasher.finish(self.file.size);
         (self.file, content)
@@ -80,7 +80,7 @@ impl Part {
 }
 
 impl Parts {
-    /// Keeps what came of a file that its sender announced with this stamp, and the stage that it is in.
+    /// Retains a partial file, which its sender announced with this stamp, and its stage.
     pub fn keep(&mut self, path: TreePath, stamp: Stamp, part: Part, stage: Stage) {
         if part.file.size < LONG || part.bytes() == 0 {
             return;
@@ -92,8 +92,8 @@ impl Parts {
         self.0.push(Kept { path, stamp, part, stage });
     }
 
-    /// Moves what came of a file into this stage, if it comes now with this stamp, from this byte on. What
-    /// does not belong to that is dropped. An error means that somebody has removed it meanwhile.
+    /// Moves a partial file into this stage if the transfer resumes with the same stamp at its end;
+    /// otherwise discards it. Fails if the file was deleted meanwhile.
     pub fn take(
         &mut self,
         path: &TreePath,
@@ -109,7 +109,7 @@ impl Parts {
         stage.adopt(kept.part, &kept.stage).map(Some)
     }
 
-    /// What the other end is told of them.
+    /// Encodes the partial files for the peer.
     pub fn to_wire(&self) -> Vec<v1::FilesPart> {
         let to_wire = |Kept { path, stamp, part, .. }: &Kept| {
             let (stamp, bytes) = (*stamp, part.bytes());

@@ -1,7 +1,7 @@
-//! Reads files beneath a root, block by block, without what is zero.
+//! Reads files beneath a root block by block, skipping zero blocks.
 //!
-//! Says whether the file stayed the same meanwhile: what changed under the reader is no version of
-//! anything and must be read again.
+//! Reports whether the file changed during the read. Such data is inconsistent and must be read
+//! again.
 
 use std::io;
 use std::ops::Range;
@@ -16,21 +16,21 @@ use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
 use crate::wire::Beginning;
 
-/// What was read.
+/// The result of reading a file.
 #[derive(Debug)]
 pub struct Read {
-    /// The file, with its content.
+    /// The file's entry, with its content hash.
     pub entry: Entry,
-    /// It changed while it was read.
+    /// The file changed during the read.
     pub changed: bool,
 }
 
-/// A file that is open, and not read yet.
+/// An open file that has not been read yet.
 #[derive(Debug)]
 pub struct Reading {
     fd: OwnedFd,
     entry: Entry,
-    /// What is before this byte need not be given.
+    /// The offset at which to start emitting blocks.
     from: u64,
     hasher: ContentHasher,
 }
@@ -42,13 +42,13 @@ impl Reading {
         Ok(Self { fd, entry, from: 0, hasher: ContentHasher::default() })
     }
 
-    /// Passes over what the other end has, if that is the beginning of this very file; `passing` is
-    /// told how far it is.
+    /// Skips the prefix that the peer has, if it matches this file. `passing` receives the offset
+    /// as progress.
     pub fn pass_over(&mut self, has: &Beginning, mut passing: impl FnMut(u64)) -> io::Result<()> {
         let size = self.entry.stamp.size;
         let is_whole_blocks = has.bytes < size && has.bytes.is_multiple_of(BLOCK as u64);
         let may_be = has.stamp == self.entry.stamp && (is_whole_blocks || has.bytes == size);
-        // Short files are given at once.
+        // Single-block files are always sent whole.
         if !may_be || size <= BLOCK as u64 {
             return Ok(());
         }
@@ -65,8 +65,8 @@ impl Reading {
         Ok(())
     }
 
-    /// Gives each block that is not zero to `sink`. Before them comes an empty one if something was
-    /// passed over: where that ends.
+    /// Passes each non-zero block to `sink`. If a prefix was skipped, an empty block at its end
+    /// comes first.
     pub fn blocks(
         self,
         mut sink: impl FnMut(&Entry, u64, &[u8]) -> io::Result<()>,
@@ -90,7 +90,7 @@ impl Reading {
     }
 }
 
-/// Reads a file and gives each block that is not zero to `sink`.
+/// Reads a file and passes each non-zero block to `sink`.
 pub fn read_blocks(
     root: &Root,
     path: &TreePath,
@@ -99,7 +99,7 @@ pub fn read_blocks(
     Reading::open(root, path)?.blocks(sink)
 }
 
-/// Reads a file of at most `max` bytes; `None` when it is absent, longer, or no file.
+/// Reads a file of at most `max` bytes; `None` if it is missing, larger or not a regular file.
 pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option<Vec<u8>>> {
     match root.look(path)? {
         Some(entry) if entry.kind == Kind::File && entry.stamp.size <= max as u64 => {}
@@ -119,7 +119,7 @@ pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option
     Ok(Some(bytes))
 }
 
-/// The content id alone.
+/// Hashes a file; `None` if it changed during the read.
 pub fn content_of(root: &Root, path: &TreePath) -> io::Result<Option<ContentId>> {
     let read = read_blocks(root, path, |_, _, _| Ok(()))?;
     Ok(read.entry.content().filter(|_| !read.changed))
@@ -132,7 +132,7 @@ pub(super) fn open_file(root: &Root, path: &TreePath) -> io::Result<(OwnedFd, En
     // Only regular files are opened: opening a device or a pipe would have effects.
     let looked = super::look_at(parent.as_fd(), path.name())?;
     let is_file = |entry: &Entry| entry.kind == Kind::File;
-    let not_a_file = || io::Error::new(io::ErrorKind::NotFound, "it is no regular file");
+    let not_a_file = || io::Error::new(io::ErrorKind::NotFound, "not a regular file");
     looked.entry.filter(is_file).ok_or_else(not_a_file)?;
     let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
     let entry = entry_of(&sys::fstat(&fd)?).filter(is_file).ok_or_else(not_a_file)?;
@@ -160,7 +160,7 @@ fn each_block(
     Ok(())
 }
 
-/// Where the next block with data starts, skipping holes.
+/// Returns the offset of the next block with data, skipping holes.
 fn next_data(fd: &OwnedFd, offset: u64, size: u64) -> io::Result<Option<u64>> {
     if offset >= size {
         return Ok(None);
@@ -175,7 +175,7 @@ fn next_data(fd: &OwnedFd, offset: u64, size: u64) -> io::Result<Option<u64>> {
     }
 }
 
-/// Reads a whole block; false when the file ends before.
+/// Reads a whole block. Returns false if the file ends early.
 fn fill(fd: &OwnedFd, offset: u64, block: &mut [u8]) -> io::Result<bool> {
     let mut done = 0;
     while done < block.len() {

@@ -50,7 +50,7 @@ pub(super) fn track(root: &Root, rules: &mut Rules) -> Vec<(TreePath, bool)> {
     })
 }
 
-/// Passes the error on if this is the laptop.
+/// Propagates the error on the client and ignores it in the guest.
 pub(super) fn fail_closed<T: Default>(
     rules: &Rules,
     result: Result<T, IgnoreFileError>,

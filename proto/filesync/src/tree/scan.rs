@@ -1,8 +1,8 @@
-//! Lists a tree: what is synced, and what stays where it is and why.
+//! Lists a tree: the synced paths, and the excluded paths with their reasons.
 //!
-//! Follows no symlink and enters no other file system. Sockets, devices and pipes are named, not
-//! synced. A directory that cannot be read is an entry without anything below it, which is named:
-//! callers must not take that for deletions. `listing.rs` keeps a scan up to date.
+//! Follows no symlink and crosses no mount point. Sockets, devices and pipes are reported but not
+//! synced. An unreadable directory is listed without children and reported; callers must not treat
+//! its content as deleted. `listing.rs` updates a scan incrementally.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,61 +20,61 @@ use crate::path::TreePath;
 use crate::reconcile::below;
 use crate::ways::Ways;
 
-/// Most entries of a tree, and most paths in it that are not synced.
+/// Maximum number of entries in a tree, and of excluded paths.
 pub const ENTRIES_MAX: usize = 2_000_000;
 
-/// Most paths of a kind that are named in a report; the rest is counted.
+/// Maximum number of paths that a report names per category; the rest are only counted.
 pub const LISTED_MAX: usize = 1000;
 
-/// How to look.
+/// The options of a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanOptions<'a> {
     /// `.gitignore` files count even if the tree has no `.git`.
     pub git: bool,
-    /// This is the laptop: secrets stay, and an unusable ignore file is an error.
+    /// Set on the client: secrets are excluded, and an unusable ignore file is an error.
     pub secrets_stay: bool,
     /// Ignore rules from outside, unless a layout is set ([`super::Listing::set_layout`]).
     pub excludes: &'a [u8],
 }
 
-/// Why a path is not synced.
+/// The reason that a path is not synced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Left {
-    /// An ignore rule keeps it on this side, and all that is in it.
+    /// An ignore rule excludes it and its descendants.
     Ignored,
     /// It looks like a secret.
     Secret,
     /// The lock of a git command.
     GitLock,
-    /// It cannot be synced, or something in it cannot, for this reason.
+    /// It or one of its descendants cannot be synced, for this reason.
     Unfit(String),
 }
 
 /// A listed tree.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// What is synced.
+    /// The synced paths.
     pub entries: BTreeMap<TreePath, Entry>,
-    /// What is not. Names that are nobody's business are in neither.
+    /// The excluded paths. Never-synced names are in neither map.
     pub left: BTreeMap<TreePath, Left>,
-    /// What goes one way only.
+    /// The upload-only and download-only rules.
     pub ways: Ways,
-    /// The inodes of files that have several names: an edit is told of one of them only.
+    /// The inodes of hard-linked files. inotify reports a write for only one of the links.
     pub(super) linked: BTreeMap<TreePath, u64>,
 }
 
 impl Scan {
-    /// What an ignore rule keeps on this side.
+    /// Returns the ignored paths.
     pub fn ignored(&self) -> impl Iterator<Item = &TreePath> {
         self.left_as(|left| *left == Left::Ignored)
     }
 
-    /// What looks like a secret and stays.
+    /// Returns the paths excluded as secrets.
     pub fn secrets(&self) -> impl Iterator<Item = &TreePath> {
         self.left_as(|left| *left == Left::Secret)
     }
 
-    /// What cannot be synced, and why.
+    /// Returns the paths that cannot be synced, with the reasons.
     pub fn unfit(&self) -> impl Iterator<Item = (&TreePath, &str)> {
         self.left.iter().filter_map(|(path, left)| match left {
             Left::Unfit(reason) => Some((path, reason.as_str())),
@@ -82,7 +82,7 @@ impl Scan {
         })
     }
 
-    /// Whether a git command holds a lock.
+    /// Returns whether a git command holds a lock.
     pub fn git_locked(&self) -> bool {
         self.left_as(|left| *left == Left::GitLock).next().is_some()
     }
@@ -91,7 +91,7 @@ impl Scan {
         self.left.iter().filter(move |(_, left)| is(left)).map(|(path, _)| path)
     }
 
-    /// Whether a path that is there is not listed for a reason, its own or that of a directory it is in.
+    /// Returns whether a path or one of its ancestors is excluded.
     pub fn leaves(&self, path: &TreePath) -> bool {
         let way = std::iter::successors(Some(path.clone()), TreePath::parent);
         is_nobodys(path)
@@ -99,20 +99,20 @@ impl Scan {
             || way.into_iter().any(|path| self.left.contains_key(&path))
     }
 
-    /// Whether something at or below a path could not be looked at, or cannot be synced.
+    /// Returns whether a path or a descendant is unreadable or cannot be synced.
     pub(super) fn is_unfit(&self, path: &TreePath) -> bool {
         let unfit = |path| matches!(self.left.get(path), Some(Left::Unfit(_)));
         unfit(path) || below(&self.left, path).any(unfit)
     }
 
-    /// Whether a directory holds nothing but paths that stay.
+    /// Returns whether a directory contains only ignored paths and secrets.
     pub(super) fn is_shell(&self, directory: &TreePath) -> bool {
         let stays = |path| matches!(self.left.get(path), Some(Left::Ignored | Left::Secret));
         below(&self.entries, directory).next().is_none() && below(&self.left, directory).any(stays)
     }
 }
 
-/// Lists what is beneath a root. `keep`: paths that were synced before go on being synced although
+/// Lists the tree beneath a root. `keep` reports previously synced paths, which stay synced even if
 /// they look like secrets.
 pub fn scan(
     root: &Root,
@@ -124,13 +124,13 @@ pub fn scan(
     Ok(scan)
 }
 
-/// Why a directory is a path without anything below it.
+/// The reason given for a directory whose content cannot be listed.
 pub(super) const UNREADABLE: &str = "it cannot be read (permission denied)";
 
 pub(super) const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Goes through a tree, or through parts of it, and lists what it finds.
+/// Walks all or part of a tree and records its entries.
 pub(super) struct Walk<'a> {
     pub(super) root: &'a Root,
     pub(super) rules: &'a mut Rules,
@@ -151,7 +151,7 @@ impl Walk<'_> {
         fd: &OwnedFd,
         ignored: bool,
     ) -> io::Result<()> {
-        // Watched first: what changes after the list was read is told.
+        // Add the watch first, so that no change after the directory read is missed.
         if let Some(watch) = &mut self.watch {
             watch.add(path, fd);
         }
@@ -165,7 +165,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Takes over the rules of a directory. `has`: whether there may be a file of this name.
+    /// Loads the rules of a directory. `has` reports whether a file of a given name may exist.
     pub(super) fn enter(
         &mut self,
         path: Option<&TreePath>,
@@ -188,7 +188,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Looks at a name in the directory whose rules were entered last.
+    /// Scans one name in the current directory.
     pub(super) fn name(
         &mut self,
         directory: Option<&TreePath>,
@@ -203,7 +203,7 @@ impl Walk<'_> {
         };
         let found = match look_at(fd, name) {
             Ok(found) => found,
-            // It went away since the directory was read.
+            // Deleted since the directory was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => {
                 self.unfit(path, &error.to_string());
@@ -252,7 +252,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Lists what is in a directory; false when it is gone by now.
+    /// Scans a subdirectory. Returns false if it no longer exists.
     fn below(
         &mut self,
         fd: BorrowedFd<'_>,

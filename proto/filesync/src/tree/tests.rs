@@ -1,4 +1,4 @@
-//! Attacks on, and races with, changes of a real tree.
+//! Attacks and races against changes to a real tree.
 
 use std::fs;
 use std::io::Write as _;
@@ -53,7 +53,7 @@ impl Scratch {
         self.root.look(&path(at)).unwrap()
     }
 
-    /// Ends the session; nothing of it may stay.
+    /// Closes the stage and checks that nothing is left behind.
     fn close(self) {
         self.stage.close().unwrap();
         assert!(!self.dir.path().join("root/.tow-stage").exists());

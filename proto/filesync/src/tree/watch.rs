@@ -1,7 +1,7 @@
-//! What the kernel tells of a tree (inotify(7)): which names in it to look at again.
+//! Watches a tree with inotify(7) to find the paths to rescan.
 //!
-//! Each directory that is listed is watched. Where one cannot be, or something was not told, all must
-//! be looked at: this makes a listing cheaper and is never what makes it right.
+//! Every listed directory is watched. A failed watch or a lost event forces a full scan, so
+//! watching is only an optimisation and correctness never depends on it.
 
 use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
@@ -24,7 +24,7 @@ const EVENTS: WatchFlags = WatchFlags::CREATE
     .union(WatchFlags::ONLYDIR)
     .union(WatchFlags::EXCL_UNLINK);
 
-/// File systems where others write without this kernel's knowledge (`linux/magic.h`): 9p, AFS, Ceph,
+/// File systems that can change without this kernel's knowledge (`linux/magic.h`): 9p, AFS, Ceph,
 /// CIFS, Coda, FUSE, NFS, SMB.
 const SHARED: [FsWord; 9] = [
     0x0102_1997,
@@ -40,34 +40,34 @@ const SHARED: [FsWord; 9] = [
 
 const MOVED: ReadFlags = ReadFlags::MOVED_FROM.union(ReadFlags::MOVED_TO);
 
-/// Events that are read at once: far more than the kernel keeps by itself.
+/// Maximum number of events per read, far above the kernel's default queue size.
 const EVENTS_MAX: usize = 1 << 20;
 
-/// How much of the tree at a path may have changed.
+/// The extent of a possible change at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Extent {
-    /// What is at the path.
+    /// The entry itself.
     Itself,
-    /// That, and all that is below it.
+    /// The entry and all of its descendants.
     Whole,
 }
 
-/// Where to look again.
+/// The paths to rescan.
 pub(super) type Told = BTreeMap<TreePath, Extent>;
 
 /// Watches the directories of one tree.
 #[derive(Debug)]
 pub(super) struct Watch {
     fd: OwnedFd,
-    /// Where each watch is; `None`: at the root.
+    /// The directory of each watch; `None` is the root.
     places: BTreeMap<i32, Option<TreePath>>,
     watches: BTreeMap<TreePath, i32>,
-    /// Something is not watched, or was not told.
+    /// A directory is unwatched, or events were lost.
     blind: bool,
 }
 
 impl Watch {
-    /// One without directories; `None` where the kernel cannot tell everything.
+    /// Creates an empty watcher; `None` if inotify is unavailable or would miss changes.
     pub(super) fn new(root: &Root) -> Option<Self> {
         let kind = rustix::fs::fstatfs(&root.fd).ok()?.f_type;
         if SHARED.contains(&kind) {
@@ -77,7 +77,7 @@ impl Watch {
         Some(Self { fd, places: BTreeMap::new(), watches: BTreeMap::new(), blind: false })
     }
 
-    /// The same without directories, and without what was not told yet.
+    /// Removes all watches and discards pending events.
     pub(super) fn emptied(mut self) -> Option<Self> {
         for watch in std::mem::take(&mut self.places).into_keys() {
             let _ = inotify::remove_watch(&self.fd, watch);
@@ -88,12 +88,12 @@ impl Watch {
         Some(self)
     }
 
-    /// Whether something is not watched.
+    /// Returns whether a directory is unwatched or events were lost.
     pub(super) fn is_blind(&self) -> bool {
         self.blind
     }
 
-    /// A descriptor that can be read when there is something to tell.
+    /// Returns a descriptor that is readable while events are pending.
     pub(super) fn descriptor(&self) -> std::io::Result<OwnedFd> {
         self.fd.try_clone()
     }
@@ -102,7 +102,7 @@ impl Watch {
     pub(super) fn add(&mut self, path: Option<&TreePath>, directory: &OwnedFd) {
         let place = format!("/proc/self/fd/{}", directory.as_raw_fd());
         let Ok(watch) = inotify::add_watch(&self.fd, place, EVENTS) else {
-            // Most often there are as many watches as the system allows.
+            // Usually the system's watch limit is reached.
             self.blind = true;
             return;
         };
@@ -112,13 +112,13 @@ impl Watch {
         self.places.insert(watch, path.cloned());
     }
 
-    /// Forgets a directory that is elsewhere now, with all that was below it.
+    /// Removes the watches of a moved or deleted directory and its descendants.
     pub(super) fn forget(&mut self, path: &TreePath) {
         let mut gone: Vec<TreePath> = below(&self.watches, path).cloned().collect();
         gone.push(path.clone());
         for path in gone {
             let Some(watch) = self.watches.remove(&path) else { continue };
-            // It may be the watch of another place by now, if the directory was moved there.
+            // If the directory was moved, the watch may belong to its new path by now.
             if self.places.get(&watch) == Some(&Some(path)) {
                 self.places.remove(&watch);
                 let _ = inotify::remove_watch(&self.fd, watch);
@@ -126,7 +126,7 @@ impl Watch {
         }
     }
 
-    /// What happened since the last time; `None`: look at everything.
+    /// Returns the changes since the last call; `None` if a full scan is needed.
     pub(super) fn told(&mut self) -> Option<Told> {
         let mut told = Told::new();
         for event in events(&self.fd)? {
@@ -172,7 +172,7 @@ struct Event {
     name: Vec<u8>,
 }
 
-/// Reads what waits; `None` when it cannot be read, or does not end.
+/// Reads the pending events; `None` on an error or if they do not end.
 fn events(fd: &OwnedFd) -> Option<Vec<Event>> {
     let mut buffer = [MaybeUninit::uninit(); 16 << 10];
     let mut reader = Reader::new(fd, &mut buffer);

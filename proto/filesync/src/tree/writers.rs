@@ -1,18 +1,18 @@
-//! Whether anybody can still write to a file: an editor that opened it a moment ago is about to.
+//! Detects open writers of a file, such as an editor that is about to save it.
 //!
-//! A read lease (`fcntl(2)`, `F_SETLEASE`) is given only where no descriptor and no shared mapping
-//! is open for writing. It is the one way to ask the kernel that needs no look at all processes.
-#![expect(unsafe_code, reason = "leases are taken by a C function that no kept crate wraps")]
+//! The kernel grants a read lease (`fcntl(2)`, `F_SETLEASE`) only if no descriptor or shared
+//! mapping is open for writing. No other check works without inspecting every process.
+#![expect(unsafe_code, reason = "no maintained crate wraps `F_SETLEASE`")]
 
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 
 use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags};
 
-/// Which signal tells that a lease is in somebody's way (`linux/fcntl.h`); not in the `libc` crate.
+/// Sets the signal for a lease break (`linux/fcntl.h`). Missing from the `libc` crate.
 const F_SETSIG: libc::c_int = 10;
 
-/// Whether this file is open for writing somewhere. A file system without leases, or a file of
-/// another user's, counts as closed: there only the look at its time and size remains.
+/// Returns whether any process has this file open for writing. Another user's file, or one on a
+/// file system without leases, counts as closed; only the stamp check protects those.
 pub(super) fn is_open_for_writing(directory: BorrowedFd<'_>, name: &[u8]) -> bool {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     // Opening a pipe or a device would have effects.
@@ -23,13 +23,14 @@ pub(super) fn is_open_for_writing(directory: BorrowedFd<'_>, name: &[u8]) -> boo
             .is_ok_and(|file| !keep_writers_out(&file))
 }
 
-/// Has whoever wants to write to a file wait until this descriptor, which only reads, is closed. False: somebody
-/// can write already. Where there are no leases nobody is kept out, and that is not told.
+/// Takes a read lease, which blocks writers until the read-only `file` is closed. Returns false if
+/// a writer already exists. Returns true without blocking anything if leases are unsupported.
 pub(super) fn keep_writers_out(file: &OwnedFd) -> bool {
     let raw = file.as_raw_fd();
-    // SAFETY: the descriptor is open until the end of this function, and both commands take a
-    // number. Who opens the file in the meantime waits until `file` is closed; the signal that
-    // announces it is set to one that is ignored by default, where `SIGIO` would end the process.
+    // SAFETY: the descriptor stays open throughout this function, and both commands take an
+    // integer. A writer that opens the file meanwhile blocks until `file` is closed. The
+    // lease-break signal is set to one that is ignored by default, because `SIGIO` would terminate
+    // the process.
     let leased = unsafe {
         libc::fcntl(raw, F_SETSIG, libc::SIGURG) == 0
             && libc::fcntl(raw, libc::F_SETLEASE, libc::F_RDLCK) == 0

@@ -1,8 +1,8 @@
-//! What goes one way only: nothing goes back, and nothing that is here is lost.
+//! One-way paths: nothing flows backwards, and no local edit is lost.
 
 use super::*;
 
-/// A plan where `a` only goes up and `b` only comes down.
+/// Plans with `a` upload-only and `b` download-only.
 fn plan(
     base: &Model,
     laptop: &Model,
@@ -23,7 +23,7 @@ fn plan(
     reconcile(&nodes(base), &nodes(laptop), &nodes(guest), facts)
 }
 
-/// What is planned for a file that had a text, or none, when both sides last agreed.
+/// Returns the step for one file, given its content in each tree.
 fn step(way: Way, base: Option<u8>, laptop: Option<u8>, guest: Option<u8>) -> Step {
     let at = path(if way == Way::Up { "a" } else { "b" });
     let tree = |text: Option<u8>| text.map(|text| (at.clone(), Some(text))).into_iter().collect();
@@ -87,7 +87,7 @@ fn what_was_removed_comes_back_and_another_one_is_taken_when_asked_for() {
     assert_eq!(steps[&path("b")], Step::ToLaptop(0o644));
 }
 
-/// All that a tree has at and below a name.
+/// Returns the subtree at a name.
 fn part(model: &Model, top: &str) -> Model {
     let top = path(top);
     let part = model.iter().filter(|(path, _)| **path == top || path.is_below(&top));

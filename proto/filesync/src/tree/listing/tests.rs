@@ -1,4 +1,4 @@
-//! Whatever happens to a tree, a listing that is refreshed is what a new scan finds.
+//! A refreshed listing equals a new scan after any sequence of edits.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -21,7 +21,7 @@ enum Edit {
     Rename(PathBuf, PathBuf),
     Mode(PathBuf, u32),
     Ignore(PathBuf, &'static str),
-    /// Somebody looks.
+    /// Refreshes the listing.
     Look,
 }
 
@@ -45,7 +45,7 @@ fn edit() -> impl Strategy<Value = Edit> {
     ]
 }
 
-/// Does what can be done; the rest is no edit.
+/// Applies an edit, ignoring failures.
 fn apply(root: &Path, edit: &Edit) {
     let _ = match edit {
         Edit::Write(at, text) => fs::write(root.join(at), [*text; 3]),
@@ -63,7 +63,7 @@ fn apply(root: &Path, edit: &Edit) {
     };
 }
 
-/// Without what depends on the moment of the look, and which directory or link of the same kind it is.
+/// Clears the fields that depend on timing, and the inodes of directories and symlinks.
 fn settled(entries: &BTreeMap<TreePath, Entry>) -> BTreeMap<TreePath, Entry> {
     let settle = |entry: &Entry| {
         let mut entry = Entry { racy: false, ..entry.clone() };
@@ -98,7 +98,7 @@ proptest! {
                     None => known.remove(&path),
                 };
             }
-            prop_assert_eq!(settled(&known), settled(&fresh.entries), "all changes were told");
+            prop_assert_eq!(settled(&known), settled(&fresh.entries), "all changes were reported");
         }
     }
 }
@@ -113,7 +113,7 @@ fn an_edit_among_many_files_is_the_only_thing_that_is_looked_at() {
     let root = Root::open(scratch.path()).unwrap();
     let mut listing = Listing::default();
     let asked = std::cell::Cell::new(0);
-    // Secrets are asked for by name: whoever counts them counts looks.
+    // `keep` is called for each secret that is scanned, so its calls count the scans.
     let keep = |_: &TreePath| {
         asked.set(asked.get() + 1);
         true

@@ -1,4 +1,4 @@
-//! Files that arrive in two streams, and those that became others in between.
+//! Resumed transfers, including files that change between the two streams.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ fn path(text: &str) -> TreePath {
     TreePath::from_bytes(text.as_bytes()).unwrap()
 }
 
-/// A folder with a long file `f`, none of whose blocks is like another.
+/// Creates a folder with a large file `f` whose blocks all differ.
 fn folder() -> (tempfile::TempDir, Root, Vec<u8>) {
     let scratch = tempfile::tempdir().unwrap();
     let bytes: Vec<u8> = (0..SIZE).map(|at| u8::try_from(at / 5 % 251).unwrap()).collect();
@@ -22,7 +22,7 @@ fn folder() -> (tempfile::TempDir, Root, Vec<u8>) {
     (scratch, root, bytes)
 }
 
-/// Reads `f` for somebody who has this of it; returns where each piece began that was given.
+/// Reads `f` for a receiver that has this prefix. Returns the offset of each block sent.
 fn given(root: &Root, has: &Beginning, mut take: impl FnMut(u64, &[u8])) -> Vec<u64> {
     let mut starts = Vec::new();
     let mut reading = Reading::open(root, &path("f")).unwrap();
@@ -36,7 +36,7 @@ fn given(root: &Root, has: &Beginning, mut take: impl FnMut(u64, &[u8])) -> Vec<
     starts
 }
 
-/// What lies in the stages of a folder, but for git's rules.
+/// Counts the staged files of a folder, excluding `.gitignore`.
 fn staged(scratch: &tempfile::TempDir) -> usize {
     let stages = fs::read_dir(scratch.path().join(".tow-stage")).into_iter().flatten().flatten();
     let files = stages.flat_map(|stage| fs::read_dir(stage.path()).unwrap().flatten());
@@ -54,7 +54,7 @@ fn what_came_is_kept_in_its_stage_and_gone_on_with() {
     }
     let mut parts = Parts::default();
     parts.keep(path("g"), stamp, part, stage);
-    assert_eq!(staged(&scratch), 1, "whoever cleans up after a crash finds it");
+    assert_eq!(staged(&scratch), 1, "crash cleanup can find it");
 
     let has = wire::beginnings(parts.to_wire()).unwrap().remove(&path("g")).unwrap();
     assert_eq!(has.bytes, 12 * BLOCK as u64);
