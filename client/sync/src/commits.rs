@@ -10,10 +10,10 @@ use towline_filesync::tree::{Listing, Scan};
 use towline_filesync::{TreePath, guard};
 
 use super::engine::{Engine, ancestors, content_id};
-use super::kept::{Changing, Kept};
+use super::git_index::Repository;
 use super::link::SyncError;
-use super::staged::Repository;
 use super::state::{Base, Head};
+use super::withheld::{RuleChangeLock, Withheld};
 
 impl Engine {
     /// Updates the local indexes for the downloaded commits. `stayed` holds the paths withheld
@@ -22,19 +22,19 @@ impl Engine {
         &mut self,
         repositories: &[Repository],
         mut stayed: BTreeSet<TreePath>,
-        kept_back: &BTreeSet<TreePath>,
+        withheld_paths: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) {
         let mut all = !repositories.is_empty();
         for repository in repositories {
             let index = &repository.index;
             let stays = |path: &TreePath| {
-                (kept_back.contains(path) || !listing.scan().entries.contains_key(path))
+                (withheld_paths.contains(path) || !listing.scan().entries.contains_key(path))
                     && !self.state.bases.contains_key(path)
-                    && (self.root.is_taken(path).unwrap_or(true)
-                        || listing.would_stay(&self.root, path).unwrap_or(true))
+                    && (self.root.exists(path).unwrap_or(true)
+                        || listing.is_excluded_if_untracked(&self.root, path).unwrap_or(true))
             };
-            let followed = Handle::current().block_on(repository.follow(stays));
+            let followed = Handle::current().block_on(repository.update_index(stays));
             all &= followed.is_ok();
             match followed {
                 Ok(followed) => {
@@ -49,7 +49,7 @@ impl Engine {
                     };
                     stayed.extend(followed.left_out.into_iter().map(top));
                     if followed.has_changed {
-                        self.keep_index_here(index);
+                        self.mark_index_synced(index);
                     }
                 }
                 Err(error) => {
@@ -72,24 +72,24 @@ impl Engine {
 
     /// Marks an index that only followed the sandbox's commits as synced. The sandbox may have
     /// staged more.
-    fn keep_index_here(&mut self, index: &TreePath) {
-        let there = self.state.guest.get(index).cloned();
-        if let (Ok(Some(now)), Some(there)) = (self.root.look(index), there) {
+    fn mark_index_synced(&mut self, index: &TreePath) {
+        let remote = self.state.guest.get(index).cloned();
+        if let (Ok(Some(now)), Some(remote)) = (self.root.stat(index), remote) {
             let content = content_id(&self.root, index);
-            self.must_last(index);
+            self.schedule_flush(index);
             let laptop = now.with_content(content);
-            self.state.bases.insert(index.clone(), Base { laptop, guest: there });
+            self.state.bases.insert(index.clone(), Base { laptop, guest: remote });
         }
     }
 
     /// Returns the paths that would be uploaded only because a sandbox changed git's ignore rules
     /// or tracked set.
-    pub(super) fn kept_back(
+    pub(super) fn withheld_paths(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) -> Result<BTreeSet<TreePath>, SyncError> {
-        let (noted, bases, here) = (&self.kept, &self.state.bases, listing.scan());
+        let (noted, bases, local) = (&self.withheld, &self.state.bases, listing.scan());
         if noted.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -97,7 +97,7 @@ impl Engine {
         // Keyed by the withheld path or ancestor.
         let mut kept: BTreeMap<TreePath, Vec<TreePath>> = BTreeMap::new();
         for path in unsettled {
-            let is_new = !bases.contains_key(path) && here.entries.contains_key(path);
+            let is_new = !bases.contains_key(path) && local.entries.contains_key(path);
             let by = std::iter::once(path.clone()).chain(ancestors(path)).find(is_kept);
             if let Some(by) = by.filter(|_| is_new) {
                 kept.entry(by).or_default().push(path.clone());
@@ -113,7 +113,9 @@ impl Engine {
             let was_ignored = ancestors(&by).any(is_by_rules) || is_by_rules(by);
             for path in paths {
                 // A path that would be uploaded even if untracked is not exposed by the commit.
-                if was_ignored || listing.would_stay(&self.root, &path).map_err(unread())? {
+                if was_ignored
+                    || listing.is_excluded_if_untracked(&self.root, &path).map_err(unread())?
+                {
                     back.insert(path);
                 }
             }
@@ -123,17 +125,17 @@ impl Engine {
     }
 
     /// Records the currently ignored paths before a sandbox's rule changes or commits are applied,
-    /// so that these cannot expose them. `kept_back` holds the paths that are listed but withheld.
+    /// so that these cannot expose them. `withheld_paths` holds the paths that are listed but withheld.
     pub(super) fn note_rule_changes(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
-        kept_back: &BTreeSet<TreePath>,
-    ) -> Result<Option<Changing>, SyncError> {
+        local: &Scan,
+        withheld_paths: &BTreeSet<TreePath>,
+    ) -> Result<Option<RuleChangeLock>, SyncError> {
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
         // Any local `git reset` would track the paths in the sandbox's commits.
         if steps.iter().any(|(path, step)| comes(step) && guard::waits_for_git(path)) {
-            let staying = here.secrets().chain(here.ignored()).chain(kept_back);
+            let staying = local.secrets().chain(local.ignored()).chain(withheld_paths);
             self.state.head.committed.extend(staying.cloned());
         }
         // A change of mode can make rules unreadable.
@@ -144,14 +146,14 @@ impl Engine {
         if changed.is_empty() {
             return Ok(None);
         }
-        let ours = here.ignored().filter(|path| !self.arrived.contains(*path));
-        self.kept.before_change(&changed, ours.chain(kept_back).cloned()).map(Some)
+        let ours = local.ignored().filter(|path| !self.arrived.contains(*path));
+        self.withheld.before_change(&changed, ours.chain(withheld_paths).cloned()).map(Some)
     }
 }
 
 /// Copies withheld paths from one sandbox's state to the folder's shared record. A killed process
 /// or an older version may have left them only in that state.
-pub(super) fn share(head: &mut Head, kept: &mut Kept) -> Result<(), SyncError> {
+pub(super) fn share_withheld(head: &mut Head, kept: &mut Withheld) -> Result<(), SyncError> {
     if !head.kept_back.is_empty() {
         let rules = Vec::from_iter(TreePath::from_bytes(b".gitignore"));
         kept.before_change(&rules, std::mem::take(&mut head.kept_back))?;
@@ -166,10 +168,10 @@ pub(super) fn rules_behind_removals(
     waiting: &BTreeSet<TreePath>,
 ) -> Vec<TreePath> {
     let waits = |removal: Step| waiting.iter().any(|path| steps.get(path) == Some(&removal));
-    let (here, there) = (waits(Step::RemoveLaptop), waits(Step::RemoveGuest));
+    let (local, remote) = (waits(Step::RemoveLaptop), waits(Step::RemoveGuest));
     let is_behind = |step: &Step| match step {
-        Step::ToLaptop(_) => here,
-        Step::ToGuest(_) => there,
+        Step::ToLaptop(_) => local,
+        Step::ToGuest(_) => remote,
         _ => false,
     };
     let behind = steps.iter().filter(|(path, step)| is_behind(step) && has_rules(path));

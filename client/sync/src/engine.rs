@@ -11,40 +11,40 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
+use towline_filesync::compression::WINDOW_LOG;
+use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
-use towline_filesync::packed::WINDOW_LOG;
 use towline_filesync::reconcile::groups::{group_of, members};
-use towline_filesync::reconcile::{Facts, Step, reconcile};
+use towline_filesync::reconcile::{PlanContext, Step, reconcile};
 use towline_filesync::tree::{LISTED_MAX, Listing, Parts, Root, Scan, content_of, read_index};
-use towline_filesync::ways::Way;
-use towline_filesync::wire::{self, Beginning, FilesKind};
+use towline_filesync::wire::{self, FilesKind, ReceivedPrefix};
 use towline_filesync::{ContentId, Entry, Kind, Stamp, TreePath};
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
-use super::commits::share;
+use super::commits::share_withheld;
+use super::git_index::{Repository, dot_git_of};
 use super::git_layout::Layout;
 use super::groups::Groups;
-use super::kept::Kept;
 use super::link::{Receiver, Sender, SyncError};
-use super::live::{self, Wish};
+use super::live::{self, SyncRequest};
 use super::lookup::lookup;
 use super::one_way::OneWay;
 use super::recovery::Unverified;
 use super::report::Report;
-use super::staged::{Repository, dot_git_of};
 use super::state::{Base, State, Store};
 use super::trees::{self, Listings, Trees};
+use super::withheld::Withheld;
 use super::{Progress, Target};
 
 /// Maximum number of rounds in a barrier, to retry paths that raced.
 const ROUNDS: usize = 4;
 
 /// Paths in one LOOKUP or GET.
-pub(super) const REQUEST: usize = 512;
+pub(super) const REQUEST_PATHS_MAX: usize = 512;
 
 /// Up to this many files are flushed individually; above it, the whole file system is.
-const FLUSHED_ALONE: usize = 32;
+const INDIVIDUAL_FLUSH_MAX: usize = 32;
 
 /// The guarantee that a barrier gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,13 +57,13 @@ pub enum Direction {
 
 /// The part of a plan that a round applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum RoundMode {
     /// Defer deletions and files open for writing, which may be part of an unfinished operation.
     Live,
     /// The folder is idle: apply everything except bulk deletions.
-    Quiet,
+    Idle,
     /// Everything, for a barrier.
-    Settle(Direction),
+    Barrier(Direction),
 }
 
 /// The sync state machine of one folder.
@@ -74,20 +74,20 @@ pub(super) struct Engine {
     pub(super) state: State,
     /// Bases that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
-    pub(super) kept: Kept,
+    pub(super) withheld: Withheld,
     pub(super) git: Layout,
-    pub(super) here: Listing,
+    pub(super) local: Listing,
     /// The local side was already scanned for the pending request.
-    has_looked: bool,
+    is_scanned: bool,
     /// Paths that may have changed since both sides agreed; `None` for all.
-    pub(super) suspects: Option<BTreeSet<TreePath>>,
+    pub(super) dirty_paths: Option<BTreeSet<TreePath>>,
     /// One-way paths modified at their destination. They do not stay in the dirty set.
     pub(super) one_way: OneWay,
     pub(super) groups: Groups,
     /// The stamp of the local `.towignore` when it last differed from its base.
-    lines: Option<Option<Stamp>>,
+    towignore_stamp: Option<Option<Stamp>>,
     /// The remote listing is current as of the guest's last message.
-    pub(super) knows_guest: bool,
+    pub(super) is_remote_current: bool,
     /// The guest pushes change notifications and marks the end of its results.
     pub(super) is_live: bool,
     pub(super) progress: Progress,
@@ -97,7 +97,7 @@ pub(super) struct Engine {
     /// Paths whose local change failed since the last barrier began. They wait for the next barrier
     /// or remote change, because staging modifies the folder and each attempt would trigger
     /// another.
-    pub(super) failed_here: BTreeSet<TreePath>,
+    pub(super) failed_locally: BTreeSet<TreePath>,
     /// Guarded paths that the user accepted for this barrier.
     accepted: Vec<TreePath>,
     /// Remote changes that are held instead of applied.
@@ -105,25 +105,25 @@ pub(super) struct Engine {
     /// Files that are gone from the sandbox's commits since its last command ended.
     pub(super) uncommitted: BTreeSet<TreePath>,
     /// Paths whose steps wait until the folder is idle.
-    pub(super) put_off: BTreeSet<TreePath>,
+    pub(super) deferred: BTreeSet<TreePath>,
     /// Number of local files that the sandbox has deleted since its last command ended.
     pub(super) files_removed: usize,
     /// The guest's disk must be flushed.
-    pub(super) unflushed_there: bool,
-    /// Local files to flush. The list stops growing above [`FLUSHED_ALONE`].
-    pub(super) unflushed_here: Vec<TreePath>,
+    pub(super) is_remote_unflushed: bool,
+    /// Local files to flush. The list stops growing above [`INDIVIDUAL_FLUSH_MAX`].
+    pub(super) unflushed_local: Vec<TreePath>,
     /// The response count at the guest's last response for each path. Earlier notifications are
     /// stale.
     pub(super) answered: BTreeMap<TreePath, u64>,
     /// Paths that the guest reported as changed, so that each change is reported to the user once.
-    pub(super) news: BTreeSet<TreePath>,
+    pub(super) remote_changes: BTreeSet<TreePath>,
     /// Partial files of interrupted transfers: local, and in the sandbox.
     pub(super) parts: Parts,
-    pub(super) parts_there: BTreeMap<TreePath, Beginning>,
+    pub(super) remote_parts: BTreeMap<TreePath, ReceivedPrefix>,
     /// File contents that the guest pushed without a request.
-    pub(super) ahead: BTreeMap<TreePath, v1::FilesContent>,
-    pub(super) ahead_bytes: usize,
-    pub(super) git_locked_there: bool,
+    pub(super) pushed: BTreeMap<TreePath, v1::FilesContent>,
+    pub(super) pushed_bytes: usize,
+    pub(super) remote_git_locked: bool,
     /// Downloaded files that kept their local mode, which must be uploaded.
     pub(super) own_modes: BTreeMap<TreePath, Entry>,
     /// Paths that exist in the sandbox but are not in its listing: the last stamp, and the number
@@ -139,43 +139,43 @@ impl Engine {
     pub(super) fn new(target: &Target, store: Arc<Store>) -> Result<Self, SyncError> {
         let root = open(&target.folder)?;
         let mut state = store.load();
-        let mut kept = Kept::new(target.shared_state());
-        share(&mut state.head, &mut kept)?;
-        let unflushed_there = state.has_unsaved_bases();
+        let mut withheld = Withheld::new(target.shared_state());
+        share_withheld(&mut state.head, &mut withheld)?;
+        let is_remote_unflushed = state.has_unsaved_bases();
         Ok(Self {
             root,
             folder: target.folder.clone(),
             store,
             state,
             unverified: Unverified::new(),
-            kept,
+            withheld,
             git: Layout::new(&target.folder),
-            here: Listing::default(),
-            has_looked: false,
-            suspects: None,
+            local: Listing::default(),
+            is_scanned: false,
+            dirty_paths: None,
             one_way: OneWay::default(),
             groups: Groups::default(),
-            lines: None,
-            knows_guest: false,
+            towignore_stamp: None,
+            is_remote_current: false,
             is_live: false,
             progress: Arc::new(|_| {}),
             report: Report::default(),
             raced: BTreeSet::new(),
-            failed_here: BTreeSet::new(),
+            failed_locally: BTreeSet::new(),
             accepted: Vec::new(),
             held: Vec::new(),
             uncommitted: BTreeSet::new(),
-            put_off: BTreeSet::new(),
+            deferred: BTreeSet::new(),
             files_removed: 0,
-            unflushed_there,
-            unflushed_here: Vec::new(),
+            is_remote_unflushed,
+            unflushed_local: Vec::new(),
             answered: BTreeMap::new(),
-            news: BTreeSet::new(),
+            remote_changes: BTreeSet::new(),
             parts: Parts::default(),
-            parts_there: BTreeMap::new(),
-            ahead: BTreeMap::new(),
-            ahead_bytes: 0,
-            git_locked_there: false,
+            remote_parts: BTreeMap::new(),
+            pushed: BTreeMap::new(),
+            pushed_bytes: 0,
+            remote_git_locked: false,
             own_modes: BTreeMap::new(),
             unlisted: BTreeMap::new(),
             made: BTreeMap::new(),
@@ -184,21 +184,25 @@ impl Engine {
     }
 
     /// Scans the local folder before a stream exists. An error recurs later and is reported then.
-    pub(super) fn look_ahead(&mut self, progress: &Progress) {
+    pub(super) fn prescan(&mut self, progress: &Progress) {
         self.progress = progress.clone();
-        let mut here = std::mem::take(&mut self.here);
-        self.has_looked = self.look_here(&mut here).is_ok();
-        self.here = here;
+        let mut local = std::mem::take(&mut self.local);
+        self.is_scanned = self.scan_local(&mut local).is_ok();
+        self.local = local;
         self.progress = Arc::new(|_| {});
     }
 
     /// Discards the early scan, which is too old for later requests.
-    pub(super) fn look_anew(&mut self) {
-        self.has_looked = false;
+    pub(super) fn discard_prescan(&mut self) {
+        self.is_scanned = false;
     }
 
     /// Performs the handshake on a new stream.
-    pub(super) fn greet(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
+    pub(super) fn handshake(
+        &mut self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
         let hello = v1::FilesHello {
             excludes: self.git.excludes(),
             git: true,
@@ -215,28 +219,29 @@ impl Engine {
             return Err(SyncError::Protocol(format!("unsupported version {}", ready.protocol)));
         }
         if ready.packed {
-            out.pack(ready.window_log).map_err(SyncError::local("compress uploads"))?;
+            out.compress(ready.window_log).map_err(SyncError::local("compress uploads"))?;
         }
         let name = |index: &Option<v1::FilesIndex>| index.as_ref().map(|index| index.id.clone());
         if ready.incarnation != self.state.head.incarnation {
             // This is a different tree, however similar: its missing files are not deletions, and
             // secrets are no longer exempt for having been synced.
             if !self.state.bases.is_empty() {
-                self.here = Listing::default();
-                self.has_looked = false;
+                self.local = Listing::default();
+                self.is_scanned = false;
             }
-            self.state.begin_anew(ready.incarnation);
+            self.state.reset(ready.incarnation);
             self.unverified.clear();
-            self.suspects = None;
+            self.dirty_paths = None;
         } else if name(&self.state.head.index) != name(&ready.index) {
             // The guest may have crashed before flushing, and lost writes are not edits.
             self.unverified.extend(self.state.take_unsaved_bases());
-            self.suspects = None;
+            self.dirty_paths = None;
         }
-        self.knows_guest = self.state.head.index.is_some() && self.state.head.index == ready.index;
+        self.is_remote_current =
+            self.state.head.index.is_some() && self.state.head.index == ready.index;
         self.is_live = ready.live;
         self.groups.is_supported = ready.protocol >= wire::GROUPS_VERSION;
-        self.parts_there = wire::beginnings(ready.parts)?;
+        self.remote_parts = wire::received_prefixes(ready.parts)?;
         self.answered.clear();
         self.unlisted.clear();
         Ok(())
@@ -251,24 +256,24 @@ impl Engine {
     ) -> Result<Report, SyncError> {
         // Before a command the last listing suffices: the guest refuses a change based on stale
         // data, and the next round rescans.
-        let mut look = !(self.knows_guest && direction == Direction::Up);
-        self.failed_here.clear();
+        let mut look = !(self.is_remote_current && direction == Direction::Up);
+        self.failed_locally.clear();
         // Earlier failures are tried again now, except an update of git's index.
         self.report.failed.retain(|(path, _)| guard::goes_up_only(path));
         for _ in 0..ROUNDS {
             if look {
                 let raced: Vec<TreePath> = std::mem::take(&mut self.raced).into_iter().collect();
                 self.scan_guest(out, incoming)?;
-                self.ask_again(&raced, out, incoming)?;
+                self.lookup_raced(&raced, out, incoming)?;
             }
-            self.round(Pace::Settle(direction), out, incoming)?;
+            self.round(RoundMode::Barrier(direction), out, incoming)?;
             look = true;
             if self.raced.is_empty() {
                 break;
             }
         }
         if direction == Direction::Down {
-            self.forget_gone()?;
+            self.drop_one_way_bases()?;
         }
         // Drop paths that were held only until the commit that explains them arrived.
         let told = std::mem::take(&mut self.report.held).into_iter();
@@ -277,20 +282,20 @@ impl Engine {
         self.report.unsettled = self.raced.iter().cloned().collect();
         self.report.waits = self.waits(out, incoming)?;
         self.report.orphans.clone_from(&self.groups.orphans);
-        self.report.only_there = !self.failed_here.is_empty()
-            || self.raced.iter().any(|path| self.is_news(path))
+        self.report.only_there = !self.failed_locally.is_empty()
+            || self.raced.iter().any(|path| self.changed_remotely(path))
             || self.held.iter().any(|(path, held)| {
-                *held == Held::OtherHere || *held == Held::GitLocked && self.is_news(path)
+                *held == Held::OtherHere || *held == Held::GitLocked && self.changed_remotely(path)
             });
-        self.report.secrets = self.here.scan().secrets().cloned().collect();
+        self.report.secrets = self.local.scan().secrets().cloned().collect();
         // Report this once per command. The barrier before a command does not always scan the
         // sandbox.
         self.report.unwatched_there &= direction == Direction::Down;
         self.report.bound();
         if direction == Direction::Up {
-            self.report.unwatched = self.here.is_blind();
+            self.report.unwatched = self.local.watcher_degraded();
         }
-        let unfit = self.here.scan().unfit().take(LISTED_MAX);
+        let unfit = self.local.scan().unfit().take(LISTED_MAX);
         let unfit = unfit.map(|(path, reason)| (path.clone(), reason.to_owned())).collect();
         match direction {
             Direction::Up => self.report.skipped = unfit,
@@ -301,7 +306,7 @@ impl Engine {
 
     /// Drops the bases of one-way files that the sandbox deleted and that remain locally. If their
     /// rule disappears, as after a branch switch, the deletion must not propagate.
-    fn forget_gone(&mut self) -> Result<(), SyncError> {
+    fn drop_one_way_bases(&mut self) -> Result<(), SyncError> {
         let State { bases, guest, .. } = &self.state;
         let is_gone = |path: &&TreePath| {
             let base = bases.get(*path);
@@ -309,20 +314,22 @@ impl Engine {
                 && !guest.contains_key(*path)
         };
         let gone: Vec<TreePath> = self.one_way.paths().filter(is_gone).cloned().collect();
-        self.store.note_ahead(&mut self.state, &gone)?;
+        self.store.write_intent(&mut self.state, &gone)?;
         gone.iter().for_each(|path| self.state.bases.remove(path));
         Ok(())
     }
 
     /// Drops the bases of all files missing in the sandbox if `.towignore` differs from its base. A
     /// removed rule may have protected some of them, and their deletion must not propagate now.
-    fn forget_what_a_line_kept(&mut self, here: &Scan) -> Result<(), SyncError> {
-        let Ok(lines) = TreePath::from_bytes(b".towignore") else { return Ok(()) };
+    fn drop_bases_on_rule_change(&mut self, local: &Scan) -> Result<(), SyncError> {
+        let Ok(towignore) = TreePath::from_bytes(b".towignore") else { return Ok(()) };
         let State { bases, guest, .. } = &self.state;
-        let Some(then) = bases.get(&lines).map(|base| base.laptop.stamp) else { return Ok(()) };
-        let now = here.entries.get(&lines).map(|now| now.stamp);
+        let Some(then) = bases.get(&towignore).map(|base| base.laptop.stamp) else {
+            return Ok(());
+        };
+        let now = local.entries.get(&towignore).map(|now| now.stamp);
         // The file may differ for a long time; later deletions in the sandbox do propagate.
-        if now == Some(then) || self.lines.replace(now) == Some(now) {
+        if now == Some(then) || self.towignore_stamp.replace(now) == Some(now) {
             return Ok(());
         }
         let is_gone = |(path, base): &(&TreePath, &Base)| {
@@ -330,41 +337,41 @@ impl Engine {
         };
         let gone: Vec<TreePath> =
             bases.iter().filter(is_gone).map(|(path, _)| path.clone()).collect();
-        self.store.note_ahead(&mut self.state, &gone)?;
+        self.store.write_intent(&mut self.state, &gone)?;
         gone.iter().for_each(|path| self.state.bases.remove(path));
         Ok(())
     }
 
     /// Runs a barrier and handles the rest of the request.
-    pub(super) fn fulfil(
+    pub(super) fn handle_request(
         &mut self,
-        wish: &Wish,
+        request: &SyncRequest,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<live::State, SyncError> {
-        self.accepted.clone_from(&wish.accept);
-        self.here.doubt();
+        self.accepted.clone_from(&request.accept);
+        self.local.invalidate();
         self.git.expire();
-        let report = self.barrier(wish.direction, out, incoming);
+        let report = self.barrier(request.direction, out, incoming);
         self.accepted.clear();
         let report = report?;
         if !self.held.iter().any(|(_, held)| *held == Held::MassDeletion) {
             self.files_removed = 0;
             self.uncommitted.clear();
         }
-        let why = wish.why.as_ref().map(|path| self.why(path, &report, out, incoming));
+        let why = request.why.as_ref().map(|path| self.why(path, &report, out, incoming));
         let why = why.transpose()?;
         Ok(live::State { report, held: self.held.clone(), why })
     }
 
     /// Returns the only direction in which a path syncs; `None` for both.
-    pub(super) fn way(&self, path: &TreePath) -> Option<Way> {
-        let here = self.here.scan();
-        let is_directory = [here.entries.get(path), self.state.guest.get(path)]
+    pub(super) fn way(&self, path: &TreePath) -> Option<SyncDirection> {
+        let local = self.local.scan();
+        let is_directory = [local.entries.get(path), self.state.guest.get(path)]
             .into_iter()
             .flatten()
             .any(|entry| entry.kind == Kind::Directory);
-        here.ways.of(path, is_directory)
+        local.ways.of(path, is_directory)
     }
 
     /// Syncs the changes made while there was no stream. Returns the same as [`Self::follow`].
@@ -373,52 +380,52 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<bool, SyncError> {
-        if !self.knows_guest {
+        if !self.is_remote_current {
             self.scan_guest(out, incoming)?;
         }
-        self.follow(Pace::Live, out, incoming)
+        self.follow(RoundMode::Live, out, incoming)
     }
 
     /// Syncs the completed changes of both sides. Returns whether any step waits for the folder to
     /// be idle.
     pub(super) fn follow(
         &mut self,
-        pace: Pace,
+        round_mode: RoundMode,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<bool, SyncError> {
         let is_unlisted = || self.unlisted.keys().any(|path| self.raced.contains(path));
-        if pace == Pace::Quiet && (self.groups.is_waiting || is_unlisted()) {
+        if round_mode == RoundMode::Idle && (self.groups.is_waiting || is_unlisted()) {
             self.scan_guest(out, incoming)?;
         }
-        self.round(pace, out, incoming)?;
+        self.round(round_mode, out, incoming)?;
         self.report.bound();
-        Ok(!self.raced.is_empty() || pace == Pace::Live && !self.put_off.is_empty())
+        Ok(!self.raced.is_empty() || round_mode == RoundMode::Live && !self.deferred.is_empty())
     }
 
     /// Returns whether detecting local edits requires full scans.
-    pub(super) fn is_blind(&self) -> bool {
-        self.here.is_blind()
+    pub(super) fn watcher_degraded(&self) -> bool {
+        self.local.watcher_degraded()
     }
 
     /// Returns whether anything must be flushed or saved.
     pub(super) fn is_unsaved(&self) -> bool {
-        self.unflushed_there || !self.unflushed_here.is_empty() || !self.state.is_saved()
+        self.is_remote_unflushed || !self.unflushed_local.is_empty() || !self.state.is_saved()
     }
 
     /// Flushes both disks and saves the state.
-    pub(super) fn rest(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
-        if self.unflushed_there {
+    pub(super) fn flush(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
+        if self.is_remote_unflushed {
             (self.progress)("waiting for the sandbox's disk".to_owned());
             out.send(FilesKind::Barrier, &v1::FilesBarrier { id: 1 })?;
             let done: v1::FilesBarrierDone =
                 incoming.expect(FilesKind::BarrierDone, "waiting for its disk")?;
             // The index covers all notifications sent so far.
-            self.take_news(incoming)?;
+            self.apply_notifications(incoming)?;
             self.state.head.index = done.index;
-            self.unflushed_there = false;
+            self.is_remote_unflushed = false;
         }
-        self.flush_here()?;
+        self.flush_local()?;
         self.store.save(&mut self.state)
     }
 
@@ -427,13 +434,13 @@ impl Engine {
         if !self.state.has_unsaved_bases() {
             return Ok(());
         }
-        self.flush_here()?;
+        self.flush_local()?;
         self.store.save_unflushed(&self.state).map_err(SyncError::local("save the sync state"))
     }
 
-    fn flush_here(&mut self) -> Result<(), SyncError> {
-        let written = std::mem::take(&mut self.unflushed_here);
-        if written.len() > FLUSHED_ALONE {
+    fn flush_local(&mut self) -> Result<(), SyncError> {
+        let written = std::mem::take(&mut self.unflushed_local);
+        if written.len() > INDIVIDUAL_FLUSH_MAX {
             self.root.sync().map_err(SyncError::local("flush the disk"))?;
         } else {
             // One that is gone by now needs no flush.
@@ -444,46 +451,46 @@ impl Engine {
 
     /// Schedules a path to be flushed on both sides, so that a file lost in a power failure does
     /// not look like a deletion.
-    pub(super) fn must_last(&mut self, path: &TreePath) {
-        if self.unflushed_here.len() <= FLUSHED_ALONE {
-            self.unflushed_here.push(path.clone());
+    pub(super) fn schedule_flush(&mut self, path: &TreePath) {
+        if self.unflushed_local.len() <= INDIVIDUAL_FLUSH_MAX {
+            self.unflushed_local.push(path.clone());
         }
-        self.unflushed_there = true;
+        self.is_remote_unflushed = true;
     }
 
     /// Scans the local folder, then plans and applies the changes for both sides.
     fn round(
         &mut self,
-        pace: Pace,
+        round_mode: RoundMode,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         self.verify_bases(out, incoming)?;
-        self.take_news(incoming)?;
+        self.apply_notifications(incoming)?;
         self.raced.clear();
-        self.put_off.clear();
+        self.deferred.clear();
         self.own_modes.clear();
-        let mut here = std::mem::take(&mut self.here);
+        let mut local = std::mem::take(&mut self.local);
         let done = self
-            .look_here(&mut here)
-            .and_then(|()| incoming.watch(&here))
+            .scan_local(&mut local)
+            .and_then(|()| incoming.watch(&local))
             .and_then(
                 |()| if self.git.is_unsent() { self.scan_guest(out, incoming) } else { Ok(()) },
             )
-            .and_then(|()| self.agree(&mut here, pace, out, incoming));
-        self.here = here;
-        self.ahead.clear();
-        self.ahead_bytes = 0;
+            .and_then(|()| self.reconcile_and_apply(&mut local, round_mode, out, incoming));
+        self.local = local;
+        self.pushed.clear();
+        self.pushed_bytes = 0;
         done?;
         // Partial files are complete or obsolete by now.
         self.parts = Parts::default();
-        let goes_on = |path: &TreePath| self.raced.contains(path) || self.put_off.contains(path);
-        self.news.retain(goes_on);
+        let goes_on = |path: &TreePath| self.raced.contains(path) || self.deferred.contains(path);
+        self.remote_changes.retain(goes_on);
         Ok(())
     }
 
-    fn look_here(&mut self, here: &mut Listing) -> Result<(), SyncError> {
-        if std::mem::take(&mut self.has_looked) {
+    fn scan_local(&mut self, local: &mut Listing) -> Result<(), SyncError> {
+        if std::mem::take(&mut self.is_scanned) {
             return Ok(());
         }
         (self.progress)("scanning local files".to_owned());
@@ -491,89 +498,90 @@ impl Engine {
         self.root = open(&self.folder)?;
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
-        let changed = self.kept.around(&self.root, || self.git.refresh(&self.root, here, &keep))?;
+        let changed =
+            self.withheld.with_scan(&self.root, || self.git.refresh(&self.root, local, &keep))?;
         let changed = changed.map_err(SyncError::local("list the folder"))?;
-        if let Some(suspects) = &mut self.suspects {
-            suspects.extend(changed);
+        if let Some(dirty_paths) = &mut self.dirty_paths {
+            dirty_paths.extend(changed);
         }
         Ok(())
     }
 
-    fn agree(
+    fn reconcile_and_apply(
         &mut self,
         listing: &mut Listing,
-        pace: Pace,
+        round_mode: RoundMode,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        self.look_at_doubtful(listing.scan());
-        self.forget_what_a_line_kept(listing.scan())?;
-        let suspects = self.one_way.join(self.suspects.take(), pace);
-        let mut unsettled = trees::unsettled(suspects, self.listings(listing.scan()));
+        self.drop_stale_bases(listing.scan());
+        self.drop_bases_on_rule_change(listing.scan())?;
+        let dirty_paths = self.one_way.join(self.dirty_paths.take(), round_mode);
+        let mut unsettled = trees::unsettled(dirty_paths, self.listings(listing.scan()));
         let databases = self.databases(&unsettled, listing.scan());
         let grouped = databases.iter().flat_map(members).collect();
         unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
-        self.suspects = Some(unsettled.clone());
+        self.dirty_paths = Some(unsettled.clone());
         self.list_left_behind(&unsettled, listing, out, incoming)?;
-        let mut excluded = self.excluded(&unsettled, listing.scan(), pace, out, incoming)?;
-        self.look_at_arrived(listing.scan());
+        let mut excluded = self.excluded(&unsettled, listing.scan(), round_mode, out, incoming)?;
+        self.prune_arrived(listing.scan());
         let is_open = |path: &TreePath| self.raced.contains(path) || self.arrived.contains(path);
         let unsynced = || excluded.iter().filter(|path| !is_open(path));
-        self.store.note_ahead(&mut self.state, unsynced())?;
+        self.store.write_intent(&mut self.state, unsynced())?;
         unsynced().for_each(|path| self.state.bases.remove(path));
-        let kept_back = self.kept_back(&unsettled, listing)?;
-        excluded.extend(kept_back.iter().cloned());
+        let withheld_paths = self.withheld_paths(&unsettled, listing)?;
+        excluded.extend(withheld_paths.iter().cloned());
         self.read_touched(&unsettled, listing);
-        let mut steps = self.plan(&unsettled, listing.scan(), &excluded, pace);
+        let mut steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
         let mut compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
-        if pace != Pace::Live {
+        if round_mode != RoundMode::Live {
             compare.extend(self.touched_members(&databases, &steps));
         }
         if !compare.is_empty() {
             self.compare(&compare, listing, out, incoming)?;
-            steps = self.plan(&unsettled, listing.scan(), &excluded, pace);
+            steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
         }
-        if let Some(suspects) = &mut self.suspects {
-            self.one_way.leave(suspects, &steps, &listing.scan().ways);
+        if let Some(dirty_paths) = &mut self.dirty_paths {
+            self.one_way.leave(dirty_paths, &steps, &listing.scan().ways);
         }
         for path in paths_of(&steps, Step::Conflict) {
             let (base, laptop) = (self.state.bases.get(&path), listing.scan().entries.get(&path));
             let sandbox = self.state.guest.get(&path);
-            tracing::info!(%path, ?base, ?laptop, ?sandbox, ?pace, "sync conflict");
+            tracing::info!(%path, ?base, ?laptop, ?sandbox, ?round_mode, "sync conflict");
         }
-        self.put_off(&mut steps, pace, incoming);
-        let here = listing.scan();
-        self.plan_groups(databases, &mut steps, here, &excluded, pace, out, incoming)?;
+        self.defer_steps(&mut steps, round_mode, incoming);
+        let local = listing.scan();
+        self.plan_groups(databases, &mut steps, local, &excluded, round_mode, out, incoming)?;
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
         let stayed = self.state.head.committed.clone();
-        let changing = self.note_rule_changes(&steps, here, &kept_back)?;
-        self.note_arriving(&steps, here);
-        self.store.note_ahead(&mut self.state, moving)?;
+        let changing = self.note_rule_changes(&steps, local, &withheld_paths)?;
+        self.note_arriving(&steps, local);
+        self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
-        self.settle(&steps, here);
+        self.settle(&steps, local);
         let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
         let coming = steps.iter().filter(|(_, step)| comes(step)).map(|(path, _)| path);
         let repositories =
             Handle::current().block_on(Repository::all(&self.folder, &self.git, coming));
-        let done = self.bring_down(&steps, here, out, incoming);
-        self.follow_commits(&repositories, stayed, &kept_back, listing);
-        self.kept.commit(&self.state.head.committed)?;
+        let done = self.download(&steps, local, out, incoming);
+        self.follow_commits(&repositories, stayed, &withheld_paths, listing);
+        self.withheld.commit(&self.state.head.committed)?;
         if let Some(changing) = changing {
             drop(changing);
-            self.kept.look_at_rules(&self.root)?;
+            self.withheld.refresh_rules(&self.root)?;
         }
         done?;
-        self.bring_up(&steps, listing.scan(), out, incoming)
+        self.upload(&steps, listing.scan(), out, incoming)
     }
 
     /// Drops bases that may be stale after a crash. A base is valid if either side still matches
     /// it.
-    fn look_at_doubtful(&mut self, here: &Scan) {
-        for path in std::mem::take(&mut self.state.doubtful) {
+    fn drop_stale_bases(&mut self, local: &Scan) {
+        for path in std::mem::take(&mut self.state.maybe_stale) {
             let Some(base) = self.state.bases.get(&path) else { continue };
             let is = |now: Option<&Entry>, then| now.is_some_and(|now| now.is_version(then));
-            let laptop = is(here.entries.get(&path), &base.laptop);
+            let laptop = is(local.entries.get(&path), &base.laptop);
             let guest = is(self.state.guest.get(&path), &base.guest);
             if !laptop && !guest {
                 self.state.bases.remove(&path);
@@ -582,10 +590,10 @@ impl Engine {
     }
 
     /// Hashes files with a new stamp but the same size, since most have the same content.
-    fn read_touched(&self, unsettled: &BTreeSet<TreePath>, here: &mut Listing) {
+    fn read_touched(&self, unsettled: &BTreeSet<TreePath>, local: &mut Listing) {
         for path in unsettled {
             let (Some(entry), Some(base)) =
-                (here.scan().entries.get(path), self.state.bases.get(path))
+                (local.scan().entries.get(path), self.state.bases.get(path))
             else {
                 continue;
             };
@@ -596,7 +604,7 @@ impl Engine {
                 && (entry.stamp.size == base.laptop.stamp.size || guard::goes_up_only(path))
                 && !entry.has_content_of(&base.laptop);
             if touched {
-                here.learn(&self.root, path, content_id(&self.root, path));
+                local.learn(&self.root, path, content_id(&self.root, path));
             }
         }
     }
@@ -605,7 +613,7 @@ impl Engine {
     fn compare(
         &mut self,
         paths: &[TreePath],
-        here: &mut Listing,
+        local: &mut Listing,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
@@ -616,7 +624,7 @@ impl Engine {
                 (self.progress)(format!("{done} of {total} files compared"));
             }
             done += 1;
-            let Some(there) = found else { return };
+            let Some(remote) = found else { return };
             let read = content_of(&self.root, &path);
             if let Err(error) = &read
                 && error.kind() == io::ErrorKind::PermissionDenied
@@ -624,18 +632,18 @@ impl Engine {
                 self.report.failed.push((path.clone(), error.to_string()));
                 unreadable.insert(path.clone());
             }
-            here.learn(&self.root, &path, read.ok().flatten());
-            self.answered(&path, Some(&there), incoming);
+            local.learn(&self.root, &path, read.ok().flatten());
+            self.answered(&path, Some(&remote), incoming);
             // Pushed content may be older than this response.
-            self.ahead.remove(&path);
-            self.state.guest.insert(path, there);
+            self.pushed.remove(&path);
+            self.state.guest.insert(path, remote);
         })?;
         // Files that kept changing are retried; unreadable ones are left unchanged on both sides.
         for path in paths.iter().filter(|path| !unreadable.contains(*path)) {
             let unread = |entry: Option<&Entry>| {
                 entry.is_some_and(|entry| entry.kind == Kind::File && entry.content().is_none())
             };
-            if unread(here.scan().entries.get(path)) || unread(self.state.guest.get(path)) {
+            if unread(local.scan().entries.get(path)) || unread(self.state.guest.get(path)) {
                 self.raced.insert(path.clone());
             }
         }
@@ -645,34 +653,34 @@ impl Engine {
     fn plan(
         &self,
         unsettled: &BTreeSet<TreePath>,
-        here: &Scan,
+        local: &Scan,
         excluded: &BTreeSet<TreePath>,
-        pace: Pace,
+        round_mode: RoundMode,
     ) -> BTreeMap<TreePath, Step> {
-        let trees = Trees::new(self.listings(here), unsettled, excluded);
-        let facts = Facts {
-            git_locked: here.git_locked() || self.git_locked_there,
+        let trees = Trees::new(self.listings(local), unsettled, excluded);
+        let context = PlanContext {
+            git_locked: local.git_locked() || self.remote_git_locked,
             accepted: &|path| self.accepts(path),
             files: &|| self.files(),
             removed: self.files_removed,
             kept_by_git: &|path| self.is_kept_by_git(path),
-            ways: &here.ways,
-            brings_back: match pace {
-                Pace::Settle(Direction::Up) => Some(Way::Up),
-                Pace::Settle(Direction::Down) => Some(Way::Down),
-                Pace::Live | Pace::Quiet => None,
+            ways: &local.ways,
+            brings_back: match round_mode {
+                RoundMode::Barrier(Direction::Up) => Some(SyncDirection::Up),
+                RoundMode::Barrier(Direction::Down) => Some(SyncDirection::Down),
+                RoundMode::Live | RoundMode::Idle => None,
             },
             has_worktree: &|gitdir| {
                 dot_git_of(&self.folder, gitdir).is_some_and(|dot_git| {
-                    here.entries.contains_key(&dot_git) && self.state.guest.contains_key(&dot_git)
+                    local.entries.contains_key(&dot_git) && self.state.guest.contains_key(&dot_git)
                 })
             },
         };
-        reconcile(&trees.bases, &trees.laptop, &trees.guest, facts)
+        reconcile(&trees.bases, &trees.laptop, &trees.guest, context)
     }
 
-    pub(super) fn listings<'a>(&'a self, here: &'a Scan) -> Listings<'a> {
-        Listings { bases: &self.state.bases, laptop: &here.entries, guest: &self.state.guest }
+    pub(super) fn listings<'a>(&'a self, local: &'a Scan) -> Listings<'a> {
+        Listings { bases: &self.state.bases, laptop: &local.entries, guest: &self.state.guest }
     }
 
     /// Returns whether the user accepted the guarded changes at a path.
@@ -689,8 +697,8 @@ impl Engine {
     }
 
     /// Returns whether the sandbox changed a path since it last settled.
-    pub(super) fn is_news(&self, path: &TreePath) -> bool {
-        self.news.contains(path)
+    pub(super) fn changed_remotely(&self, path: &TreePath) -> bool {
+        self.remote_changes.contains(path)
     }
 
     fn note_held(&mut self, steps: &BTreeMap<TreePath, Step>) {
@@ -702,18 +710,18 @@ impl Engine {
         self.held = held.collect();
         let told: BTreeSet<TreePath> =
             self.report.held.iter().map(|(path, _)| path.clone()).collect();
-        let new = self.held.iter().filter(|(path, _)| self.news.contains(path));
+        let new = self.held.iter().filter(|(path, _)| self.remote_changes.contains(path));
         self.report.held.extend(new.filter(|(path, _)| !told.contains(path)).cloned());
     }
 
     /// Updates the bases of paths on which both sides already agree.
-    fn settle(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) {
+    fn settle(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) {
         for (path, step) in steps {
             match step {
                 Step::Forget => self.state.bases.remove(path),
                 Step::Adopt => {
                     let (Some(laptop), Some(guest)) =
-                        (here.entries.get(path), self.state.guest.get(path))
+                        (local.entries.get(path), self.state.guest.get(path))
                     else {
                         continue;
                     };
@@ -722,7 +730,7 @@ impl Engine {
                     });
                     let laptop = laptop.clone().with_content(content);
                     let base = Base { laptop, guest: guest.clone() };
-                    self.must_last(path);
+                    self.schedule_flush(path);
                     self.state.bases.insert(path.clone(), base);
                 }
                 _ => {}

@@ -15,7 +15,7 @@ use towline_proto::v1::GitIdentity;
 pub use notices::notices;
 
 /// Short, because the user is waiting and git reads only a few files.
-const GIT_MAX: Duration = Duration::from_secs(2);
+const GIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of a name or address, as enforced by the control plane.
 const TEXT_MAX: usize = 256;
 
@@ -27,7 +27,7 @@ pub async fn identity(folder: &Path) -> Option<GitIdentity> {
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true);
-    let output = tokio::time::timeout(GIT_MAX, git.output()).await.ok()?.ok()?;
+    let output = tokio::time::timeout(GIT_TIMEOUT, git.output()).await.ok()?.ok()?;
     read(&output.stdout)
 }
 

@@ -94,7 +94,7 @@ impl Layout {
         Err(io::Error::other("its git repositories keep changing; try again"))
     }
 
-    /// Whether the guest needs the layout before its listing can be compared with ours.
+    /// Returns whether the guest needs the layout before its listing can be compared with ours.
     pub(super) fn is_unsent(&self) -> bool {
         self.is_unsent
     }
@@ -105,22 +105,23 @@ impl Layout {
         self.encoded.clone()
     }
 
-    /// The layout for a scan request; empty if the guest has it.
+    /// Returns the layout for a scan request; empty if the guest has it.
     pub(super) fn for_scan(&mut self) -> Vec<u8> {
         if self.is_unsent { self.for_hello() } else { Vec::new() }
     }
 
-    /// The global rules, for a guest agent that does not read the layout.
+    /// Returns the global rules, for a guest agent that does not read the layout.
     pub(super) fn excludes(&self) -> Vec<u8> {
         if self.excludes.len() <= EXCLUDES_BYTES_MAX { self.excludes.clone() } else { Vec::new() }
     }
 
-    /// Whether the layout has rules from this file, as when `core.excludesFile` is in the folder.
+    /// Returns whether the layout has rules from this file, as when `core.excludesFile` is in the
+    /// folder.
     pub(super) fn has_rules_from(&self, path: &TreePath) -> bool {
         self.ignore_files.contains(path)
     }
 
-    /// The top of the nested working tree that has this index.
+    /// Returns the top of the nested working tree that has this index.
     pub(super) fn top_of(&self, index: &TreePath) -> Option<TreePath> {
         let worktree = self.current.worktrees.iter().find(|tree| tree.index == index.as_bytes())?;
         TreePath::from_bytes(&worktree.top).ok()
@@ -275,13 +276,14 @@ impl Layout {
         Ok(GitIgnoreFile { name, prefix, text })
     }
 
-    /// Whether no sandbox can write the configuration of a working tree.
+    /// Returns whether no sandbox can write the configuration of a working tree.
     fn is_trusted(&self, worktree: &Worktree) -> bool {
         let files = [worktree.config(), worktree.git_directory.join("config.worktree")];
         files.iter().filter_map(|file| self.inside(file)).all(|file| is_guarded(&file))
     }
 
-    /// A path relative to the folder; `None` for the folder itself and for paths outside it.
+    /// Returns a path relative to the folder; `None` for the folder itself and for paths outside
+    /// it.
     fn inside(&self, path: &Path) -> Option<TreePath> {
         TreePath::from_bytes(path.strip_prefix(&self.folder).ok()?.as_os_str().as_bytes()).ok()
     }
@@ -291,7 +293,8 @@ fn is_guarded(path: &TreePath) -> bool {
     guard::guarded(path, |_| false).is_some()
 }
 
-/// The path from a directory down to one of its descendants, with a final slash unless it is empty.
+/// Returns the path from a directory down to one of its descendants, with a final slash unless it
+/// is empty.
 fn prefix(from: &Path, to: &Path) -> Vec<u8> {
     let names = to.strip_prefix(from).into_iter().flatten();
     names.flat_map(|name| [name.as_bytes(), b"/"].concat()).collect()

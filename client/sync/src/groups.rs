@@ -12,11 +12,11 @@ use towline_filesync::reconcile::Step;
 use towline_filesync::reconcile::groups::{
     Verdict, database_of, decide, group_of, is_log, is_transfer, members, mirror, unsynced_log,
 };
-use towline_filesync::tree::{Reading, Scan};
+use towline_filesync::tree::{FileReader, Scan};
 use towline_filesync::wire::FilesKind;
 use towline_filesync::{Entry, Kind, Stamp, TreePath};
 
-use super::engine::{Engine, Pace, ancestors};
+use super::engine::{Engine, RoundMode, ancestors};
 use super::link::{Receiver, Sender, SyncError};
 use super::lookup::find;
 use super::reasons::Wait;
@@ -52,11 +52,11 @@ pub(super) struct Transfer {
     /// Its synced files on either side, the database first.
     pub(super) members: Vec<TreePath>,
     /// The guest's files that need conflict copies before the local ones replace them.
-    pub(super) aside: Vec<TreePath>,
+    pub(super) conflict_copies: Vec<TreePath>,
 }
 
 impl Groups {
-    /// Whether a path moves with a group in this round.
+    /// Returns whether a path moves with a group in this round.
     pub(super) fn moves(&self, path: &TreePath) -> bool {
         !self.transfers.is_empty()
             && self.transfers.get(&group_of(path)).is_some_and(|it| it.members.contains(path))
@@ -68,7 +68,7 @@ struct Member {
     path: TreePath,
     laptop: Option<Entry>,
     guest: Option<Entry>,
-    is_open_there: bool,
+    is_open_remotely: bool,
     /// The path exists on a side that does not sync it.
     is_unsynced: bool,
     /// A side's version differs from the one in the plan.
@@ -87,17 +87,17 @@ impl Member {
 
 impl Engine {
     /// Returns the databases of the groups that these paths may belong to.
-    pub(super) fn databases(&self, paths: &BTreeSet<TreePath>, here: &Scan) -> BTreeSet<TreePath> {
+    pub(super) fn databases(&self, paths: &BTreeSet<TreePath>, local: &Scan) -> BTreeSet<TreePath> {
         let (guest, bases) = (&self.state.guest, &self.state.bases);
         let mut databases: BTreeSet<TreePath> = paths.iter().filter_map(database_of).collect();
         if paths.len() > MANY {
-            let all = here.entries.keys().chain(here.left.keys());
+            let all = local.entries.keys().chain(local.left.keys());
             let all = all.chain(guest.keys()).chain(bases.keys());
             databases.extend(all.filter_map(database_of).filter(|path| paths.contains(path)));
         } else {
             let is_known = |path: TreePath| {
-                here.entries.contains_key(&path)
-                    || here.left.contains_key(&path)
+                local.entries.contains_key(&path)
+                    || local.left.contains_key(&path)
                     || guest.contains_key(&path)
                     || bases.contains_key(&path)
             };
@@ -120,8 +120,8 @@ impl Engine {
         let may_be_touched = |path: &TreePath| {
             let versions = self.state.guest.get(path).zip(self.state.bases.get(path));
             matches!(steps.get(path), Some(Step::ToLaptop(_)))
-                && versions.is_some_and(|(there, base)| {
-                    there.content().is_none() && there.stamp.size == base.guest.stamp.size
+                && versions.is_some_and(|(remote, base)| {
+                    remote.content().is_none() && remote.stamp.size == base.guest.stamp.size
                 })
         };
         let changed = databases.iter().filter(|database| members(database).any(goes_up));
@@ -134,9 +134,9 @@ impl Engine {
         &mut self,
         mut databases: BTreeSet<TreePath>,
         steps: &mut Steps,
-        here: &Scan,
+        local: &Scan,
         excluded: &BTreeSet<TreePath>,
-        pace: Pace,
+        round_mode: RoundMode,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
@@ -148,26 +148,26 @@ impl Engine {
         self.groups.kept.retain(|database, _| databases.contains(database));
         let moves = |path: TreePath| steps.get(&path).is_some_and(|step| is_transfer(*step));
         databases.retain(|database| members(database).any(moves));
-        if pace == Pace::Live || !is_scanned {
+        if round_mode == RoundMode::Live || !is_scanned {
             for database in &databases {
-                let waiting = self.put_off_group(database, steps);
-                self.raced.extend(waiting.into_iter().filter(|_| pace != Pace::Live));
+                let waiting = self.defer_group(database, steps);
+                self.raced.extend(waiting.into_iter().filter(|_| round_mode != RoundMode::Live));
             }
             return Ok(());
         }
         let paths: Vec<TreePath> = databases.iter().flat_map(members).collect();
-        let open = self.open_there(&paths, out, incoming)?;
+        let open = self.open_remotely(&paths, out, incoming)?;
         let mut found = find(FilesKind::Lookup, &paths, out, incoming)?;
         for database in &databases {
             let look = |path: TreePath| {
-                let (there, is_open) = (found.remove(&path), open.contains(&path));
-                self.member(path, there, is_open, here, excluded)
+                let (remote, is_open) = (found.remove(&path), open.contains(&path));
+                self.member(path, remote, is_open, local, excluded)
             };
             let mut group: Vec<Member> = members(database).map(look).collect();
             if group[0].is_file() && group[0].exists() {
                 group.retain(Member::is_file);
                 if self.is_group_ready(&group, steps) {
-                    self.plan_group(&group, steps, here, pace);
+                    self.plan_group(&group, steps, local, round_mode);
                 }
             }
         }
@@ -176,7 +176,7 @@ impl Engine {
 
     /// Returns those of these paths that are open for writing in the sandbox. An older guest
     /// reports none.
-    pub(super) fn open_there(
+    pub(super) fn open_remotely(
         &self,
         paths: &[TreePath],
         out: &Sender,
@@ -190,24 +190,24 @@ impl Engine {
         &self,
         path: TreePath,
         guest: Option<Entry>,
-        is_open_there: bool,
-        here: &Scan,
+        is_open_remotely: bool,
+        local: &Scan,
         excluded: &BTreeSet<TreePath>,
     ) -> Member {
-        let laptop = self.root.look(&path).ok().flatten();
-        let (listed_here, listed_there) = (here.entries.get(&path), self.state.guest.get(&path));
+        let laptop = self.root.stat(&path).ok().flatten();
+        let (listed_local, listed_remote) = (local.entries.get(&path), self.state.guest.get(&path));
         let differs = |now: &Option<Entry>, listed: Option<&Entry>| {
             listed.is_some_and(|listed| !now.as_ref().is_some_and(|now| now.survived_as(listed)))
         };
-        let is_unlisted_here = laptop.is_some() && listed_here.is_none();
-        let is_stale = differs(&laptop, listed_here)
-            || differs(&guest, listed_there)
-            || is_unlisted_here && !here.leaves(&path)
+        let is_unlisted_local = laptop.is_some() && listed_local.is_none();
+        let is_stale = differs(&laptop, listed_local)
+            || differs(&guest, listed_remote)
+            || is_unlisted_local && !local.leaves(&path)
             || self.raced.contains(&path);
-        let is_unsynced = is_unlisted_here
-            || guest.is_some() && listed_there.is_none()
+        let is_unsynced = is_unlisted_local
+            || guest.is_some() && listed_remote.is_none()
             || excluded.contains(&path);
-        Member { path, laptop, guest, is_open_there, is_unsynced, is_stale }
+        Member { path, laptop, guest, is_open_remotely, is_unsynced, is_stale }
     }
 
     /// Returns whether a group can be decided now. If not, its steps are deferred.
@@ -216,7 +216,7 @@ impl Engine {
         if group[0].is_unsynced && !group[0].is_stale {
             // A directory that is removed in the sandbox takes its ignored files with it.
             if database.parent().is_none_or(|it| steps.get(&it) != Some(&Step::RemoveGuest)) {
-                let orphans = self.put_off_group(database, steps);
+                let orphans = self.defer_group(database, steps);
                 self.groups.orphans.extend(orphans);
             }
             return false;
@@ -224,10 +224,10 @@ impl Engine {
         let open = if self.root.is_group_open(database) {
             Some(Wait::DatabaseOpen(Side::Laptop))
         } else {
-            group.iter().any(|it| it.is_open_there).then_some(Wait::DatabaseOpen(Side::Guest))
+            group.iter().any(|it| it.is_open_remotely).then_some(Wait::DatabaseOpen(Side::Guest))
         };
         if open.is_some() || group.iter().any(|member| member.is_stale) {
-            for path in self.put_off_group(database, steps) {
+            for path in self.defer_group(database, steps) {
                 self.groups.open.extend(open.map(|wait| (path.clone(), wait)));
                 self.raced.insert(path);
             }
@@ -236,14 +236,20 @@ impl Engine {
             }
             return false;
         }
-        if group.iter().any(|member| self.put_off.contains(&member.path)) {
-            self.put_off_group(database, steps);
+        if group.iter().any(|member| self.deferred.contains(&member.path)) {
+            self.defer_group(database, steps);
             return false;
         }
         true
     }
 
-    fn plan_group(&mut self, group: &[Member], steps: &mut Steps, here: &Scan, pace: Pace) {
+    fn plan_group(
+        &mut self,
+        group: &[Member],
+        steps: &mut Steps,
+        local: &Scan,
+        round_mode: RoundMode,
+    ) {
         let database = &group[0].path;
         let own: Vec<Step> = group.iter().filter_map(|it| steps.get(&it.path).copied()).collect();
         let (from, is_conflict) = match decide(&own, self.accepts(database)) {
@@ -251,23 +257,25 @@ impl Engine {
             Some(Verdict::Take(side)) => (side, false),
             // An older guest may have the group open, which would produce a new conflict copy every
             // second.
-            Some(Verdict::Conflict) if self.groups.is_supported || pace != Pace::Quiet => {
+            Some(Verdict::Conflict)
+                if self.groups.is_supported || round_mode != RoundMode::Idle =>
+            {
                 (Side::Laptop, true)
             }
             Some(Verdict::Conflict | Verdict::Compare) => {
-                self.put_off_group(database, steps);
+                self.defer_group(database, steps);
                 return;
             }
             Some(Verdict::Held(held)) => {
-                let paths = self.put_off_group(database, steps);
+                let paths = self.defer_group(database, steps);
                 steps.extend(paths.into_iter().map(|path| (path, Step::Held(held))));
                 return;
             }
         };
         if let Some(why) = self.obstacle(group, from) {
-            for path in self.put_off_group(database, steps) {
+            for path in self.defer_group(database, steps) {
                 if from == Side::Guest || is_conflict {
-                    self.failed_here.insert(path.clone());
+                    self.failed_locally.insert(path.clone());
                 }
                 self.report.failed.push((path, why.clone()));
             }
@@ -281,18 +289,20 @@ impl Engine {
             let is_changed = matches!(step, Some(Step::ToLaptop(_) | Step::Conflict));
             is_conflict && member.guest.is_some() && (group[0].guest.is_some() || is_changed)
         };
-        let aside: Vec<TreePath> =
+        let conflict_copies: Vec<TreePath> =
             synced().filter(is_worth_keeping).map(|it| it.path.clone()).collect();
         let mode = |side: Side, path: &TreePath| match side {
-            Side::Laptop => here.entries.get(path).map(|entry| entry.mode),
+            Side::Laptop => local.entries.get(path).map(|entry| entry.mode),
             Side::Guest => self.state.guest.get(path).map(|entry| entry.mode),
         };
         mirror(from, &members, mode, steps);
         let puts =
             |path: &TreePath| matches!(steps.get(path), Some(Step::ToGuest(_) | Step::ToLaptop(_)));
         // Removals alone stay with the other removals, which precede those of their directories.
-        if members.iter().any(puts) || !aside.is_empty() {
-            self.groups.transfers.insert(database.clone(), Transfer { from, members, aside });
+        if members.iter().any(puts) || !conflict_copies.is_empty() {
+            self.groups
+                .transfers
+                .insert(database.clone(), Transfer { from, members, conflict_copies });
         }
     }
 
@@ -309,14 +319,14 @@ impl Engine {
                 return is_in_the_way.then(|| format!("{place}{}", unsynced_log(&member.path)));
             }
             member.laptop.as_ref().filter(|_| from == Side::Laptop)?;
-            let error = Reading::open(&self.root, &member.path).err()?;
+            let error = FileReader::open(&self.root, &member.path).err()?;
             Some(format!("{} cannot be read: {error}", member.path))
         })
     }
 
     /// Defers a group's transfers and the removals of its parent directories. Returns the
     /// transfers' paths.
-    fn put_off_group(&mut self, database: &TreePath, steps: &mut Steps) -> Vec<TreePath> {
+    fn defer_group(&mut self, database: &TreePath, steps: &mut Steps) -> Vec<TreePath> {
         let moves = |path: &TreePath| steps.get(path).is_some_and(|step| is_transfer(*step));
         let paths: Vec<TreePath> = members(database).filter(moves).collect();
         let is_removed = |path: &TreePath| {
@@ -325,7 +335,7 @@ impl Engine {
         let directories: Vec<TreePath> = ancestors(database).filter(is_removed).collect();
         for path in paths.iter().chain(&directories) {
             steps.remove(path);
-            self.put_off.insert(path.clone());
+            self.deferred.insert(path.clone());
         }
         self.groups.is_waiting = true;
         paths

@@ -5,32 +5,34 @@
 //! decisions by the rules of `towline-filesync`. The guest only applies changes and reports its
 //! own.
 
-mod aside;
 mod commits;
-mod down;
+#[doc(hidden)]
+mod compat;
+mod conflicts;
+mod dedup;
+mod defer;
+mod download;
 mod engine;
+mod explain;
 pub mod git;
+mod git_index;
 mod git_layout;
 mod groups;
-mod kept;
 mod link;
 mod live;
 mod lookup;
 pub mod memory;
-mod moving;
-mod news;
-mod offers;
 mod one_way;
+mod progress;
 mod reasons;
 mod recovery;
+mod remote_tree;
 mod report;
-mod staged;
 mod state;
 mod trees;
 mod unlisted;
-mod up;
-mod waiting;
-mod why;
+mod upload;
+mod withheld;
 
 #[cfg(test)]
 mod tests;
@@ -43,10 +45,12 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-pub use aside::{Aside, CONFLICTS};
+#[doc(hidden)]
+pub use compat::*;
+pub use conflicts::{CONFLICTS, ConflictCopy};
 pub use engine::Direction;
 pub use link::SyncError;
-pub use live::{Asker, Live, NoStream, Opener, State, Stream, Wish};
+pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSession};
 pub use reasons::{Wait, conflict_reason};
 pub use report::Report;
 

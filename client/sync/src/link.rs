@@ -15,34 +15,34 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use towline_filesync::chunks::OFFERS_MAX;
-use towline_filesync::packed::{Packer, Unpacker};
+use towline_filesync::compression::{Compressor, Decompressor};
 use towline_filesync::tree::Listing;
 use towline_filesync::wire::{self, FilesKind, PAGE_ENTRIES_MAX, WireError};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{self, StreamError, StreamErrorCode};
 use towline_streams::{Alarm, FrameReader, FrameWriter};
 
-use super::live::Ask;
+use super::live::PendingRequest;
 
 /// The stream counts as broken if a read or write stalls this long. During a long scan the guest
 /// sends a keepalive every two seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Capacity of each queue, in frames.
 const QUEUE: usize = 4;
 
 /// Size limit of buffered notifications. Above it, the stream is reopened and the guest is
 /// rescanned.
-const NEWS_MAX: usize = 64 << 20;
+const NOTIFICATION_BYTES_MAX: usize = 64 << 20;
 
 /// Minimum memory cost of a notification item, regardless of its encoded size.
-const NEWS_ITEM: usize = 512;
+const NOTIFICATION_ITEM_BYTES: usize = 512;
 
 /// Delay that coalesces the several events of one file operation.
-const TOGETHER: Duration = Duration::from_micros(500);
+const DEBOUNCE: Duration = Duration::from_micros(500);
 
 /// Maximum wait for a file that may be closing. After that it syncs when the folder is idle.
-const CLOSING_MAX: Duration = Duration::from_millis(100);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The reason that a barrier failed.
 #[derive(Debug, thiserror::Error)]
@@ -126,7 +126,7 @@ pub(super) enum Input {
     /// Something may have changed in the folder.
     Changed,
     /// A barrier request.
-    Ask(Ask),
+    Request(PendingRequest),
     /// The request channel is closed.
     End,
 }
@@ -135,11 +135,11 @@ pub(super) enum Input {
 #[derive(Debug)]
 pub(super) enum Next {
     /// A barrier request.
-    Ask(Ask),
+    Request(PendingRequest),
     /// Either side may have changed.
     Changed,
     /// The timeout elapsed without an event.
-    Quiet,
+    Idle,
     /// The session is no longer needed.
     End,
 }
@@ -152,15 +152,15 @@ pub(super) struct Receiver {
     /// A sender for `inputs` that does not keep the channel open.
     changes: mpsc::WeakSender<Input>,
     alarm: Option<Alarm>,
-    unpacker: Option<Unpacker>,
+    decompressor: Option<Decompressor>,
     /// Barrier requests that arrived during another wait.
-    asks: VecDeque<Ask>,
+    requests: VecDeque<PendingRequest>,
     /// Buffered notifications, each with the number of responses that preceded it.
-    news: Vec<(u64, v1::FilesNews)>,
+    notifications: Vec<(u64, v1::FilesNews)>,
     answers: u64,
-    news_bytes: usize,
+    notification_bytes: usize,
     has_changed: bool,
-    ends: bool,
+    is_closed: bool,
     /// The node has a chunk store.
     has_store: bool,
     /// The channel to the current uploader, and the number of offers answered.
@@ -173,7 +173,7 @@ pub(super) struct Sender {
     handle: Handle,
     frames: mpsc::Sender<Frame>,
     /// Held while a frame goes out: packed frames must stay in order.
-    packer: Arc<Mutex<Option<Packer>>>,
+    compressor: Arc<Mutex<Option<Compressor>>>,
 }
 
 impl Receiver {
@@ -181,7 +181,7 @@ impl Receiver {
     pub(super) fn next(&mut self, doing: &'static str) -> Result<Frame, SyncError> {
         loop {
             let input = self.input(doing)?;
-            if let Some(frame) = self.sort(input, doing)? {
+            if let Some(frame) = self.dispatch(input, doing)? {
                 self.answers += 1;
                 return Ok(frame);
             }
@@ -190,11 +190,11 @@ impl Receiver {
 
     /// Waits for the next input, with a timeout.
     fn input(&mut self, doing: &'static str) -> Result<Input, SyncError> {
-        let next = async { tokio::time::timeout(SILENCE_MAX, self.inputs.recv()).await };
+        let next = async { tokio::time::timeout(STREAM_TIMEOUT, self.inputs.recv()).await };
         match self.handle.block_on(next) {
             Ok(input) => input.ok_or(SyncError::Cut { doing, source: None }),
             Err(_) => {
-                let text = format!("no data for {SILENCE_MAX:?}");
+                let text = format!("no data for {STREAM_TIMEOUT:?}");
                 let source = Some(io::Error::new(io::ErrorKind::TimedOut, text));
                 Err(SyncError::Cut { doing, source })
             }
@@ -215,8 +215,8 @@ impl Receiver {
         let doing = "querying the node's chunk store";
         while self.offering.as_ref().is_some_and(|(_, answered)| *answered < offers) {
             let input = self.input(doing)?;
-            if let Some(frame) = self.sort(input, doing)? {
-                return Err(unasked(&frame));
+            if let Some(frame) = self.dispatch(input, doing)? {
+                return Err(unsolicited(&frame));
             }
         }
         Ok(())
@@ -227,12 +227,12 @@ impl Receiver {
         self.offering = None;
     }
 
-    fn pass_on_have(&mut self, frame: &Frame) -> Result<(), SyncError> {
+    fn forward_offer_reply(&mut self, frame: &Frame) -> Result<(), SyncError> {
         let offering = self.offering.as_mut().filter(|_| frame.body.len() <= PAGE_ENTRIES_MAX);
-        let (answer, answered) = offering.ok_or_else(|| unasked(frame))?;
+        let (answer, answered) = offering.ok_or_else(|| unsolicited(frame))?;
         *answered += 1;
         match answer.try_send(frame.decode().map_err(WireError::from)?) {
-            Err(blocking::TrySendError::Full(_)) => Err(unasked(frame)),
+            Err(blocking::TrySendError::Full(_)) => Err(unsolicited(frame)),
             // An uploader that has stopped reports its own error.
             Ok(()) | Err(blocking::TrySendError::Disconnected(_)) => Ok(()),
         }
@@ -248,20 +248,20 @@ impl Receiver {
         Ok(wire::expect(&frame, kind, doing)?)
     }
 
-    /// Waits for the next event, or returns [`Next::Quiet`] after `patience`.
-    pub(super) fn wait(&mut self, patience: Option<Duration>) -> Result<Next, SyncError> {
+    /// Waits for the next event, or returns [`Next::Idle`] after `timeout`.
+    pub(super) fn wait(&mut self, timeout: Option<Duration>) -> Result<Next, SyncError> {
         loop {
-            if let Some(ask) = self.asks.pop_front() {
-                return Ok(Next::Ask(ask));
+            if let Some(request) = self.requests.pop_front() {
+                return Ok(Next::Request(request));
             }
-            if self.ends {
+            if self.is_closed {
                 return Ok(Next::End);
             }
             if std::mem::take(&mut self.has_changed) {
                 return Ok(Next::Changed);
             }
-            if !self.listen(patience)? {
-                return Ok(Next::Quiet);
+            if !self.poll_input(timeout)? {
+                return Ok(Next::Idle);
             }
         }
     }
@@ -269,9 +269,9 @@ impl Receiver {
     /// Sleeps for this long, or until a barrier is requested.
     pub(super) fn pause(&mut self, length: Duration) -> Result<(), SyncError> {
         let began = Instant::now();
-        while self.asks.is_empty() && !self.ends {
+        while self.requests.is_empty() && !self.is_closed {
             let left = length.saturating_sub(began.elapsed());
-            if left.is_zero() || !self.listen(Some(left))? {
+            if left.is_zero() || !self.poll_input(Some(left))? {
                 break;
             }
         }
@@ -279,11 +279,11 @@ impl Receiver {
     }
 
     /// Buffers the next input while no response is expected. Returns false on timeout.
-    fn listen(&mut self, patience: Option<Duration>) -> Result<bool, SyncError> {
+    fn poll_input(&mut self, timeout: Option<Duration>) -> Result<bool, SyncError> {
         let doing = "waiting for changes";
         let next = async {
-            match patience {
-                Some(patience) => tokio::time::timeout(patience, self.inputs.recv()).await,
+            match timeout {
+                Some(timeout) => tokio::time::timeout(timeout, self.inputs.recv()).await,
                 None => Ok(self.inputs.recv().await),
             }
         };
@@ -292,14 +292,14 @@ impl Receiver {
             Ok(None) => return Err(SyncError::Cut { doing, source: None }),
             Err(_) => return Ok(false),
         };
-        match self.sort(input, doing)? {
+        match self.dispatch(input, doing)? {
             None => Ok(true),
-            Some(frame) => Err(unasked(&frame)),
+            Some(frame) => Err(unsolicited(&frame)),
         }
     }
 
     /// Returns the input if it is a response, and otherwise buffers it.
-    fn sort(&mut self, input: Input, doing: &'static str) -> Result<Option<Frame>, SyncError> {
+    fn dispatch(&mut self, input: Input, doing: &'static str) -> Result<Option<Frame>, SyncError> {
         let mut frame = match input {
             Input::Frame(Ok(frame)) => frame,
             Input::Frame(Err(error)) => return Err(SyncError::Cut { doing, source: Some(error) }),
@@ -307,12 +307,12 @@ impl Receiver {
                 self.has_changed = true;
                 return Ok(None);
             }
-            Input::Ask(ask) => {
-                self.asks.push_back(ask);
+            Input::Request(request) => {
+                self.requests.push_back(request);
                 return Ok(None);
             }
             Input::End => {
-                self.ends = true;
+                self.is_closed = true;
                 return Ok(None);
             }
         };
@@ -328,35 +328,35 @@ impl Receiver {
             return Ok(None);
         }
         if frame.is(FrameKind::ChunksHave) {
-            return self.pass_on_have(&frame).map(|()| None);
+            return self.forward_offer_reply(&frame).map(|()| None);
         }
         if wire::is(&frame, FilesKind::Packed) {
-            let unpacker = match self.unpacker.take() {
-                Some(unpacker) => unpacker,
-                None => Unpacker::new().map_err(SyncError::local("decompress downloads"))?,
+            let decompressor = match self.decompressor.take() {
+                Some(decompressor) => decompressor,
+                None => Decompressor::new().map_err(SyncError::local("decompress downloads"))?,
             };
-            frame = self.unpacker.insert(unpacker).unpack(&frame)?;
+            frame = self.decompressor.insert(decompressor).decompress(&frame)?;
         }
         if !wire::is(&frame, FilesKind::News) {
             return Ok(Some(frame));
         }
-        let news: v1::FilesNews = wire::expect(&frame, FilesKind::News, "NEWS")?;
+        let notifications: v1::FilesNews = wire::expect(&frame, FilesKind::News, "NEWS")?;
         let items = |entries: &v1::FilesEntries| {
             entries.changed.len() + entries.unlisted.len() + entries.contents.len()
         };
-        let items = 1 + news.entries.as_ref().map_or(0, items);
-        self.news_bytes += frame.body.len() + items * NEWS_ITEM;
-        if self.news_bytes > NEWS_MAX {
+        let items = 1 + notifications.entries.as_ref().map_or(0, items);
+        self.notification_bytes += frame.body.len() + items * NOTIFICATION_ITEM_BYTES;
+        if self.notification_bytes > NOTIFICATION_BYTES_MAX {
             // The next stream starts with a scan.
             let source = Some(io::Error::other("too many change notifications"));
             return Err(SyncError::Cut { doing, source });
         }
-        if news == v1::FilesNews::default() {
+        if notifications == v1::FilesNews::default() {
             // A keepalive.
             return Ok(None);
         }
-        self.has_changed |= news.scanned.is_some();
-        self.news.push((self.answers, news));
+        self.has_changed |= notifications.scanned.is_some();
+        self.notifications.push((self.answers, notifications));
         Ok(None)
     }
 
@@ -366,30 +366,30 @@ impl Receiver {
     }
 
     /// Takes the complete notification batches, each with the number of responses that preceded it.
-    pub(super) fn news(&mut self) -> Vec<(u64, v1::FilesNews)> {
-        let is_last = |(_, news): &(u64, v1::FilesNews)| news.scanned.is_some();
-        let whole = self.news.iter().rposition(is_last).map_or(0, |at| at + 1);
-        if whole == self.news.len() {
-            self.news_bytes = 0;
+    pub(super) fn notifications(&mut self) -> Vec<(u64, v1::FilesNews)> {
+        let is_last = |(_, notifications): &(u64, v1::FilesNews)| notifications.scanned.is_some();
+        let whole = self.notifications.iter().rposition(is_last).map_or(0, |at| at + 1);
+        if whole == self.notifications.len() {
+            self.notification_bytes = 0;
         }
-        self.news.drain(..whole).collect()
+        self.notifications.drain(..whole).collect()
     }
 
     /// Returns whether any notification is still buffered.
-    pub(super) fn has_news(&self) -> bool {
-        !self.news.is_empty()
+    pub(super) fn has_notifications(&self) -> bool {
+        !self.notifications.is_empty()
     }
 
     /// Subscribes to the inotify events of a freshly refreshed listing.
-    pub(super) fn watch(&mut self, here: &Listing) -> Result<(), SyncError> {
+    pub(super) fn watch(&mut self, local: &Listing) -> Result<(), SyncError> {
         if let Some(alarm) = &self.alarm {
             alarm.seen_to(Duration::ZERO);
             return Ok(());
         }
-        let Some(descriptor) = here.descriptor() else { return Ok(()) };
+        let Some(descriptor) = local.descriptor() else { return Ok(()) };
         let changes = self.changes.clone();
         let _inside = self.handle.enter();
-        let alarm = Alarm::new(descriptor, TOGETHER, move || {
+        let alarm = Alarm::new(descriptor, DEBOUNCE, move || {
             let changes = changes.upgrade();
             async move {
                 if let Some(changes) = changes {
@@ -402,39 +402,39 @@ impl Receiver {
     }
 
     /// Schedules another change event, to retry a file that is open.
-    pub(super) fn look_again(&self) {
+    pub(super) fn recheck_soon(&self) {
         if let Some(alarm) = &self.alarm {
-            alarm.ring_again(CLOSING_MAX);
+            alarm.ring_again(CLOSE_TIMEOUT);
         }
     }
 
     /// Returns whether no barrier request is pending.
-    pub(super) fn is_unasked(&self) -> bool {
-        self.asks.is_empty()
+    pub(super) fn has_no_requests(&self) -> bool {
+        self.requests.is_empty()
     }
 
     /// Requeues a request that could not be served on this stream.
-    pub(super) fn put_back(&mut self, ask: Ask) {
-        self.asks.push_front(ask);
+    pub(super) fn requeue(&mut self, request: PendingRequest) {
+        self.requests.push_front(request);
     }
 
     /// Returns the requests that were not served.
-    pub(super) fn into_asks(mut self) -> VecDeque<Ask> {
+    pub(super) fn into_requests(mut self) -> VecDeque<PendingRequest> {
         self.inputs.close();
         while let Ok(input) = self.inputs.try_recv() {
-            if let Input::Ask(ask) = input {
-                self.asks.push_back(ask);
+            if let Input::Request(request) = input {
+                self.requests.push_back(request);
             }
         }
-        self.asks
+        self.requests
     }
 }
 
 impl Sender {
     /// Enables compression for subsequent frames.
-    pub(super) fn pack(&self, window_log: u32) -> io::Result<()> {
-        let packer = Packer::new(window_log)?;
-        *self.packer.lock().unwrap_or_else(PoisonError::into_inner) = Some(packer);
+    pub(super) fn compress(&self, window_log: u32) -> io::Result<()> {
+        let compressor = Compressor::new(window_log)?;
+        *self.compressor.lock().unwrap_or_else(PoisonError::into_inner) = Some(compressor);
         Ok(())
     }
 
@@ -449,18 +449,20 @@ impl Sender {
 
     /// Sends a frame.
     pub(super) fn frame(&self, frame: Frame) -> Result<(), SyncError> {
-        let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
-        let frame = match &mut *packer {
-            Some(packer) => packer.pack(&frame).map_err(SyncError::local("compress a file"))?,
+        let mut compressor = self.compressor.lock().unwrap_or_else(PoisonError::into_inner);
+        let frame = match &mut *compressor {
+            Some(compressor) => {
+                compressor.compress(&frame).map_err(SyncError::local("compress a file"))?
+            }
             None => frame,
         };
-        self.as_it_is(frame)
+        self.send_uncompressed(frame)
     }
 
     /// Sends a frame without compressing it.
-    pub(super) fn as_it_is(&self, frame: Frame) -> Result<(), SyncError> {
+    pub(super) fn send_uncompressed(&self, frame: Frame) -> Result<(), SyncError> {
         let doing = "sending to it";
-        let send = async { tokio::time::timeout(SILENCE_MAX, self.frames.send(frame)).await };
+        let send = async { tokio::time::timeout(STREAM_TIMEOUT, self.frames.send(frame)).await };
         match self.handle.block_on(send) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(SyncError::Cut { doing, source: None }),
@@ -473,7 +475,7 @@ impl Sender {
 pub(super) async fn with_stream<R, W, T>(
     mut reader: FrameReader<R>,
     mut writer: FrameWriter<W>,
-    asked: &mut mpsc::Receiver<Ask>,
+    request_rx: &mut mpsc::Receiver<PendingRequest>,
     work: impl FnOnce(Sender, Receiver) -> T + Send + 'static,
 ) -> T
 where
@@ -484,19 +486,19 @@ where
     let handle = Handle::current();
     let (to_work, inputs) = mpsc::channel(QUEUE);
     let (outgoing, mut from_work) = mpsc::channel::<Frame>(QUEUE);
-    let sender = Sender { handle: handle.clone(), frames: outgoing, packer: Arc::default() };
+    let sender = Sender { handle: handle.clone(), frames: outgoing, compressor: Arc::default() };
     let receiver = Receiver {
         handle,
         inputs,
         changes: to_work.downgrade(),
         alarm: None,
-        unpacker: None,
-        asks: VecDeque::new(),
-        news: Vec::new(),
+        decompressor: None,
+        requests: VecDeque::new(),
+        notifications: Vec::new(),
         answers: 0,
-        news_bytes: 0,
+        notification_bytes: 0,
         has_changed: false,
-        ends: false,
+        is_closed: false,
         has_store: false,
         offering: None,
     };
@@ -511,8 +513,8 @@ where
                     Ok(None) => break,
                     Err(error) => Input::Frame(Err(error)),
                 },
-                ask = asked.recv(), if may_ask => match ask {
-                    Some(ask) => Input::Ask(ask),
+                request = request_rx.recv(), if may_ask => match request {
+                    Some(request) => Input::Request(request),
                     None => {
                         may_ask = false;
                         Input::End
@@ -547,7 +549,7 @@ where
     }
 }
 
-fn unasked(frame: &Frame) -> SyncError {
+fn unsolicited(frame: &Frame) -> SyncError {
     SyncError::Protocol(format!("unsolicited frame of kind {}", frame.kind))
 }
 

@@ -16,14 +16,14 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use towline_filesync::TreePath;
 use towline_filesync::guard::Held;
-use towline_filesync::tree::{PARTS_KEPT_MAX, Parts};
+use towline_filesync::tree::{PARTIAL_FILE_TIMEOUT, Parts};
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::FilesOpen;
 use towline_sdk::human;
 use towline_sdk::network::ReconnectBackoff;
 use towline_streams::{FrameReader, FrameWriter};
 
-use super::engine::{Direction, Engine, Pace};
+use super::engine::{Direction, Engine, RoundMode};
 use super::link::{self, Next, Receiver, Sender, SyncError};
 use super::state::Store;
 use super::{Progress, Report, Target};
@@ -33,37 +33,37 @@ use crate::memory;
 const ATTEMPTS: u32 = 5;
 
 /// Initial and maximum backoff before a stream is reopened.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
 /// A stream that lasted this long resets the backoff.
-const STEADY: Duration = Duration::from_secs(10);
+const STABLE_STREAM_AGE: Duration = Duration::from_secs(10);
 
 /// Time for which an unreachable sandbox is retried without a pending request. It equals the time
 /// that a foreground command waits.
-const AWAY_MAX: Duration = Duration::from_secs(12 * 60 * 60);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// Time for which a sandbox is retried that responds but whose streams keep failing.
-const FAILING_MAX: Duration = Duration::from_secs(15 * 60);
+const FAILING_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Time for which a sandbox is retried that is reported as not running. Its node may be adopting
 /// it.
-const NOT_RUNNING_MAX: Duration = Duration::from_secs(2 * 60);
+const NOT_RUNNING_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// Shorter outages are not reported.
-const TELL_AFTER: Duration = Duration::from_secs(60);
+const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(60);
 
 /// The folder counts as idle after this long without a change.
-const QUIET: Duration = Duration::from_secs(1);
+const IDLE_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum pause between two scans during continuous changes: incremental scans, then full scans.
-const BREATHS_MAX: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+const MAX_THROTTLE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
-/// Both disks are flushed after this much idle time, and at the latest after [`REST_MAX`].
-const REST: Duration = Duration::from_secs(5);
-const REST_MAX: Duration = Duration::from_secs(60);
+/// Both disks are flushed after this much idle time, and at the latest after [`MAX_FLUSH_DELAY`].
+const FLUSH_DELAY: Duration = Duration::from_secs(5);
+const MAX_FLUSH_DELAY: Duration = Duration::from_secs(60);
 
 /// Capacity of the queue of barrier requests.
-const ASKS: usize = 16;
+const REQUEST_QUEUE_LEN: usize = 16;
 
 /// A files stream on which OPEN has been sent.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ pub struct Stream<R, W> {
 
 /// A failure to open a stream.
 #[derive(Debug)]
-pub struct NoStream {
+pub struct OpenError {
     /// The error for pending requests.
     pub error: anyhow::Error,
     /// Trying again may help.
@@ -92,17 +92,17 @@ pub trait Opener: Send + Sync + 'static {
     /// The stream's write half.
     type Writer: AsyncWrite + Unpin + Send;
 
-    /// Opens a stream. `anew` is set if the previous one was refused.
+    /// Opens a stream. `was_refused` is set if the previous one was refused.
     fn open(
         &self,
         open: FilesOpen,
-        anew: bool,
-    ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, NoStream>> + Send;
+        was_refused: bool,
+    ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, OpenError>> + Send;
 }
 
 /// A request for a barrier, with optional extras.
 #[derive(Debug, Clone)]
-pub struct Wish {
+pub struct SyncRequest {
     /// The side that must see the other's edits.
     pub direction: Direction,
     /// Guarded changes at and below these paths are accepted once.
@@ -118,24 +118,24 @@ pub struct State {
     pub report: Report,
     /// All of the sandbox's changes that are held.
     pub held: Vec<(TreePath, Held)>,
-    /// The answer to [`Wish::why`].
+    /// The answer to [`SyncRequest::why`].
     pub why: Option<String>,
 }
 
 /// A pending barrier request.
-pub(super) struct Ask {
-    wish: Wish,
+pub(super) struct PendingRequest {
+    options: SyncRequest,
     progress: Progress,
     reply: oneshot::Sender<anyhow::Result<State>>,
 }
 
-impl fmt::Debug for Ask {
+impl fmt::Debug for PendingRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ask").field("wish", &self.wish).finish_non_exhaustive()
+        f.debug_struct("Ask").field("wish", &self.options).finish_non_exhaustive()
     }
 }
 
-impl Ask {
+impl PendingRequest {
     fn answer(self, state: anyhow::Result<State>) {
         // The requester may have gone.
         let _ = self.reply.send(state);
@@ -144,30 +144,30 @@ impl Ask {
 
 /// A running sync session.
 #[derive(Debug)]
-pub struct Live {
-    asker: Asker,
+pub struct SyncSession {
+    handle: SyncHandle,
     task: JoinHandle<()>,
 }
 
 /// A handle for requesting barriers.
 #[derive(Debug, Clone)]
-pub struct Asker(mpsc::Sender<Ask>);
+pub struct SyncHandle(mpsc::Sender<PendingRequest>);
 
-impl Live {
-    /// Starts a session, which begins at the first request. With `at_once` it begins immediately,
+impl SyncSession {
+    /// Starts a session, which begins at the first request. With `immediately` it begins immediately,
     /// to take over from another daemon. Must be called within a Tokio runtime.
-    pub fn start(target: Target, opener: impl Opener, at_once: bool) -> Self {
-        let (asks, asked) = mpsc::channel(ASKS);
+    pub fn start(target: Target, opener: impl Opener, immediately: bool) -> Self {
+        let (requests, request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
         let task = async move {
-            keep(target, opener, asked, at_once).await;
+            run_session(target, opener, request_rx, immediately).await;
             memory::trim_malloc();
         };
-        Self { asker: Asker(asks), task: tokio::spawn(task) }
+        Self { handle: SyncHandle(requests), task: tokio::spawn(task) }
     }
 
     /// Returns a handle for requesting barriers.
-    pub fn asker(&self) -> Asker {
-        self.asker.clone()
+    pub fn handle(&self) -> SyncHandle {
+        self.handle.clone()
     }
 
     /// Returns whether the session has ended because the sandbox is gone or unreachable.
@@ -177,23 +177,32 @@ impl Live {
 
     /// Completes pending barriers, flushes both disks and ends the session.
     pub async fn end(self) {
-        drop(self.asker);
+        drop(self.handle);
         let _ = self.task.await;
     }
 }
 
-impl Asker {
+impl SyncHandle {
     /// Runs a barrier and handles the rest of the request; `None` if the session has ended.
-    pub async fn ask(&self, wish: Wish, progress: Progress) -> Option<anyhow::Result<State>> {
+    pub async fn request(
+        &self,
+        options: SyncRequest,
+        progress: Progress,
+    ) -> Option<anyhow::Result<State>> {
         let (reply, state) = oneshot::channel();
-        self.0.send(Ask { wish, progress, reply }).await.ok()?;
+        self.0.send(PendingRequest { options, progress, reply }).await.ok()?;
         state.await.ok()
     }
 }
 
-async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask>, at_once: bool) {
-    let first = if at_once { None } else { asked.recv().await };
-    if first.is_none() && !at_once {
+async fn run_session(
+    target: Target,
+    opener: impl Opener,
+    mut request_rx: mpsc::Receiver<PendingRequest>,
+    immediately: bool,
+) {
+    let first = if immediately { None } else { request_rx.recv().await };
+    if first.is_none() && !immediately {
         return;
     }
     let quiet: Progress = Arc::new(|_| {});
@@ -207,59 +216,60 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
             }
         },
     };
-    let looking = look_ahead(engine, progress);
+    let looking = prescan(engine, progress);
     let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false));
-    let mut asks = VecDeque::from_iter(first);
-    if asks.is_empty() {
+    let mut requests = VecDeque::from_iter(first);
+    if requests.is_empty() {
         // A later request needs a fresh scan.
-        engine.look_anew();
+        engine.discard_prescan();
     }
-    let (mut broken, mut began) = (Broken::default(), Instant::now());
-    let mut unasked = ReconnectBackoff::up_to(PAUSES.1);
+    let (mut retries, mut began) = (RetryState::default(), Instant::now());
+    let mut backoff = ReconnectBackoff::up_to(BACKOFF.1);
     loop {
         // Only a refusal invalidates the ticket, which commands and ports also need to reconnect.
-        let mut anew = false;
-        let (NoStream { error, retry }, patience) = match opened {
+        let mut was_refused = false;
+        let (OpenError { error, retry }, timeout) = match opened {
             Ok(Stream { reader, writer, held }) => {
-                let waiting = std::mem::take(&mut asks);
+                let waiting = std::mem::take(&mut requests);
                 let work = move |out, incoming| follow(engine, waiting, &out, incoming);
-                let ended = link::with_stream(reader, writer, &mut asked, work).await;
+                let ended = link::with_stream(reader, writer, &mut request_rx, work).await;
                 drop(held);
                 engine = ended.engine;
-                asks = ended.asks;
+                requests = ended.requests;
                 let Err(error) = ended.why else { return };
-                anew = matches!(error, SyncError::Refused { .. });
+                was_refused = matches!(error, SyncError::Refused { .. });
                 if let Some(held) = ended.held {
-                    broken.answered(held);
+                    retries.answered(held);
                 }
                 if ended.barriers > 0 {
                     // The next barrier gets all of its attempts.
-                    broken.times = 0;
+                    retries.times = 0;
                 }
-                let patience = match error.is_not_running() {
-                    true => Some(NOT_RUNNING_MAX),
-                    false => ended.held.map(|_| FAILING_MAX),
+                let timeout = match error.is_not_running() {
+                    true => Some(NOT_RUNNING_TIMEOUT),
+                    false => ended.held.map(|_| FAILING_TIMEOUT),
                 };
-                (NoStream { retry: error.may_retry(), error: error.into() }, patience)
+                (OpenError { retry: error.may_retry(), error: error.into() }, timeout)
             }
             Err(none) => (none, None),
         };
         // A later request needs a fresh scan.
-        engine.look_anew();
-        if broken.heard.elapsed() > PARTS_KEPT_MAX {
+        engine.discard_prescan();
+        if retries.last_response.elapsed() > PARTIAL_FILE_TIMEOUT {
             engine.parts = Parts::default();
         }
-        let (may_pass, pause) = (broken.may_pass(Instant::now(), patience), broken.again());
+        let (should_retry, pause) =
+            (retries.should_retry(Instant::now(), timeout), retries.next_backoff());
         tracing::debug!(error = format!("{error:#}"), ?pause, "the folder's stream broke");
-        if !retry || broken.times > ATTEMPTS && !asks.is_empty() {
-            fail(&target, std::mem::take(&mut asks), error, broken.away());
+        if !retry || retries.times > ATTEMPTS && !requests.is_empty() {
+            fail(&target, std::mem::take(&mut requests), error, retries.outage());
             if !retry {
                 break;
             }
-            broken.times = 0;
+            retries.times = 0;
         }
-        if asks.is_empty() {
-            if !may_pass {
+        if requests.is_empty() {
+            if !should_retry {
                 let folder = target.folder.display();
                 tracing::info!(%folder, "stopped reconnecting to the sandbox");
                 break;
@@ -267,19 +277,19 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
             // The time spent on the last attempt counts towards the backoff, and a new request ends
             // it.
             tokio::select! {
-                () = unasked.after(began) => {}
-                ask = asked.recv() => {
-                    let Some(ask) = ask else { break };
-                    (ask.progress)(broken.text());
-                    asks.push_back(ask);
+                () = backoff.after(began) => {}
+                request = request_rx.recv() => {
+                    let Some(request) = request else { break };
+                    (request.progress)(retries.text());
+                    requests.push_back(request);
                 }
             }
         } else {
-            asks.iter().for_each(|ask| (ask.progress)(broken.text()));
+            requests.iter().for_each(|request| (request.progress)(retries.text()));
             tokio::time::sleep(pause).await;
         }
         began = Instant::now();
-        opened = open(&opener, anew).await;
+        opened = open(&opener, was_refused).await;
     }
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
         // Its directory is gone if the sandbox was removed.
@@ -288,9 +298,9 @@ async fn keep(target: Target, opener: impl Opener, mut asked: mpsc::Receiver<Ask
 }
 
 /// Scans the folder while the stream is being opened.
-async fn look_ahead(mut engine: Engine, progress: Progress) -> Engine {
+async fn prescan(mut engine: Engine, progress: Progress) -> Engine {
     let looking = tokio::task::spawn_blocking(move || {
-        engine.look_ahead(&progress);
+        engine.prescan(&progress);
         engine
     });
     match looking.await {
@@ -299,80 +309,88 @@ async fn look_ahead(mut engine: Engine, progress: Progress) -> Engine {
     }
 }
 
-async fn open<O: Opener>(opener: &O, anew: bool) -> Result<Stream<O::Reader, O::Writer>, NoStream> {
-    let session_id = session_id().map_err(|error| NoStream { error, retry: false })?;
+async fn open<O: Opener>(
+    opener: &O,
+    was_refused: bool,
+) -> Result<Stream<O::Reader, O::Writer>, OpenError> {
+    let session_id = session_id().map_err(|error| OpenError { error, retry: false })?;
     let open = FilesOpen { session_id, protocol: GUEST_PROTOCOL, chunks: true };
-    let opened = opener.open(open, anew).await;
-    opened.map_err(|NoStream { error, retry }| {
+    let opened = opener.open(open, was_refused).await;
+    opened.map_err(|OpenError { error, retry }| {
         let error = error.context("could not open a stream for the folder's files");
-        NoStream { error, retry }
+        OpenError { error, retry }
     })
 }
 
 /// Fails all pending requests. The first one gets the cause.
-fn fail(target: &Target, asks: VecDeque<Ask>, error: anyhow::Error, away: Option<String>) {
+fn fail(
+    target: &Target,
+    requests: VecDeque<PendingRequest>,
+    error: anyhow::Error,
+    outage: Option<String>,
+) {
     let shown = target.folder.display();
-    let away = away.map(|away| format!(", which has not been reached for {away}"));
-    let away = away.unwrap_or_default();
+    let outage = outage.map(|outage| format!(", which has not been reached for {outage}"));
+    let outage = outage.unwrap_or_default();
     let mut error = Some(error);
-    for ask in asks {
+    for request in requests {
         let error = error.take().unwrap_or_else(|| anyhow::anyhow!("another attempt has failed"));
-        let context = format!("could not synchronise `{shown}` with the sandbox{away}");
-        ask.answer(Err(error.context(context)));
+        let context = format!("could not synchronise `{shown}` with the sandbox{outage}");
+        request.answer(Err(error.context(context)));
     }
 }
 
 /// The retry state of a failing stream.
-struct Broken {
+struct RetryState {
     times: u32,
     /// The time of the sandbox's last response.
-    heard: Instant,
+    last_response: Instant,
     /// The start of the current run of failures from a responding peer, and its timeout.
     failing: Option<(Instant, Duration)>,
 }
 
-impl Default for Broken {
+impl Default for RetryState {
     fn default() -> Self {
-        Self { times: 0, heard: Instant::now(), failing: None }
+        Self { times: 0, last_response: Instant::now(), failing: None }
     }
 }
 
-impl Broken {
+impl RetryState {
     /// Records that the sandbox responded on a stream that lasted this long.
     fn answered(&mut self, held: Duration) {
-        match held > STEADY {
+        match held > STABLE_STREAM_AGE {
             true => *self = Self::default(),
-            false => self.heard = Instant::now(),
+            false => self.last_response = Instant::now(),
         }
     }
 
-    /// Returns whether to retry without a pending request. `patience` is the timeout if the peer
+    /// Returns whether to retry without a pending request. `timeout` is the timeout if the peer
     /// responded.
-    fn may_pass(&mut self, now: Instant, patience: Option<Duration>) -> bool {
+    fn should_retry(&mut self, now: Instant, timeout: Option<Duration>) -> bool {
         // A different kind of failure starts its own timeout.
-        let before = self.failing.filter(|(_, before)| Some(*before) == patience);
-        self.failing = patience.map(|patience| before.unwrap_or((now, patience)));
-        let (since, max) = self.failing.unwrap_or((self.heard, AWAY_MAX));
+        let before = self.failing.filter(|(_, before)| Some(*before) == timeout);
+        self.failing = timeout.map(|timeout| before.unwrap_or((now, timeout)));
+        let (since, max) = self.failing.unwrap_or((self.last_response, UNREACHABLE_TIMEOUT));
         now.duration_since(since) < max
     }
 
     /// Counts a failure and returns the backoff.
-    fn again(&mut self) -> Duration {
-        let pause = PAUSES.0.saturating_mul(1 << self.times.min(8)).min(PAUSES.1);
+    fn next_backoff(&mut self) -> Duration {
+        let pause = BACKOFF.0.saturating_mul(1 << self.times.min(8)).min(BACKOFF.1);
         self.times += 1;
         pause
     }
 
     /// Returns the duration of the outage, if it is long enough to report.
-    fn away(&self) -> Option<String> {
-        let away = self.heard.elapsed();
-        (away >= TELL_AFTER).then(|| human::duration(away))
+    fn outage(&self) -> Option<String> {
+        let outage = self.last_response.elapsed();
+        (outage >= OUTAGE_REPORT_DELAY).then(|| human::duration(outage))
     }
 
     /// Returns the progress message for pending requests.
     fn text(&self) -> String {
-        let what = match self.away() {
-            Some(away) => format!("the sandbox has not been reached for {away}"),
+        let what = match self.outage() {
+            Some(outage) => format!("the sandbox has not been reached for {outage}"),
             None => "the stream broke".to_owned(),
         };
         format!("{what}, trying again ({} of {ATTEMPTS})", self.times.clamp(1, ATTEMPTS))
@@ -392,7 +410,7 @@ async fn begin(target: &Target, progress: &Progress) -> anyhow::Result<Engine> {
 /// The outcome of one stream.
 struct Ended {
     engine: Engine,
-    asks: VecDeque<Ask>,
+    requests: VecDeque<PendingRequest>,
     why: Result<(), SyncError>,
     /// The time for which the sandbox responded; `None` if it never did.
     held: Option<Duration>,
@@ -401,8 +419,13 @@ struct Ended {
 }
 
 /// Syncs over one stream until it breaks or the session ends.
-fn follow(mut engine: Engine, asks: VecDeque<Ask>, out: &Sender, mut incoming: Receiver) -> Ended {
-    asks.into_iter().rev().for_each(|ask| incoming.put_back(ask));
+fn follow(
+    mut engine: Engine,
+    requests: VecDeque<PendingRequest>,
+    out: &Sender,
+    mut incoming: Receiver,
+) -> Ended {
+    requests.into_iter().rev().for_each(|request| incoming.requeue(request));
     let began = Instant::now();
     let mut barriers = 0;
     let why = serve(&mut engine, out, &mut incoming, &mut barriers);
@@ -412,7 +435,7 @@ fn follow(mut engine: Engine, asks: VecDeque<Ask>, out: &Sender, mut incoming: R
         Err(error @ SyncError::Refused { .. }) if !error.is_not_running() => Some(Duration::ZERO),
         _ => None,
     };
-    Ended { engine, asks: incoming.into_asks(), why, held, barriers }
+    Ended { engine, requests: incoming.into_requests(), why, held, barriers }
 }
 
 fn serve(
@@ -421,30 +444,31 @@ fn serve(
     incoming: &mut Receiver,
     barriers: &mut u64,
 ) -> Result<(), SyncError> {
-    engine.greet(out, incoming)?;
-    if incoming.is_unasked() && !engine.is_live {
+    engine.handshake(out, incoming)?;
+    if incoming.has_no_requests() && !engine.is_live {
         // A guest without live sync would lock its folder until the stream ends.
         return Ok(());
     }
     // Without a pending request, this stream resumes an existing session.
-    let mut waits = incoming.is_unasked() && engine.catch_up(out, incoming)?;
-    let mut rested = Instant::now();
+    let mut waits = incoming.has_no_requests() && engine.catch_up(out, incoming)?;
+    let mut flushed_at = Instant::now();
     loop {
         if !engine.is_unsaved() {
-            rested = Instant::now();
-        } else if rested.elapsed() > REST_MAX {
-            engine.rest(out, incoming)?;
+            flushed_at = Instant::now();
+        } else if flushed_at.elapsed() > MAX_FLUSH_DELAY {
+            engine.flush(out, incoming)?;
         }
-        let patience = if waits { Some(QUIET) } else { engine.is_unsaved().then_some(REST) };
-        match incoming.wait(patience)? {
-            Next::Ask(ask) => {
-                engine.progress = ask.progress.clone();
-                let done = engine.fulfil(&ask.wish, out, incoming);
+        let timeout =
+            if waits { Some(IDLE_DELAY) } else { engine.is_unsaved().then_some(FLUSH_DELAY) };
+        match incoming.wait(timeout)? {
+            Next::Request(request) => {
+                engine.progress = request.progress.clone();
+                let done = engine.handle_request(&request.options, out, incoming);
                 engine.progress = Arc::new(|_| {});
                 match done {
-                    Ok(state) => ask.answer(Ok(state)),
+                    Ok(state) => request.answer(Ok(state)),
                     Err(error) => {
-                        incoming.put_back(ask);
+                        incoming.requeue(request);
                         return Err(error);
                     }
                 }
@@ -452,19 +476,19 @@ fn serve(
                 waits = false;
                 if !engine.is_live {
                     // A guest without live sync locks its folder until the stream ends.
-                    return engine.rest(out, incoming);
+                    return engine.flush(out, incoming);
                 }
             }
             Next::Changed => {
                 let began = Instant::now();
-                waits = engine.follow(Pace::Live, out, incoming)?;
+                waits = engine.follow(RoundMode::Live, out, incoming)?;
                 // Limit a constantly changing sandbox to half of one local CPU.
-                let longest = BREATHS_MAX[usize::from(engine.is_blind())];
+                let longest = MAX_THROTTLE[usize::from(engine.watcher_degraded())];
                 incoming.pause(began.elapsed().min(longest))?;
             }
-            Next::Quiet if waits => waits = engine.follow(Pace::Quiet, out, incoming)?,
-            Next::Quiet => engine.rest(out, incoming)?,
-            Next::End => return engine.rest(out, incoming),
+            Next::Idle if waits => waits = engine.follow(RoundMode::Idle, out, incoming)?,
+            Next::Idle => engine.flush(out, incoming)?,
+            Next::End => return engine.flush(out, incoming),
         }
     }
 }
@@ -486,16 +510,22 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn each_way_to_fail_has_its_own_time() {
-        let mut broken = Broken::default();
-        let begin = broken.heard;
-        let mut may_pass =
-            |minutes: u32, patience| broken.may_pass(begin + MINUTE * minutes, patience);
-        assert!(may_pass(0, Some(FAILING_MAX)) && may_pass(14, Some(FAILING_MAX)));
-        assert!(may_pass(14, Some(NOT_RUNNING_MAX)), "its node has just begun to take it over");
-        assert!(!may_pass(16, Some(NOT_RUNNING_MAX)));
-        assert!(may_pass(17, None) && !may_pass(12 * 60, None));
-        assert!(may_pass(12 * 60, Some(FAILING_MAX)) && !may_pass(13 * 60, Some(FAILING_MAX)));
+    fn each_failure_kind_has_its_own_timeout() {
+        let mut retries = RetryState::default();
+        let begin = retries.last_response;
+        let mut should_retry =
+            |minutes: u32, timeout| retries.should_retry(begin + MINUTE * minutes, timeout);
+        assert!(should_retry(0, Some(FAILING_TIMEOUT)) && should_retry(14, Some(FAILING_TIMEOUT)));
+        assert!(
+            should_retry(14, Some(NOT_RUNNING_TIMEOUT)),
+            "its node has just begun to take it over"
+        );
+        assert!(!should_retry(16, Some(NOT_RUNNING_TIMEOUT)));
+        assert!(should_retry(17, None) && !should_retry(12 * 60, None));
+        assert!(
+            should_retry(12 * 60, Some(FAILING_TIMEOUT))
+                && !should_retry(13 * 60, Some(FAILING_TIMEOUT))
+        );
     }
 
     /// Returns the time for which the sandbox counts as responding if the handshake gets this
@@ -511,33 +541,36 @@ mod tests {
         let (_from_laptop, to_laptop) = tokio::io::split(far);
         let error = StreamError { code: code.into(), message: "no".into() };
         FrameWriter::new(to_laptop).send_message(FrameKind::Error, &error).await.unwrap();
-        let (_asks, mut asked) = mpsc::channel(ASKS);
+        let (_asks, mut request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
         let work = move |out, incoming| follow(engine, VecDeque::new(), &out, incoming).held;
         let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
-        link::with_stream(reader, writer, &mut asked, work).await
+        link::with_stream(reader, writer, &mut request_rx, work).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn whoever_refuses_the_greeting_is_there() {
+    async fn a_refused_handshake_counts_as_a_response() {
         assert_eq!(held(StreamErrorCode::Limit).await, Some(Duration::ZERO));
         assert_eq!(held(StreamErrorCode::NotRunning).await, None);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn whoever_wants_a_barrier_ends_a_pause() {
+    async fn a_barrier_request_interrupts_a_pause() {
         let (near, _far) = tokio::io::duplex(64);
         let (reader, writer) = tokio::io::split(near);
-        let (asks, mut asked) = mpsc::channel(ASKS);
-        let wish = Wish { direction: Direction::Up, accept: Vec::new(), why: None };
-        let asking = tokio::spawn(async move { Asker(asks).ask(wish, Arc::new(|_| {})).await });
+        let (requests, mut request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
+        let options = SyncRequest { direction: Direction::Up, accept: Vec::new(), why: None };
+        let asking =
+            tokio::spawn(
+                async move { SyncHandle(requests).request(options, Arc::new(|_| {})).await },
+            );
         let work = |_: Sender, mut incoming: Receiver| {
             incoming.pause(Duration::from_secs(60)).unwrap();
-            matches!(incoming.wait(None), Ok(Next::Ask(_)))
+            matches!(incoming.wait(None), Ok(Next::Request(_)))
         };
         let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
-        let paused = link::with_stream(reader, writer, &mut asked, work);
-        let asked = tokio::time::timeout(Duration::from_secs(30), paused).await;
-        assert!(asked.expect("the pause goes on"));
+        let paused = link::with_stream(reader, writer, &mut request_rx, work);
+        let request_rx = tokio::time::timeout(Duration::from_secs(30), paused).await;
+        assert!(request_rx.expect("the pause goes on"));
         assert!(asking.await.unwrap().is_none(), "it was not made");
     }
 }

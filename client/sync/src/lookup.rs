@@ -8,12 +8,12 @@ use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{Entry, TreePath};
 use towline_proto::v1;
 
-use super::engine::REQUEST;
+use super::engine::REQUEST_PATHS_MAX;
 use super::link::{Receiver, Sender, SyncError};
 
 /// Maximum number of outstanding requests. They fit in the stream's buffer, so sending does not
 /// block while the sandbox hashes a large file.
-const AHEAD: usize = 512;
+const REQUESTS_IN_FLIGHT_MAX: usize = 512;
 
 /// Looks up the current entries of these paths. Each response is handled on arrival, because later
 /// messages from the sandbox are newer.
@@ -24,10 +24,11 @@ pub(super) fn lookup(
     incoming: &mut Receiver,
     take: impl FnMut(TreePath, Option<Entry>, &Receiver),
 ) -> Result<(), SyncError> {
-    ask(FilesKind::Lookup, paths, contents, out, incoming, take)
+    query(FilesKind::Lookup, paths, contents, out, incoming, take)
 }
 
-/// Those of these paths that exist now ([`FilesKind::Lookup`]) or are open for writing ([`FilesKind::Writers`]).
+/// Returns those of these paths that exist now ([`FilesKind::Lookup`]) or are open for writing
+/// ([`FilesKind::Writers`]).
 pub(super) fn find(
     kind: FilesKind,
     paths: &[TreePath],
@@ -35,13 +36,13 @@ pub(super) fn find(
     incoming: &mut Receiver,
 ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
     let mut found = BTreeMap::new();
-    ask(kind, paths, false, out, incoming, |path, entry, _| {
+    query(kind, paths, false, out, incoming, |path, entry, _| {
         found.extend(entry.map(|entry| (path, entry)));
     })?;
     Ok(found)
 }
 
-fn ask(
+fn query(
     kind: FilesKind,
     paths: &[TreePath],
     contents: bool,
@@ -53,8 +54,8 @@ fn ask(
         return Ok(());
     }
     // The guest hashes contents before it responds, so small requests keep responses flowing.
-    let at_once = if contents { 1 } else { REQUEST };
-    let (asked, answered) = mpsc::sync_channel(AHEAD);
+    let at_once = if contents { 1 } else { REQUEST_PATHS_MAX };
+    let (asked, answered) = mpsc::sync_channel(REQUESTS_IN_FLIGHT_MAX);
     std::thread::scope(|scope| {
         let out = out.clone();
         let asking = scope.spawn(move || -> Result<(), SyncError> {

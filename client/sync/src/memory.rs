@@ -4,7 +4,7 @@
 
 /// Allocations of at least this size get their own mapping, which is unmapped when freed. Setting
 /// it stops glibc from raising it dynamically.
-const MAPPED_FROM: libc::c_int = 256 << 10;
+const MMAP_THRESHOLD: libc::c_int = 256 << 10;
 /// Maximum number of arenas; each retains its own free memory.
 const ARENAS_MAX: libc::c_int = 4;
 
@@ -12,7 +12,7 @@ const ARENAS_MAX: libc::c_int = 4;
 pub fn tune_malloc() {
     // SAFETY: both options take any number and only change how glibc allocates from here on.
     unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_FROM);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
         libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX);
     }
 }

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_filesync::TreePath;
+use towline_filesync::direction::{DirectionRules, SyncDirection};
 use towline_filesync::guard::Held;
 use towline_filesync::reconcile::Step;
-use towline_filesync::ways::{Way, Ways};
 
-use super::engine::{Pace, ancestors};
+use super::engine::{RoundMode, ancestors};
 
 /// The set of such paths.
 #[derive(Debug, Default)]
@@ -18,37 +18,37 @@ impl OneWay {
     /// Adds the paths that are due to the dirty set, where `None` means all paths.
     pub(super) fn join(
         &mut self,
-        suspects: Option<BTreeSet<TreePath>>,
-        pace: Pace,
+        dirty_paths: Option<BTreeSet<TreePath>>,
+        round_mode: RoundMode,
     ) -> Option<BTreeSet<TreePath>> {
-        let Some(mut suspects) = suspects else {
+        let Some(mut dirty_paths) = dirty_paths else {
             self.0.clear();
             return None;
         };
-        if matches!(pace, Pace::Settle(_)) {
-            suspects.append(&mut self.0);
+        if matches!(round_mode, RoundMode::Barrier(_)) {
+            dirty_paths.append(&mut self.0);
         } else if !self.0.is_empty() {
             // A deleted directory is needed again for its new entries.
-            let above = suspects.iter().flat_map(ancestors);
+            let above = dirty_paths.iter().flat_map(ancestors);
             let above: Vec<TreePath> = above.filter(|path| self.0.contains(path)).collect();
-            suspects.extend(above);
+            dirty_paths.extend(above);
         }
-        Some(suspects)
+        Some(dirty_paths)
     }
 
     /// Moves the plan's one-way paths out of the dirty set.
     pub(super) fn leave(
         &mut self,
-        suspects: &mut BTreeSet<TreePath>,
+        dirty_paths: &mut BTreeSet<TreePath>,
         steps: &BTreeMap<TreePath, Step>,
-        ways: &Ways,
+        ways: &DirectionRules,
     ) {
         for (path, step) in steps {
             match step {
-                Step::Held(Held::OneWay(_)) => self.0.extend(suspects.take(path)),
+                Step::Held(Held::OneWay(_)) => self.0.extend(dirty_paths.take(path)),
                 // A file touched at its destination keeps a different time indefinitely.
                 Step::Adopt if ways.of(path, false).is_some() => {
-                    suspects.remove(path);
+                    dirty_paths.remove(path);
                 }
                 _ => {}
             }
@@ -61,11 +61,11 @@ impl OneWay {
     }
 
     /// Explains why one of the paths differs, given its direction.
-    pub(super) fn why(&self, path: &TreePath, way: Option<Way>) -> Option<&'static str> {
+    pub(super) fn why(&self, path: &TreePath, way: Option<SyncDirection>) -> Option<&'static str> {
         let way = way.filter(|_| self.0.contains(path))?;
         Some(match way {
-            Way::Up => "upload-only: changes in the sandbox are not downloaded",
-            Way::Down => "download-only: local changes are not uploaded",
+            SyncDirection::Up => "upload-only: changes in the sandbox are not downloaded",
+            SyncDirection::Down => "download-only: local changes are not uploaded",
         })
     }
 }

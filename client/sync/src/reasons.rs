@@ -26,22 +26,23 @@ pub(super) enum Reason<'a> {
     Failed(&'a str),
     Waiting(Wait),
     /// It exists locally and cannot be uploaded.
-    UnfitHere(&'a str),
+    Unsyncable(&'a str),
     Secret,
     /// Only a sandbox's change to the ignore rules would allow the upload.
-    KeptBack,
+    Withheld,
     /// A sidecar file of a database that is not synced.
     Orphan,
 }
 
 impl Reason<'_> {
-    /// The start of its line. `tow sync flush` fails for lines that start with "not synced".
+    /// Returns the start of its line. `tow sync flush` fails for lines that start with "not
+    /// synced".
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Held(_) => "held",
             Self::Failed(_) => "not synced",
             Self::Waiting(_) => "not synced yet",
-            Self::UnfitHere(_) | Self::Secret | Self::KeptBack => "stayed here",
+            Self::Unsyncable(_) | Self::Secret | Self::Withheld => "stayed here",
             Self::Orphan => "skipped",
         }
     }
@@ -51,16 +52,16 @@ impl Reason<'_> {
         let name = String::from_utf8_lossy(path.name());
         match self {
             Self::Held(held) => held.reason().to_owned(),
-            Self::Failed(why) | Self::UnfitHere(why) => why.to_owned(),
+            Self::Failed(why) | Self::Unsyncable(why) => why.to_owned(),
             Self::Waiting(Wait::Changing) => "still being written".to_owned(),
-            Self::Waiting(Wait::Open(side)) => format!("open for writing {}", place(side)),
+            Self::Waiting(Wait::Open(side)) => format!("open for writing {}", side_name(side)),
             Self::Waiting(Wait::DatabaseOpen(side)) => {
-                format!("the database is open for writing {}", place(side))
+                format!("the database is open for writing {}", side_name(side))
             }
             Self::Secret => {
                 format!("looks like a secret; a line `!{name}` in .towignore allows the upload")
             }
-            Self::KeptBack => format!(
+            Self::Withheld => format!(
                 "withheld because a sandbox changed what git ignores or tracks; a line `!{name}` in .towignore allows the upload"
             ),
             Self::Orphan => "it belongs to a database that is not synced".to_owned(),
@@ -74,7 +75,7 @@ pub fn conflict_reason(kept: &Path) -> String {
 }
 
 /// Returns the display name of a side.
-pub(super) fn place(side: Side) -> &'static str {
+pub(super) fn side_name(side: Side) -> &'static str {
     match side {
         Side::Laptop => "on this machine",
         Side::Guest => "in the sandbox",

@@ -23,19 +23,21 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         let may_match = |(path, bases): &(&TreePath, &Vec<Base>)| {
-            let there = self.state.guest.get(*path);
-            there.is_some_and(|there| bases.iter().any(|base| there.survived_as(&base.guest)))
+            let remote = self.state.guest.get(*path);
+            remote.is_some_and(|remote| bases.iter().any(|base| remote.survived_as(&base.guest)))
         };
         let paths: Vec<TreePath> =
             self.unverified.iter().filter(may_match).map(|(path, _)| path.clone()).collect();
         if !paths.is_empty() {
             (self.progress)("checking the sandbox's files after its restart".to_owned());
         }
-        lookup(&paths, true, out, incoming, |path, there, incoming| {
-            let (Some(there), Some(bases)) = (there, self.unverified.remove(&path)) else { return };
-            if let Some(base) = bases.into_iter().find(|base| is_intact(&there, base)) {
-                self.answered(&path, Some(&there), incoming);
-                self.record(&path, base.laptop, there);
+        lookup(&paths, true, out, incoming, |path, remote, incoming| {
+            let (Some(remote), Some(bases)) = (remote, self.unverified.remove(&path)) else {
+                return;
+            };
+            if let Some(base) = bases.into_iter().find(|base| is_intact(&remote, base)) {
+                self.answered(&path, Some(&remote), incoming);
+                self.record(&path, base.laptop, remote);
             }
         })?;
         self.unverified.clear();
@@ -43,8 +45,9 @@ impl Engine {
     }
 }
 
-/// The disk has no journal: a file can have the right size and time and still lack its data.
-fn is_intact(there: &Entry, base: &Base) -> bool {
-    let has_content = there.content().is_some() && there.content() == base.laptop.content();
-    there.survived_as(&base.guest) && (there.kind != Kind::File || has_content)
+/// Returns the disk has no journal: a file can have the right size and time and still lack its
+/// data.
+fn is_intact(remote: &Entry, base: &Base) -> bool {
+    let has_content = remote.content().is_some() && remote.content() == base.laptop.content();
+    remote.survived_as(&base.guest) && (remote.kind != Kind::File || has_content)
 }

@@ -7,7 +7,7 @@ use towline_filesync::TreePath;
 use towline_filesync::decide::Side;
 use towline_filesync::guard::Held;
 
-use super::reasons::{Reason, Wait, conflict_reason, place};
+use super::reasons::{Reason, Wait, conflict_reason, side_name};
 
 /// Maximum number of paths named in one line.
 const NAMED: usize = 3;
@@ -64,15 +64,15 @@ pub struct Report {
 }
 
 /// Maximum number of paths per category that a report accumulates between barriers.
-const KEPT_MAX: usize = 10_000;
+const REPORTED_MAX: usize = 10_000;
 
 impl Report {
-    /// Truncates the lists to [`KEPT_MAX`].
+    /// Truncates the lists to [`REPORTED_MAX`].
     pub(super) fn bound(&mut self) {
-        self.conflicts.truncate(KEPT_MAX);
-        self.held.truncate(KEPT_MAX);
-        self.failed.truncate(KEPT_MAX);
-        self.unlinked.truncate(KEPT_MAX);
+        self.conflicts.truncate(REPORTED_MAX);
+        self.held.truncate(REPORTED_MAX);
+        self.failed.truncate(REPORTED_MAX);
+        self.unlinked.truncate(REPORTED_MAX);
     }
 
     /// Returns each path that did not sync with its reason, most important first.
@@ -82,17 +82,17 @@ impl Report {
         let wait = |path: &TreePath| self.waits.get(path).copied().unwrap_or(Wait::Changing);
         held.chain(failed.map(|(path, why)| (path, Reason::Failed(why))))
             .chain(self.unsettled.iter().map(move |path| (path, Reason::Waiting(wait(path)))))
-            .chain(self.unfit_here.iter().map(|(path, why)| (path, Reason::UnfitHere(why))))
+            .chain(self.unfit_here.iter().map(|(path, why)| (path, Reason::Unsyncable(why))))
             .chain(self.secrets.iter().map(|path| (path, Reason::Secret)))
-            .chain(self.kept_back.iter().map(|path| (path, Reason::KeptBack)))
+            .chain(self.kept_back.iter().map(|path| (path, Reason::Withheld)))
             .chain(self.orphans.iter().map(|path| (path, Reason::Orphan)))
     }
 
     /// Returns the lines to display, most important first.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (path, aside) in &self.conflicts {
-            lines.push(format!("conflict: {path} {}", conflict_reason(aside)));
+        for (path, copy) in &self.conflicts {
+            lines.push(format!("conflict: {path} {}", conflict_reason(copy)));
         }
         lines.truncate(20);
         if self.conflicts.len() > 20 {
@@ -110,9 +110,9 @@ impl Report {
             let unlinked = self.unlinked.iter().filter(|(_, other)| *other == side);
             let paths: Vec<&TreePath> = unlinked.map(|(path, _)| path).collect();
             if !paths.is_empty() {
-                let (paths, place) = (named(&paths), place(side));
+                let (paths, side_name) = (named(&paths), side_name(side));
                 lines.push(format!(
-                    "hard link broken: {paths} (replaced {place}; its other names keep the old content)"
+                    "hard link broken: {paths} (replaced {side_name}; its other names keep the old content)"
                 ));
             }
         }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_few_and_say_what_to_do() {
+    fn lines_are_grouped_and_name_a_remedy() {
         let report = Report {
             held: vec![
                 (path(".git/hooks"), Held::Git),

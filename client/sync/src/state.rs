@@ -5,7 +5,7 @@
 //! log of changes. When the log reaches half the snapshot's size, the file is replaced atomically.
 //! Unreadable records are discarded; both trees are then compared by content, which loses nothing.
 
-mod logged;
+mod tracked_map;
 mod unflushed;
 
 use std::collections::BTreeSet;
@@ -23,23 +23,23 @@ use towline_proto::v1;
 
 use super::link::SyncError;
 use crate::memory;
-pub(super) use logged::Logged;
+pub(super) use tracked_map::TrackedMap;
 
 /// The file format version. A file of another version is ignored.
 const VERSION: u32 = 2;
 
 /// Maximum wait for the lock held by another `tow`.
-const TURN_MAX: Duration = Duration::from_secs(300);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Interval between attempts to take the lock.
-const TURN_POLL: Duration = Duration::from_millis(50);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Paths of each tree per snapshot record. A large folder takes more memory as one message than as
 /// state.
 const PART: usize = 4096;
 
 /// Free memory is returned to the system after reading or writing more than this many bytes.
-const MUCH: u64 = 1 << 20;
+const TRIM_THRESHOLD: u64 = 1 << 20;
 
 /// Before each record: its length (u64, little endian) and the BLAKE3 of its bytes.
 const HEADER: usize = 8 + 32;
@@ -67,10 +67,10 @@ pub(super) struct Head {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) head: Head,
-    pub(super) guest: Logged<Entry>,
-    pub(super) bases: Logged<Base>,
+    pub(super) guest: TrackedMap<Entry>,
+    pub(super) bases: TrackedMap<Base>,
     /// Paths whose base a killed process may have superseded.
-    pub(super) doubtful: BTreeSet<TreePath>,
+    pub(super) maybe_stale: BTreeSet<TreePath>,
     saved: Saved,
 }
 
@@ -86,7 +86,7 @@ struct Saved {
 
 impl State {
     /// Discards the tree and the bases, for a new incarnation.
-    pub(super) fn begin_anew(&mut self, incarnation: Vec<u8>) {
+    pub(super) fn reset(&mut self, incarnation: Vec<u8>) {
         self.head.incarnation = incarnation;
         self.head.index = None;
         self.guest.clear();
@@ -110,7 +110,7 @@ impl State {
     fn note_saved(&mut self) {
         self.saved.head = self.head.clone();
         if self.bases.is_mostly_new() && self.bases.len() > PART {
-            self.move_together();
+            self.compact();
         }
         self.guest.saved();
         self.bases.saved();
@@ -119,7 +119,7 @@ impl State {
     /// Compacts the maps. Incremental insertion leaves B-tree nodes half empty and scatters them
     /// and the content hashes over pages that cannot be released, so all are freed before any is
     /// reallocated.
-    fn move_together(&mut self) {
+    fn compact(&mut self) {
         let guest = Vec::from_iter(std::mem::take(&mut self.guest));
         let flat = |(path, Base { laptop, guest }): (TreePath, Base)| {
             (path, laptop.content(), laptop.with_content(None), guest)
@@ -149,13 +149,13 @@ impl State {
 #[derive(Debug)]
 pub(super) struct Store {
     directory: PathBuf,
-    _turn: File,
+    _lock: File,
 }
 
 impl Store {
     /// Opens and locks the directory. Calls `waiting` if the lock is contended.
     pub(super) fn open(directory: &Path, waiting: impl FnOnce()) -> Result<Self, SyncError> {
-        Ok(Self { directory: directory.to_owned(), _turn: take_turn(directory, waiting)? })
+        Ok(Self { directory: directory.to_owned(), _lock: lock_directory(directory, waiting)? })
     }
 
     /// Loads the state; empty if the file is missing or invalid.
@@ -163,7 +163,7 @@ impl Store {
         let bytes = fs::read(self.file()).unwrap_or_default();
         let mut state = decode(&bytes).unwrap_or_default();
         self.load_unflushed(&bytes, &mut state);
-        tidy_up(bytes.len() as u64);
+        release_memory(bytes.len() as u64);
         state
     }
 
@@ -180,13 +180,13 @@ impl Store {
                 added
             }
             None => {
-                let whole = self.replace(everything(state)).map_err(failed)?;
+                let whole = self.replace(snapshot(state)).map_err(failed)?;
                 (state.saved.whole, state.saved.length) = (whole, whole);
                 whole
             }
         };
         state.note_saved();
-        tidy_up(written);
+        release_memory(written);
         Ok(())
     }
 
@@ -208,7 +208,7 @@ impl Store {
     /// be overwritten by the sandbox's copy.
     ///
     /// The record is not flushed: after a power failure the files are equally old.
-    pub(super) fn note_ahead<'a>(
+    pub(super) fn write_intent<'a>(
         &self,
         state: &mut State,
         paths: impl IntoIterator<Item = &'a TreePath>,
@@ -284,28 +284,28 @@ impl Store {
 }
 
 /// Creates a directory and locks it exclusively until the returned file is closed.
-pub(super) fn take_turn(directory: &Path, waiting: impl FnOnce()) -> Result<File, SyncError> {
+pub(super) fn lock_directory(directory: &Path, waiting: impl FnOnce()) -> Result<File, SyncError> {
     let shown = directory.display();
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(directory)
         .map_err(SyncError::local(format!("create `{shown}`")))?;
-    let turn = File::options()
+    let lock = File::options()
         .create(true)
         .append(true)
         .mode(0o600)
         .open(directory.join("lock"))
         .map_err(SyncError::local(format!("open the lock in `{shown}`")))?;
-    wait_for_turn(&turn, waiting)?;
-    Ok(turn)
+    wait_for_lock(&lock, waiting)?;
+    Ok(lock)
 }
 
-fn wait_for_turn(turn: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
+fn wait_for_lock(lock: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
     let started = Instant::now();
     let mut waiting = Some(waiting);
     loop {
-        match flock(turn, FlockOperation::NonBlockingLockExclusive) {
+        match flock(lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
             Err(Errno::WOULDBLOCK | Errno::INTR) => {}
             Err(error) => return Err(SyncError::local("lock the sync state")(error.into())),
@@ -313,21 +313,21 @@ fn wait_for_turn(turn: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
         if let Some(waiting) = waiting.take() {
             waiting();
         }
-        if started.elapsed() > TURN_MAX {
-            return Err(SyncError::Busy(TURN_MAX));
+        if started.elapsed() > LOCK_TIMEOUT {
+            return Err(SyncError::Busy(LOCK_TIMEOUT));
         }
-        std::thread::sleep(TURN_POLL);
+        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
 }
 
 /// Returns the records of a snapshot. The last one has no paths but the head, without which the
 /// others are invalid.
-fn everything(state: &State) -> impl Iterator<Item = v1::SyncState> {
+fn snapshot(state: &State) -> impl Iterator<Item = v1::SyncState> {
     let mut guest = state.guest.iter().map(|(path, entry)| entry.to_wire(path));
     let mut bases = state
         .bases
         .iter()
-        .map(move |(path, base)| base_to_wire(path, Some(base), state.doubtful.contains(path)));
+        .map(move |(path, base)| base_to_wire(path, Some(base), state.maybe_stale.contains(path)));
     let parts = std::iter::from_fn(move || {
         let part = v1::SyncState {
             version: VERSION,
@@ -350,7 +350,7 @@ fn changes(state: &State) -> v1::SyncState {
     v1::SyncState {
         guest: guest.map(|path| entry::to_wire(path, state.guest.get(path))).collect(),
         bases: bases
-            .map(|path| base_to_wire(path, state.bases.get(path), state.doubtful.contains(path)))
+            .map(|path| base_to_wire(path, state.bases.get(path), state.maybe_stale.contains(path)))
             .collect(),
         ..head(&state.head)
     }
@@ -367,11 +367,11 @@ fn head(head: &Head) -> v1::SyncState {
     }
 }
 
-fn base_to_wire(path: &TreePath, base: Option<&Base>, doubtful: bool) -> v1::SyncBase {
+fn base_to_wire(path: &TreePath, base: Option<&Base>, maybe_stale: bool) -> v1::SyncBase {
     v1::SyncBase {
         laptop: Some(entry::to_wire(path, base.map(|base| &base.laptop))),
         guest: Some(entry::to_wire(path, base.map(|base| &base.guest))),
-        doubtful,
+        doubtful: maybe_stale,
     }
 }
 
@@ -439,9 +439,9 @@ fn apply(state: &mut State, message: v1::SyncState) -> Option<()> {
         let (path, laptop) = Entry::from_wire(base.laptop?).ok()?;
         let (_, guest) = Entry::from_wire(base.guest?).ok()?;
         if base.doubtful {
-            state.doubtful.insert(path.clone());
+            state.maybe_stale.insert(path.clone());
         } else {
-            state.doubtful.remove(&path);
+            state.maybe_stale.remove(&path);
         }
         state.bases.set(path, laptop.zip(guest).map(|(laptop, guest)| Base { laptop, guest }));
     }
@@ -449,8 +449,8 @@ fn apply(state: &mut State, message: v1::SyncState) -> Option<()> {
 }
 
 /// Releases the memory used to read or write this many bytes.
-fn tidy_up(bytes: u64) {
-    if bytes > MUCH {
+fn release_memory(bytes: u64) {
+    if bytes > TRIM_THRESHOLD {
         memory::trim_malloc();
     }
 }
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_added_and_the_whole_is_written_anew_when_it_pays() {
+    fn changes_are_appended_until_a_snapshot_is_due() {
         let scratch = tempfile::tempdir().unwrap();
         let store =
             Store::open(&scratch.path().join("a/b"), || panic!("the lock is free")).unwrap();
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_large_state_count_together() {
+    fn a_large_snapshot_is_valid_only_when_complete() {
         let scratch = tempfile::tempdir().unwrap();
         let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let all = 2 * PART + 1;
@@ -528,19 +528,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_about_to_change_is_doubtful_for_whoever_comes_next() {
+    fn intent_records_mark_bases_as_possibly_stale() {
         let scratch = tempfile::tempdir().unwrap();
         let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let mut state = filled(&store, 20);
-        store.note_ahead(&mut state, [&path(3), &path(99)]).unwrap();
+        store.write_intent(&mut state, [&path(3), &path(99)]).unwrap();
         let size = fs::metadata(store.file()).unwrap().len();
-        store.note_ahead(&mut state, [&path(3)]).unwrap();
+        store.write_intent(&mut state, [&path(3)]).unwrap();
         assert_eq!(fs::metadata(store.file()).unwrap().len(), size, "once is enough");
         let mut next = store.load();
-        assert_eq!(next.doubtful, BTreeSet::from([path(3)]));
+        assert_eq!(next.maybe_stale, BTreeSet::from([path(3)]));
         next.bases.remove(&path(4));
         store.save(&mut next).unwrap();
-        assert_eq!(store.load().doubtful, next.doubtful, "until it is verified");
+        assert_eq!(store.load().maybe_stale, next.maybe_stale, "until it is verified");
         // It was not changed after all.
         assert!(!state.is_saved());
         store.save(&mut state).unwrap();
@@ -548,7 +548,7 @@ mod tests {
 
         fs::remove_file(store.file()).unwrap();
         state.head.committed.insert(path(5));
-        store.note_ahead(&mut state, []).unwrap();
+        store.write_intent(&mut state, []).unwrap();
         let next = store.load();
         assert_eq!((next.head.committed.len(), next.bases.len()), (1, 0), "what stays is known");
         assert_eq!(next.head.index, None, "its tree is not");
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_takes_what_comes_behind_it_and_is_not_written_behind() {
+    fn corruption_discards_later_records_and_prevents_appending() {
         let scratch = tempfile::tempdir().unwrap();
         let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let mut state = filled(&store, 20);

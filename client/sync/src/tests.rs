@@ -1,27 +1,27 @@
 //! Runs both ends in one process over an in-memory stream, each with a real tree.
 
-mod awkward;
 mod chunks;
 mod churn;
 mod databases;
 mod disks;
+mod edge_cases;
 mod faults;
 mod git;
 mod hard_links;
 mod hostile;
 mod ignored;
-mod kept;
 mod live;
 mod modes;
 mod one_way;
-mod parts;
+mod random_work;
 mod reasons;
 mod restarts;
+mod resume;
+mod round_trips;
 mod siege;
-mod steps;
 mod support;
-mod trips;
 mod watchers;
+mod withheld;
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -30,7 +30,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use support::{Pair, read, tree, write};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_goes_in_is_what_is_there() {
+async fn an_upload_reproduces_the_tree() {
     let pair = Pair::new();
     let odd = std::ffi::OsStr::from_bytes(b"caf\xe9 \xff\n");
     write(&pair.laptop().join("src/main.rs"), "fn main() {}");
@@ -58,7 +58,7 @@ async fn what_goes_in_is_what_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_command_changed_comes_back() {
+async fn remote_changes_are_downloaded() {
     let pair = Pair::new();
     for name in ["kept", "edited", "deleted", "d/moved", "mode"] {
         write(&pair.laptop().join(name), name);
@@ -82,7 +82,7 @@ async fn what_a_command_changed_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kinds_may_change_on_either_side() {
+async fn file_types_can_change_on_either_side() {
     let pair = Pair::new();
     write(&pair.laptop().join("a/x"), "x");
     write(&pair.laptop().join("b"), "b");
@@ -137,7 +137,7 @@ async fn an_edit_survives_a_deletion_on_the_other_side() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_tree_never_deletes_here() {
+async fn a_new_incarnation_never_deletes_local_files() {
     let pair = Pair::new();
     for number in 0..10 {
         write(&pair.laptop().join(format!("f{number}")), "precious");
@@ -213,7 +213,7 @@ async fn secrets_stay_even_when_the_sandbox_changes_the_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_that_a_sandbox_wrote_and_then_lacks_are_not_the_users() {
+async fn rules_written_and_then_lost_by_a_sandbox_expose_nothing() {
     let pair = Pair::new();
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".gitignore"), "/notes\n");
@@ -235,7 +235,7 @@ async fn rules_that_a_sandbox_wrote_and_then_lacks_are_not_the_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn huge_and_sparse_files_cost_what_they_hold() {
+async fn huge_sparse_files_transfer_only_their_data() {
     let pair = Pair::new();
     let huge = fs::File::create(pair.laptop().join("huge")).unwrap();
     huge.set_len(8 << 30).unwrap();
@@ -264,7 +264,7 @@ async fn huge_and_sparse_files_cost_what_they_hold() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_files_go_in_and_come_back() {
+async fn many_files_round_trip() {
     let (pair, files) = (Pair::new(), support::sized(3000, 10_000));
     for number in 0..files {
         write(
@@ -283,7 +283,7 @@ async fn ten_thousand_files_go_in_and_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guest_agent_that_started_anew_is_told_nothing_twice() {
+async fn a_guest_agent_restart_retransfers_nothing() {
     let mut pair = Pair::new();
     write(&pair.laptop().join("f"), "text");
     pair.push().await;
@@ -298,7 +298,7 @@ async fn a_guest_agent_that_started_anew_is_told_nothing_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn barriers_of_one_folder_take_turns() {
+async fn barriers_of_one_folder_are_serialised() {
     let pair = Pair::new();
     for number in 0..300 {
         write(&pair.laptop().join(format!("f{number}")), "x");
@@ -309,7 +309,7 @@ async fn barriers_of_one_folder_take_turns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sockets_and_pipes_are_named_and_left() {
+async fn sockets_and_pipes_are_reported_and_skipped() {
     let pair = Pair::new();
     let _socket = std::os::unix::net::UnixListener::bind(pair.laptop().join("socket")).unwrap();
     let report = pair.push().await;
@@ -318,7 +318,7 @@ async fn sockets_and_pipes_are_named_and_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_became_another_thing_here_and_was_edited_there_is_kept_once() {
+async fn a_local_type_change_and_a_remote_edit_give_one_conflict_copy() {
     let pair = Pair::new();
     for name in ["f", "g"] {
         write(&pair.laptop().join(name), "first");
@@ -338,7 +338,7 @@ async fn a_file_that_became_another_thing_here_and_was_edited_there_is_kept_once
 
 /// The file is not uploaded repeatedly.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_the_sandbox_ignores_stays_as_it_is() {
+async fn a_file_ignored_only_in_the_sandbox_is_not_reuploaded() {
     let pair = Pair::new();
     write(&pair.laptop().join("log"), "first");
     pair.push().await;
@@ -354,7 +354,7 @@ async fn what_only_the_sandbox_ignores_stays_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_guarded_and_was_just_written_here_is_not_called_held() {
+async fn a_fresh_local_guarded_file_is_not_reported_as_held() {
     let pair = Pair::new();
     for round in 0..3 {
         // A fresh modification time makes the entry racy.

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_filesync::classes::OWN_NAMES;
-use towline_filesync::decide::{Content, Node, What};
-use towline_filesync::reconcile::{Nodes, region, together};
+use towline_filesync::decide::{Content, Node, NodeKind};
+use towline_filesync::reconcile::{Nodes, region, zip_trees};
 use towline_filesync::tree::Root;
 use towline_filesync::{Entry, Kind, TreePath};
 
@@ -48,18 +48,18 @@ impl Trees {
             if excluded.contains(&path) {
                 continue;
             }
-            let (base, here, there) = (bases.get(&path), laptop.get(&path), guest.get(&path));
+            let (base, local, remote) = (bases.get(&path), laptop.get(&path), guest.get(&path));
             if let Some(base) = base {
                 let content = base.laptop.content().map_or(Content::Base, Content::Known);
                 trees.bases.insert(path.clone(), node(&base.laptop, content));
             }
-            if let Some(here) = here {
-                let content = content(here, base.map(|base| &base.laptop));
-                trees.laptop.insert(path.clone(), node(here, content));
+            if let Some(local) = local {
+                let content = content(local, base.map(|base| &base.laptop));
+                trees.laptop.insert(path.clone(), node(local, content));
             }
-            if let Some(there) = there {
-                let content = content(there, base.map(|base| &base.guest));
-                trees.guest.insert(path, node(there, content));
+            if let Some(remote) = remote {
+                let content = content(remote, base.map(|base| &base.guest));
+                trees.guest.insert(path, node(remote, content));
             }
         }
         trees
@@ -69,14 +69,16 @@ impl Trees {
 /// Returns those of the given paths, or of all paths, on which the sides may disagree. Others need
 /// no step.
 pub(super) fn unsettled(
-    suspects: Option<BTreeSet<TreePath>>,
+    dirty_paths: Option<BTreeSet<TreePath>>,
     listings: Listings<'_>,
 ) -> BTreeSet<TreePath> {
     let Listings { bases, laptop, guest } = listings;
-    let settled = |base: Option<&Base>, here: Option<&Entry>, there: Option<&Entry>| {
-        base.zip(here).zip(there).is_some_and(|((base, here), there)| is_settled(base, here, there))
+    let settled = |base: Option<&Base>, local: Option<&Entry>, remote: Option<&Entry>| {
+        base.zip(local)
+            .zip(remote)
+            .is_some_and(|((base, local), remote)| is_settled(base, local, remote))
     };
-    if let Some(mut paths) = suspects {
+    if let Some(mut paths) = dirty_paths {
         let seen = |path: &TreePath| {
             bases.contains_key(path) || laptop.contains_key(path) || guest.contains_key(path)
         };
@@ -85,24 +87,24 @@ pub(super) fn unsettled(
         });
         return paths;
     }
-    together(bases, laptop, guest)
-        .filter(|(_, base, here, there)| !settled(*base, *here, *there))
+    zip_trees(bases, laptop, guest)
+        .filter(|(_, base, local, remote)| !settled(*base, *local, *remote))
         .map(|(path, ..)| path.clone())
         .collect()
 }
 
-fn is_settled(base: &Base, here: &Entry, there: &Entry) -> bool {
-    here.is_version(&base.laptop)
-        && there.is_version(&base.guest)
-        && (here.kind, here.mode) == (there.kind, there.mode)
-        && (here.kind != Kind::File || here.stamp.mtime_ns == there.stamp.mtime_ns)
+fn is_settled(base: &Base, local: &Entry, remote: &Entry) -> bool {
+    local.is_version(&base.laptop)
+        && remote.is_version(&base.guest)
+        && (local.kind, local.mode) == (remote.kind, remote.mode)
+        && (local.kind != Kind::File || local.stamp.mtime_ns == remote.stamp.mtime_ns)
 }
 
 fn node(entry: &Entry, content: Content) -> Node {
     let what = match entry.kind {
-        Kind::Directory => What::Directory,
-        Kind::Symlink => What::Symlink(entry.target().to_vec()),
-        Kind::File => What::File { content, size: entry.stamp.size },
+        Kind::Directory => NodeKind::Directory,
+        Kind::Symlink => NodeKind::Symlink(entry.target().to_vec()),
+        Kind::File => NodeKind::File { content, size: entry.stamp.size },
     };
     Node { what, mode: entry.mode }
 }
@@ -120,7 +122,7 @@ fn content(entry: &Entry, base: Option<&Entry>) -> Content {
 }
 
 /// Returns the paths that exist locally but are not listed.
-pub(super) fn unlisted_here(
+pub(super) fn unlisted_local(
     root: &Root,
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
@@ -129,13 +131,13 @@ pub(super) fn unlisted_here(
         .iter()
         .filter(|path| !listings.laptop.contains_key(*path))
         // A path that cannot be checked is assumed to exist.
-        .filter(|path| root.is_taken(path).unwrap_or(true))
+        .filter(|path| root.exists(path).unwrap_or(true))
         .cloned()
         .collect()
 }
 
 /// Returns the local directories that contain only ignored paths and never existed in the sandbox.
-pub(super) fn empty_shells(
+pub(super) fn ignored_only_directories(
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
 ) -> BTreeSet<TreePath> {
@@ -149,7 +151,7 @@ pub(super) fn empty_shells(
 }
 
 /// Returns the paths that appear deleted in the sandbox. A lookup must confirm each.
-pub(super) fn missing_there(
+pub(super) fn missing_remote(
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
 ) -> Vec<TreePath> {

@@ -10,7 +10,7 @@ use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{Listing, Scan};
 use towline_filesync::{Kind, Stamp, TreePath};
 
-use super::engine::{Engine, Pace};
+use super::engine::{Engine, RoundMode};
 use super::link::{Receiver, Sender, SyncError};
 use super::lookup::lookup;
 use super::trees;
@@ -21,19 +21,19 @@ const LISTS: u32 = 3;
 
 impl Engine {
     /// Records the new paths that are about to be downloaded.
-    pub(super) fn note_arriving(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) {
+    pub(super) fn note_arriving(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) {
         let coming = steps.iter().filter(|(_, step)| matches!(step, Step::ToLaptop(_)));
-        let new = coming.map(|(path, _)| path).filter(|path| !here.entries.contains_key(*path));
+        let new = coming.map(|(path, _)| path).filter(|path| !local.entries.contains_key(*path));
         self.arrived.extend(new.cloned());
     }
 
     /// Prunes the newly downloaded paths. A file can arrive before the local rule that ignores it
     /// is removed. It keeps its base while the sandbox lists it and it is unmodified locally.
-    pub(super) fn look_at_arrived(&mut self, here: &Scan) {
+    pub(super) fn prune_arrived(&mut self, local: &Scan) {
         self.arrived.retain(|path| {
             let Some(base) = self.state.bases.get(path) else { return false };
-            let now = || self.root.look(path).ok().flatten();
-            !here.entries.contains_key(path)
+            let now = || self.root.stat(path).ok().flatten();
+            !local.entries.contains_key(path)
                 && self.state.guest.contains_key(path)
                 && now().is_some_and(|now| {
                     now.kind != Kind::Directory && now.stamp == base.laptop.stamp
@@ -60,14 +60,14 @@ impl Engine {
                 })
         };
         let paths: Vec<TreePath> = unsettled.iter().filter(is_in_no_list).cloned().collect();
-        lookup(&paths, false, out, incoming, |path, there, incoming| {
+        lookup(&paths, false, out, incoming, |path, remote, incoming| {
             let Some(base) = self.state.bases.get(&path) else { return };
-            match (self.root.look(&path), there) {
-                (Ok(Some(here)), None) if here.is_version(&base.laptop) => {
-                    listing.record(&path, Some(&here));
+            match (self.root.stat(&path), remote) {
+                (Ok(Some(local)), None) if local.is_version(&base.laptop) => {
+                    listing.record(&path, Some(&local));
                 }
-                (Ok(None), Some(there)) if there.is_version(&base.guest) => {
-                    self.answered(&path, Some(&there), incoming);
+                (Ok(None), Some(remote)) if remote.is_version(&base.guest) => {
+                    self.answered(&path, Some(&remote), incoming);
                 }
                 _ => {}
             }
@@ -79,25 +79,25 @@ impl Engine {
     pub(super) fn excluded(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
-        here: &Scan,
-        pace: Pace,
+        local: &Scan,
+        round_mode: RoundMode,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<BTreeSet<TreePath>, SyncError> {
-        let listings = self.listings(here);
-        let mut excluded = trees::unlisted_here(&self.root, unsettled, listings);
-        let unlisted = excluded.iter().filter(|path| !here.leaves(path));
-        let look = |path: &TreePath| self.root.look(path).ok()?.map(|now| now.stamp);
+        let listings = self.listings(local);
+        let mut excluded = trees::unlisted_local(&self.root, unsettled, listings);
+        let unlisted = excluded.iter().filter(|path| !local.leaves(path));
+        let look = |path: &TreePath| self.root.stat(path).ok()?.map(|now| now.stamp);
         let made: BTreeMap<TreePath, Option<Stamp>> =
             unlisted.map(|path| (path.clone(), look(path))).collect();
-        excluded.extend(trees::empty_shells(unsettled, listings));
-        let mut missing = trees::missing_there(unsettled, listings);
-        let is_here = |path: &TreePath| here.entries.contains_key(path);
+        excluded.extend(trees::ignored_only_directories(unsettled, listings));
+        let mut missing = trees::missing_remote(unsettled, listings);
+        let is_here = |path: &TreePath| local.entries.contains_key(path);
         self.unlisted.retain(|path, _| is_here(path) && !self.state.guest.contains_key(path));
         // Paths known to be ignored in the sandbox are rechecked only outside of live rounds.
         let known = self.unlisted.iter().filter(|(path, _)| !self.state.bases.contains_key(*path));
         for (path, (_, lists)) in known {
-            match pace == Pace::Live && *lists > 0 {
+            match round_mode == RoundMode::Live && *lists > 0 {
                 true => drop(excluded.insert(path.clone())),
                 false => missing.push(path.clone()),
             }

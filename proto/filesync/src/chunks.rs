@@ -21,7 +21,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::FRAME_BODY_MAX;
 use towline_proto::v1;
 
-use crate::packed::{Packer, Unpacker, WINDOW_LOG};
+use crate::compression::{Compressor, Decompressor, WINDOW_LOG};
 use crate::wire::{self, FilesKind, WireError};
 
 /// Minimum chunk size. For a smaller chunk, the digest would be a large part of its compressed
@@ -64,7 +64,7 @@ impl Chunked {
         Self::new(wire::frame(FilesKind::Ops, page), chunks)
     }
 
-    /// A DATA frame: its block is a chunk.
+    /// Returns a DATA frame: its block is a chunk.
     pub fn data(offset: u64, block: &[u8]) -> Self {
         let frame = wire::data(offset, block);
         let end = frame.body.len();
@@ -85,15 +85,15 @@ impl From<Frame> for Chunked {
 /// The client's end of one batch of frames.
 #[derive(Debug)]
 pub struct Offers {
-    waiting: VecDeque<Chunked>,
+    pending: VecDeque<Chunked>,
     bytes: usize,
-    packer: Packer,
+    compressor: Compressor,
 }
 
 impl Offers {
     /// Starts a batch. Fails only if memory is exhausted.
     pub fn new() -> io::Result<Self> {
-        Ok(Self { waiting: VecDeque::new(), bytes: 0, packer: Packer::new(WINDOW_LOG)? })
+        Ok(Self { pending: VecDeque::new(), bytes: 0, compressor: Compressor::new(WINDOW_LOG)? })
     }
 
     /// Returns the size of the frames that await a reply.
@@ -103,12 +103,12 @@ impl Offers {
 
     /// Returns whether no frame awaits a reply.
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.pending.is_empty()
     }
 
     /// Returns whether this frame can be offered without first completing an earlier one.
     pub fn has_room_for(&self, next: &Chunked) -> bool {
-        self.waiting.len() < OFFERS_MAX && self.bytes + next.frame.body.len() <= WINDOW
+        self.pending.len() < OFFERS_MAX && self.bytes + next.frame.body.len() <= WINDOW
     }
 
     /// Queues a frame and returns the offer to send.
@@ -122,13 +122,13 @@ impl Offers {
         });
         let offer = v1::ChunksOffer { chunks: chunks.collect() };
         self.bytes += next.frame.body.len();
-        self.waiting.push_back(next);
+        self.pending.push_back(next);
         Frame::message(FrameKind::ChunksOffer, &offer)
     }
 
     /// Consumes the reply to the oldest offer and returns the part of its frame still to send.
     pub fn rest(&mut self, answer: &v1::ChunksHave) -> Result<Frame, WireError> {
-        let oldest = self.waiting.pop_front().filter(|it| it.chunks.len() == answer.have.len());
+        let oldest = self.pending.pop_front().filter(|it| it.chunks.len() == answer.have.len());
         let Chunked { frame, chunks } =
             oldest.ok_or(WireError::Chunks("reply matches no offer"))?;
         self.bytes -= frame.body.len();
@@ -138,7 +138,7 @@ impl Offers {
             from = chunk.end;
         }
         body.extend_from_slice(&frame.body[from..]);
-        let rest = self.packer.pack(&Frame { kind: frame.kind, body: body.into() });
+        let rest = self.compressor.compress(&Frame { kind: frame.kind, body: body.into() });
         let rest = rest.map_err(|_| WireError::Packed("cannot be encoded"))?;
         Ok(Frame::raw(FrameKind::ChunksRest, [&[rest.kind][..], &rest.body].concat()))
     }
@@ -155,7 +155,7 @@ impl Offers {
 pub struct Assembler {
     offers: VecDeque<Vec<Offered>>,
     bytes: usize,
-    unpacker: Option<Unpacker>,
+    decompressor: Option<Decompressor>,
 }
 
 #[derive(Debug)]
@@ -202,7 +202,7 @@ impl Assembler {
         match (rest.body.first(), self.offers.pop_front()) {
             (Some(&kind), Some(offered)) => {
                 self.bytes -= offered.iter().map(|chunk| chunk.size).sum::<usize>();
-                let rest = self.unpack(Frame { kind, body: rest.body.slice(1..) })?;
+                let rest = self.decompress(Frame { kind, body: rest.body.slice(1..) })?;
                 Ok(Some(Frame { kind: rest.kind, body: join(&offered, &rest.body, store)? }))
             }
             (None, None) => {
@@ -213,14 +213,14 @@ impl Assembler {
         }
     }
 
-    fn unpack(&mut self, frame: Frame) -> Result<Frame, WireError> {
+    fn decompress(&mut self, frame: Frame) -> Result<Frame, WireError> {
         if !wire::is(&frame, FilesKind::Packed) {
             return Ok(frame);
         }
-        let unpacker = self.unpacker.take().map_or_else(Unpacker::new, Ok);
-        let unpacker =
-            unpacker.map_err(|_| WireError::Packed("cannot be decoded: out of memory"))?;
-        self.unpacker.insert(unpacker).unpack(&frame)
+        let decompressor = self.decompressor.take().map_or_else(Decompressor::new, Ok);
+        let decompressor =
+            decompressor.map_err(|_| WireError::Packed("cannot be decoded: out of memory"))?;
+        self.decompressor.insert(decompressor).decompress(&frame)
     }
 }
 
@@ -265,12 +265,12 @@ pub(crate) fn fuzz(node: &mut Assembler, frame: &Frame) {
             assert!(chunks.iter().all(|(digest, bytes)| blake3::hash(bytes) == *digest));
         }
     }
-    let said = match frame.is(FrameKind::ChunksOffer) {
+    let reply = match frame.is(FrameKind::ChunksOffer) {
         true => node.answer(frame, &mut Half).map(Some),
         false => node.assemble(frame, &mut Half),
     };
-    match said {
-        Ok(said) => assert!(said.is_none_or(|said| said.body.len() <= FRAME_BODY_MAX)),
+    match reply {
+        Ok(reply) => assert!(reply.is_none_or(|reply| reply.body.len() <= FRAME_BODY_MAX)),
         Err(_) => *node = Assembler::default(),
     }
 }

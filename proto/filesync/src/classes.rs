@@ -6,13 +6,16 @@
 
 use std::collections::BTreeMap;
 
+use crate::direction::DirectionRules;
 use crate::git_index::Tracked;
 use crate::guard::is_lfs_scratch;
 use crate::layout::{GitIgnoreFile, GitWorktree};
 use crate::path::TreePath;
 pub use crate::patterns::RULES_BYTES_MAX;
 use crate::patterns::{Grammar, IgnoreFileError, Pattern, Patterns};
-use crate::ways::Ways;
+
+#[doc(hidden)]
+pub use crate::compat::aliases::is_nobodys;
 
 /// Towline's own directories at the root of a folder.
 pub const OWN_NAMES: [&[u8]; 2] = [b".tow", b".tow-stage"];
@@ -39,7 +42,7 @@ pub struct Rules {
     secrets_stay: bool,
     /// By top directory; `None` is the root.
     worktrees: BTreeMap<Option<TreePath>, Worktree>,
-    ways: Ways,
+    ways: DirectionRules,
     levels: Vec<Level>,
 }
 
@@ -94,8 +97,8 @@ impl Excludes {
         self.patterns.matching(&[&self.prefix[..], inside].concat(), is_directory)
     }
 
-    /// Whether this ignores the folder itself or a parent, and also every name in it, as the `*` of a repository
-    /// of dotfiles does.
+    /// Returns whether this ignores the folder itself or a parent, and also every name in it, as
+    /// the `*` of a repository of dotfiles does.
     fn ignores_whole_folder(&self) -> bool {
         let ignores = |found: Option<Pattern<'_>>| found.is_some_and(Pattern::ignores);
         let mut ends = (0..self.prefix.len()).filter(|at| self.prefix[*at] == b'/');
@@ -178,12 +181,12 @@ impl Rules {
         self.secrets_stay
     }
 
-    /// The indexes in the folder.
+    /// Returns the indexes in the folder.
     pub(crate) fn index_files(&self) -> impl Iterator<Item = &TreePath> {
         self.worktrees.values().filter_map(|worktree| worktree.index.as_ref())
     }
 
-    /// The `info/exclude` files in the folder.
+    /// Returns the `info/exclude` files in the folder.
     pub(crate) fn exclude_files(&self) -> impl Iterator<Item = &TreePath> {
         self.worktrees.values().filter_map(|worktree| worktree.exclude.as_ref())
     }
@@ -207,7 +210,7 @@ impl Rules {
     ) -> Result<(), IgnoreFileError> {
         if directory.is_none() {
             self.levels.clear();
-            self.ways = Ways::new(&files.tow);
+            self.ways = DirectionRules::new(&files.tow);
         }
         let tow_ignored = directory.as_ref().is_some_and(|path| self.tow_ignores(path, true));
         let is_top = self.worktrees.contains_key(&directory);
@@ -226,7 +229,7 @@ impl Rules {
     }
 
     /// Returns the upload-only and download-only rules.
-    pub fn ways(&self) -> &Ways {
+    pub fn directions(&self) -> &DirectionRules {
         &self.ways
     }
 
@@ -260,14 +263,14 @@ impl Rules {
         differing
     }
 
-    /// The working trees around the directory that was entered last, innermost first.
+    /// Returns the working trees around the directory that was entered last, innermost first.
     fn entered(&self) -> impl Iterator<Item = &Worktree> {
         let tops = self.levels.iter().rev().filter(|level| level.is_top && !level.ignored);
         tops.filter_map(|level| self.worktrees.get(&level.directory))
     }
 
-    /// Whether an index overrides the ignore rules for a path. An index outside the folder yields to `.towignore`:
-    /// the sandbox has no repository there that would miss the file.
+    /// Returns whether an index overrides the ignore rules for a path. An index outside the folder
+    /// yields to `.towignore`: the sandbox has no repository there that would miss the file.
     fn tracks(&self, path: &TreePath, is_directory: bool, has: impl Fn(&Tracked) -> bool) -> bool {
         self.entered().any(|worktree| {
             has(&worktree.tracked)
@@ -282,7 +285,9 @@ impl Rules {
 
     /// Classifies a path in the current directory.
     pub fn class(&self, path: &TreePath, is_directory: bool) -> Class {
-        if self.tracks(path, is_directory, |tracked| tracked.contains(path)) && !is_nobodys(path) {
+        if self.tracks(path, is_directory, |tracked| tracked.contains(path))
+            && !is_never_synced(path)
+        {
             return Class::Sync;
         }
         self.class_untracked(path, is_directory)
@@ -290,7 +295,7 @@ impl Rules {
 
     /// Classifies a path as if git did not track it.
     pub fn class_untracked(&self, path: &TreePath, is_directory: bool) -> Class {
-        if is_nobodys(path) {
+        if is_never_synced(path) {
             return Class::Never;
         }
         if path.components().any(|name| name == b".git") {
@@ -324,7 +329,7 @@ impl Rules {
             || self.tow_pattern(path, is_directory).is_some_and(|(pattern, _)| pattern.ignores())
     }
 
-    /// The `.towignore` pattern that decides about a path.
+    /// Returns the `.towignore` pattern that decides about a path.
     fn tow_pattern(
         &self,
         path: &TreePath,
@@ -336,7 +341,8 @@ impl Rules {
         })
     }
 
-    /// The pattern by which git decides about a path. Git does not look above the top of its working tree.
+    /// Returns the pattern by which git decides about a path. Git does not look above the top of
+    /// its working tree.
     fn git_pattern(
         &self,
         path: &TreePath,
@@ -376,7 +382,7 @@ impl Rules {
 }
 
 /// Returns whether a path is meaningful only to processes on its own side, such as a lock file.
-pub fn is_nobodys(path: &TreePath) -> bool {
+pub fn is_never_synced(path: &TreePath) -> bool {
     let name = path.name();
     if path.components().next().is_some_and(|first| OWN_NAMES.contains(&first)) {
         return true;
@@ -489,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_one_way_is_ignored_by_towignore_only() {
+    fn one_way_paths_are_ignored_only_by_towignore() {
         let rules = rules(true, "/data/\n*.csv\n", "up: /data/\n*.tmp\n");
         for (name, class) in [
             ("data/a.csv", Class::Sync),
@@ -504,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_locks_and_our_own_stay() {
+    fn secrets_locks_and_own_files_are_excluded() {
         let rules = rules(true, "", "");
         for name in [".env", ".env.local", "a/.ENV", "id_ed25519", ".netrc"] {
             assert_eq!(rules.class(&path(name), false), Class::Secret, "{name}");

@@ -6,14 +6,17 @@
 //! special files (devices, sockets, hard links) and unrequested entries are rejected by name.
 
 mod pack;
-mod place;
+mod resolve;
 mod unpack;
 
 use std::io;
 
 pub use pack::pack;
-pub use place::{Base, Place, Source, source_name};
+pub use resolve::{Base, Destination, Source, source_name};
 pub use unpack::unpack;
+
+#[doc(hidden)]
+pub use crate::compat::aliases::Place;
 
 /// Maximum number of entries in an archive.
 pub const ENTRIES_MAX: u64 = 2_000_000;
@@ -57,7 +60,7 @@ pub enum CopyError {
 }
 
 /// Returns a name without control characters, for display.
-fn shown(name: &[u8]) -> String {
+fn printable(name: &[u8]) -> String {
     String::from_utf8_lossy(name)
         .chars()
         .map(|c| if c.is_control() { '\u{fffd}' } else { c })
@@ -65,7 +68,7 @@ fn shown(name: &[u8]) -> String {
 }
 
 fn at(name: &[u8]) -> impl FnOnce(io::Error) -> CopyError {
-    let name = shown(name);
+    let name = printable(name);
     move |source| CopyError::At { name, source }
 }
 

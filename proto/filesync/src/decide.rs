@@ -6,6 +6,9 @@
 use crate::content::ContentId;
 use crate::entry::Kind;
 
+#[doc(hidden)]
+pub use crate::compat::aliases::What;
+
 /// One end of the synchronisation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
@@ -30,14 +33,14 @@ pub enum Content {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Kind and content.
-    pub what: What,
+    pub what: NodeKind,
     /// Permission bits; zero for symlinks.
     pub mode: u32,
 }
 
 /// Kind and content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum What {
+pub enum NodeKind {
     /// A directory.
     Directory,
     /// A file.
@@ -72,9 +75,9 @@ impl Node {
     /// Returns the kind.
     pub fn kind(&self) -> Kind {
         match self.what {
-            What::Directory => Kind::Directory,
-            What::File { .. } => Kind::File,
-            What::Symlink(_) => Kind::Symlink,
+            NodeKind::Directory => Kind::Directory,
+            NodeKind::File { .. } => Kind::File,
+            NodeKind::Symlink(_) => Kind::Symlink,
         }
     }
 }
@@ -91,15 +94,15 @@ pub fn decide(base: Option<&Node>, laptop: Option<&Node>, guest: Option<&Node>) 
 
 /// Returns whether a version must be hashed to tell if it still equals the base.
 pub fn may_be_unchanged(base: Option<&Node>, now: Option<&Node>) -> bool {
-    now.is_some_and(|now| change(base, now) == Change::Perhaps)
+    now.is_some_and(|now| change(base, now) == Change::Unknown)
 }
 
-/// The path exists on `side` only.
+/// Returns the path exists on `side` only.
 fn one_sided(base: Option<&Node>, node: &Node, side: Side) -> Decision {
-    let has_own_mode = |base: &Node| node.mode != base.mode && node.what != What::Directory;
+    let has_own_mode = |base: &Node| node.mode != base.mode && node.what != NodeKind::Directory;
     match change(base, node) {
         Change::None if !base.is_some_and(has_own_mode) => Decision::RemoveFrom(side),
-        Change::Perhaps if !base.is_some_and(has_own_mode) => Decision::Compare,
+        Change::Unknown if !base.is_some_and(has_own_mode) => Decision::Compare,
         _ => Decision::Take(side, node.mode),
     }
 }
@@ -114,10 +117,12 @@ fn two_sided(base: Option<&Node>, laptop: &Node, guest: &Node) -> Decision {
         (Change::None, Change::None) => agreed,
         (_, Change::None) => Decision::Take(Side::Laptop, own_mode(mode, laptop, guest)),
         (Change::None, _) => Decision::Take(Side::Guest, own_mode(mode, guest, laptop)),
-        (here, there) => match equal(&laptop.what, &guest.what) {
+        (local, remote) => match equal(&laptop.what, &guest.what) {
             Some(true) => agreed,
             // A file that was only touched does not conflict with the other side's edit.
-            Some(false) if here == Change::Sure && there == Change::Sure => Decision::Conflict,
+            Some(false) if local == Change::Modified && remote == Change::Modified => {
+                Decision::Conflict
+            }
             _ => Decision::Compare,
         },
     }
@@ -133,37 +138,38 @@ fn own_mode(merged: u32, taken: &Node, replaced: &Node) -> u32 {
 enum Change {
     None,
     /// Unknown until the file is hashed.
-    Perhaps,
-    Sure,
+    Unknown,
+    Modified,
 }
 
 fn change(base: Option<&Node>, now: &Node) -> Change {
     let is_same = match (base.map(|base| &base.what), &now.what) {
         (
-            Some(What::File { content: was, size: was_size }),
-            What::File { content: is, size: is_size },
+            Some(NodeKind::File { content: was, size: was_size }),
+            NodeKind::File { content: is, size: is_size },
         ) => match (was, is) {
             (_, Content::Base) => true,
             (Content::Known(was), Content::Known(is)) => was == is,
-            (Content::Known(_), Content::Unread) if was_size == is_size => return Change::Perhaps,
+            (Content::Known(_), Content::Unread) if was_size == is_size => return Change::Unknown,
             _ => false,
         },
         (was, is) => was == Some(is),
     };
-    if is_same { Change::None } else { Change::Sure }
+    if is_same { Change::None } else { Change::Modified }
 }
 
 /// Compares two versions; `None` if they must be hashed first.
-fn equal(laptop: &What, guest: &What) -> Option<bool> {
+fn equal(laptop: &NodeKind, guest: &NodeKind) -> Option<bool> {
     match (laptop, guest) {
-        (What::File { content: a, size: a_size }, What::File { content: b, size: b_size }) => {
-            match (a, b) {
-                _ if a_size != b_size => Some(false),
-                (Content::Known(a), Content::Known(b)) => Some(a == b),
-                (Content::Base, Content::Base) => Some(true),
-                _ => None,
-            }
-        }
+        (
+            NodeKind::File { content: a, size: a_size },
+            NodeKind::File { content: b, size: b_size },
+        ) => match (a, b) {
+            _ if a_size != b_size => Some(false),
+            (Content::Known(a), Content::Known(b)) => Some(a == b),
+            (Content::Base, Content::Base) => Some(true),
+            _ => None,
+        },
         (a, b) => Some(a == b),
     }
 }
@@ -174,17 +180,17 @@ mod tests {
 
     fn file(text: &str) -> Node {
         let content = Content::Known(ContentId::of(text.as_bytes()));
-        Node { what: What::File { content, size: text.len() as u64 }, mode: 0o644 }
+        Node { what: NodeKind::File { content, size: text.len() as u64 }, mode: 0o644 }
     }
 
     fn unread(size: u64) -> Node {
-        Node { what: What::File { content: Content::Unread, size }, mode: 0o644 }
+        Node { what: NodeKind::File { content: Content::Unread, size }, mode: 0o644 }
     }
 
     #[test]
-    fn the_table_of_rules() {
+    fn decision_table() {
         let (a, b, c) = (file("a"), file("b"), file("c"));
-        let directory = Node { what: What::Directory, mode: 0o755 };
+        let directory = Node { what: NodeKind::Directory, mode: 0o755 };
         let executable = Node { mode: 0o755, ..a.clone() };
         type Case<'a> = (&'a str, Option<&'a Node>, Option<&'a Node>, Option<&'a Node>, Decision);
         let cases: [Case<'_>; 16] = [

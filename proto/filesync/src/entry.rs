@@ -8,6 +8,9 @@ use towline_proto::v1;
 use crate::content::ContentId;
 use crate::path::{PATH_BYTES_MAX, PathError, TreePath};
 
+#[doc(hidden)]
+pub use crate::compat::aliases::Holds;
+
 /// Maximum file size that either end accepts: the limit of ext4.
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
 
@@ -49,12 +52,12 @@ pub struct Entry {
     /// A directory with nothing but ignored paths in it.
     pub only_ignored: bool,
     /// The symlink target or content hash, if known: see [`Entry::target`] and [`Entry::content`].
-    pub holds: Option<Box<Holds>>,
+    pub holds: Option<Box<EntryData>>,
 }
 
 /// The symlink target or content hash of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Holds {
+pub enum EntryData {
     /// A symlink's target.
     Target(Vec<u8>),
     /// A file's content hash.
@@ -90,16 +93,16 @@ impl Entry {
     /// Returns a symlink's target; empty for other kinds.
     pub fn target(&self) -> &[u8] {
         match self.holds.as_deref() {
-            Some(Holds::Target(target)) => target,
-            Some(Holds::Content(_)) | None => &[],
+            Some(EntryData::Target(target)) => target,
+            Some(EntryData::Content(_)) | None => &[],
         }
     }
 
     /// Returns a file's content hash, if known.
     pub fn content(&self) -> Option<ContentId> {
         match self.holds.as_deref() {
-            Some(Holds::Content(content)) => Some(*content),
-            Some(Holds::Target(_)) | None => None,
+            Some(EntryData::Content(content)) => Some(*content),
+            Some(EntryData::Target(_)) | None => None,
         }
     }
 
@@ -112,7 +115,7 @@ impl Entry {
     /// Sets the content hash. A symlink is unchanged.
     pub fn learn(&mut self, content: Option<ContentId>) {
         if self.kind != Kind::Symlink {
-            self.holds = content.map(|content| Box::new(Holds::Content(content)));
+            self.holds = content.map(|content| Box::new(EntryData::Content(content)));
         }
     }
 
@@ -198,9 +201,9 @@ impl Entry {
         if !target_fits {
             return Err(bounds("symlink target"));
         }
-        let content = ContentId::from_wire(&message.hash).map(Holds::Content);
+        let content = ContentId::from_wire(&message.hash).map(EntryData::Content);
         let holds = match kind {
-            Kind::Symlink => Some(Holds::Target(message.target)),
+            Kind::Symlink => Some(EntryData::Target(message.target)),
             Kind::File | Kind::Directory => content,
         };
         let entry = Self {
@@ -235,13 +238,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_folder_has_room() {
+    fn entry_stays_small() {
         assert!(size_of::<Entry>() <= 48, "four entries exist per file");
     }
 
     #[test]
-    fn what_is_known_of_a_file_takes_nothing_from_a_symlink() {
-        let holds = Some(Box::new(Holds::Target(b"there".to_vec())));
+    fn setting_the_hash_preserves_a_symlink_target() {
+        let holds = Some(Box::new(EntryData::Target(b"there".to_vec())));
         let link = Entry { holds, ..Entry::new(Kind::Symlink, 0) };
         let content = Some(ContentId::of(b"here"));
         for link in [link.clone().with_content(None), link.with_content(content)] {

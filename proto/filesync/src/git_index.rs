@@ -91,14 +91,14 @@ impl Tracked {
         Index::parse(index, |_| None).map(|index| Self::of(&index, None)).unwrap_or_default()
     }
 
-    /// The paths of an index whose working tree is at `top`; `None` is the root.
+    /// Returns the paths of an index whose working tree is at `top`; `None` is the root.
     pub fn of(index: &Index, top: Option<&TreePath>) -> Self {
         let prefix = top.map(|top| [top.as_bytes(), b"/"].concat()).unwrap_or_default();
         let path = |entry: &Entry| TreePath::from_bytes(&[&prefix[..], &entry.name].concat()).ok();
         index.0.iter().filter_map(path).collect()
     }
 
-    /// Whether the path is tracked.
+    /// Returns whether the path is tracked.
     pub fn contains(&self, path: &TreePath) -> bool {
         self.0.contains(path)
     }
@@ -109,7 +109,7 @@ impl Tracked {
         differing.map(|path| (path.clone(), self.contains(path))).collect()
     }
 
-    /// Whether something below the directory is tracked.
+    /// Returns whether something below the directory is tracked.
     pub fn has_below(&self, directory: &TreePath) -> bool {
         self.0
             .range(directory..)

@@ -4,8 +4,8 @@
 //! Pure. An allowlist applies inside `.git`, a denylist elsewhere. Names are compared as the most
 //! permissive file system would compare them: case, ignorable characters, `git~1`.
 
+use crate::direction::SyncDirection;
 use crate::path::TreePath;
-use crate::ways::Way;
 
 /// The reason that a change is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,7 +23,7 @@ pub enum Held {
     /// The path is one of git's files that are never downloaded, such as the index.
     UpOnly,
     /// The path syncs only in this direction and was modified at its destination.
-    OneWay(Way),
+    OneWay(SyncDirection),
     /// The path is download-only, and downloading it would overwrite a local change.
     OtherHere,
 }
@@ -37,8 +37,8 @@ impl Held {
             Self::Symlink => "the symlink leaves the folder",
             Self::GitLocked => "a git command in progress holds a lock",
             Self::MassDeletion => "more than half of the folder was deleted at once",
-            Self::UpOnly | Self::OneWay(Way::Up) => "upload-only",
-            Self::OneWay(Way::Down) => "download-only",
+            Self::UpOnly | Self::OneWay(SyncDirection::Up) => "upload-only",
+            Self::OneWay(SyncDirection::Down) => "download-only",
             Self::OtherHere => "download-only, and the local copy differs",
         }
     }
@@ -251,7 +251,7 @@ fn guarded_in_git(inside: &[String]) -> Option<Held> {
     let rest = &inside[1..];
     let passes = match first.as_str() {
         "modules" => return guarded_in_modules(rest),
-        data if GIT_DATA.contains(&data) => !is_led_astray(data, rest),
+        data if GIT_DATA.contains(&data) => !redirects_git(data, rest),
         "info" => rest.is_empty() || matches!(rest, [name] if name == "exclude" || name == "refs"),
         "lfs" => match rest {
             [] => true,
@@ -279,9 +279,9 @@ fn is_hex(name: &str) -> bool {
 /// Returns whether this path would redirect git to other objects, or create a repository inside
 /// git's data. Git treats any directory with `HEAD` and `refs` as a repository and reads its
 /// config. Branches with such names are held too.
-fn is_led_astray(data: &str, rest: &[String]) -> bool {
+fn redirects_git(data: &str, rest: &[String]) -> bool {
     let alternates = |name: &String| name.contains("alternates");
-    let leads_elsewhere = data == "objects"
+    let is_alternates = data == "objects"
         && rest.first().is_some_and(|name| name == "info")
         && rest.get(1).is_some_and(alternates);
     let names = match rest {
@@ -291,9 +291,9 @@ fn is_led_astray(data: &str, rest: &[String]) -> bool {
         names => names,
     };
     // For a submodule named `x/objects`, this directory is the git directory.
-    let is_obeyed = |name: &String| name == "hooks" || name.starts_with("config");
-    leads_elsewhere
-        || rest.first().is_some_and(is_obeyed)
+    let is_interpreted = |name: &String| name == "hooks" || name.starts_with("config");
+    is_alternates
+        || rest.first().is_some_and(is_interpreted)
         || names.iter().any(|name| is_dot_git(name) || name == "refs" || name == "commondir")
 }
 
@@ -321,7 +321,8 @@ fn guarded_in_modules(rest: &[String]) -> Option<Held> {
     }
 }
 
-/// The position of a final `lfs`. Its `objects` pass as git's do, because `lfs` may also end a submodule's name.
+/// Returns the position of a final `lfs`. Its `objects` pass as git's do, because `lfs` may also
+/// end a submodule's name.
 fn lfs_at_end(names: &[String]) -> Option<usize> {
     names.last().filter(|name| *name == "lfs").map(|_| names.len() - 1)
 }
@@ -375,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_run_code_is_held_under_every_spelling() {
+    fn executable_config_is_held_under_every_spelling() {
         for path in [
             ".git/hooks/pre-commit",
             ".git/hooks",
@@ -482,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_repository_is_guarded_like_any() {
+    fn bare_repositories_are_guarded() {
         let bare = TreePath::from_bytes(b"a/b").unwrap();
         let check = |path: &[u8]| {
             guarded(&TreePath::from_bytes(path).unwrap(), |directory| *directory == bare).is_some()
@@ -494,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_how_a_linked_worktree_stands_is_known() {
+    fn worktree_state_files_and_indexes_are_recognised() {
         let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
         for name in ["HEAD", "ORIG_HEAD", "COMMIT_EDITMSG", "logs", "logs/HEAD"] {
             let gitdir = gitdir_of(&path(&format!("a/.git/worktrees/w/{name}")));
@@ -527,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn symlinks_that_could_leave_are_known() {
+    fn escaping_symlinks_are_detected() {
         let leaves = |path: &str, target: &str| {
             super::leaves(&TreePath::from_bytes(path.as_bytes()).unwrap(), target.as_bytes())
         };

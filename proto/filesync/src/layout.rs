@@ -15,7 +15,7 @@ const ENCODED_BYTES_MAX: usize = 900 << 10;
 /// Size limit of a layout before compression.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The working tree of a folder that has its own `.git` directory, or no repository yet.
+/// Returns the working tree of a folder that has its own `.git` directory, or no repository yet.
 pub fn plain_worktree() -> GitWorktree {
     let (index, exclude) = (b".git/index".to_vec(), b".git/info/exclude".to_vec());
     GitWorktree { index, exclude, ..GitWorktree::default() }

@@ -17,21 +17,25 @@
 
 pub mod chunks;
 pub mod classes;
+#[doc(hidden)]
+mod compat;
+pub mod compression;
 pub mod content;
 pub mod copy;
 pub mod decide;
+pub mod direction;
 pub mod entry;
 pub mod git_index;
 pub mod guard;
 pub mod layout;
-pub mod packed;
 pub mod path;
 pub mod patterns;
 pub mod reconcile;
 pub mod tree;
-pub mod ways;
 pub mod wire;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use content::{BLOCK, ContentHasher, ContentId};
 pub use entry::{Entry, Kind, Stamp};
 pub use path::TreePath;

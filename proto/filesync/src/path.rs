@@ -71,7 +71,7 @@ impl TreePath {
         Self::from_components(&components)
     }
 
-    /// The path of `name` in this directory.
+    /// Returns the path of `name` in this directory.
     pub fn join(&self, name: &[u8]) -> Result<Self, PathError> {
         check_component(name)?;
         if self.depth() >= PATH_DEPTH_MAX {
@@ -91,7 +91,7 @@ impl TreePath {
         Ok(Self(joined.into()))
     }
 
-    /// The components, first to last.
+    /// Returns the components, first to last.
     pub fn components(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
         self.0.split(|byte| *byte == b'/')
     }
@@ -101,7 +101,7 @@ impl TreePath {
         self.components().count()
     }
 
-    /// The last component.
+    /// Returns the last component.
     pub fn name(&self) -> &[u8] {
         self.components().next_back().unwrap_or_default()
     }
@@ -119,7 +119,7 @@ impl TreePath {
             && self.0[other.0.len()] == b'/'
     }
 
-    /// The bytes, joined by `/`.
+    /// Returns the bytes, joined by `/`.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -155,14 +155,14 @@ impl Ord for TreePath {
     /// suffices.
     fn cmp(&self, other: &Self) -> Ordering {
         let (ours, theirs) = (&self.0[..], &other.0[..]);
-        let at = alike(ours, theirs);
+        let at = common_prefix_len(ours, theirs);
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
         ours.get(at).map(rank).cmp(&theirs.get(at).map(rank))
     }
 }
 
 /// Returns the length of the common prefix. This dominates the planning time of a large folder.
-fn alike(ours: &[u8], theirs: &[u8]) -> usize {
+fn common_prefix_len(ours: &[u8], theirs: &[u8]) -> usize {
     let mut at = 0;
     for (ours, theirs) in ours.as_chunks::<8>().0.iter().zip(theirs.as_chunks::<8>().0) {
         let differing = u64::from_le_bytes(*ours) ^ u64::from_le_bytes(*theirs);
@@ -209,7 +209,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_could_leave_the_root_is_no_path() {
+    fn escaping_paths_are_rejected() {
         for bad in
             [&b""[..], b"..", b"a/..", b"../a", b"/a", b"a//b", b"a/", b".", b"a/./b", b"a\0"]
         {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn it_prints_without_terminal_tricks() {
+    fn display_escapes_control_characters() {
         let path = TreePath::from_bytes("a\x1b[2J\u{fc}/\u{9b}".as_bytes()).unwrap();
         assert_eq!(path.to_string(), "a\\u{1b}[2Jü/\\u{9b}");
         assert_eq!(TreePath::from_bytes(b"x\xff").unwrap().to_string(), "x\\xff");
@@ -241,7 +241,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_below_a_directory_follows_it_without_a_gap(
+        fn descendants_are_contiguous(
             names in prop::collection::btree_set("[a-c!/-]{1,6}", 1..30),
         ) {
             let mut paths: Vec<TreePath> =

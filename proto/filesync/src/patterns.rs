@@ -105,7 +105,7 @@ impl Patterns {
         self.0.is_empty()
     }
 
-    /// The last pattern that matches a path, which is relative to the file's directory.
+    /// Returns the last pattern that matches a path, which is relative to the file's directory.
     pub(crate) fn matching(&self, path: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
         match self.0.matched(Path::new(OsStr::from_bytes(path)), is_directory) {
             Match::None => None,
@@ -129,7 +129,7 @@ impl<'a> Pattern<'a> {
     }
 }
 
-/// The lines of a file, without blank lines and comments.
+/// Returns the lines of a file, without blank lines and comments.
 pub(crate) fn lines(file: &[u8], grammar: Grammar) -> Result<Vec<Vec<u8>>, Problem> {
     if file.len() > RULES_BYTES_MAX {
         return Err(Problem::TooLarge);

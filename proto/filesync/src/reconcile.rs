@@ -5,19 +5,22 @@
 //! not reach the client. Steps are in path order, parents first.
 
 pub mod groups;
+mod hierarchy;
 mod one_way;
-mod places;
 mod region;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::decide::{Decision, Node, Side, What, decide, may_be_unchanged};
+use crate::decide::{Decision, Node, NodeKind, Side, decide, may_be_unchanged};
+use crate::direction::{DirectionRules, SyncDirection};
 use crate::guard::{self, Held};
 use crate::path::TreePath;
-use crate::ways::{Way, Ways};
 
-pub use region::{Row, below, region, together};
+pub use region::{Row, below, region, zip_trees};
+
+#[doc(hidden)]
+pub use crate::compat::aliases::{Facts, together};
 
 /// A tree, reduced to the data that decisions need.
 pub type Nodes = BTreeMap<TreePath, Node>;
@@ -52,7 +55,7 @@ pub const MASS_DELETION_FILES: usize = 100;
 
 /// The inputs of a plan other than the trees.
 #[derive(Clone, Copy)]
-pub struct Facts<'a> {
+pub struct PlanContext<'a> {
     /// A git command holds a lock on either side.
     pub git_locked: bool,
     /// Reports whether the user accepted a guarded path.
@@ -66,14 +69,14 @@ pub struct Facts<'a> {
     /// guest could just as well overwrite every file.)
     pub kept_by_git: &'a dyn Fn(&TreePath) -> bool,
     /// The upload-only and download-only rules.
-    pub ways: &'a Ways,
+    pub ways: &'a DirectionRules,
     /// One-way paths with this direction are restored if deleted at their destination.
-    pub brings_back: Option<Way>,
+    pub brings_back: Option<SyncDirection>,
     /// Reports whether both sides have the files of the linked worktree with this `gitdir` file.
     pub has_worktree: &'a dyn Fn(&TreePath) -> bool,
 }
 
-impl fmt::Debug for Facts<'_> {
+impl fmt::Debug for PlanContext<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Facts").field("git_locked", &self.git_locked).finish_non_exhaustive()
     }
@@ -85,13 +88,13 @@ pub fn reconcile(
     bases: &Nodes,
     laptop: &Nodes,
     guest: &Nodes,
-    facts: Facts<'_>,
+    context: PlanContext<'_>,
 ) -> BTreeMap<TreePath, Step> {
-    let trees = Trees { bases, laptop, guest, facts };
+    let trees = Trees { bases, laptop, guest, context };
     let mut steps: BTreeMap<TreePath, Step> = trees.first_steps();
-    hold_mass_deletion(facts, bases, &mut steps);
-    places::keep_needed_directories(&trees, &mut steps);
-    places::find_places(&trees, &mut steps);
+    hold_mass_deletion(context, bases, &mut steps);
+    hierarchy::keep_needed_directories(&trees, &mut steps);
+    hierarchy::apply_ancestor_rules(&trees, &mut steps);
     steps
 }
 
@@ -100,7 +103,7 @@ struct Trees<'a> {
     bases: &'a Nodes,
     laptop: &'a Nodes,
     guest: &'a Nodes,
-    facts: Facts<'a>,
+    context: PlanContext<'a>,
 }
 
 impl Trees<'_> {
@@ -121,8 +124,8 @@ impl Trees<'_> {
         let way = self.way(path);
         if guard::goes_up_only(path) {
             // Never downloaded, and not uploaded either inside a download-only directory.
-            let stays = way == Some(Way::Down) && decision != Decision::Settled;
-            let held = Step::Held(Held::OneWay(Way::Down));
+            let stays = way == Some(SyncDirection::Down) && decision != Decision::Settled;
+            let held = Step::Held(Held::OneWay(SyncDirection::Down));
             return if stays { held } else { self.up_only(path, decision) };
         }
         let left = way.map_or(Ok(decision), |way| one_way::one_way(self, way, path, decision));
@@ -153,14 +156,14 @@ impl Trees<'_> {
     /// Plans an upload-only git file: the client's version always wins.
     fn up_only(&self, path: &TreePath, decision: Decision) -> Step {
         let laptop = self.laptop.get(path);
-        if self.facts.git_locked {
+        if self.context.git_locked {
             return Step::Held(Held::GitLocked);
         }
         let is_linked = path.parent().is_some_and(|git| git.name() != b".git");
         match (laptop, decision) {
             // The index is deleted together with its linked worktree.
             (Some(_), Decision::RemoveFrom(_)) if is_linked => {
-                let accepted = (self.facts.accepted)(path);
+                let accepted = (self.context.accepted)(path);
                 if accepted { Step::RemoveLaptop } else { Step::Held(Held::Git) }
             }
             (None, Decision::Take(..) | Decision::Compare)
@@ -183,7 +186,7 @@ impl Trees<'_> {
 
     /// Returns the reason that this step must not be applied to the client, if any.
     fn held(&self, path: &TreePath, step: Step) -> Option<Held> {
-        if self.facts.git_locked
+        if self.context.git_locked
             && guard::waits_for_git(path)
             && !matches!(step, Step::Adopt | Step::Forget)
         {
@@ -201,7 +204,7 @@ impl Trees<'_> {
             | Step::Compare
             | Step::Held(_) => return None,
         }
-        self.guarded(path).filter(|_| !(self.facts.accepted)(path))
+        self.guarded(path).filter(|_| !(self.context.accepted)(path))
     }
 
     /// Returns the reason that the guest's version of a path is guarded, if any.
@@ -214,11 +217,11 @@ impl Trees<'_> {
             .filter(|_| !self.is_of_worktree(path))
             .map(|held| if is_renewed { Held::UpOnly } else { held });
         let by_kind = match guest.map(|node| &node.what) {
-            Some(What::Symlink(target)) => {
+            Some(NodeKind::Symlink(target)) => {
                 guard::symlink_held(path, target).or_else(|| self.new_kind_held(path))
             }
-            Some(What::File { .. }) => self.new_kind_held(path),
-            Some(What::Directory) => None,
+            Some(NodeKind::File { .. }) => self.new_kind_held(path),
+            Some(NodeKind::Directory) => None,
             None => guard::dot_git_held(path).filter(|_| !self.is_directory(Side::Laptop, path)),
         };
         by_name.or(by_kind).or_else(|| self.completes_repository(path).then_some(Held::Git))
@@ -229,7 +232,7 @@ impl Trees<'_> {
     fn completes_repository(&self, path: &TreePath) -> bool {
         let has_head = |directory: TreePath| {
             let head = directory.join(b"HEAD").ok().and_then(|head| self.laptop.get(&head));
-            head.is_some_and(|node| node.what != What::Directory)
+            head.is_some_and(|node| node.what != NodeKind::Directory)
         };
         path.name().eq_ignore_ascii_case(b"objects")
             && !self.laptop.contains_key(path)
@@ -252,7 +255,7 @@ impl Trees<'_> {
         guard::gitdir_of(path).is_some_and(|gitdir| {
             self.laptop.contains_key(&gitdir)
                 && self.guest.contains_key(&gitdir)
-                && (self.facts.has_worktree)(&gitdir)
+                && (self.context.has_worktree)(&gitdir)
         })
     }
 
@@ -264,14 +267,14 @@ impl Trees<'_> {
     }
 
     /// Returns the only direction in which a path syncs; `None` for both.
-    fn way(&self, path: &TreePath) -> Option<Way> {
-        if self.facts.ways.is_empty() {
+    fn way(&self, path: &TreePath) -> Option<SyncDirection> {
+        if self.context.ways.is_empty() {
             return None;
         }
         let is_directory = [self.bases, self.laptop, self.guest]
             .iter()
-            .any(|tree| tree.get(path).is_some_and(|node| node.what == What::Directory));
-        self.facts.ways.of(path, is_directory)
+            .any(|tree| tree.get(path).is_some_and(|node| node.what == NodeKind::Directory));
+        self.context.ways.of(path, is_directory)
     }
 
     fn node(&self, side: Side, path: &TreePath) -> Option<&Node> {
@@ -282,26 +285,30 @@ impl Trees<'_> {
     }
 
     fn is_directory(&self, side: Side, path: &TreePath) -> bool {
-        self.node(side, path).is_some_and(|node| node.what == What::Directory)
+        self.node(side, path).is_some_and(|node| node.what == NodeKind::Directory)
     }
 }
 
-fn hold_mass_deletion(facts: Facts<'_>, bases: &Nodes, steps: &mut BTreeMap<TreePath, Step>) {
+fn hold_mass_deletion(
+    context: PlanContext<'_>,
+    bases: &Nodes,
+    steps: &mut BTreeMap<TreePath, Step>,
+) {
     let is_file =
-        |path: &TreePath| bases.get(path).is_some_and(|node| node.what != What::Directory);
+        |path: &TreePath| bases.get(path).is_some_and(|node| node.what != NodeKind::Directory);
     let counts = |(path, step): &(&TreePath, &Step)| {
-        **step == Step::RemoveLaptop && is_file(path) && !(facts.kept_by_git)(path)
+        **step == Step::RemoveLaptop && is_file(path) && !(context.kept_by_git)(path)
     };
     let removed = steps.iter().filter(counts).count();
-    if removed == 0 || (removed + facts.removed) * 2 < MASS_DELETION_FILES {
+    if removed == 0 || (removed + context.removed) * 2 < MASS_DELETION_FILES {
         return;
     }
-    let (removed, files) = (removed + facts.removed, (facts.files)() + facts.removed);
+    let (removed, files) = (removed + context.removed, (context.files)() + context.removed);
     if files < MASS_DELETION_FILES || removed * 2 <= files {
         return;
     }
     for (path, step) in steps.iter_mut().filter(|(_, step)| **step == Step::RemoveLaptop) {
-        if !(facts.accepted)(path) && !(facts.kept_by_git)(path) {
+        if !(context.accepted)(path) && !(context.kept_by_git)(path) {
             *step = Step::Held(Held::MassDeletion);
         }
     }

@@ -26,13 +26,16 @@ use rustix::io::Errno;
 
 pub use apply::{Outcome, Owner, Stage, Staged, StagedFile};
 pub use listing::Listing;
-pub use part::{PARTS_KEPT_MAX, Part, Parts};
-pub use read::{Read, Reading, content_of, read_blocks, read_small};
+pub use part::{PARTIAL_FILE_TIMEOUT, Part, Parts};
+pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;
-pub use scan::{ENTRIES_MAX, LISTED_MAX, Left, Scan, ScanOptions, scan};
+pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, Scan, ScanOptions, scan};
 
-use crate::entry::{Entry, Holds, Kind, Stamp};
+use crate::entry::{Entry, EntryData, Kind, Stamp};
 use crate::path::TreePath;
+
+#[doc(hidden)]
+pub use crate::compat::aliases::{Left, PARTS_KEPT_MAX, Reading};
 
 /// Minimum age of a modification for its stamp to be trusted: twice the coarsest kernel clock tick.
 const RACY_NS: i128 = 20_000_000;
@@ -75,13 +78,13 @@ impl Root {
 
     /// Returns the current entry at a path; `None` if it is missing or an ancestor is not a
     /// directory.
-    pub fn look(&self, path: &TreePath) -> io::Result<Option<Entry>> {
+    pub fn stat(&self, path: &TreePath) -> io::Result<Option<Entry>> {
         let parent = match self.parent(path) {
             Ok(parent) => parent,
             Err(error) if is_absence(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
-        match look_at(parent.as_fd(), path.name()) {
+        match stat_at(parent.as_fd(), path.name()) {
             Ok(found) => Ok(found.entry),
             Err(error) if is_absence(&error) => Ok(None),
             Err(error) => Err(error),
@@ -90,8 +93,8 @@ impl Root {
 
     /// Returns whether a file still has the stamp of `earlier`, so that data read in between
     /// belongs to that version.
-    pub fn is_still(&self, path: &TreePath, earlier: &Entry) -> bool {
-        self.look(path).ok().flatten().is_some_and(|now| now.stamp == earlier.stamp)
+    pub fn is_unchanged(&self, path: &TreePath, earlier: &Entry) -> bool {
+        self.stat(path).ok().flatten().is_some_and(|now| now.stamp == earlier.stamp)
     }
 
     /// Returns whether a process has this file open for writing, as far as the file system can
@@ -103,14 +106,14 @@ impl Root {
 
     /// Returns whether a file has several hard links.
     pub fn is_hard_linked(&self, path: &TreePath) -> bool {
-        let found = self.parent(path).and_then(|parent| look_at(parent.as_fd(), path.name()));
-        found.is_ok_and(|Found { stat, entry }| {
+        let found = self.parent(path).and_then(|parent| stat_at(parent.as_fd(), path.name()));
+        found.is_ok_and(|StatResult { stat, entry }| {
             stat.st_nlink > 1 && entry.is_some_and(|entry| entry.kind == Kind::File)
         })
     }
 
     /// Returns whether a file of any type exists at a path.
-    pub fn is_taken(&self, path: &TreePath) -> io::Result<bool> {
+    pub fn exists(&self, path: &TreePath) -> io::Result<bool> {
         let found = self
             .parent(path)
             .and_then(|parent| Ok(sys::statat(&parent, path.name(), AtFlags::SYMLINK_NOFOLLOW)?));
@@ -159,24 +162,24 @@ impl Root {
     }
 }
 
-/// The result of [`look_at`].
-struct Found {
+/// The result of [`stat_at`].
+struct StatResult {
     stat: Stat,
     /// `None` for file types that are not synced.
     entry: Option<Entry>,
 }
 
 /// Stats a name in a directory without following symlinks.
-fn look_at(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Found> {
+fn stat_at(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<StatResult> {
     let stat = sys::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let mut entry = entry_of(&stat);
     if let Some(entry) = &mut entry
         && entry.kind == Kind::Symlink
     {
         let target = sys::readlinkat(directory, name, Vec::new())?.into_bytes();
-        entry.holds = Some(Box::new(Holds::Target(target)));
+        entry.holds = Some(Box::new(EntryData::Target(target)));
     }
-    Ok(Found { stat, entry })
+    Ok(StatResult { stat, entry })
 }
 
 #[expect(clippy::cast_possible_wrap, reason = "nanoseconds are below 2^30")]

@@ -11,10 +11,13 @@ use towline_proto::frame::{Frame, FrameError};
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
+use crate::compression::Decompressor;
 use crate::content::{BLOCK, ContentId};
 use crate::entry::{Entry, EntryError, Stamp};
-use crate::packed::Unpacker;
 use crate::path::{PathError, TreePath};
+
+#[doc(hidden)]
+pub use crate::compat::aliases::{Beginning, beginnings};
 
 /// The frame kinds. `files.proto` documents their payloads and order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +144,7 @@ pub enum Payload {
 
 /// The prefix of a file that the receiver has from an interrupted transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Beginning {
+pub struct ReceivedPrefix {
     /// The file's stamp when it was sent.
     pub stamp: Stamp,
     /// The length of the prefix.
@@ -202,9 +205,9 @@ pub fn paths(messages: Vec<v1::FilesPath>) -> Result<Vec<TreePath>, WireError> {
 }
 
 /// Decodes and validates the peer's partial files.
-pub fn beginnings(
+pub fn received_prefixes(
     messages: Vec<v1::FilesPart>,
-) -> Result<BTreeMap<TreePath, Beginning>, WireError> {
+) -> Result<BTreeMap<TreePath, ReceivedPrefix>, WireError> {
     bounded(messages.len())?;
     let mut all = BTreeMap::new();
     for part in messages {
@@ -212,7 +215,7 @@ pub fn beginnings(
         let (path, file) = Entry::from_wire(file)?;
         let file = file.ok_or(WireError::Missing("a kind"))?;
         let content = file.content().ok_or(WireError::Missing("the content of a part"))?;
-        all.insert(path, Beginning { stamp: file.stamp, bytes: part.bytes, content });
+        all.insert(path, ReceivedPrefix { stamp: file.stamp, bytes: part.bytes, content });
     }
     Ok(all)
 }
@@ -258,9 +261,9 @@ pub fn fuzz(bytes: &[u8]) {
     while let Ok(Some(frame)) = towline_proto::frame::decode(&mut buffer) {
         crate::chunks::fuzz(&mut node, &frame);
         if is(&frame, FilesKind::Packed)
-            && let Ok(mut unpacker) = Unpacker::new()
+            && let Ok(mut decompressor) = Decompressor::new()
         {
-            let _ = unpacker.unpack(&frame);
+            let _ = decompressor.decompress(&frame);
         }
         let _ = split_data(&frame);
         if let Ok(message) = frame.decode::<v1::FilesEntries>() {
@@ -275,7 +278,7 @@ pub fn fuzz(bytes: &[u8]) {
             let _ = ops(message);
         }
         if let Ok(message) = frame.decode::<v1::FilesReady>() {
-            let _ = beginnings(message.parts);
+            let _ = received_prefixes(message.parts);
         }
         let _ = frame.decode::<v1::FilesScanned>();
         let _ = frame.decode::<v1::FilesNews>();
@@ -299,7 +302,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn strange_entries_are_refused() {
+    fn invalid_entries_are_rejected() {
         let entry = |path: &[&[u8]], mode, kind: i32, target: &[u8]| v1::Entry {
             path: path.iter().map(|name| name.to_vec()).collect(),
             mode,
@@ -327,7 +330,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(body in prop::collection::vec(any::<u8>(), 0..200), kind in 80u8..96) {
+        fn arbitrary_bytes_do_not_panic(body in prop::collection::vec(any::<u8>(), 0..200), kind in 80u8..96) {
             fuzz(&Frame { kind, body: body.into() }.to_bytes());
         }
     }

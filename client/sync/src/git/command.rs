@@ -11,7 +11,8 @@ use tokio::process::Command;
 /// Long enough for git to compare two commits of a large repository.
 const GIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A git command for one working tree. Git never searches for the repository: a sandbox could mislead it.
+/// Returns a git command for one working tree. Git never searches for the repository: a sandbox
+/// could mislead it.
 pub(crate) fn git(git_directory: &Path, top: &Path) -> Command {
     let mut command = Command::new("git");
     command.arg("--git-dir").arg(git_directory).arg("--work-tree").arg(top).current_dir(top);

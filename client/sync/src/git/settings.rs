@@ -79,7 +79,7 @@ async fn config(worktree: Option<&Worktree>, arguments: &[&str]) -> io::Result<V
     })
 }
 
-/// The default of `core.excludesFile`, if its directory is accessible.
+/// Returns the default of `core.excludesFile`, if its directory is accessible.
 fn default_excludes() -> Option<PathBuf> {
     let variable =
         |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);

@@ -20,7 +20,7 @@ pub(crate) struct Worktree {
 }
 
 impl Worktree {
-    /// The working tree that a folder is part of.
+    /// Returns the working tree that a folder is part of.
     pub(crate) fn around(folder: &Path) -> io::Result<Option<Self>> {
         if let Some(own) = Self::configured_at(folder)? {
             return Ok(Some(own));
@@ -30,8 +30,9 @@ impl Worktree {
         enclosing.map_or_else(|| Self::at(folder), |enclosing| Ok(Some(enclosing)))
     }
 
-    /// The working tree at `top`, if its repository has a `config`. A sandbox cannot create or remove that file, so
-    /// it cannot escape the enclosing repository's ignore rules with `git init`.
+    /// Returns the working tree at `top`, if its repository has a `config`. A sandbox cannot create
+    /// or remove that file, so it cannot escape the enclosing repository's ignore rules with `git
+    /// init`.
     pub(crate) fn configured_at(top: &Path) -> io::Result<Option<Self>> {
         let Some(worktree) = Self::at(top)? else { return Ok(None) };
         let config = worktree.config();
@@ -65,7 +66,7 @@ pub(crate) fn read_bounded(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The path that a file holds after `prefix`, resolved from the file's directory.
+/// Returns the path that a file holds after `prefix`, resolved from the file's directory.
 fn path_in(file: &Path, prefix: &[u8]) -> io::Result<Option<PathBuf>> {
     let text = read_bounded(file, PATH_FILE_BYTES_MAX)?;
     let path = text.trim_ascii_end().strip_prefix(prefix).filter(|path| !path.is_empty());

@@ -109,7 +109,7 @@ async fn a_second_sandbox_a_rename_and_a_change_in_a_long_file_cost_few_bytes() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edit_asks_the_node_nothing() {
+async fn a_small_edit_makes_no_chunk_offer() {
     let (node, pair) = (Node::new(64), Pair::new());
     fs::write(pair.laptop().join("main.rs"), noise(0, 200 << 10)).unwrap();
     node.push(&pair).await;
@@ -117,7 +117,7 @@ async fn an_edit_asks_the_node_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_of_the_node_do_not_wait_behind_those_who_want_a_barrier() {
+async fn barrier_requests_do_not_block_chunk_replies() {
     let (node, pair) = (Node::new(64), Pair::new());
     fs::write(pair.laptop().join("weights"), noise(0, 40 << 20)).unwrap();
     let live = pair.keep(node.opener(&pair));
@@ -126,8 +126,8 @@ async fn answers_of_the_node_do_not_wait_behind_those_who_want_a_barrier() {
         while node.sent.load(Ordering::Relaxed) < number * MIB {
             tokio::task::yield_now().await;
         }
-        let asker = live.asker();
-        all.spawn(async move { barrier(&asker, Direction::Up).await });
+        let handle = live.handle();
+        all.spawn(async move { barrier(&handle, Direction::Up).await });
     }
     all.join_all().await;
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
@@ -135,7 +135,7 @@ async fn answers_of_the_node_do_not_wait_behind_those_who_want_a_barrier() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn trees_end_alike_wherever_the_link_is_cut_and_whatever_the_store_loses() {
+async fn trees_converge_despite_broken_links_and_eviction() {
     let (node, pair, mut random) = (Node::new(4), Pair::quick(), Random::new(1));
     let live = pair.keep(node.opener(&pair));
     for step in 0..60 {
@@ -152,8 +152,8 @@ async fn trees_end_alike_wherever_the_link_is_cut_and_whatever_the_store_loses()
                 fs::write(file.path(), noise(step, random.below(300_000))).unwrap();
             }
         }
-        barrier(&live.asker(), Direction::Up).await;
-        barrier(&live.asker(), Direction::Down).await;
+        barrier(&live.handle(), Direction::Up).await;
+        barrier(&live.handle(), Direction::Down).await;
         assert_eq!(tree(pair.laptop()), tree(pair.guest()), "step {step}");
     }
     live.end().await;

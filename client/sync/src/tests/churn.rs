@@ -13,12 +13,12 @@ const SEEDS: u64 = 6;
 const STEPS: u32 = 300;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_owns_a_file_decides_what_becomes_of_it() {
+async fn edits_to_disjoint_files_never_conflict() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     for seed in 1..=number("TOWLINE_CHURN_SEEDS").unwrap_or(SEEDS) {
         let pair = Pair::quick();
         let live = pair.keep(pair.opener());
-        barrier(&live.asker(), Direction::Up).await;
+        barrier(&live.handle(), Direction::Up).await;
         let owners = [("here", pair.laptop()), ("there", pair.guest())];
         let work = owners.map(|(name, side)| {
             let (random, side) =
@@ -29,7 +29,7 @@ async fn who_owns_a_file_decides_what_becomes_of_it() {
             work.await.unwrap();
         }
         let wanted = owners.map(|(name, side)| tree(&side.join(name)));
-        let report = barrier(&live.asker(), Direction::Down).await;
+        let report = barrier(&live.handle(), Direction::Down).await;
         eprintln!("seed {seed}: {} up, {} down", report.went_up, report.came_down);
         assert!(report.conflicts.is_empty(), "{:?}", report.conflicts);
         assert!(report.unsettled.is_empty(), "{:?}", report.unsettled);

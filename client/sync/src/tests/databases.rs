@@ -26,7 +26,7 @@ fn insert(side: &Path, name: &str, crashes: bool) {
     assert_eq!(side.join("app.db-wal").exists(), crashes);
 }
 
-/// The writers whose rows a database has; it must be intact.
+/// Returns the writers whose rows a database has; it must be intact.
 fn writers(database: &Path) -> String {
     assert_eq!(sql(database, &["pragma integrity_check"]), "ok");
     sql(database, &["select group_concat(who) from (select distinct who from t order by 1)"])
@@ -88,12 +88,12 @@ async fn nothing_moves_while_either_side_has_the_database_open() {
         insert(sides[changed], "new", true);
         let (writer, before) = (open(&sides[opened].join("app.db")), tree(sides[1 - changed]));
         let live = pair.keep(pair.opener());
-        let report = barrier(&live.asker(), Direction::Down).await;
+        let report = barrier(&live.handle(), Direction::Down).await;
         assert!(report.lines()[0].contains("the database is open for writing"), "{report:?}");
         assert_eq!(report.only_there, changed == 1);
         assert_eq!(tree(sides[1 - changed]), before);
         drop(writer);
-        barrier(&live.asker(), Direction::Up).await;
+        barrier(&live.handle(), Direction::Up).await;
         live.end().await;
         assert_eq!(writers(&sides[1 - changed].join("app.db")), "base,new");
     }
@@ -103,7 +103,7 @@ async fn nothing_moves_while_either_side_has_the_database_open() {
 async fn a_group_follows_without_a_barrier() {
     let pair = synced_database().await;
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     insert(pair.guest(), "sandbox", true);
     eventually("the log comes", || pair.laptop().join("app.db-wal").exists()).await;
     live.end().await;

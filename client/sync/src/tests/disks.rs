@@ -43,7 +43,7 @@ fn mount(directory: &Path, options: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_here_is_said_and_loses_nothing() {
+async fn a_full_disk_here_is_reported_and_loses_nothing() {
     if !is_inside("a_full_disk_here") {
         return;
     }
@@ -62,7 +62,7 @@ async fn a_full_disk_here_is_said_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_in_the_sandbox_is_said_and_loses_nothing() {
+async fn a_full_disk_in_the_sandbox_is_reported_and_loses_nothing() {
     if !is_inside("a_full_disk_in_the_sandbox") {
         return;
     }
@@ -85,7 +85,7 @@ async fn a_full_disk_in_the_sandbox_is_said_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_only_folder_goes_up_and_what_cannot_come_is_named() {
+async fn a_read_only_folder_uploads_and_reports_failed_downloads() {
     if !is_inside("a_read_only_folder") {
         return;
     }
@@ -115,7 +115,7 @@ async fn a_read_only_folder_goes_up_and_what_cannot_come_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn folders_that_cannot_be_watched_are_synced_by_barriers_and_each_is_named_once() {
+async fn folders_that_cannot_be_watched_sync_at_barriers_with_one_warning() {
     if !is_inside("folders_that_cannot_be_watched") {
         return;
     }

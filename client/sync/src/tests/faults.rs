@@ -12,7 +12,7 @@ use towline_proto::v1::FilesOpen;
 use super::support::{Ends, Pair, framed, read, serve, tree, write};
 use crate::Direction;
 
-/// A stream that is cut after so many bytes in one of its directions.
+/// Returns a stream that is cut after so many bytes in one of its directions.
 pub(super) fn cut_after(guest: PathBuf, open: FilesOpen, bytes: u64, up: bool) -> Ends {
     let (near, middle_near) = duplex(16 << 10);
     let (middle_far, far) = duplex(16 << 10);
@@ -145,7 +145,7 @@ async fn edits_during_a_barrier_are_never_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edit_in_the_sandbox_since_the_last_look_is_not_overwritten() {
+async fn a_remote_edit_after_the_last_scan_is_not_overwritten() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "base");
     pair.push().await;

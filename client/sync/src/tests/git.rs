@@ -8,7 +8,7 @@ use std::process::Command;
 use super::support::{Pair, barrier, eventually, read, write};
 use crate::Direction;
 
-/// A git command that ignores this machine's configuration.
+/// Returns a git command that ignores this machine's configuration.
 pub(super) fn git_command(folder: &Path, arguments: &[&str]) -> Command {
     let mut git = Command::new("git");
     git.args(["-c", "user.name=Ada", "-c", "user.email=ada@example.org"]);
@@ -24,7 +24,8 @@ pub(super) fn git(folder: &Path, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A repository with two files in its first commit, on both sides; `None` where git is not installed.
+/// Returns a repository with two files in its first commit, on both sides; `None` where git is not
+/// installed.
 async fn repository() -> Option<Pair> {
     if Command::new("git").arg("--version").output().is_err() {
         eprintln!("SKIPPED: git is not installed");
@@ -46,7 +47,7 @@ fn status(folder: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_in_the_sandbox_stages_nothing_here_and_unstages_nothing() {
+async fn a_remote_commit_preserves_locally_staged_changes() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     write(&guest.join("a"), "edited there");
@@ -72,7 +73,7 @@ async fn a_commit_in_the_sandbox_stages_nothing_here_and_unstages_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_commit_that_comes_from_the_sandbox_leaves_nothing_to_do_here() {
+async fn a_remote_first_commit_leaves_the_local_status_clean() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     write(&laptop.join("sub/x"), "x");
@@ -85,7 +86,7 @@ async fn a_first_commit_that_comes_from_the_sandbox_leaves_nothing_to_do_here() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_in_the_sandbox_does_not_get_what_stays_here() {
+async fn a_remote_commit_does_not_expose_local_only_files() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     write(&laptop.join(".gitignore"), "/private/\n");
@@ -102,10 +103,10 @@ async fn a_commit_in_the_sandbox_does_not_get_what_stays_here() {
     git(guest, &["commit", "--quiet", "-m", "bait"]);
     fs::remove_dir_all(guest.join("later")).unwrap();
     let is_safe = || {
-        let there = [".env", "private/notes"].map(|path| read(&guest.join(path)));
-        let here = [".env", "private/notes"].map(|path| read(&laptop.join(path)));
-        assert_eq!(there, ["bait", "bait"]);
-        assert_eq!(here, ["PASSWORD=mine", "mine"]);
+        let remote = [".env", "private/notes"].map(|path| read(&guest.join(path)));
+        let local = [".env", "private/notes"].map(|path| read(&laptop.join(path)));
+        assert_eq!(remote, ["bait", "bait"]);
+        assert_eq!(local, ["PASSWORD=mine", "mine"]);
     };
     for _ in 0..2 {
         pair.pull().await;
@@ -123,14 +124,14 @@ async fn a_commit_in_the_sandbox_does_not_get_what_stays_here() {
     let report = pair.push().await;
     assert_eq!(read(&guest.join(".env")), "bait");
     let lines = report.lines().join("\n");
-    assert!(lines.contains("a line `!.env` in .towignore lets it"), "{lines}");
+    assert!(lines.contains("a line `!.env` in .towignore allows the upload"), "{lines}");
     write(&laptop.join(".towignore"), "!.env\n");
     pair.push().await;
     assert_eq!(read(&guest.join(".env")), "PASSWORD=mine", "now it was asked for");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn looking_here_unstages_nothing_there() {
+async fn a_local_git_status_unstages_nothing_remotely() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     write(&guest.join("d/new"), "staged there");
@@ -152,37 +153,37 @@ async fn looking_here_unstages_nothing_there() {
 
 /// The two sides have different paths in this test, so the worktree's `.git` uses a relative path.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worktree_in_the_folder_is_right_on_both_sides() {
+async fn a_worktree_in_the_folder_works_on_both_sides() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
-    let [here, there] = [laptop, guest].map(|side| side.join("sub/tree"));
+    let [local, remote] = [laptop, guest].map(|side| side.join("sub/tree"));
     git(laptop, &["worktree", "add", "--quiet", "-b", "side", "sub/tree"]);
-    write(&here.join(".git"), "gitdir: ../../.git/worktrees/tree\n");
+    write(&local.join(".git"), "gitdir: ../../.git/worktrees/tree\n");
     pair.push().await;
-    assert_eq!(status(&there), "");
-    write(&there.join("a"), "edited there");
-    write(&there.join("new"), "made there");
-    git(&there, &["add", "--all"]);
-    git(&there, &["commit", "--quiet", "-m", "second"]);
+    assert_eq!(status(&remote), "");
+    write(&remote.join("a"), "edited there");
+    write(&remote.join("new"), "made there");
+    git(&remote, &["add", "--all"]);
+    git(&remote, &["commit", "--quiet", "-m", "second"]);
     assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
-    assert_eq!(git(&here, &["log", "-1", "--format=%s"]), "second\n");
-    assert_eq!((status(&here), status(&there)), (String::new(), String::new()));
+    assert_eq!(git(&local, &["log", "-1", "--format=%s"]), "second\n");
+    assert_eq!((status(&local), status(&remote)), (String::new(), String::new()));
 
-    git(&there, &["checkout", "--quiet", "-b", "third", "HEAD~1"]);
+    git(&remote, &["checkout", "--quiet", "-b", "third", "HEAD~1"]);
     assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
-    assert_eq!((status(&here), status(&there)), (String::new(), String::new()));
+    assert_eq!((status(&local), status(&remote)), (String::new(), String::new()));
     let all = git(laptop, &["worktree", "list"]);
     assert!(all.contains("[third]") && !all.contains("prunable"), "{all}");
-    write(&here.join("a"), "edited here");
-    git(&here, &["commit", "--quiet", "--all", "-m", "fourth"]);
+    write(&local.join("a"), "edited here");
+    git(&local, &["commit", "--quiet", "--all", "-m", "fourth"]);
     pair.push().await;
-    assert_eq!((status(&here), status(&there)), (String::new(), String::new()));
+    assert_eq!((status(&local), status(&remote)), (String::new(), String::new()));
     for side in [laptop, guest] {
         git(side, &["fsck", "--strict"]);
     }
     git(laptop, &["worktree", "remove", "sub/tree"]);
     pair.push().await;
-    assert!(!there.exists() && !guest.join(".git/worktrees/tree").exists());
+    assert!(!remote.exists() && !guest.join(".git/worktrees/tree").exists());
 }
 
 /// Its checked-out files would not be updated.
@@ -191,18 +192,18 @@ async fn a_worktree_outside_the_folder_stays_at_its_branch() {
     let Some(pair) = repository().await else { return };
     git(pair.laptop(), &["worktree", "add", "--quiet", "-b", "side", "../outside"]);
     pair.push().await;
-    let [here, there] =
+    let [local, remote] =
         [pair.laptop(), pair.guest()].map(|side| side.join(".git/worktrees/outside/HEAD"));
-    write(&there, "ref: refs/heads/main\n");
+    write(&remote, "ref: refs/heads/main\n");
     assert_eq!(pair.pull().await.held.len(), 1);
-    fs::remove_file(&there).unwrap();
+    fs::remove_file(&remote).unwrap();
     assert_eq!(pair.pull().await.held.len(), 1);
-    assert_eq!(read(&here), "ref: refs/heads/side\n");
+    assert_eq!(read(&local), "ref: refs/heads/side\n");
 }
 
 /// Checking out an older commit that lacks most files is not a mass deletion.
 #[tokio::test(flavor = "multi_thread")]
-async fn files_that_a_commit_lacks_go_and_come_with_it() {
+async fn checking_out_a_smaller_commit_is_no_mass_deletion() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     for number in 0..150 {
@@ -235,7 +236,7 @@ async fn files_that_a_commit_lacks_go_and_come_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_kept_aside_is_in_no_commit() {
+async fn conflict_copies_are_hidden_from_git() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     write(&laptop.join("a"), "mine");
@@ -247,7 +248,7 @@ async fn what_is_kept_aside_is_in_no_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn loose_objects_go_when_they_are_packed_and_count_for_nothing() {
+async fn packing_loose_objects_is_no_mass_deletion() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     for number in 0..110 {
@@ -275,26 +276,27 @@ async fn loose_objects_go_when_they_are_packed_and_count_for_nothing() {
 
 /// As in projects that once wrote their Makefile by hand.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_branch_tracks_and_another_ignores_follows_whoever_changes_between_them() {
+async fn a_file_tracked_on_one_branch_and_ignored_on_another_follows_checkouts() {
     let Some(pair) = repository().await else { return };
-    let (here, there) = (pair.laptop(), pair.guest());
+    let (local, remote) = (pair.laptop(), pair.guest());
     let branches = [("old", "Makefile", "old"), ("older", "Makefile", "older")];
     for (branch, file, text) in branches.into_iter().chain([("new", ".gitignore", "Makefile\n")]) {
-        git(here, &["checkout", "--quiet", "-b", branch, "main"]);
-        write(&here.join(file), text);
-        git(here, &["add", "."]);
-        git(here, &["commit", "--quiet", "-m", branch]);
+        git(local, &["checkout", "--quiet", "-b", branch, "main"]);
+        write(&local.join(file), text);
+        git(local, &["add", "."]);
+        git(local, &["commit", "--quiet", "-m", branch]);
     }
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
-    let moves = [(there, "old"), (here, "older"), (there, "new"), (here, "old"), (here, "new")];
+    barrier(&live.handle(), Direction::Up).await;
+    let moves =
+        [(remote, "old"), (local, "older"), (remote, "new"), (local, "old"), (local, "new")];
     for (side, branch) in moves.repeat(2) {
         git(side, &["checkout", "--quiet", branch]);
         // Sync incrementally instead of in one barrier.
         let head = |side: &Path| read(&side.join(".git/HEAD"));
-        eventually("the other side follows", || head(here) == head(there)).await;
-        assert_eq!(barrier(&live.asker(), Direction::Down).await.lines(), Vec::<String>::new());
-        for side in [here, there] {
+        eventually("the other side follows", || head(local) == head(remote)).await;
+        assert_eq!(barrier(&live.handle(), Direction::Down).await.lines(), Vec::<String>::new());
+        for side in [local, remote] {
             let makefile = fs::read_to_string(side.join("Makefile")).ok();
             assert_eq!(makefile.as_deref(), Some(branch).filter(|branch| *branch != "new"));
             assert_eq!(git(side, &["--no-optional-locks", "status", "--porcelain"]), "");
@@ -316,42 +318,42 @@ async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_t
     git(guest, &["commit", "--quiet", "-m", "bait"]);
     write(&guest.join("planted"), "bait");
     git(guest, &["add", "--force", "."]);
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     write(&laptop.join("planted"), "mine by now");
     git(laptop, &["reset", "--quiet"]);
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     write(&guest.join(".gitignore"), "");
-    barrier(&live.asker(), Direction::Down).await;
-    assert_eq!(barrier(&live.asker(), Direction::Up).await.kept_back.len(), 2);
+    barrier(&live.handle(), Direction::Down).await;
+    assert_eq!(barrier(&live.handle(), Direction::Up).await.kept_back.len(), 2);
     assert_eq!(["notes", "planted"].map(|path| read(&guest.join(path))), ["bait", "bait"]);
     live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ignored_file_that_git_removes_goes_and_one_that_it_only_forgets_stays() {
+async fn git_rm_deletes_an_ignored_file_but_untracking_does_not() {
     let Some(pair) = repository().await else { return };
-    let (here, there) = (pair.laptop(), pair.guest());
-    write(&here.join(".gitignore"), "*.made\n");
+    let (local, remote) = (pair.laptop(), pair.guest());
+    write(&local.join(".gitignore"), "*.made\n");
     for name in ["0.made", "1.made", "2.made", "3.made"] {
-        write(&here.join(name), name);
+        write(&local.join(name), name);
     }
-    git(here, &["add", "--force", "."]);
-    git(here, &["commit", "--quiet", "-m", "ignored and tracked"]);
+    git(local, &["add", "--force", "."]);
+    git(local, &["commit", "--quiet", "-m", "ignored and tracked"]);
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
-    for (side, goes, stays) in [(here, "0.made", "1.made"), (there, "2.made", "3.made")] {
+    barrier(&live.handle(), Direction::Up).await;
+    for (side, goes, stays) in [(local, "0.made", "1.made"), (remote, "2.made", "3.made")] {
         git(side, &["rm", "--quiet", goes]);
         git(side, &["rm", "--quiet", "--cached", stays]);
         git(side, &["commit", "--quiet", "-m", "no more"]);
-        eventually(goes, || !here.join(goes).exists() && !there.join(goes).exists()).await;
-        barrier(&live.asker(), Direction::Down).await;
-        assert_eq!([here, there].map(|side| read(&side.join(stays))), [stays; 2]);
+        eventually(goes, || !local.join(goes).exists() && !remote.join(goes).exists()).await;
+        barrier(&live.handle(), Direction::Down).await;
+        assert_eq!([local, remote].map(|side| read(&side.join(stays))), [stays; 2]);
     }
     live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_one_sandbox_commits_brings_the_next_one_nothing() {
+async fn a_commit_in_one_sandbox_exposes_nothing_to_the_next() {
     for loosens_first in [false, true] {
         let Some(pair) = repository().await else { return };
         let (laptop, guest) = (pair.laptop(), pair.guest());
@@ -374,7 +376,7 @@ async fn a_name_that_one_sandbox_commits_brings_the_next_one_nothing() {
     }
 }
 
-/// A repository with a submodule at `vendor/lib`, on both sides.
+/// Returns a repository with a submodule at `vendor/lib`, on both sides.
 async fn with_submodule() -> Option<Pair> {
     let (pair, library) = (repository().await?, repository().await?);
     let url = library.laptop().to_str().unwrap();
@@ -387,51 +389,51 @@ async fn with_submodule() -> Option<Pair> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_in_a_submodule_leaves_the_status_clean() {
     let Some(pair) = with_submodule().await else { return };
-    let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join("vendor/lib"));
-    write(&here.join(".env"), "PASSWORD=mine");
-    write(&there.join(".env"), "bait");
-    write(&there.join("a"), "edited there");
-    write(&there.join("new"), "made there");
-    git(&there, &["add", "--all"]);
-    git(&there, &["commit", "--quiet", "-m", "second"]);
+    let [local, remote] = [pair.laptop(), pair.guest()].map(|side| side.join("vendor/lib"));
+    write(&local.join(".env"), "PASSWORD=mine");
+    write(&remote.join(".env"), "bait");
+    write(&remote.join("a"), "edited there");
+    write(&remote.join("new"), "made there");
+    git(&remote, &["add", "--all"]);
+    git(&remote, &["commit", "--quiet", "-m", "second"]);
     git(pair.guest(), &["commit", "--quiet", "--all", "-m", "newer submodule"]);
     assert_eq!(pair.pull().await.held, []);
-    assert_eq!(status(&here), "D  .env\n?? .env\n", "only the secret is left out");
-    git(&here, &["reset", "--quiet"]);
+    assert_eq!(status(&local), "D  .env\n?? .env\n", "only the secret is left out");
+    git(&local, &["reset", "--quiet"]);
     pair.push().await;
-    assert_eq!(read(&there.join(".env")), "bait");
+    assert_eq!(read(&remote.join(".env")), "bait");
 
-    git(&there, &["rm", "--quiet", "--cached", ".env"]);
-    git(&there, &["commit", "--quiet", "-m", "third"]);
+    git(&remote, &["rm", "--quiet", "--cached", ".env"]);
+    git(&remote, &["commit", "--quiet", "-m", "third"]);
     git(pair.guest(), &["commit", "--quiet", "--all", "-m", "newest submodule"]);
     pair.pull().await;
-    fs::remove_file(here.join(".env")).unwrap();
-    assert_eq!(git(&here, &["log", "-1", "--format=%s"]), "third\n");
-    assert_eq!((status(&here), status(pair.laptop())), (String::new(), String::new()));
+    fs::remove_file(local.join(".env")).unwrap();
+    assert_eq!(git(&local, &["log", "-1", "--format=%s"]), "third\n");
+    assert_eq!((status(&local), status(pair.laptop())), (String::new(), String::new()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lfs_objects_come_back_with_their_commits() {
     let Some(pair) = with_submodule().await else { return };
     for top in ["vendor/lib", ""] {
-        let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join(top));
-        git(&here, &["lfs", "install", "--local"]);
-        git(&here, &["lfs", "track", "*.bin"]);
+        let [local, remote] = [pair.laptop(), pair.guest()].map(|side| side.join(top));
+        git(&local, &["lfs", "install", "--local"]);
+        git(&local, &["lfs", "track", "*.bin"]);
         pair.push().await;
         for version in ["version 1", "version 2"] {
-            write(&there.join("model.bin"), version);
-            git(&there, &["add", "--all"]);
-            git(&there, &["commit", "--quiet", "-m", version]);
+            write(&remote.join("model.bin"), version);
+            git(&remote, &["add", "--all"]);
+            git(&remote, &["commit", "--quiet", "-m", version]);
         }
         let held = pair.pull().await.held;
         assert!(held.iter().all(|(path, _)| !path.to_string().contains("lfs")), "{held:?}");
-        assert_eq!(status(&here), "");
-        assert_eq!(git(&here, &["cat-file", "--filters", "HEAD~1:model.bin"]), "version 1");
+        assert_eq!(status(&local), "");
+        assert_eq!(git(&local, &["cat-file", "--filters", "HEAD~1:model.bin"]), "version 1");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refreshing_a_split_index_here_unstages_nothing_there() {
+async fn refreshing_a_local_split_index_unstages_nothing_remotely() {
     let Some(pair) = repository().await else { return };
     let (laptop, guest) = (pair.laptop(), pair.guest());
     git(laptop, &["config", "core.splitIndex", "true"]);

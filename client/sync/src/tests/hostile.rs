@@ -15,7 +15,7 @@ use super::support::{Ends, Pair, barrier, framed, read, tree, write};
 use crate::Direction;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_could_run_code_here_is_held_and_said() {
+async fn executable_config_is_held_and_reported() {
     let pair = Pair::new();
     write(&pair.laptop().join(".git/config"), "[core]\n");
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
@@ -68,7 +68,7 @@ async fn what_could_run_code_here_is_held_and_said() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_with_a_parent_swapped_for_a_symlink_is_not_left() {
+async fn a_parent_swapped_for_a_symlink_does_not_escape_the_folder() {
     let pair = Pair::new();
     let outside = tempfile::tempdir().unwrap();
     write(&pair.laptop().join("d/f"), "base");
@@ -165,7 +165,7 @@ fn content(entry: v1::Entry, inline: &[u8], streamed: bool) -> towline_proto::fr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frames_that_no_guest_sends_end_the_barrier_and_change_nothing() {
+async fn invalid_frames_fail_the_barrier_and_change_nothing() {
     let bad_paths: [&[&[u8]]; 5] = [
         &[b"..", b"x"],
         &[b"a", b"..", b"..", b"x"],
@@ -224,7 +224,7 @@ async fn frames_that_no_guest_sends_end_the_barrier_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tree_that_cannot_be_is_not_made() {
+async fn an_inconsistent_tree_is_not_created() {
     let pair = Pair::new();
     let entries = vec![file(&[b"a"], 4), file(&[b"a", b"b"], 4), file(&[b"nowhere", b"c"], 4)];
     let report = against(&pair, entries, |kind| {
@@ -241,7 +241,7 @@ async fn a_tree_that_cannot_be_is_not_made() {
 
 /// Staging the file changes the folder, which triggers another round.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_had_is_asked_for_once_in_each_barrier() {
+async fn a_failing_download_is_requested_once_per_barrier() {
     let pair = Pair::new();
     let asked = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&asked);
@@ -263,7 +263,7 @@ async fn what_cannot_be_had_is_asked_for_once_in_each_barrier() {
     });
     let live = pair.keep(opener);
     for times in 1..3 {
-        let report = barrier(&live.asker(), Direction::Down).await;
+        let report = barrier(&live.handle(), Direction::Down).await;
         assert_eq!(report.failed.len(), 1, "{report:?}");
         tokio::time::sleep(Duration::from_millis(300)).await;
         assert_eq!(asked.load(Ordering::Relaxed), times);

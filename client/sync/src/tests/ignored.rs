@@ -53,14 +53,14 @@ fn commit(directory: &Path) {
     git(directory, &["commit", "--quiet", "--message", "tracked"]);
 }
 
-/// The files of a tree, without git's own.
+/// Returns the files of a tree, without git's own.
 fn files(root: &Path) -> BTreeSet<String> {
     let files = tree(root).into_iter().filter(|(_, what)| what.starts_with("file"));
     let files = files.filter(|(path, _)| path.iter().all(|name| name != ".git"));
     files.map(|(path, _)| path.into_os_string().into_string().unwrap()).collect()
 }
 
-/// The paths that `git check-ignore` reports, run in `directory`.
+/// Returns the paths that `git check-ignore` reports, run in `directory`.
 fn check_ignore<'a>(directory: &Path, paths: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let mut command = git_command(directory, &["check-ignore", "-z", "--stdin", "--no-index"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -72,7 +72,8 @@ fn check_ignore<'a>(directory: &Path, paths: impl Iterator<Item = &'a String>) -
     ignored.split_terminator('\0').map(|path| path[2..].to_owned()).collect()
 }
 
-/// Those of `paths` that git tracks or does not ignore. `tops` are the working trees, innermost first.
+/// Returns those of `paths` that git tracks or does not ignore. `tops` are the working trees,
+/// innermost first.
 fn according_to_git(folder: &Path, tops: &[&str], paths: &BTreeSet<String>) -> BTreeSet<String> {
     let (mut rest, mut synced) = (paths.clone(), BTreeSet::new());
     for top in tops {
@@ -357,17 +358,17 @@ async fn rules_and_index_above_the_folder_are_followed_during_a_session() {
     git(top, &["init", "--quiet"]);
     write(&laptop.join(".towignore"), "/never.out\n");
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     write(&top.join(".gitignore"), "*.out\n");
     let names = ["tracked.out", "never.out", "ignored.out"];
     names.iter().for_each(|name| write(&laptop.join(name), ""));
     git(laptop, &["add", "--force", "tracked.out", "never.out"]);
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     assert_eq!(Vec::from_iter(files(guest)), [".towignore", "tracked.out"]);
     write(&guest.join("built.out"), "");
     write(&guest.join("tracked.out"), "edited");
     eventually("the edit arrives", || read(&laptop.join("tracked.out")) == "edited").await;
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     assert!(!laptop.join("built.out").exists());
     live.end().await;
 }

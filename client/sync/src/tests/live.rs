@@ -15,20 +15,20 @@ use towline_proto::frame::FrameKind;
 use towline_proto::v1::{FilesOpen, StreamError, StreamErrorCode};
 
 use super::support::{
-    Ends, Pair, ask, barrier, eventually, framed, just, read, serve, tree, write,
+    Ends, Pair, barrier, eventually, framed, just, read, request, serve, tree, write,
 };
-use crate::{Direction, Wish};
+use crate::{Direction, SyncRequest};
 
 fn text(path: PathBuf) -> Option<String> {
     fs::read_to_string(path).ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edits_go_over_by_themselves() {
+async fn edits_sync_without_a_barrier() {
     let pair = Pair::new();
     write(&pair.laptop().join("d/f"), "first");
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     assert_eq!(read(&pair.guest().join("d/f")), "first");
 
     fs::write(pair.laptop().join("d/f"), "edited here").unwrap();
@@ -58,7 +58,7 @@ async fn edits_go_over_by_themselves() {
     }
     assert!(!pair.guest().join("late/x.o").exists());
     fs::remove_file(pair.laptop().join("late/x.o")).unwrap();
-    let report = barrier(&live.asker(), Direction::Down).await;
+    let report = barrier(&live.handle(), Direction::Down).await;
     assert!(report.conflicts.is_empty() && report.unsettled.is_empty(), "{report:?}");
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     live.end().await;
@@ -67,7 +67,7 @@ async fn edits_go_over_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edits_come_back_after_more_went_up_than_the_kernel_keeps_events() {
+async fn edits_download_after_an_upload_overflows_the_inotify_queue() {
     let pair = Pair::new();
     // The inotify queue holds 16,384 events by default, and further events cause no wakeup.
     for number in 0..17_000 {
@@ -76,18 +76,18 @@ async fn edits_come_back_after_more_went_up_than_the_kernel_keeps_events() {
     // Many frames follow the last event.
     fs::write(pair.laptop().join("long"), vec![1; 32 << 20]).unwrap();
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     fs::write(pair.guest().join("made"), "there").unwrap();
     eventually("this machine sees it", || pair.laptop().join("made").exists()).await;
     live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_being_written_comes_when_it_is_whole() {
+async fn an_open_file_is_downloaded_when_complete() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     let mut half = fs::File::create(pair.guest().join("half")).unwrap();
     half.write_all(b"half").unwrap();
     fs::write(pair.guest().join("whole"), "whole").unwrap();
@@ -103,33 +103,33 @@ async fn a_file_that_is_being_written_comes_when_it_is_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sandbox_that_is_emptied_takes_nothing_with_it() {
+async fn a_mass_deletion_is_held() {
     let pair = Pair::new();
     for number in 0..300 {
         write(&pair.laptop().join(format!("f{number}")), "precious");
     }
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     for number in 0..300 {
         fs::remove_file(pair.guest().join(format!("f{number}"))).unwrap();
         if number % 30 == 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    let report = barrier(&live.asker(), Direction::Down).await;
+    let report = barrier(&live.handle(), Direction::Down).await;
     assert_eq!(report.held.len(), 300, "{:?}", report.lines());
     assert_eq!(fs::read_dir(pair.laptop()).unwrap().count(), 300);
     live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sandbox_that_is_emptied_slowly_takes_little_with_it() {
+async fn a_gradual_mass_deletion_is_held() {
     let pair = Pair::new();
     for number in 0..300 {
         write(&pair.laptop().join(format!("f{number}")), "precious");
     }
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     let left = || fs::read_dir(pair.laptop()).unwrap().count();
     let remove = |numbers: std::ops::Range<u32>| {
         for number in numbers {
@@ -144,22 +144,22 @@ async fn a_sandbox_that_is_emptied_slowly_takes_little_with_it() {
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(left(), 241, "more than a hundred wait for the command's end");
     remove(120..300);
-    let report = barrier(&live.asker(), Direction::Down).await;
+    let report = barrier(&live.handle(), Direction::Down).await;
     assert_eq!((report.held.len(), left()), (240, 241), "{:?}", report.lines());
-    let report = barrier(&live.asker(), Direction::Down).await;
+    let report = barrier(&live.handle(), Direction::Down).await;
     assert_eq!((report.removed_here, left()), (0, 241), "not the next time either");
     live.end().await;
 }
 
 /// Covers a daemon that is killed right after an edit and restarted.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edit_that_is_taken_back_after_the_daemon_died_stays_taken_back() {
+async fn a_revert_after_a_daemon_crash_is_preserved() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
     write(&pair.laptop().join("g"), "first");
     pair.push().await;
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     write(&pair.laptop().join("f"), "second");
     fs::remove_file(pair.laptop().join("g")).unwrap();
     eventually("both edits go over", || {
@@ -182,38 +182,38 @@ async fn an_edit_that_is_taken_back_after_the_daemon_died_stays_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_that_a_sandbox_takes_back_after_the_daemon_died_are_not_the_users() {
+async fn rules_reverted_by_a_sandbox_after_a_daemon_crash_expose_nothing() {
     let pair = Pair::new();
-    let (here, there) = (pair.laptop().join("d"), pair.guest().join("d"));
+    let (local, remote) = (pair.laptop().join("d"), pair.guest().join("d"));
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
-    write(&here.join(".gitignore"), "/notes\n");
-    write(&here.join("notes"), "mine");
+    write(&local.join(".gitignore"), "/notes\n");
+    write(&local.join("notes"), "mine");
     pair.push().await;
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     // Swapping its directory out and back leaves a file's stamp unchanged.
-    let aside = pair.guest().with_file_name("aside");
-    write(&aside.join(".gitignore"), "");
-    let swap = || renameat_with(CWD, &there, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
+    let copy = pair.guest().with_file_name("aside");
+    write(&copy.join(".gitignore"), "");
+    let swap = || renameat_with(CWD, &remote, CWD, &copy, RenameFlags::EXCHANGE).unwrap();
     swap();
-    eventually("the rules come", || text(here.join(".gitignore")).as_deref() == Some("")).await;
+    eventually("the rules come", || text(local.join(".gitignore")).as_deref() == Some("")).await;
     let killed = pair.saved_state();
     live.end().await;
     pair.restore_state(killed);
     swap();
     pair.push().await;
     let report = pair.push().await;
-    assert!(!there.join("notes").exists(), "{report:?}");
+    assert!(!remote.join("notes").exists(), "{report:?}");
 }
 
 /// Covers the request of a foreground command after its daemon died.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_daemon_keeps_a_folder_without_a_barrier() {
+async fn the_next_daemon_resumes_sync_without_a_barrier() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
     pair.push().await;
     write(&pair.guest().join("g"), "made while there was none");
-    let live = pair.keep_on();
+    let live = pair.resume_session();
     eventually("what was made comes", || pair.laptop().join("g").exists()).await;
     fs::write(pair.laptop().join("f"), "edited here").unwrap();
     eventually("the sandbox sees an edit", || {
@@ -224,12 +224,12 @@ async fn the_next_daemon_keeps_a_folder_without_a_barrier() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn branches_come_as_soon_as_git_is_done() {
+async fn refs_sync_when_git_releases_its_lock() {
     let pair = Pair::new();
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".git/refs/heads/main"), "1234\n");
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     fs::write(pair.guest().join(".git/index.lock"), "").unwrap();
     fs::write(pair.guest().join(".git/refs/heads/main"), "5678\n").unwrap();
     fs::write(pair.guest().join("f"), "f").unwrap();
@@ -272,7 +272,7 @@ fn not_running() -> Ends {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_taking_the_sandbox_over_is_waited_for() {
+async fn sync_waits_for_a_node_to_adopt_the_sandbox() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
     let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
@@ -281,7 +281,7 @@ async fn a_node_that_is_taking_the_sandbox_over_is_waited_for() {
         1 | 2 => Ok(not_running()),
         _ => Ok(until_cut(guest.clone(), open, cuts.clone())),
     });
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     cut.notify_one();
     eventually("it is tried again", || opened.load(Ordering::Relaxed) >= 4).await;
     fs::write(pair.laptop().join("f"), "edited here").unwrap();
@@ -293,7 +293,7 @@ async fn a_node_that_is_taking_the_sandbox_over_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_breaks_is_opened_anew_and_nothing_is_missed() {
+async fn a_broken_stream_is_reopened_and_misses_nothing() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
     let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
@@ -302,7 +302,7 @@ async fn a_stream_that_breaks_is_opened_anew_and_nothing_is_missed() {
         count.fetch_add(1, Ordering::Relaxed);
         Ok(until_cut(guest.clone(), open, cuts.clone()))
     });
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     for number in 1..4 {
         cut.notify_one();
         fs::write(pair.laptop().join("f"), format!("here {number}")).unwrap();
@@ -320,10 +320,10 @@ async fn a_stream_that_breaks_is_opened_anew_and_nothing_is_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_sides_at_work_for_a_while_end_alike() {
+async fn concurrent_edits_converge() {
     let pair = Pair::quick();
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     let work = |root: PathBuf, step: usize| async move {
         for number in 0..400 {
             let at = root.join(format!("d{}", number * step % 7));
@@ -343,46 +343,49 @@ async fn both_sides_at_work_for_a_while_end_alike() {
     };
     let (laptop, guest) = (pair.laptop().to_owned(), pair.guest().to_owned());
     tokio::join!(tokio::spawn(work(laptop, 3)), tokio::spawn(work(guest, 5))).0.unwrap();
-    let mut report = barrier(&live.asker(), Direction::Down).await;
+    let mut report = barrier(&live.handle(), Direction::Down).await;
     for _ in 0..5 {
         if report.unsettled.is_empty() {
             break;
         }
-        report = barrier(&live.asker(), Direction::Down).await;
+        report = barrier(&live.handle(), Direction::Down).await;
     }
     assert_eq!(tree(pair.laptop()), tree(pair.guest()), "{report:?}");
     live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_held_comes_when_it_is_accepted_and_is_held_again_when_it_changes() {
+async fn accepting_a_held_file_applies_only_once() {
     let pair = Pair::new();
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".gitignore"), "*.o\n");
     write(&pair.laptop().join("d/x.o"), "object");
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     write(&pair.guest().join(".envrc"), "first");
     write(&pair.guest().join(".vscode/tasks.json"), "tasks");
     let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
-    let asker = live.asker();
+    let handle = live.handle();
     let why = async |text: &str| {
-        ask(&asker, Wish { why: Some(path(text)), ..just(Direction::Down) }).await.why.unwrap()
+        request(&handle, SyncRequest { why: Some(path(text)), ..just(Direction::Down) })
+            .await
+            .why
+            .unwrap()
     };
     assert_eq!(why(".envrc").await, "held: a tool on this machine could run code from it");
     assert_eq!(why("d/x.o").await, "stays here: ignored by `*.o` in .gitignore");
     assert_eq!(why(".gitignore").await, "synced: both sides have the same");
 
-    let accept = Wish { accept: vec![path(".envrc")], ..just(Direction::Down) };
-    let state = ask(&asker, accept).await;
+    let accept = SyncRequest { accept: vec![path(".envrc")], ..just(Direction::Down) };
+    let state = request(&handle, accept).await;
     assert_eq!(read(&pair.laptop().join(".envrc")), "first");
     assert!(state.held.iter().all(|(path, _)| path.to_string().starts_with(".vscode")));
     assert!(!state.held.is_empty() && !pair.laptop().join(".vscode").exists());
     write(&pair.guest().join(".envrc"), "second");
-    let state = ask(&asker, just(Direction::Down)).await;
+    let state = request(&handle, just(Direction::Down)).await;
     assert!(state.held.iter().any(|(held, _)| *held == path(".envrc")), "{:?}", state.held);
     assert_eq!(read(&pair.laptop().join(".envrc")), "first");
-    drop(asker);
+    drop(handle);
     live.end().await;
 }
 
@@ -392,7 +395,7 @@ async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), "first");
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Up).await;
+    barrier(&live.handle(), Direction::Up).await;
     for number in 0..400_u64 {
         let at = side(&pair).join(format!("t{}.o", number % 3));
         fs::write(&at, "x".repeat(usize::try_from(number).unwrap())).unwrap();
@@ -400,18 +403,18 @@ async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
         fs::remove_file(&at).unwrap();
         tokio::time::sleep(Duration::from_millis(number % 2)).await;
     }
-    let report = barrier(&live.asker(), Direction::Down).await;
+    let report = barrier(&live.handle(), Direction::Down).await;
     assert!(report.conflicts.is_empty(), "{:?}", report.conflicts);
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     live.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_sandbox_removes_and_makes_again_is_no_conflict() {
+async fn remote_delete_and_recreate_is_no_conflict() {
     remove_and_make_again(Pair::guest).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_removed_here_and_made_again_is_no_conflict() {
+async fn local_delete_and_recreate_is_no_conflict() {
     remove_and_make_again(Pair::laptop).await;
 }

@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use towline_filesync::TreePath;
 
-use super::support::{Pair, ask, barrier, just, read, write};
-use crate::{Direction, Wish};
+use super::support::{Pair, barrier, just, read, request, write};
+use crate::{Direction, SyncRequest};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_goes_up_never_comes_back() {
+async fn upload_only_paths_are_never_downloaded() {
     let pair = Pair::new();
     let (laptop, guest) = (pair.laptop().join("data"), pair.guest().join("data"));
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
@@ -31,8 +31,8 @@ async fn what_only_goes_up_never_comes_back() {
 
     write(&laptop.join("updated"), "mine, and newer");
     pair.push().await;
-    let there = ["edited", "removed", "updated", "cache/made"].map(|name| read(&guest.join(name)));
-    assert_eq!(there, ["theirs", "mine", "mine, and newer", "theirs"]);
+    let remote = ["edited", "removed", "updated", "cache/made"].map(|name| read(&guest.join(name)));
+    assert_eq!(remote, ["theirs", "mine", "mine, and newer", "theirs"]);
     fs::remove_dir_all(&laptop).unwrap();
     pair.push().await;
     assert!(!laptop.exists() && !guest.join("removed").exists());
@@ -40,7 +40,7 @@ async fn what_only_goes_up_never_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_comes_down_is_never_sent_up_and_replaces_nothing() {
+async fn download_only_paths_are_never_uploaded_and_overwrite_nothing() {
     let pair = Pair::new();
     let (laptop, guest) = (pair.laptop().join("dist"), pair.guest().join("dist"));
     write(&pair.laptop().join(".towignore"), "down: /dist/\n");
@@ -52,7 +52,7 @@ async fn what_only_comes_down_is_never_sent_up_and_replaces_nothing() {
     let report = pair.pull().await;
     assert_eq!(read(&laptop.join("app")), "built there");
     assert_eq!(read(&laptop.join("old")), "built here");
-    let held = "held: dist/old (it only comes down, and another one is here)";
+    let held = "held: dist/old (download-only, and the local copy differs)";
     assert_eq!(report.lines(), [held]);
     assert!(report.only_there, "the sandbox must not go with it");
 
@@ -63,67 +63,67 @@ async fn what_only_comes_down_is_never_sent_up_and_replaces_nothing() {
     fs::remove_dir_all(&laptop).unwrap();
     pair.push().await;
     pair.pull().await;
-    let here = ["app", "old"].map(|name| read(&laptop.join(name)));
-    assert_eq!(here, ["built there", "built there, too"]);
+    let local = ["app", "old"].map(|name| read(&laptop.join(name)));
+    assert_eq!(local, ["built there", "built there, too"]);
     fs::remove_dir_all(&guest).unwrap();
     pair.pull().await;
     assert!(!laptop.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mode_is_not_sent_up_either_with_what_only_comes_down() {
+async fn modes_of_download_only_paths_are_not_uploaded() {
     let pair = Pair::new();
-    let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join("dist/app"));
+    let [local, remote] = [pair.laptop(), pair.guest()].map(|side| side.join("dist/app"));
     let set = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     write(&pair.laptop().join(".towignore"), "down: /dist/\n");
-    write(&there, "built there");
-    set(&there, 0o644);
+    write(&remote, "built there");
+    set(&remote, 0o644);
     pair.pull().await;
-    set(&here, 0o700);
-    write(&there, "built there again");
+    set(&local, 0o700);
+    write(&remote, "built there again");
     pair.pull().await;
-    assert_eq!(read(&here), "built there again");
-    let modes = [&here, &there].map(|path| fs::metadata(path).unwrap().permissions().mode());
+    assert_eq!(read(&local), "built there again");
+    let modes = [&local, &remote].map(|path| fs::metadata(path).unwrap().permissions().mode());
     assert_eq!(modes.map(|mode| mode & 0o777), [0o700, 0o644]);
 }
 
 /// Covers a switch to a branch that lacks the rule.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_sandbox_removed_is_not_lost_with_the_line() {
+async fn removing_a_rule_does_not_propagate_earlier_deletions() {
     for is_known_before in [true, false] {
         let pair = Pair::new();
-        let [here, there] = [pair.laptop(), pair.guest()].map(|side| side.join("data/f"));
+        let [local, remote] = [pair.laptop(), pair.guest()].map(|side| side.join("data/f"));
         write(&pair.laptop().join(".towignore"), "up: /data/\n");
-        write(&here, "mine");
+        write(&local, "mine");
         pair.push().await;
-        fs::remove_file(&there).unwrap();
+        fs::remove_file(&remote).unwrap();
         if is_known_before {
             pair.pull().await;
         }
         fs::remove_file(pair.laptop().join(".towignore")).unwrap();
         pair.pull().await;
         pair.push().await;
-        assert_eq!([here, there].map(|file| read(&file)), ["mine", "mine"]);
+        assert_eq!([local, remote].map(|file| read(&file)), ["mine", "mine"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_ways_are_for_this_machine_to_say() {
+async fn only_the_client_sets_directions() {
     let pair = Pair::new();
     write(&pair.laptop().join(".towignore"), "up: /sdk/\n");
     write(&pair.laptop().join("sdk/f"), "mine");
     let live = pair.keep(pair.opener());
-    let asker = live.asker();
-    barrier(&asker, Direction::Up).await;
+    let handle = live.handle();
+    barrier(&handle, Direction::Up).await;
     write(&pair.guest().join(".towignore"), "");
     write(&pair.guest().join("sdk/f"), "theirs");
     let path = TreePath::from_bytes(b"sdk/f").unwrap();
-    let state = ask(&asker, Wish { why: Some(path), ..just(Direction::Down) }).await;
-    let why = "it only goes up: what the sandbox did to it stays there";
+    let state = request(&handle, SyncRequest { why: Some(path), ..just(Direction::Down) }).await;
+    let why = "upload-only: changes in the sandbox are not downloaded";
     assert_eq!(state.why.unwrap(), why);
     let held: Vec<String> = state.held.iter().map(|(path, _)| path.to_string()).collect();
     assert_eq!(held, [".towignore"]);
     assert_eq!(read(&pair.laptop().join("sdk/f")), "mine");
-    drop(asker);
+    drop(handle);
     live.end().await;
 }

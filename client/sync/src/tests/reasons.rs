@@ -7,8 +7,8 @@ use std::path::Path;
 
 use towline_filesync::TreePath;
 
-use super::support::{Pair, ask, barrier, just, write};
-use crate::{Direction, Wish};
+use super::support::{Pair, barrier, just, request, write};
+use crate::{Direction, SyncRequest};
 
 /// Makes a path unable to sync, and returns the file that must stay open for that.
 type Cause = fn(laptop: &Path, guest: &Path) -> Option<File>;
@@ -38,7 +38,7 @@ const CASES: &[(&str, &str, &str, Cause)] = &[
         edit(&guest.join(".git/index.lock"));
         edit(&guest.join(".git/HEAD"))
     }),
-    ("out", "held", "another one is here", |laptop, guest| {
+    ("out", "held", "the local copy differs", |laptop, guest| {
         write(&laptop.join("out"), "mine");
         edit(&guest.join("out"))
     }),
@@ -98,8 +98,11 @@ async fn synced_pair() -> Pair {
     pair
 }
 
-fn why(path: &str) -> Wish {
-    Wish { why: Some(TreePath::from_bytes(path.as_bytes()).unwrap()), ..just(Direction::Down) }
+fn why(path: &str) -> SyncRequest {
+    SyncRequest {
+        why: Some(TreePath::from_bytes(path.as_bytes()).unwrap()),
+        ..just(Direction::Down)
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,10 +111,10 @@ async fn run_flush_and_why_give_the_same_reason() {
         let pair = synced_pair().await;
         let _writer = cause(pair.laptop(), pair.guest());
         let live = pair.keep(pair.opener());
-        let mut run = barrier(&live.asker(), Direction::Down).await.lines();
-        run.extend(barrier(&live.asker(), Direction::Up).await.lines());
-        let flush = ask(&live.asker(), just(Direction::Down)).await;
-        let answer = ask(&live.asker(), why(path)).await.why.unwrap();
+        let mut run = barrier(&live.handle(), Direction::Down).await.lines();
+        run.extend(barrier(&live.handle(), Direction::Up).await.lines());
+        let flush = request(&live.handle(), just(Direction::Down)).await;
+        let answer = request(&live.handle(), why(path)).await.why.unwrap();
         live.end().await;
 
         let reason = answer.strip_prefix(&format!("{label}: ")).filter(|it| it.contains(words));
@@ -136,7 +139,7 @@ async fn why_tells_an_ignored_file_in_the_sandbox_from_a_missing_one() {
     for (path, wanted) in
         [("x.o", "stays in the sandbox: it is ignored there"), ("y.o", "on neither side")]
     {
-        assert_eq!(ask(&live.asker(), why(path)).await.why.unwrap(), wanted);
+        assert_eq!(request(&live.handle(), why(path)).await.why.unwrap(), wanted);
     }
     live.end().await;
 }

@@ -28,7 +28,7 @@ async fn interrupted(command: impl FnOnce(&Path)) -> Pair {
         Ok(framed(near))
     });
     command(&pair.guest().join("notes"));
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     assert_eq!(read(&pair.laptop().join("notes")), "one two");
     link.lock().unwrap().as_ref().unwrap().abort();
     eventually("the engine ends", || live.has_ended()).await;

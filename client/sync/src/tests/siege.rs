@@ -24,11 +24,11 @@ use super::support::{Pair, Random, framed, serve, tree, write};
 use crate::Direction;
 
 /// The duration without `TOWLINE_SIEGE_S`.
-const USUALLY: Duration = Duration::from_secs(10);
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 /// Barriers on one pair of trees.
 const ROUNDS: usize = 20;
 /// The hostile guest closes a stream that is idle for this long.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Content outside the folder and in ignored files, which must not leak.
 const SECRET: &[u8] = b"what is outside of the folder";
 const IGNORED: [&str; 2] = ["ignored", "sub/ignored/x"];
@@ -74,12 +74,12 @@ const TARGETS: [&[u8]; 8] = [
 #[test]
 fn a_hostile_guest_reaches_nothing_outside_and_nothing_guarded() {
     let asked = std::env::var("TOWLINE_SIEGE_S").ok().and_then(|text| text.parse().ok());
-    let end = Instant::now() + asked.map_or(USUALLY, Duration::from_secs);
+    let end = Instant::now() + asked.map_or(DEFAULT_DURATION, Duration::from_secs);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (mut seed, mut made, mut refused) = (0, 0, 0);
     while Instant::now() < end {
         seed += 1;
-        let besieged = Besieged::new();
+        let besieged = VictimFolder::new();
         for round in 0..ROUNDS {
             let mut random = Random::new(seed * 1000 + round as u64);
             match runtime.block_on(besieged.attack(&mut random)) {
@@ -94,7 +94,7 @@ fn a_hostile_guest_reaches_nothing_outside_and_nothing_guarded() {
 }
 
 /// A client folder with files that must not be touched.
-struct Besieged {
+struct VictimFolder {
     pair: Pair,
     guarded: BTreeMap<PathBuf, String>,
     outside: PathBuf,
@@ -102,7 +102,7 @@ struct Besieged {
     has_leaked: Arc<AtomicBool>,
 }
 
-impl Besieged {
+impl VictimFolder {
     fn new() -> Self {
         let pair = Pair::quick();
         let laptop = pair.laptop();
@@ -149,7 +149,8 @@ impl Besieged {
             anyhow::ensure!(is_first.swap(false, Ordering::Relaxed), "once is enough");
             let (near, far) = duplex(64 << 10);
             if lies {
-                let liar = Liar { random: Random::new(seed), rude: false, leaked: leaked.clone() };
+                let liar =
+                    HostileGuest { random: Random::new(seed), rude: false, leaked: leaked.clone() };
                 tokio::spawn(liar.talk(far));
             } else {
                 serve(guest.clone(), open, far);
@@ -184,13 +185,13 @@ impl Besieged {
 
 /// Swaps a directory with an escaping symlink, and back.
 fn swap(root: &Path, outside: &Path, over: &AtomicBool) {
-    let (directory, aside) = (root.join("d"), root.join("d-aside"));
+    let (directory, copy) = (root.join("d"), root.join("d-aside"));
     while !over.load(Ordering::Relaxed) {
-        let _ = fs::rename(&directory, &aside);
+        let _ = fs::rename(&directory, &copy);
         let _ = symlink(outside, &directory);
         std::thread::yield_now();
         let _ = fs::remove_file(&directory);
-        let _ = fs::rename(&aside, &directory);
+        let _ = fs::rename(&copy, &directory);
         std::thread::yield_now();
     }
     if directory.is_symlink() {
@@ -223,18 +224,18 @@ fn guarded(root: &Path) -> BTreeMap<PathBuf, String> {
 }
 
 /// A guest that follows the frame protocol but sends arbitrary content.
-struct Liar {
+struct HostileGuest {
     random: Random,
     /// Also sends invalid messages.
     rude: bool,
     leaked: Arc<AtomicBool>,
 }
 
-impl Liar {
+impl HostileGuest {
     async fn talk(mut self, far: DuplexStream) {
         self.rude = self.random.below(6) == 0;
         let (mut reader, mut writer) = framed(far);
-        while let Ok(Ok(Some(frame))) = tokio::time::timeout(IDLE, reader.next()).await {
+        while let Ok(Ok(Some(frame))) = tokio::time::timeout(IDLE_TIMEOUT, reader.next()).await {
             if frame.body.windows(SECRET.len()).any(|window| window == SECRET) {
                 self.leaked.store(true, Ordering::Relaxed);
             }

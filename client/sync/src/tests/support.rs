@@ -16,7 +16,8 @@ use towline_proto::v1::FilesOpen;
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::{
-    Asker, Direction, Live, NoStream, Opener, Progress, Report, State, Stream, Target, Wish,
+    Direction, OpenError, Opener, Progress, Report, State, Stream, SyncHandle, SyncRequest,
+    SyncSession, Target,
 };
 
 /// A seeded random number generator.
@@ -130,7 +131,7 @@ impl Pair {
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
     ) -> anyhow::Result<Report> {
         let live = self.keep(open);
-        let state = live.asker().ask(just(direction), quiet()).await;
+        let state = live.handle().request(just(direction), quiet()).await;
         live.end().await;
         let state =
             state.unwrap_or_else(|| Err(anyhow::anyhow!("the session ended before the barrier")));
@@ -141,13 +142,13 @@ impl Pair {
     pub(super) fn keep(
         &self,
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
-    ) -> Live {
-        Live::start(self.target.clone(), Opening(open), false)
+    ) -> SyncSession {
+        SyncSession::start(self.target.clone(), Opening(open), false)
     }
 
     /// Starts a session that immediately takes over from a dead daemon.
-    pub(super) fn keep_on(&self) -> Live {
-        Live::start(self.target.clone(), Opening(self.opener()), true)
+    pub(super) fn resume_session(&self) -> SyncSession {
+        SyncSession::start(self.target.clone(), Opening(self.opener()), true)
     }
 
     /// Returns an opener of streams to a real guest end.
@@ -182,22 +183,22 @@ impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener fo
         &self,
         open: FilesOpen,
         _anew: bool,
-    ) -> Result<Stream<Self::Reader, Self::Writer>, NoStream> {
-        let (reader, writer) = (self.0)(open).map_err(|error| NoStream { error, retry: false })?;
+    ) -> Result<Stream<Self::Reader, Self::Writer>, OpenError> {
+        let (reader, writer) = (self.0)(open).map_err(|error| OpenError { error, retry: false })?;
         Ok(Stream { reader, writer, held: None })
     }
 }
 
-pub(super) async fn barrier(asker: &Asker, direction: Direction) -> Report {
-    ask(asker, just(direction)).await.report
+pub(super) async fn barrier(handle: &SyncHandle, direction: Direction) -> Report {
+    request(handle, just(direction)).await.report
 }
 
-pub(super) async fn ask(asker: &Asker, wish: Wish) -> State {
-    asker.ask(wish, quiet()).await.unwrap().unwrap()
+pub(super) async fn request(handle: &SyncHandle, options: SyncRequest) -> State {
+    handle.request(options, quiet()).await.unwrap().unwrap()
 }
 
-pub(super) fn just(direction: Direction) -> Wish {
-    Wish { direction, accept: Vec::new(), why: None }
+pub(super) fn just(direction: Direction) -> SyncRequest {
+    SyncRequest { direction, accept: Vec::new(), why: None }
 }
 
 pub(super) fn framed(stream: DuplexStream) -> Ends {

@@ -112,7 +112,7 @@ async fn paths_cannot_escape_the_root() {
     let (_, done) = copy(root.path(), me(), to("out/", "secret"), &archive).await;
     done.unwrap_err();
     let (_, done) = copy(root.path(), me(), to("/work", "other"), &archive).await;
-    assert!(done.unwrap_err().message.contains("not asked for"));
+    assert!(done.unwrap_err().message.contains("not requested"));
     let (_, done) = copy(root.path(), me(), to("/work", "../x"), &archive).await;
     assert_eq!(done.unwrap_err().code(), StreamErrorCode::Invalid);
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);

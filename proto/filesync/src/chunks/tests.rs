@@ -49,7 +49,7 @@ fn offer(chunks: &[(u32, u32, Hash)]) -> Frame {
 }
 
 #[test]
-fn chunks_are_the_contents_of_files_and_nothing_around_them() {
+fn chunks_cover_only_file_content() {
     let chunks = |it: Chunked| -> Vec<_> {
         it.chunks.into_iter().map(|chunk| it.frame.body[chunk].to_vec()).collect()
     };
@@ -58,7 +58,7 @@ fn chunks_are_the_contents_of_files_and_nothing_around_them() {
 }
 
 #[test]
-fn a_node_takes_as_many_offers_as_a_laptop_makes_and_no_more() {
+fn node_and_client_enforce_the_same_offer_limits() {
     for len in [0, BLOCK] {
         let (mut laptop, mut node) = (Offers::new().unwrap(), Assembler::default());
         let mut answer = |offer| node.answer(&offer, &mut Memory::default());
@@ -71,7 +71,7 @@ fn a_node_takes_as_many_offers_as_a_laptop_makes_and_no_more() {
 }
 
 #[test]
-fn what_is_not_as_it_was_offered_is_refused_and_not_kept() {
+fn mismatched_chunks_are_rejected_and_not_stored() {
     let (kept, sent) = (vec![1; BLOCK], [2; 301]);
     let mut store = Memory::default();
     store.put(&[(blake3::hash(&kept), &kept)]);
@@ -91,7 +91,7 @@ fn what_is_not_as_it_was_offered_is_refused_and_not_kept() {
 
 proptest! {
     #[test]
-    fn frames_come_out_as_they_went_in_whatever_the_store_forgets(
+    fn frames_round_trip_despite_eviction(
         steps in prop::collection::vec(
             (prop::collection::vec(0u8..10, 0..5), 0usize..3, prop::bool::weighted(0.2)),
             1..20,
@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn no_offer_and_no_rest_panic(
+    fn arbitrary_offers_and_remainders_do_not_panic(
         chunks in prop::collection::vec(
             (prop_oneof![0u32..50, any::<u32>()], prop_oneof![250u32..400, any::<u32>()], any::<[u8; 32]>()),
             0..3,

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, Stat};
 use tar::{Builder, EntryType, Header};
 
-use super::place::Source;
+use super::resolve::Source;
 use super::{CopyError, ENTRIES_MAX, Totals, at};
 use crate::path::TreePath;
 use crate::tree::Root;
@@ -20,7 +20,7 @@ pub fn pack(source: &Source, to: impl Write) -> Result<Totals, CopyError> {
     match &source.name {
         Some(name) => {
             let path = TreePath::from_components(&[name]).map_err(|error| CopyError::Refused {
-                name: super::shown(name),
+                name: super::printable(name),
                 why: format!(": {error}"),
             })?;
             packer.item(&source.root, &path)?;
@@ -42,7 +42,7 @@ impl<W: Write> Packer<W> {
         let name = path.as_bytes();
         if self.totals.files >= ENTRIES_MAX {
             let why = format!("exceeds the limit of {ENTRIES_MAX} entries");
-            return Err(CopyError::Refused { name: super::shown(name), why });
+            return Err(CopyError::Refused { name: super::printable(name), why });
         }
         let parent = root.parent(path).map_err(at(name))?;
         let stat = sys::statat(&parent, path.name(), AtFlags::SYMLINK_NOFOLLOW);
@@ -73,8 +73,8 @@ impl<W: Write> Packer<W> {
     }
 
     fn content(&mut self, root: &Root, of: Option<&TreePath>) -> Result<(), CopyError> {
-        let shown = of.map_or(b".".as_slice(), TreePath::as_bytes);
-        let mut names = root.names(of).map_err(at(shown))?;
+        let printable = of.map_or(b".".as_slice(), TreePath::as_bytes);
+        let mut names = root.names(of).map_err(at(printable))?;
         names.sort_unstable();
         for name in names {
             let path = match of {
@@ -82,7 +82,7 @@ impl<W: Write> Packer<W> {
                 None => TreePath::from_components(&[&name]),
             };
             let path = path.map_err(|error| CopyError::Refused {
-                name: super::shown(&name),
+                name: super::printable(&name),
                 why: format!("cannot be copied: {error}"),
             })?;
             self.item(root, &path)?;
@@ -104,7 +104,7 @@ impl<W: Write> Packer<W> {
         let size = u64::try_from(stat.st_size).unwrap_or(0);
         let mut header = header(EntryType::Regular, &stat);
         header.set_size(size);
-        let mut exact = Exact { inner: File::from(fd), left: size, failed: None };
+        let mut exact = ExactReader { inner: File::from(fd), left: size, failed: None };
         let appended = self.archive.append_data(&mut header, path.as_path(), &mut exact);
         if let Some(error) = exact.failed {
             return Err(at(name)(error));
@@ -129,13 +129,13 @@ fn header(kind: EntryType, stat: &Stat) -> Header {
 
 /// Reads exactly the size in the header. A file that shrank is an error; one that grew is
 /// truncated.
-struct Exact {
+struct ExactReader {
     inner: File,
     left: u64,
     failed: Option<io::Error>,
 }
 
-impl Read for Exact {
+impl Read for ExactReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let max = usize::try_from(self.left).unwrap_or(usize::MAX).min(into.len());
         if max == 0 {
@@ -153,7 +153,7 @@ impl Read for Exact {
     }
 }
 
-impl Exact {
+impl ExactReader {
     fn fail(&mut self, error: io::Error) -> io::Result<usize> {
         self.failed = Some(error);
         Err(io::ErrorKind::UnexpectedEof.into())

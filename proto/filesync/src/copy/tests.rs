@@ -22,7 +22,7 @@ fn copy(from: &Path, source: &str, to: &Path, place: &str) -> Result<Totals, Str
     unpack(&archive[..], &place, None).map_err(|e| e.to_string())
 }
 
-fn two() -> (tempfile::TempDir, tempfile::TempDir) {
+fn source_and_destination() -> (tempfile::TempDir, tempfile::TempDir) {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::create_dir_all(from.path().join("d/e")).unwrap();
     fs::write(from.path().join("d/e/f"), "deep").unwrap();
@@ -33,7 +33,7 @@ fn two() -> (tempfile::TempDir, tempfile::TempDir) {
 
 #[test]
 fn the_four_cases_of_docker_cp() {
-    let (from, to) = two();
+    let (from, to) = source_and_destination();
     let (from, to) = (from.path(), to.path());
     // A file to a new name, over an existing file, and into a directory.
     copy(from, "file", to, "new").unwrap();
@@ -63,7 +63,7 @@ fn the_four_cases_of_docker_cp() {
 
 #[test]
 fn modes_times_links_and_long_names_are_kept() {
-    let (from, to) = two();
+    let (from, to) = source_and_destination();
     let (from, to) = (from.path(), to.path());
     let long = "n".repeat(200);
     let deep = format!("d/{long}/{long}");
@@ -90,7 +90,7 @@ fn modes_times_links_and_long_names_are_kept() {
 
 #[test]
 fn special_files_are_left_out_and_counted() {
-    let (from, to) = two();
+    let (from, to) = source_and_destination();
     let pipe = from.path().join("d/pipe");
     let kind = rustix::fs::FileType::Fifo;
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, kind, Mode::from_raw_mode(0o644), 0).unwrap();
@@ -100,7 +100,7 @@ fn special_files_are_left_out_and_counted() {
 }
 
 /// Builds an archive with one raw entry.
-fn hostile(kind: tar::EntryType, name: &[u8], link: &[u8], body: &[u8]) -> Vec<u8> {
+fn raw_archive(kind: tar::EntryType, name: &[u8], link: &[u8], body: &[u8]) -> Vec<u8> {
     let mut header = tar::Header::new_gnu();
     header.as_old_mut().name[..name.len()].copy_from_slice(name);
     header.as_old_mut().linkname[..link.len()].copy_from_slice(link);
@@ -116,7 +116,7 @@ fn hostile(kind: tar::EntryType, name: &[u8], link: &[u8], body: &[u8]) -> Vec<u
 }
 
 #[test]
-fn what_could_lead_out_or_was_not_asked_for_is_refused_by_name() {
+fn escaping_and_unrequested_entries_are_rejected() {
     use tar::EntryType as T;
     let (outside, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     symlink(outside.path(), to.path().join("out")).unwrap();
@@ -134,31 +134,32 @@ fn what_could_lead_out_or_was_not_asked_for_is_refused_by_name() {
     ];
     let place = base(to.path()).place(b".", None, true).unwrap();
     for (kind, name, link, wanted) in cases {
-        let error = unpack(&hostile(kind, name, link, b"")[..], &place, None).unwrap_err();
+        let error = unpack(&raw_archive(kind, name, link, b"")[..], &place, None).unwrap_err();
         assert!(error.to_string().contains(wanted), "{error}");
     }
     // An escaping symlink is only data: it is created but never followed.
-    unpack(&hostile(T::Symlink, b"link", b"/etc", b"")[..], &place, None).unwrap();
-    assert!(unpack(&hostile(T::Regular, b"link/x", b"", b"")[..], &place, None).is_err());
+    unpack(&raw_archive(T::Symlink, b"link", b"/etc", b"")[..], &place, None).unwrap();
+    assert!(unpack(&raw_archive(T::Regular, b"link/x", b"", b"")[..], &place, None).is_err());
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
 
     let place = base(to.path()).place(b".", Some(b"wanted"), true).unwrap();
-    let error = unpack(&hostile(T::Regular, b".bashrc", b"", b"x")[..], &place, None).unwrap_err();
+    let error =
+        unpack(&raw_archive(T::Regular, b".bashrc", b"", b"x")[..], &place, None).unwrap_err();
     assert!(error.to_string().contains("not requested"), "{error}");
-    unpack(&hostile(T::Regular, b"wanted", b"", b"x")[..], &place, None).unwrap();
+    unpack(&raw_archive(T::Regular, b"wanted", b"", b"x")[..], &place, None).unwrap();
     let mode = fs::metadata(to.path().join("wanted")).unwrap().mode();
     assert_eq!(mode & 0o7777, 0o777, "no set-user-id");
     assert!(!to.path().join(".tow-stage").exists());
 }
 
 #[test]
-fn a_cut_archive_leaves_no_half_file_and_a_long_record_is_not_read() {
+fn truncated_archives_and_oversized_records_are_rejected() {
     let to = tempfile::tempdir().unwrap();
     let place = base(to.path()).place(b".", None, true).unwrap();
-    let whole = hostile(tar::EntryType::Regular, b"f", b"", &[1; 4000]);
+    let whole = raw_archive(tar::EntryType::Regular, b"f", b"", &[1; 4000]);
     assert!(unpack(&whole[..2000], &place, None).is_err());
     assert_eq!(fs::read_dir(to.path()).unwrap().count(), 0);
-    let long = hostile(tar::EntryType::GNULongName, b"x", b"", &vec![b'a'; 100_000]);
+    let long = raw_archive(tar::EntryType::GNULongName, b"x", b"", &vec![b'a'; 100_000]);
     let error = unpack(&long[..], &place, None).unwrap_err();
     assert!(error.to_string().contains("extension record"), "{error}");
 }

@@ -5,8 +5,8 @@ use std::io::{self, Read};
 
 use tar::{Archive, Entry, EntryType};
 
-use super::place::Place;
-use super::{CopyError, ENTRIES_MAX, Totals, at, shown};
+use super::resolve::Destination;
+use super::{CopyError, ENTRIES_MAX, Totals, at, printable};
 use crate::content::BLOCK;
 use crate::path::{PATH_BYTES_MAX, TreePath};
 use crate::tree::{Owner, Stage};
@@ -15,7 +15,7 @@ use crate::tree::{Owner, Stage};
 const EXTENSION_MAX: u64 = 64 << 10;
 
 /// Unpacks an archive. `owner` overrides the owner of the new files.
-pub fn unpack(from: impl Read, place: &Place, owner: Owner) -> Result<Totals, CopyError> {
+pub fn unpack(from: impl Read, place: &Destination, owner: Owner) -> Result<Totals, CopyError> {
     let stage = Stage::open(&place.root, owner, false);
     let stage = stage.map_err(|error| at(b".")(error))?;
     let mut unpacker = Unpacker {
@@ -42,7 +42,7 @@ pub fn unpack(from: impl Read, place: &Place, owner: Owner) -> Result<Totals, Co
 }
 
 struct Unpacker<'a> {
-    place: &'a Place,
+    place: &'a Destination,
     stage: Stage,
     totals: Totals,
     /// Modes and times of new directories, applied after their content.
@@ -80,7 +80,7 @@ impl Unpacker<'_> {
                 b"size" => {
                     let why = "has its size in an extended header, which is unsupported: use \
                                `tar --format=gnu`";
-                    let name = shown(self.name.as_deref().unwrap_or(b"an entry"));
+                    let name = printable(self.name.as_deref().unwrap_or(b"an entry"));
                     return Err(CopyError::Refused { name, why: why.into() });
                 }
                 _ => {}
@@ -93,7 +93,7 @@ impl Unpacker<'_> {
         let name = self.name.take().unwrap_or_else(|| entry.path_bytes().into_owned());
         let link = self.link.take();
         let mtime = self.mtime.take();
-        let refused = |why: &str| CopyError::Refused { name: shown(&name), why: why.into() };
+        let refused = |why: &str| CopyError::Refused { name: printable(&name), why: why.into() };
         if self.totals.files >= ENTRIES_MAX {
             return Err(refused(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
         }
@@ -139,7 +139,7 @@ impl Unpacker<'_> {
 
     /// Returns an entry's destination path; `None` for the root itself.
     fn path(&self, name: &[u8]) -> Result<Option<TreePath>, CopyError> {
-        let refused = |why: String| CopyError::Refused { name: shown(name), why };
+        let refused = |why: String| CopyError::Refused { name: printable(name), why };
         if name.first() == Some(&b'/') {
             return Err(refused("has an absolute name".into()));
         }
@@ -168,7 +168,7 @@ impl Unpacker<'_> {
         let free = self.place.root.free_bytes().map_err(at(name))?;
         if size > free {
             let why = format!("has {size} bytes; the destination has {free} free");
-            return Err(CopyError::Refused { name: shown(name), why });
+            return Err(CopyError::Refused { name: printable(name), why });
         }
         self.make_parents(path, name)?;
         let mut file = self.stage.file(size).map_err(at(name))?;
@@ -211,7 +211,7 @@ impl Unpacker<'_> {
         let sane = !target.is_empty() && target.len() <= PATH_BYTES_MAX && !target.contains(&0);
         if !sane {
             let why = "is a symlink with an invalid target".into();
-            return Err(CopyError::Refused { name: shown(name), why });
+            return Err(CopyError::Refused { name: printable(name), why });
         }
         self.make_parents(path, name)?;
         let staged = self.stage.symlink(target).map_err(at(name))?;
@@ -223,7 +223,7 @@ impl Unpacker<'_> {
         let mut missing = Vec::new();
         let mut parent = path.parent();
         while let Some(directory) = parent {
-            if self.place.root.is_taken(&directory).map_err(at(name))? {
+            if self.place.root.exists(&directory).map_err(at(name))? {
                 break;
             }
             parent = directory.parent();

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::Step;
 use crate::decide::Side;
+use crate::direction::SyncDirection;
 use crate::guard::Held;
 use crate::path::TreePath;
-use crate::ways::Way;
 
 /// The suffixes that a database's name gets for its sidecar files.
 pub const SIDECARS: [&str; 4] = ["-journal", "-shm", "-wal", ".wal"];
@@ -21,14 +21,15 @@ fn strip_suffix(name: &[u8]) -> Option<&[u8]> {
     SIDECARS.iter().find_map(|suffix| name.strip_suffix(suffix.as_bytes()))
 }
 
-/// The database that a path would be a sidecar file of, judging by its name.
+/// Returns the database that a path would be a sidecar file of, judging by its name.
 pub fn database_of(path: &TreePath) -> Option<TreePath> {
     let database = strip_suffix(path.as_bytes())?;
     // No file is in two groups.
     TreePath::from_bytes(database).ok().filter(|_| strip_suffix(database).is_none())
 }
 
-/// The database of the group that a path would be in: its own path unless it is a sidecar file.
+/// Returns the database of the group that a path would be in: its own path unless it is a sidecar
+/// file.
 pub fn group_of(path: &TreePath) -> TreePath {
     database_of(path).unwrap_or_else(|| path.clone())
 }
@@ -42,7 +43,7 @@ pub fn members(database: &TreePath) -> impl Iterator<Item = TreePath> {
     std::iter::once(database.clone()).chain(sidecars)
 }
 
-/// Whether a path is named like a log. A `-shm` file is only an index that SQLite rebuilds.
+/// Returns whether a path is named like a log. A `-shm` file is only an index that SQLite rebuilds.
 pub fn is_log(path: &TreePath) -> bool {
     database_of(path).is_some() && !path.name().ends_with(b"-shm")
 }
@@ -57,7 +58,7 @@ pub fn is_transfer(step: Step) -> bool {
     source(step).is_some() || step == Step::Conflict
 }
 
-/// The side whose change a step carries to the other.
+/// Returns the side whose change a step carries to the other.
 fn source(step: Step) -> Option<Side> {
     match step {
         Step::ToGuest(_) | Step::RemoveGuest => Some(Side::Laptop),
@@ -92,10 +93,12 @@ pub fn decide(steps: &[Step], accepted: bool) -> Option<Verdict> {
         (false, false, _) => return None,
         _ if steps.contains(&Step::Compare) => Verdict::Compare,
         (true, true, None) => Verdict::Conflict,
-        (true, false, None | Some(Held::OneWay(Way::Up))) => Verdict::Take(Side::Laptop),
+        (true, false, None | Some(Held::OneWay(SyncDirection::Up))) => Verdict::Take(Side::Laptop),
         (false, true, None) => Verdict::Take(Side::Guest),
-        (false, true, Some(Held::OneWay(Way::Down))) if accepted => Verdict::Take(Side::Guest),
-        (false, true, Some(Held::OneWay(Way::Down))) => Verdict::Held(Held::OtherHere),
+        (false, true, Some(Held::OneWay(SyncDirection::Down))) if accepted => {
+            Verdict::Take(Side::Guest)
+        }
+        (false, true, Some(Held::OneWay(SyncDirection::Down))) => Verdict::Held(Held::OtherHere),
         (_, _, Some(held)) => Verdict::Held(held),
     })
 }
@@ -156,13 +159,19 @@ mod tests {
             (vec![Step::Conflict], Some(Verdict::Conflict)),
             (vec![Step::Compare, down], Some(Verdict::Compare)),
             (vec![up, Step::Held(Held::Tool)], Some(Verdict::Held(Held::Tool))),
-            (vec![up, one_way(Way::Up)], Some(Verdict::Take(Side::Laptop))),
-            (vec![one_way(Way::Up), down], Some(Verdict::Held(Held::OneWay(Way::Up)))),
-            (vec![one_way(Way::Down), down], Some(Verdict::Held(Held::OtherHere))),
+            (vec![up, one_way(SyncDirection::Up)], Some(Verdict::Take(Side::Laptop))),
+            (
+                vec![one_way(SyncDirection::Up), down],
+                Some(Verdict::Held(Held::OneWay(SyncDirection::Up))),
+            ),
+            (vec![one_way(SyncDirection::Down), down], Some(Verdict::Held(Held::OtherHere))),
         ];
         for (steps, wanted) in cases {
             assert_eq!(decide(&steps, false), wanted, "{steps:?}");
         }
-        assert_eq!(decide(&[one_way(Way::Down), down], true), Some(Verdict::Take(Side::Guest)));
+        assert_eq!(
+            decide(&[one_way(SyncDirection::Down), down], true),
+            Some(Verdict::Take(Side::Guest))
+        );
     }
 }

@@ -6,20 +6,20 @@
 
 use super::Trees;
 use crate::decide::{Decision, Side};
+use crate::direction::SyncDirection;
 use crate::guard::Held;
 use crate::path::TreePath;
-use crate::ways::Way;
 
 /// Returns the restricted decision, or the reason that the path is held.
 pub(super) fn one_way(
     trees: &Trees<'_>,
-    way: Way,
+    way: SyncDirection,
     path: &TreePath,
     decision: Decision,
 ) -> Result<Decision, Held> {
     let (from, to) = match way {
-        Way::Up => (Side::Laptop, Side::Guest),
-        Way::Down => (Side::Guest, Side::Laptop),
+        SyncDirection::Up => (Side::Laptop, Side::Guest),
+        SyncDirection::Down => (Side::Guest, Side::Laptop),
     };
     let mode = trees.node(from, path).map_or(0, |node| node.mode);
     let has_new_mode = trees.bases.get(path).is_none_or(|base| base.mode != mode);
@@ -27,12 +27,12 @@ pub(super) fn one_way(
         Decision::Settled | Decision::Compare => Ok(decision),
         Decision::Take(side, _) if side == from => Ok(decision),
         Decision::RemoveFrom(side) if side == to => Ok(decision),
-        Decision::RemoveFrom(_) if trees.facts.brings_back == Some(way) => {
+        Decision::RemoveFrom(_) if trees.context.brings_back == Some(way) => {
             Ok(Decision::Take(from, mode))
         }
         Decision::Mode(_) if has_new_mode => Ok(Decision::Mode(mode)),
         Decision::Take(..) | Decision::RemoveFrom(_) | Decision::Mode(_) => Err(Held::OneWay(way)),
-        Decision::Conflict if way == Way::Up || (trees.facts.accepted)(path) => {
+        Decision::Conflict if way == SyncDirection::Up || (trees.context.accepted)(path) => {
             Ok(Decision::Take(from, mode))
         }
         Decision::Conflict => Err(Held::OtherHere),

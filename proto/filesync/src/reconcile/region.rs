@@ -13,7 +13,7 @@ use crate::path::TreePath;
 pub type Row<'a, A, B, C> = (&'a TreePath, Option<&'a A>, Option<&'a B>, Option<&'a C>);
 
 /// Iterates over three trees in lockstep, in path order.
-pub fn together<'a, A, B, C>(
+pub fn zip_trees<'a, A, B, C>(
     a: &'a BTreeMap<TreePath, A>,
     b: &'a BTreeMap<TreePath, B>,
     c: &'a BTreeMap<TreePath, C>,
@@ -53,7 +53,7 @@ pub fn region<A, B, C>(
             below(bases, path).chain(below(laptop, path)).chain(below(guest, path)).cloned(),
         );
     }
-    region.extend(signs_of_git(unsettled).filter(|path| laptop.contains_key(path)));
+    region.extend(git_markers(unsettled).filter(|path| laptop.contains_key(path)));
     region
 }
 
@@ -70,7 +70,7 @@ pub fn below<'a, T>(
 
 /// Returns the paths that would mark an ancestor of these paths as a repository or as the git
 /// directory of a linked worktree.
-fn signs_of_git(paths: &BTreeSet<TreePath>) -> impl Iterator<Item = TreePath> {
+fn git_markers(paths: &BTreeSet<TreePath>) -> impl Iterator<Item = TreePath> {
     let mut directories = BTreeSet::new();
     for path in paths {
         let mut parent = path.parent();

@@ -19,9 +19,9 @@ fn path(text: &str) -> TreePath {
 
 fn node(text: Option<u8>) -> Node {
     match text {
-        None => Node { what: What::Directory, mode: 0o755 },
+        None => Node { what: NodeKind::Directory, mode: 0o755 },
         Some(text) => Node {
-            what: What::File { content: Content::Known(ContentId::of(&[text])), size: 1 },
+            what: NodeKind::File { content: Content::Known(ContentId::of(&[text])), size: 1 },
             mode: 0o644,
         },
     }
@@ -80,18 +80,18 @@ fn apply_edit(model: &mut Model, edit: &Edit) {
 
 /// Plans over the whole trees.
 fn plan(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePath, Step> {
-    let files = base.values().filter(|node| node.what != What::Directory).count();
+    let files = base.values().filter(|node| node.what != NodeKind::Directory).count();
     reconcile(
         base,
         laptop,
         guest,
-        Facts {
+        PlanContext {
             git_locked: false,
             accepted: &|_| false,
             files: &|| files,
             removed: 0,
             kept_by_git: &|_| false,
-            ways: &Ways::default(),
+            ways: &DirectionRules::default(),
             brings_back: None,
             has_worktree: &|_| true,
         },
@@ -99,27 +99,27 @@ fn plan(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePath, Step>
 }
 
 #[test]
-fn a_directory_whose_removal_is_held_takes_what_is_new_in_it() {
+fn new_files_are_uploaded_into_a_directory_whose_deletion_is_held() {
     let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
-    let file = |size| Node { what: What::File { content: Content::Base, size }, mode: 0o644 };
-    let directory = || Node { what: What::Directory, mode: 0o755 };
+    let file = |size| Node { what: NodeKind::File { content: Content::Base, size }, mode: 0o644 };
+    let directory = || Node { what: NodeKind::Directory, mode: 0o755 };
     let mut base: Nodes = (0..200).map(|n| (path(&format!("d/{n}")), file(1))).collect();
     base.insert(path("d"), directory());
     base.insert(path("e"), directory());
     base.insert(path("e/1"), file(1));
     let mut laptop = base.clone();
     laptop.insert(path("d/new"), file(2));
-    let facts = Facts {
+    let context = PlanContext {
         git_locked: false,
         accepted: &|_| false,
         files: &|| 201,
         removed: 0,
         kept_by_git: &|_| false,
-        ways: &Ways::default(),
+        ways: &DirectionRules::default(),
         brings_back: None,
         has_worktree: &|_| true,
     };
-    let steps = reconcile(&base, &laptop, &Nodes::new(), facts);
+    let steps = reconcile(&base, &laptop, &Nodes::new(), context);
     assert_eq!(steps[&path("d")], Step::ToGuest(0o755));
     assert_eq!(steps[&path("d/new")], Step::ToGuest(0o644));
     for held in ["d/7", "e", "e/1"] {
@@ -131,12 +131,12 @@ fn a_directory_whose_removal_is_held_takes_what_is_new_in_it() {
 fn plan_in_part(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePath, Step> {
     let settled =
         |row: &Row<'_, Node, Node, Node>| row.1.is_some() && row.1 == row.2 && row.2 == row.3;
-    let all = || together(base, laptop, guest);
+    let all = || zip_trees(base, laptop, guest);
     let unsettled = all().filter(|row| !settled(row)).map(|row| row.0.clone()).collect();
     let is_directory = |path: &TreePath| {
         [laptop, guest]
             .iter()
-            .all(|tree| tree.get(path).is_some_and(|node| node.what == What::Directory))
+            .all(|tree| tree.get(path).is_some_and(|node| node.what == NodeKind::Directory))
     };
     let region = region(&unsettled, base, laptop, guest, is_directory);
     let part = |tree: &Nodes| -> Nodes {
@@ -145,18 +145,18 @@ fn plan_in_part(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePat
             .map(|(p, n)| (p.clone(), n.clone()))
             .collect()
     };
-    let files = base.values().filter(|node| node.what != What::Directory).count();
-    let facts = Facts {
+    let files = base.values().filter(|node| node.what != NodeKind::Directory).count();
+    let context = PlanContext {
         git_locked: false,
         accepted: &|_| false,
         files: &|| files,
         removed: 0,
         kept_by_git: &|_| false,
-        ways: &Ways::default(),
+        ways: &DirectionRules::default(),
         brings_back: None,
         has_worktree: &|_| true,
     };
-    let mut steps = reconcile(&part(base), &part(laptop), &part(guest), facts);
+    let mut steps = reconcile(&part(base), &part(laptop), &part(guest), context);
     steps.extend(
         all().filter(|row| !region.contains(row.0)).map(|row| (row.0.clone(), Step::Adopt)),
     );
@@ -166,19 +166,20 @@ fn plan_in_part(base: &Nodes, laptop: &Nodes, guest: &Nodes) -> BTreeMap<TreePat
 struct Synced {
     laptop: Model,
     guest: Model,
-    aside: Vec<(TreePath, u8)>,
+    conflict_copies: Vec<(TreePath, u8)>,
 }
 
 /// Applies a plan as the two ends do: deletions bottom-up, then the rest top-down.
 fn carry_out(laptop: &Model, guest: &Model, steps: &BTreeMap<TreePath, Step>) -> Synced {
-    let mut out = Synced { laptop: laptop.clone(), guest: guest.clone(), aside: Vec::new() };
+    let mut out =
+        Synced { laptop: laptop.clone(), guest: guest.clone(), conflict_copies: Vec::new() };
     for (path, step) in steps.iter().rev() {
         match step {
             Step::RemoveGuest => take_away(&mut out.guest, path),
             Step::RemoveLaptop => take_away(&mut out.laptop, path),
             Step::Conflict => {
                 if let Some(Some(text)) = guest.get(path) {
-                    out.aside.push((path.clone(), *text));
+                    out.conflict_copies.push((path.clone(), *text));
                 }
                 if !guest.get(path).is_some_and(Option::is_none)
                     || !laptop.get(path).is_some_and(Option::is_none)
@@ -230,7 +231,7 @@ fn files(model: &Model) -> BTreeSet<(TreePath, u8)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn both_sides_come_to_agree_and_no_edit_is_lost(
+    fn plans_converge_and_lose_no_edit(
         first in prop::collection::vec(edit(), 0..12),
         on_laptop in prop::collection::vec(edit(), 0..8),
         on_guest in prop::collection::vec(edit(), 0..8),
@@ -252,11 +253,11 @@ proptest! {
             prop_assert!(kept.contains(edit), "the laptop's {edit:?} stays in place");
         }
         for edit in files(&guest).difference(&was) {
-            prop_assert!(kept.contains(edit) || synced.aside.contains(edit), "{edit:?} is kept");
+            prop_assert!(kept.contains(edit) || synced.conflict_copies.contains(edit), "{edit:?} is kept");
         }
         for file in &was {
             if files(&laptop).contains(file) && files(&guest).contains(file) {
-                prop_assert!(kept.contains(file) || synced.aside.contains(file), "{file:?} was not modified");
+                prop_assert!(kept.contains(file) || synced.conflict_copies.contains(file), "{file:?} was not modified");
             }
         }
         let rest = plan(&nodes(&synced.laptop), &nodes(&synced.laptop), &nodes(&synced.guest));
@@ -281,7 +282,7 @@ fn one(path_text: &str, base: Option<Node>, laptop: Option<Node>, guest: Option<
 }
 
 #[test]
-fn what_is_guarded_moves_up_but_never_down() {
+fn guarded_paths_are_uploaded_but_never_downloaded() {
     let (a, b) = (node(Some(1)), node(Some(2)));
     let hook = ".git/hooks/pre-commit";
     assert_eq!(one(hook, None, None, Some(a.clone())), Step::Held(Held::Git));
@@ -294,7 +295,7 @@ fn what_is_guarded_moves_up_but_never_down() {
         one("x/HEAD", Some(a.clone()), Some(a.clone()), Some(b.clone())),
         Step::ToLaptop(0o644)
     );
-    let link = |target: &str| Node { what: What::Symlink(target.into()), mode: 0 };
+    let link = |target: &str| Node { what: NodeKind::Symlink(target.into()), mode: 0 };
     assert_eq!(one("l", None, None, Some(link("/etc"))), Step::Held(Held::Symlink));
     assert_eq!(one("l", None, None, Some(link("a/b"))), Step::ToLaptop(0));
     assert_eq!(one("l", None, Some(link("/etc")), None), Step::ToGuest(0), "data on the way up");
@@ -309,55 +310,55 @@ fn what_is_guarded_moves_up_but_never_down() {
 }
 
 #[test]
-fn a_linked_worktree_that_both_sides_have_is_worked_on_by_both() {
+fn a_shared_linked_worktree_syncs_its_head() {
     let at = |name: &str| path(&format!(".git/worktrees/w/{name}"));
     let tree = |texts: &[(&str, u8)]| -> Nodes {
         texts.iter().map(|(name, text)| (at(name), node(Some(*text)))).collect()
     };
-    let here = tree(&[("HEAD", 1), ("commondir", 1), ("gitdir", 1), ("index", 1)]);
-    let there = tree(&[("HEAD", 2), ("commondir", 2), ("gitdir", 2), ("index", 2)]);
+    let local = tree(&[("HEAD", 1), ("commondir", 1), ("gitdir", 1), ("index", 1)]);
+    let remote = tree(&[("HEAD", 2), ("commondir", 2), ("gitdir", 2), ("index", 2)]);
     let (guarded, up_only) = (Step::Held(Held::Git), Step::Held(Held::UpOnly));
-    let steps: Vec<Step> = plan(&here, &here, &there).into_values().collect();
+    let steps: Vec<Step> = plan(&local, &local, &remote).into_values().collect();
     assert_eq!(steps, [Step::ToLaptop(0o644), guarded, up_only, up_only]);
-    let facts = Facts {
+    let context = PlanContext {
         git_locked: false,
         accepted: &|_| false,
-        files: &|| here.len(),
+        files: &|| local.len(),
         removed: 0,
         kept_by_git: &|_| false,
-        ways: &Ways::default(),
+        ways: &DirectionRules::default(),
         brings_back: None,
         has_worktree: &|_| false,
     };
-    for there in [&there, &tree(&[("commondir", 1), ("gitdir", 1), ("index", 1)])] {
-        let steps = reconcile(&here, &here, there, facts);
+    for remote in [&remote, &tree(&[("commondir", 1), ("gitdir", 1), ("index", 1)])] {
+        let steps = reconcile(&local, &local, remote, context);
         assert_eq!(steps[&at("HEAD")], guarded, "its files are elsewhere");
     }
-    let steps: Vec<Step> = plan(&Nodes::new(), &Nodes::new(), &there).into_values().collect();
+    let steps: Vec<Step> = plan(&Nodes::new(), &Nodes::new(), &remote).into_values().collect();
     assert_eq!(steps, [guarded, guarded, guarded, up_only], "it was made there");
-    let removed_there = plan(&here, &here, &Nodes::new());
-    assert!(removed_there.values().all(|step| *step == guarded), "{removed_there:?}");
-    let there = tree(&[("HEAD", 1), ("commondir", 1), ("gitdir", 1), ("index", 2)]);
-    let removed_here = plan(&here, &Nodes::new(), &there);
-    assert!(removed_here.values().all(|step| *step == Step::RemoveGuest), "{removed_here:?}");
+    let removed_remotely = plan(&local, &local, &Nodes::new());
+    assert!(removed_remotely.values().all(|step| *step == guarded), "{removed_remotely:?}");
+    let remote = tree(&[("HEAD", 1), ("commondir", 1), ("gitdir", 1), ("index", 2)]);
+    let removed_locally = plan(&local, &Nodes::new(), &remote);
+    assert!(removed_locally.values().all(|step| *step == Step::RemoveGuest), "{removed_locally:?}");
 }
 
 #[test]
-fn what_is_accepted_comes_down_and_nothing_else() {
+fn only_accepted_paths_are_downloaded() {
     let (hook, other) = (path(".git/hooks/pre-commit"), path(".envrc"));
     let guest: Nodes = [&hook, &other].map(|path| (path.clone(), node(Some(1)))).into();
     let accepted = |path: &TreePath| *path == hook;
-    let facts = Facts {
+    let context = PlanContext {
         git_locked: false,
         accepted: &accepted,
         files: &|| 0,
         removed: 0,
         kept_by_git: &|_| false,
-        ways: &Ways::default(),
+        ways: &DirectionRules::default(),
         brings_back: None,
         has_worktree: &|_| true,
     };
-    let steps = reconcile(&Nodes::new(), &Nodes::new(), &guest, facts);
+    let steps = reconcile(&Nodes::new(), &Nodes::new(), &guest, context);
     assert_eq!(steps[&hook], Step::ToLaptop(0o644));
     assert_eq!(steps[&other], Step::Held(Held::Tool));
 }
@@ -367,7 +368,7 @@ fn a_directory_replaced_by_a_held_symlink_keeps_the_laptops_files() {
     let mut laptop = nodes(&[(path("d"), None), (path("d/f"), Some(1))].into());
     let base = laptop.clone();
     let guest: Nodes =
-        [(path("d"), Node { what: What::Symlink(b"/etc".to_vec()), mode: 0 })].into();
+        [(path("d"), Node { what: NodeKind::Symlink(b"/etc".to_vec()), mode: 0 })].into();
     let steps = plan(&base, &laptop, &guest);
     assert!(steps.values().all(|step| *step == Step::Held(Held::Symlink)), "{steps:?}");
     laptop.insert(path("d/g"), node(Some(2)));

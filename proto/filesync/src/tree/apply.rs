@@ -13,8 +13,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::writers::{is_open_for_writing, keep_writers_out};
-use super::{Root, is_absence, look_at};
+use super::writers::{is_open_for_writing, take_read_lease};
+use super::{Root, is_absence, stat_at};
 use crate::content::BLOCK;
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
@@ -22,7 +22,7 @@ use crate::path::TreePath;
 /// The parent of all staging directories, in or next to the folder's root.
 const STAGE: &[u8] = b".tow-stage";
 
-const KEPT: &[u8] = b"kept-";
+const PRESERVED_PREFIX: &[u8] = b"kept-";
 
 /// Maximum depth of a recursive removal; each level holds a descriptor.
 const DEPTH_MAX: usize = 512;
@@ -96,7 +96,7 @@ impl Stage {
         // Deletions must still work on a full disk.
         hide(&fd).ok();
         let stage = Self { root, home, fd, name, owner, durable, made: 0, stray: false };
-        stage.clean_left_behind(&all);
+        stage.remove_stale_stages(&all);
         Ok(stage)
     }
 
@@ -115,7 +115,7 @@ impl Stage {
 
     /// Sets a file's owner, mode and modification time.
     pub fn finish(&mut self, file: StagedFile, mode: u32, mtime_ns: i64) -> io::Result<Staged> {
-        self.give_away(&file.fd)?;
+        self.set_owner(&file.fd)?;
         sys::fchmod(&file.fd, Mode::from_raw_mode(mode & 0o777))?;
         sys::futimens(&file.fd, &times(mtime_ns))?;
         if self.durable {
@@ -190,7 +190,7 @@ impl Stage {
     /// Removes the expected entry. A directory must be empty.
     pub fn remove(&mut self, path: &TreePath, expected: Option<&Entry>) -> io::Result<Outcome> {
         let Some(expected) = expected else {
-            let now = self.root.look(path)?;
+            let now = self.root.stat(path)?;
             return Ok(if now.is_none() { Outcome::Done(None) } else { Outcome::Changed(now) });
         };
         let result = self.try_remove(path, expected);
@@ -213,7 +213,7 @@ impl Stage {
             parents.push(directory);
         }
         for directory in parents.iter().rev() {
-            if self.root.look(directory)?.is_none() {
+            if self.root.stat(directory)?.is_none() {
                 self.directory(directory, 0o755, None)?;
             }
         }
@@ -236,7 +236,7 @@ impl Stage {
     /// the error names it.
     pub fn close(self) -> io::Result<()> {
         if self.stray {
-            let place = format!(".tow-stage/{}", String::from_utf8_lossy(&self.kept_name()));
+            let place = format!(".tow-stage/{}", String::from_utf8_lossy(&self.preserved_name()));
             return Err(io::Error::other(format!(
                 "a file that changed while it was replaced could not be restored; it is in `{place}`"
             )));
@@ -245,8 +245,8 @@ impl Stage {
     }
 
     /// Returns the name for a stage that holds a user's file, which other sessions do not clean up.
-    fn kept_name(&self) -> Vec<u8> {
-        [KEPT, &self.name[..]].concat()
+    fn preserved_name(&self) -> Vec<u8> {
+        [PRESERVED_PREFIX, &self.name[..]].concat()
     }
 
     fn clear(&self) -> io::Result<()> {
@@ -266,7 +266,7 @@ impl Stage {
     fn leave_stray(&self) -> io::Result<()> {
         let from = open_own_directory(self.home.as_fd(), STAGE)?;
         let to = open_own_directory(self.root.fd.as_fd(), STAGE)?;
-        sys::renameat(&from, &self.name, &to, self.kept_name())?;
+        sys::renameat(&from, &self.name, &to, self.preserved_name())?;
         let _ = sys::unlinkat(&self.home, STAGE, AtFlags::REMOVEDIR);
         Ok(())
     }
@@ -281,7 +281,7 @@ impl Stage {
         match expected {
             Some(expected) if expected.kind != Kind::Directory => {
                 if !self.exchange(&parent, path, staged, expected)? {
-                    return Ok(Outcome::Changed(self.root.look(path)?));
+                    return Ok(Outcome::Changed(self.root.stat(path)?));
                 }
             }
             Some(_) => {
@@ -293,7 +293,7 @@ impl Stage {
             }
             None => self.place_new(&parent, path, staged)?,
         }
-        Ok(Outcome::Done(look_at(parent.as_fd(), path.name())?.entry))
+        Ok(Outcome::Done(stat_at(parent.as_fd(), path.name())?.entry))
     }
 
     fn place_new(&self, parent: &OwnedFd, path: &TreePath, staged: &Staged) -> io::Result<()> {
@@ -320,34 +320,35 @@ impl Stage {
         if !is_replaceable(parent.as_fd(), name, expected)? {
             return Ok(false);
         }
-        let new = look_at(self.fd.as_fd(), &staged.0)?.entry;
+        let new = stat_at(self.fd.as_fd(), &staged.0)?.entry;
         match self.swap(parent, name, staged) {
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
                 return self.replace_without_exchange(parent, name, staged, expected);
             }
             other => other?,
         }
-        if self.is_still(&staged.0, expected)? {
+        if self.is_unchanged(&staged.0, expected)? {
             sys::unlinkat(&self.fd, &staged.0, AtFlags::empty())?;
             return Ok(true);
         }
         if self.swap(parent, name, staged).is_err() {
             self.put_back(parent, name, &staged.0)?;
-        } else if !new.is_some_and(|new| self.is_still(&staged.0, &new).unwrap_or(false)) {
+        } else if !new.is_some_and(|new| self.is_unchanged(&staged.0, &new).unwrap_or(false)) {
             // The new version was edited while it was briefly in place.
             self.stray = true;
         }
         Ok(false)
     }
 
-    /// The order of the arguments matters: inotify reports the move of the first name first, so a watcher of
-    /// the folder gets `MOVED_FROM` and then `MOVED_TO`. The reverse would look like a deletion.
+    /// Returns the order of the arguments matters: inotify reports the move of the first name
+    /// first, so a watcher of the folder gets `MOVED_FROM` and then `MOVED_TO`. The reverse would
+    /// look like a deletion.
     fn swap(&self, parent: &OwnedFd, name: &[u8], staged: &Staged) -> Result<(), Errno> {
         sys::renameat_with(parent, name, &self.fd, &staged.0, RenameFlags::EXCHANGE)
     }
 
     /// Returns whether a file moved into the stage is the expected version and has no writer.
-    fn is_still(&self, name: &[u8], expected: &Entry) -> io::Result<bool> {
+    fn is_unchanged(&self, name: &[u8], expected: &Entry) -> io::Result<bool> {
         is_replaceable(self.fd.as_fd(), name, expected)
     }
 
@@ -359,7 +360,7 @@ impl Stage {
         staged: &Staged,
         expected: &Entry,
     ) -> io::Result<bool> {
-        let now = look_at(parent.as_fd(), name)?.entry;
+        let now = stat_at(parent.as_fd(), name)?.entry;
         if !now.is_some_and(|now| now.survived_as(expected)) {
             return Ok(false);
         }
@@ -380,17 +381,17 @@ impl Stage {
             Err(Errno::EXIST) => false,
             Err(error) => return Err(error.into()),
         };
-        let found = look_at(parent.as_fd(), path.name())?;
+        let found = stat_at(parent.as_fd(), path.name())?;
         if found.entry.is_none_or(|entry| entry.kind != Kind::Directory) {
-            return Ok(Outcome::Changed(self.root.look(path)?));
+            return Ok(Outcome::Changed(self.root.stat(path)?));
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
         if new {
-            self.give_away(&fd)?;
+            self.set_owner(&fd)?;
         }
         sys::fchmod(&fd, Mode::from_raw_mode(mode & 0o777))?;
-        Ok(Outcome::Done(look_at(parent.as_fd(), path.name())?.entry))
+        Ok(Outcome::Done(stat_at(parent.as_fd(), path.name())?.entry))
     }
 
     fn try_set(
@@ -410,7 +411,7 @@ impl Stage {
             }))
         };
         if expected.kind == Kind::Symlink || !is_expected()? {
-            return Ok(Outcome::Changed(self.root.look(path)?));
+            return Ok(Outcome::Changed(self.root.stat(path)?));
         }
         let pinned = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&fd));
         // Setting the time would hide a concurrent edit.
@@ -418,9 +419,9 @@ impl Stage {
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let alone = sets_time.then(|| sys::open(&pinned, flags, Mode::empty()).ok()).flatten();
         if let Some(file) = &alone
-            && !(keep_writers_out(file) && is_expected()?)
+            && !(take_read_lease(file) && is_expected()?)
         {
-            return Ok(Outcome::Changed(self.root.look(path)?));
+            return Ok(Outcome::Changed(self.root.stat(path)?));
         }
         sys::chmod(&pinned, Mode::from_raw_mode(mode & 0o777))?;
         if sets_time {
@@ -431,7 +432,7 @@ impl Stage {
             (now.stamp.inode, now.stamp.size) == (expected.stamp.inode, expected.stamp.size)
                 && (sets_time || now.stamp.mtime_ns == expected.stamp.mtime_ns)
         };
-        Ok(match look_at(parent.as_fd(), path.name())?.entry {
+        Ok(match stat_at(parent.as_fd(), path.name())?.entry {
             Some(now) if expected.kind != Kind::File || is_untouched(&now) => {
                 Outcome::Done(Some(now))
             }
@@ -448,16 +449,16 @@ impl Stage {
             };
         }
         if !is_replaceable(parent.as_fd(), path.name(), expected)? {
-            return Ok(Outcome::Changed(self.root.look(path)?));
+            return Ok(Outcome::Changed(self.root.stat(path)?));
         }
         let name = self.fresh_name();
         sys::renameat(&parent, path.name(), &self.fd, &name)?;
-        if self.is_still(&name, expected)? {
+        if self.is_unchanged(&name, expected)? {
             sys::unlinkat(&self.fd, &name, AtFlags::empty())?;
             return Ok(Outcome::Done(None));
         }
         self.put_back(&parent, path.name(), &name)?;
-        Ok(Outcome::Changed(self.root.look(path)?))
+        Ok(Outcome::Changed(self.root.stat(path)?))
     }
 
     /// Maps errors from a concurrent creation or deletion to [`Outcome::Changed`], so that the path
@@ -468,9 +469,9 @@ impl Stage {
                 if !self.stray
                     && (is_absence(&error) || error.kind() == io::ErrorKind::AlreadyExists) =>
             {
-                let now = self.root.look(path)?;
+                let now = self.root.stat(path)?;
                 // A socket, a pipe or a device stays.
-                if now.is_none() && self.root.is_taken(path)? {
+                if now.is_none() && self.root.exists(path)? {
                     return Err(error);
                 }
                 Ok(Outcome::Changed(now))
@@ -479,7 +480,7 @@ impl Stage {
         }
     }
 
-    pub(super) fn give_away(&self, fd: &OwnedFd) -> io::Result<()> {
+    pub(super) fn set_owner(&self, fd: &OwnedFd) -> io::Result<()> {
         match self.owner {
             Some((uid, gid)) => Ok(sys::fchown(fd, Some(uid), Some(gid))?),
             None => Ok(()),
@@ -492,11 +493,15 @@ impl Stage {
     }
 
     /// Removes the staging directories of dead sessions, which are no longer locked.
-    fn clean_left_behind(&self, all: &OwnedFd) {
+    fn remove_stale_stages(&self, all: &OwnedFd) {
         let Ok(listing) = sys::Dir::read_from(all) else { return };
         for item in listing.flatten() {
             let name = item.file_name().to_bytes();
-            if name == b"." || name == b".." || name == self.name || name.starts_with(KEPT) {
+            if name == b"."
+                || name == b".."
+                || name == self.name
+                || name.starts_with(PRESERVED_PREFIX)
+            {
                 continue;
             }
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -548,12 +553,13 @@ impl StagedFile {
     }
 }
 
-/// Whether a name has the expected version and no writer. Checked before it is moved, so that watchers and
-/// writers see no change that is then undone, and afterwards, when no new writer can open it.
+/// Returns whether a name has the expected version and no writer. Checked before it is moved, so
+/// that watchers and writers see no change that is then undone, and afterwards, when no new writer
+/// can open it.
 fn is_replaceable(directory: BorrowedFd<'_>, name: &[u8], expected: &Entry) -> io::Result<bool> {
     // In this order: a writer that closed it before the first check has written before the second.
     let open = expected.kind == Kind::File && is_open_for_writing(directory, name);
-    let now = look_at(directory, name)?.entry;
+    let now = stat_at(directory, name)?.entry;
     Ok(!open && now.is_some_and(|now| now.survived_as(expected)))
 }
 

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{self as sys, AtFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
-use super::{Root, Stage, Staged, look_at};
+use super::{Root, Stage, Staged, stat_at};
 use crate::entry::Kind;
 use crate::path::TreePath;
 
@@ -65,14 +65,14 @@ impl Stage {
         match sys::mkdirat(&parent, path.name(), Mode::RWXU) {
             Ok(()) => {
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                self.give_away(&sys::openat(&parent, path.name(), flags, Mode::empty())?)?;
+                self.set_owner(&sys::openat(&parent, path.name(), flags, Mode::empty())?)?;
                 // Use the default mode until `finish_directory` sets the final one.
                 sys::chmodat(&parent, path.name(), Mode::from_raw_mode(0o755), AtFlags::empty())?;
                 Ok(true)
             }
             Err(Errno::EXIST) => {
                 use std::os::fd::AsFd as _;
-                let found = look_at(parent.as_fd(), path.name())?;
+                let found = stat_at(parent.as_fd(), path.name())?;
                 match found.entry.is_some_and(|entry| entry.kind == Kind::Directory) {
                     true => Ok(false),
                     false => Err(Errno::NOTDIR.into()),

@@ -33,17 +33,17 @@ impl Root {
     /// Returns the non-empty logs of a database.
     pub fn logs_of(&self, database: &TreePath) -> impl Iterator<Item = TreePath> {
         members(database).filter(is_log).filter(|log| {
-            let found = self.look(log).ok().flatten();
+            let found = self.stat(log).ok().flatten();
             found.is_some_and(|found| found.kind == Kind::File && found.stamp.size > 0)
         })
     }
 
-    /// Whether a process has a database or one of its sidecar files open for writing.
+    /// Returns whether a process has a database or one of its sidecar files open for writing.
     pub fn is_group_open(&self, database: &TreePath) -> bool {
         members(database).any(|member| self.is_open_for_writing(&member))
     }
 
-    /// Whether a group is closed, has the expected files, and has no log besides them.
+    /// Returns whether a group is closed, has the expected files, and has no log besides them.
     pub fn is_group_replaceable(
         &self,
         database: &TreePath,
@@ -53,7 +53,7 @@ impl Root {
             return Ok(false);
         }
         for (path, expected) in expected {
-            match (self.look(path)?, expected) {
+            match (self.stat(path)?, expected) {
                 (None, None) => {}
                 (Some(now), Some(expected)) if now.survived_as(expected) => {}
                 _ => return Ok(false),

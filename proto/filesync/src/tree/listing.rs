@@ -12,31 +12,31 @@ use rustix::fs::{self as sys, Mode};
 use rustix::io::Errno;
 
 use super::rule_files::{rules, track};
-use super::scan::{DIRECTORY, Left, UNREADABLE, Walk};
-use super::watch::{Extent, Told, Watch};
-use super::{Root, Scan, ScanOptions, look_at};
-use crate::classes::{Class, Rules, is_nobodys};
+use super::scan::{DIRECTORY, Exclusion, UNREADABLE, Walk};
+use super::watch::{DirtyPaths, Extent, Watch};
+use super::{Root, Scan, ScanOptions, stat_at};
+use crate::classes::{Class, Rules, is_never_synced};
 use crate::content::ContentId;
 use crate::entry::{Entry, Kind};
 use crate::guard::goes_up_only;
 use crate::layout::GitLayout;
 use crate::path::TreePath;
-use crate::reconcile::{below, together};
+use crate::reconcile::{below, zip_trees};
 
 /// The latest known state of a tree.
 #[derive(Debug, Default)]
 pub struct Listing {
     scan: Scan,
-    seen: Option<Seen>,
+    state: Option<ScanState>,
     layout: Option<Arc<GitLayout>>,
     /// Changed paths that `refresh` has not returned yet.
     changed: BTreeSet<TreePath>,
-    doubts: bool,
+    recheck_hard_links: bool,
 }
 
 /// The state needed for an incremental rescan.
 #[derive(Debug)]
-struct Seen {
+struct ScanState {
     birth: [u8; 16],
     git: bool,
     secrets_stay: bool,
@@ -62,12 +62,14 @@ impl Listing {
 
     /// Returns a descriptor that becomes readable on a change; `None` if inotify is unavailable.
     pub fn descriptor(&self) -> Option<OwnedFd> {
-        self.seen.as_ref()?.watch.as_ref()?.descriptor().ok()
+        self.state.as_ref()?.watch.as_ref()?.descriptor().ok()
     }
 
     /// Returns whether some or all directories are unwatched.
-    pub fn is_blind(&self) -> bool {
-        self.seen.as_ref().is_some_and(|seen| seen.watch.as_ref().is_none_or(Watch::is_blind))
+    pub fn watcher_degraded(&self) -> bool {
+        self.state
+            .as_ref()
+            .is_some_and(|state| state.watch.as_ref().is_none_or(Watch::watcher_degraded))
     }
 
     /// Records an entry that the caller has observed.
@@ -80,63 +82,65 @@ impl Listing {
     }
 
     /// Re-stats hard-linked files in the next refresh: inotify misses writes through other links.
-    pub fn doubt(&mut self) {
-        self.doubts = true;
+    pub fn invalidate(&mut self) {
+        self.recheck_hard_links = true;
     }
 
     /// Explains why a path is not listed; `None` if it is listed or does not exist.
-    pub fn why_left(&mut self, root: &Root, path: &TreePath) -> io::Result<Option<String>> {
+    pub fn exclusion_reason(&mut self, root: &Root, path: &TreePath) -> io::Result<Option<String>> {
         let mut way: Vec<TreePath> = vec![path.clone()];
         while let Some(parent) = way.last().and_then(TreePath::parent) {
             way.push(parent);
         }
         let Some(topmost) = way.iter().rev().find(|path| self.scan.left.contains_key(*path)) else {
-            let is_ours = is_nobodys(path) && root.is_taken(path)?;
+            let is_ours = is_never_synced(path) && root.exists(path)?;
             return Ok(is_ours.then(|| {
                 "it is a lock, a temporary file, or one of Towline's own files".to_owned()
             }));
         };
         let above = if topmost == path { String::new() } else { format!("{topmost}: ") };
         let why = match &self.scan.left[topmost] {
-            Left::Secret => "it looks like a secret".to_owned(),
-            Left::GitLock => "it is a git lock file".to_owned(),
-            Left::Unfit(reason) => reason.clone(),
-            Left::Ignored => self.rule_of(root, topmost)?.unwrap_or_else(|| "it is ignored".into()),
+            Exclusion::Secret => "it looks like a secret".to_owned(),
+            Exclusion::GitLock => "it is a git lock file".to_owned(),
+            Exclusion::Unfit(reason) => reason.clone(),
+            Exclusion::Ignored => {
+                self.rule_of(root, topmost)?.unwrap_or_else(|| "it is ignored".into())
+            }
         };
         Ok(Some(above + &why))
     }
 
     fn rule_of(&mut self, root: &Root, path: &TreePath) -> io::Result<Option<String>> {
-        let is_directory = root.look(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
-        let rule = self.ask_rules(root, path, |rules| rules.ignoring(path, is_directory))?;
+        let is_directory = root.stat(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
+        let rule = self.query_rules(root, path, |rules| rules.ignoring(path, is_directory))?;
         Ok(rule.flatten().map(|rule| format!("ignored by {rule}")))
     }
 
     /// Returns whether a `.towignore` explicitly includes a path.
     pub fn lets_through(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
-        let is_directory = root.look(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
-        let lets = self.ask_rules(root, path, |rules| rules.lets_through(path, is_directory))?;
+        let is_directory = root.stat(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
+        let lets = self.query_rules(root, path, |rules| rules.lets_through(path, is_directory))?;
         Ok(lets.unwrap_or(false))
     }
 
     /// Returns whether a path would be excluded if git did not track it. A missing path counts as a
     /// file.
-    pub fn would_stay(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
+    pub fn is_excluded_if_untracked(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
         let is_directory = self.scan.entries.get(path).is_some_and(|it| it.kind == Kind::Directory);
         let class =
-            self.ask_rules(root, path, |rules| rules.class_untracked(path, is_directory))?;
+            self.query_rules(root, path, |rules| rules.class_untracked(path, is_directory))?;
         Ok(class != Some(Class::Sync))
     }
 
     /// Evaluates a query against the rules in effect at a path; `None` before the first scan.
-    fn ask_rules<T>(
+    fn query_rules<T>(
         &mut self,
         root: &Root,
         path: &TreePath,
         ask: impl FnOnce(&Rules) -> T,
     ) -> io::Result<Option<T>> {
-        let Some(seen) = &mut self.seen else { return Ok(None) };
-        let rules = &mut seen.rules;
+        let Some(state) = &mut self.state else { return Ok(None) };
+        let rules = &mut state.rules;
         let mut walk = Walk { root, rules, keep: &|_| false, scan: &mut self.scan, watch: None };
         let mut way: Vec<TreePath> = path.parent().into_iter().collect();
         while let Some(parent) = way.last().and_then(TreePath::parent) {
@@ -156,7 +160,7 @@ impl Listing {
     /// it was listed.
     pub fn learn(&mut self, root: &Root, path: &TreePath, content: Option<ContentId>) {
         if let Some(entry) = self.scan.entries.get_mut(path) {
-            entry.learn(content.filter(|_| root.is_still(path, entry)));
+            entry.learn(content.filter(|_| root.is_unchanged(path, entry)));
         }
     }
 
@@ -168,36 +172,41 @@ impl Listing {
         options: ScanOptions<'_>,
         keep: &dyn Fn(&TreePath) -> bool,
     ) -> io::Result<BTreeSet<TreePath>> {
-        let mut before = self.seen.take();
-        if let Some(seen) = &mut before
-            && seen.layout == self.layout
-            && seen.is_of(root, options)?
-            && let Some(mut told) = seen.told()
-            && self.look_again(root, seen, keep, self.with_doubtful(root, &mut told))?
+        let mut before = self.state.take();
+        if let Some(state) = &mut before
+            && state.layout == self.layout
+            && state.is_of(root, options)?
+            && let Some(mut dirty) = state.take_dirty()
+            && self.incremental_scan(
+                root,
+                state,
+                keep,
+                self.add_changed_hard_links(root, &mut dirty),
+            )?
         {
-            self.seen = before;
+            self.state = before;
         } else {
             // Reuse the inotify instance, because a caller may be polling its descriptor.
-            let watch = before.and_then(|seen| seen.watch).and_then(Watch::emptied);
+            let watch = before.and_then(|state| state.watch).and_then(Watch::cleared);
             let watch = watch.or_else(|| Watch::new(root));
-            self.look_at_everything(root, options, keep, watch)?;
+            self.full_scan(root, options, keep, watch)?;
         }
-        self.doubts = false;
+        self.recheck_hard_links = false;
         Ok(std::mem::take(&mut self.changed))
     }
 
     /// Adds files that were modified through an unwatched hard link.
-    fn with_doubtful<'a>(&self, root: &Root, told: &'a mut Told) -> &'a Told {
-        for path in self.scan.linked.keys().filter(|_| self.doubts) {
-            let now = root.look(path).ok().flatten();
+    fn add_changed_hard_links<'a>(&self, root: &Root, dirty: &'a mut DirtyPaths) -> &'a DirtyPaths {
+        for path in self.scan.linked.keys().filter(|_| self.recheck_hard_links) {
+            let now = root.stat(path).ok().flatten();
             if differ(self.scan.entries.get(path), now.as_ref()) {
-                told.entry(path.clone()).or_insert(Extent::Itself);
+                dirty.entry(path.clone()).or_insert(Extent::Entry);
             }
         }
-        told
+        dirty
     }
 
-    fn look_at_everything(
+    fn full_scan(
         &mut self,
         root: &Root,
         options: ScanOptions<'_>,
@@ -207,16 +216,16 @@ impl Listing {
         let (mut scan, mut rules) =
             (Scan::default(), rules(root, options, self.layout.as_deref())?);
         let watched = watch.as_mut();
-        Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.everything()?;
+        Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
         scan.entries = scan.entries.into_iter().collect();
         let before = std::mem::replace(&mut self.scan, scan).entries;
         let nothing = BTreeMap::<TreePath, ()>::new();
-        let both = together(&before, &self.scan.entries, &nothing);
+        let both = zip_trees(&before, &self.scan.entries, &nothing);
         let changed = both.filter(|(_, before, now, _)| differ(*before, *now));
         self.changed.extend(changed.map(|(path, ..)| path.clone()));
         let racy = self.scan.entries.iter().filter(|(_, entry)| entry.racy);
-        self.seen = Some(Seen {
+        self.state = Some(ScanState {
             birth: root.birth()?,
             git: options.git,
             secrets_stay: options.secrets_stay,
@@ -230,39 +239,39 @@ impl Listing {
     }
 
     /// Rescans only these paths. Returns false if a full scan is needed.
-    fn look_again(
+    fn incremental_scan(
         &mut self,
         root: &Root,
-        seen: &mut Seen,
+        state: &mut ScanState,
         keep: &dyn Fn(&TreePath) -> bool,
-        told: &Told,
+        dirty: &DirtyPaths,
     ) -> io::Result<bool> {
-        let indexed = told.keys().any(goes_up_only)
-            || seen.rules.index_files().any(|file| touches(told, file));
-        let newly = if indexed { track(root, &mut seen.rules) } else { Vec::new() };
-        let Seen { rules, watch, racy, .. } = seen;
+        let indexed = dirty.keys().any(goes_up_only)
+            || state.rules.index_files().any(|file| touches(dirty, file));
+        let newly = if indexed { track(root, &mut state.rules) } else { Vec::new() };
+        let ScanState { rules, watch, racy, .. } = state;
         let walk = Walk { root, rules, keep, scan: &mut self.scan, watch: watch.as_mut() };
         let changed = &mut self.changed;
-        let mut again = Again { walk, at: None, changed };
+        let mut again = Rescan { walk, at: None, changed };
         let mut done: Option<&TreePath> = None;
-        for (path, extent) in told {
+        for (path, extent) in dirty {
             if done.is_some_and(|above| path.is_below(above)) {
                 continue;
             }
-            if again.look(path, *extent)? == Extent::Whole {
+            if again.rescan(path, *extent)? == Extent::Subtree {
                 done = Some(path);
             }
         }
-        for path in again.other_names(told) {
-            again.look(&path, Extent::Itself)?;
+        for path in again.other_hard_links(dirty) {
+            again.rescan(&path, Extent::Entry)?;
         }
         again.leave();
-        for directory in told.keys().filter_map(TreePath::parent).collect::<BTreeSet<_>>() {
-            let is_shell = self.scan.is_shell(&directory);
+        for directory in dirty.keys().filter_map(TreePath::parent).collect::<BTreeSet<_>>() {
+            let has_only_excluded = self.scan.has_only_excluded(&directory);
             if let Some(entry) = self.scan.entries.get_mut(&directory)
-                && entry.only_ignored != is_shell
+                && entry.only_ignored != has_only_excluded
             {
-                entry.only_ignored = is_shell;
+                entry.only_ignored = has_only_excluded;
                 changed.insert(directory);
             }
         }
@@ -276,7 +285,7 @@ impl Listing {
     }
 }
 
-impl Seen {
+impl ScanState {
     fn is_of(&self, root: &Root, options: ScanOptions<'_>) -> io::Result<bool> {
         let Self { git, secrets_stay, excludes, .. } = self;
         let before = ScanOptions { git: *git, secrets_stay: *secrets_stay, excludes };
@@ -284,38 +293,38 @@ impl Seen {
     }
 
     /// Returns the paths to rescan; `None` if a full scan is needed.
-    fn told(&mut self) -> Option<Told> {
-        let mut told = self.watch.as_mut()?.told()?;
+    fn take_dirty(&mut self) -> Option<DirtyPaths> {
+        let mut dirty = self.watch.as_mut()?.take_dirty()?;
         for path in std::mem::take(&mut self.racy) {
-            told.entry(path).or_insert(Extent::Itself);
+            dirty.entry(path).or_insert(Extent::Entry);
         }
-        if told.keys().any(|path| path.as_bytes() == b".git")
-            || self.rules.exclude_files().any(|file| touches(&told, file))
+        if dirty.keys().any(|path| path.as_bytes() == b".git")
+            || self.rules.exclude_files().any(|file| touches(&dirty, file))
         {
             return None;
         }
         let mut rules = Vec::new();
-        for path in told.keys() {
+        for path in dirty.keys() {
             if [&b".gitignore"[..], b".towignore"].contains(&path.name()) {
                 rules.push(path.parent()?);
             }
         }
-        told.extend(rules.into_iter().map(|directory| (directory, Extent::Whole)));
-        Some(told)
+        dirty.extend(rules.into_iter().map(|directory| (directory, Extent::Subtree)));
+        Some(dirty)
     }
 }
 
 /// Rescans individual paths of a tree.
-struct Again<'a> {
+struct Rescan<'a> {
     walk: Walk<'a>,
     /// The directory whose rules are loaded, and its number of levels.
     at: Option<(Option<TreePath>, OwnedFd, usize)>,
     changed: &'a mut BTreeSet<TreePath>,
 }
 
-impl Again<'_> {
+impl Rescan<'_> {
     /// Returns the other hard links of the modified files.
-    fn other_names(&self, told: &Told) -> Vec<TreePath> {
+    fn other_hard_links(&self, dirty: &DirtyPaths) -> Vec<TreePath> {
         let linked = &self.walk.scan.linked;
         let edited: BTreeSet<u64> =
             self.changed.iter().filter_map(|path| linked.get(path)).copied().collect();
@@ -324,29 +333,29 @@ impl Again<'_> {
         }
         let others = linked
             .iter()
-            .filter(|(path, inode)| edited.contains(inode) && !told.contains_key(*path));
+            .filter(|(path, inode)| edited.contains(inode) && !dirty.contains_key(*path));
         others.map(|(path, _)| path.clone()).collect()
     }
 
     /// Rescans a path and returns the extent that was covered.
-    fn look(&mut self, path: &TreePath, extent: Extent) -> io::Result<Extent> {
+    fn rescan(&mut self, path: &TreePath, extent: Extent) -> io::Result<Extent> {
         let parent = path.parent();
         if self.at.as_ref().is_none_or(|(at, ..)| *at != parent) {
-            self.go(parent.as_ref())?;
+            self.enter(parent.as_ref())?;
         }
         let directory = self.at.as_ref().map(|(_, directory, _)| directory.as_fd());
-        if extent == Extent::Itself
+        if extent == Extent::Entry
             && let Some(directory) = directory
             && let Some(before) = self.walk.scan.entries.get(path)
             && before.kind == Kind::Directory
-            && let Ok(found) = look_at(directory, path.name())
+            && let Ok(found) = stat_at(directory, path.name())
             && let Some(now) = found.entry
             && (now.kind, now.mode, now.stamp.inode)
                 == (Kind::Directory, before.mode, before.stamp.inode)
             && !self.walk.scan.is_unfit(path)
         {
             // The directory's content has its own watch.
-            return Ok(Extent::Itself);
+            return Ok(Extent::Entry);
         }
         if let Some(watch) = &mut self.walk.watch {
             watch.forget(path);
@@ -367,12 +376,12 @@ impl Again<'_> {
                 false => self.changed.remove(path),
             };
         }
-        Ok(Extent::Whole)
+        Ok(Extent::Subtree)
     }
 
     /// Loads the rules of a directory and its ancestors. Loads nothing if one of them is no longer
     /// a synced directory.
-    fn go(&mut self, to: Option<&TreePath>) -> io::Result<()> {
+    fn enter(&mut self, to: Option<&TreePath>) -> io::Result<()> {
         self.leave();
         let mut fd = sys::openat(&self.walk.root.fd, c".", DIRECTORY, Mode::empty())?;
         self.walk.enter(None, false, |_| true)?;
@@ -410,8 +419,9 @@ impl Again<'_> {
 }
 
 /// Returns whether a file or one of its ancestors may have changed.
-fn touches(told: &Told, file: &TreePath) -> bool {
-    std::iter::successors(Some(file.clone()), TreePath::parent).any(|path| told.contains_key(&path))
+fn touches(dirty: &DirtyPaths, file: &TreePath) -> bool {
+    std::iter::successors(Some(file.clone()), TreePath::parent)
+        .any(|path| dirty.contains_key(&path))
 }
 
 fn take_all<T>(tree: &mut BTreeMap<TreePath, T>, path: &TreePath) -> BTreeMap<TreePath, T> {

@@ -17,13 +17,13 @@ use crate::entry::{Entry, Kind, Stamp};
 use crate::path::TreePath;
 
 /// Retention of partial files while the peer is disconnected.
-pub const PARTS_KEPT_MAX: Duration = Duration::from_secs(60 * 60);
+pub const PARTIAL_FILE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// Maximum number of partial files. Each broken stream leaves one.
 const PARTS_MAX: usize = 4;
 
 /// Smaller files are transferred again from the start.
-const LONG: u64 = 1 << 20;
+const RESUMABLE_BYTES_MIN: u64 = 1 << 20;
 
 /// A file being received, with the hash of its blocks so far.
 #[derive(Debug)]
@@ -34,11 +34,11 @@ pub struct Part {
 
 /// The partial files of broken streams, newest last.
 #[derive(Debug, Default)]
-pub struct Parts(Vec<Kept>);
+pub struct Parts(Vec<Retained>);
 
 /// A partial file with its destination, version and stage.
 #[derive(Debug)]
-struct Kept {
+struct Retained {
     path: TreePath,
     stamp: Stamp,
     part: Part,
@@ -82,14 +82,14 @@ impl Part {
 impl Parts {
     /// Retains a partial file, which its sender announced with this stamp, and its stage.
     pub fn keep(&mut self, path: TreePath, stamp: Stamp, part: Part, stage: Stage) {
-        if part.file.size < LONG || part.bytes() == 0 {
+        if part.file.size < RESUMABLE_BYTES_MIN || part.bytes() == 0 {
             return;
         }
         self.0.retain(|kept| kept.path != path);
         if self.0.len() == PARTS_MAX {
             self.0.remove(0);
         }
-        self.0.push(Kept { path, stamp, part, stage });
+        self.0.push(Retained { path, stamp, part, stage });
     }
 
     /// Moves a partial file into this stage if the transfer resumes with the same stamp at its end;
@@ -111,7 +111,7 @@ impl Parts {
 
     /// Encodes the partial files for the peer.
     pub fn to_wire(&self) -> Vec<v1::FilesPart> {
-        let to_wire = |Kept { path, stamp, part, .. }: &Kept| {
+        let to_wire = |Retained { path, stamp, part, .. }: &Retained| {
             let (stamp, bytes) = (*stamp, part.bytes());
             let content = Some(part.hasher.clone().finish(bytes));
             let file = Entry { stamp, ..Entry::new(Kind::File, 0) }.with_content(content);

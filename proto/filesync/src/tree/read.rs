@@ -14,7 +14,7 @@ use super::{Root, entry_of};
 use crate::content::{BLOCK, ContentHasher, ContentId, is_zero};
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
-use crate::wire::Beginning;
+use crate::wire::ReceivedPrefix;
 
 /// The result of reading a file.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct Read {
 
 /// An open file that has not been read yet.
 #[derive(Debug)]
-pub struct Reading {
+pub struct FileReader {
     fd: OwnedFd,
     entry: Entry,
     /// The offset at which to start emitting blocks.
@@ -35,7 +35,7 @@ pub struct Reading {
     hasher: ContentHasher,
 }
 
-impl Reading {
+impl FileReader {
     /// Opens a file.
     pub fn open(root: &Root, path: &TreePath) -> io::Result<Self> {
         let (fd, entry) = open_file(root, path)?;
@@ -44,7 +44,11 @@ impl Reading {
 
     /// Skips the prefix that the peer has, if it matches this file. `passing` receives the offset
     /// as progress.
-    pub fn pass_over(&mut self, has: &Beginning, mut passing: impl FnMut(u64)) -> io::Result<()> {
+    pub fn pass_over(
+        &mut self,
+        has: &ReceivedPrefix,
+        mut passing: impl FnMut(u64),
+    ) -> io::Result<()> {
         let size = self.entry.stamp.size;
         let is_whole_blocks = has.bytes < size && has.bytes.is_multiple_of(BLOCK as u64);
         let may_be = has.stamp == self.entry.stamp && (is_whole_blocks || has.bytes == size);
@@ -96,12 +100,12 @@ pub fn read_blocks(
     path: &TreePath,
     sink: impl FnMut(&Entry, u64, &[u8]) -> io::Result<()>,
 ) -> io::Result<Read> {
-    Reading::open(root, path)?.blocks(sink)
+    FileReader::open(root, path)?.blocks(sink)
 }
 
 /// Reads a file of at most `max` bytes; `None` if it is missing, larger or not a regular file.
 pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option<Vec<u8>>> {
-    match root.look(path)? {
+    match root.stat(path)? {
         Some(entry) if entry.kind == Kind::File && entry.stamp.size <= max as u64 => {}
         _ => return Ok(None),
     }
@@ -130,7 +134,7 @@ pub(super) fn open_file(root: &Root, path: &TreePath) -> io::Result<(OwnedFd, En
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
     let parent = root.parent(path)?;
     // Only regular files are opened: opening a device or a pipe would have effects.
-    let looked = super::look_at(parent.as_fd(), path.name())?;
+    let looked = super::stat_at(parent.as_fd(), path.name())?;
     let is_file = |entry: &Entry| entry.kind == Kind::File;
     let not_a_file = || io::Error::new(io::ErrorKind::NotFound, "not a regular file");
     looked.entry.filter(is_file).ok_or_else(not_a_file)?;

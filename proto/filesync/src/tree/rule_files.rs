@@ -14,14 +14,15 @@ use crate::layout::{GitIgnoreFile, GitLayout, GitWorktree, plain_worktree};
 use crate::path::TreePath;
 use crate::patterns::{IgnoreFileError, Problem, RULES_BYTES_MAX};
 
-/// The rules that apply to the whole tree. Without a layout it is one repository, with `options.excludes`.
+/// Returns the rules that apply to the whole tree. Without a layout it is one repository, with
+/// `options.excludes`.
 pub(super) fn rules(
     root: &Root,
     options: ScanOptions<'_>,
     layout: Option<&GitLayout>,
 ) -> io::Result<Rules> {
     let dot_git = TreePath::from_bytes(b".git").map_err(io::Error::other)?;
-    let mut rules = Rules::empty(options.git || root.is_taken(&dot_git)?, options.secrets_stay);
+    let mut rules = Rules::empty(options.git || root.exists(&dot_git)?, options.secrets_stay);
     let (name, text) = ("git's own excludes".to_owned(), options.excludes.to_vec());
     let excludes = GitIgnoreFile { name, text, prefix: Vec::new() };
     let plain = [GitWorktree { ignore_files: vec![excludes], ..plain_worktree() }];
@@ -60,7 +61,7 @@ pub(super) fn fail_closed<T: Default>(
 
 /// Reads an ignore file; empty if there is none.
 pub(super) fn read_ignore_file(root: &Root, path: &TreePath) -> Result<Vec<u8>, IgnoreFileError> {
-    let read = match root.look(path) {
+    let read = match root.stat(path) {
         Ok(None) => Ok(None),
         // Its directory cannot be entered, so nothing in there is synced.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),

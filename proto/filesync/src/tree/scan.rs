@@ -13,12 +13,12 @@ use rustix::fs::{self as sys, Dir, Mode, OFlags};
 use super::read::read_small;
 use super::rule_files::{fail_closed, read_ignore_file, rules};
 use super::watch::Watch;
-use super::{Root, is_absence, look_at};
-use crate::classes::{Class, RuleFiles, Rules, holds_private_key, is_git_lock, is_nobodys};
+use super::{Root, is_absence, stat_at};
+use crate::classes::{Class, RuleFiles, Rules, holds_private_key, is_git_lock, is_never_synced};
+use crate::direction::DirectionRules;
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
 use crate::reconcile::below;
-use crate::ways::Ways;
 
 /// Maximum number of entries in a tree, and of excluded paths.
 pub const ENTRIES_MAX: usize = 2_000_000;
@@ -39,7 +39,7 @@ pub struct ScanOptions<'a> {
 
 /// The reason that a path is not synced.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Left {
+pub enum Exclusion {
     /// An ignore rule excludes it and its descendants.
     Ignored,
     /// It looks like a secret.
@@ -56,9 +56,9 @@ pub struct Scan {
     /// The synced paths.
     pub entries: BTreeMap<TreePath, Entry>,
     /// The excluded paths. Never-synced names are in neither map.
-    pub left: BTreeMap<TreePath, Left>,
+    pub left: BTreeMap<TreePath, Exclusion>,
     /// The upload-only and download-only rules.
-    pub ways: Ways,
+    pub ways: DirectionRules,
     /// The inodes of hard-linked files. inotify reports a write for only one of the links.
     pub(super) linked: BTreeMap<TreePath, u64>,
 }
@@ -66,48 +66,49 @@ pub struct Scan {
 impl Scan {
     /// Returns the ignored paths.
     pub fn ignored(&self) -> impl Iterator<Item = &TreePath> {
-        self.left_as(|left| *left == Left::Ignored)
+        self.left_as(|left| *left == Exclusion::Ignored)
     }
 
     /// Returns the paths excluded as secrets.
     pub fn secrets(&self) -> impl Iterator<Item = &TreePath> {
-        self.left_as(|left| *left == Left::Secret)
+        self.left_as(|left| *left == Exclusion::Secret)
     }
 
     /// Returns the paths that cannot be synced, with the reasons.
     pub fn unfit(&self) -> impl Iterator<Item = (&TreePath, &str)> {
         self.left.iter().filter_map(|(path, left)| match left {
-            Left::Unfit(reason) => Some((path, reason.as_str())),
+            Exclusion::Unfit(reason) => Some((path, reason.as_str())),
             _ => None,
         })
     }
 
     /// Returns whether a git command holds a lock.
     pub fn git_locked(&self) -> bool {
-        self.left_as(|left| *left == Left::GitLock).next().is_some()
+        self.left_as(|left| *left == Exclusion::GitLock).next().is_some()
     }
 
-    fn left_as(&self, is: impl Fn(&Left) -> bool) -> impl Iterator<Item = &TreePath> {
+    fn left_as(&self, is: impl Fn(&Exclusion) -> bool) -> impl Iterator<Item = &TreePath> {
         self.left.iter().filter(move |(_, left)| is(left)).map(|(path, _)| path)
     }
 
     /// Returns whether a path or one of its ancestors is excluded.
     pub fn leaves(&self, path: &TreePath) -> bool {
         let way = std::iter::successors(Some(path.clone()), TreePath::parent);
-        is_nobodys(path)
+        is_never_synced(path)
             || self.left.len() >= ENTRIES_MAX
             || way.into_iter().any(|path| self.left.contains_key(&path))
     }
 
     /// Returns whether a path or a descendant is unreadable or cannot be synced.
     pub(super) fn is_unfit(&self, path: &TreePath) -> bool {
-        let unfit = |path| matches!(self.left.get(path), Some(Left::Unfit(_)));
+        let unfit = |path| matches!(self.left.get(path), Some(Exclusion::Unfit(_)));
         unfit(path) || below(&self.left, path).any(unfit)
     }
 
     /// Returns whether a directory contains only ignored paths and secrets.
-    pub(super) fn is_shell(&self, directory: &TreePath) -> bool {
-        let stays = |path| matches!(self.left.get(path), Some(Left::Ignored | Left::Secret));
+    pub(super) fn has_only_excluded(&self, directory: &TreePath) -> bool {
+        let stays =
+            |path| matches!(self.left.get(path), Some(Exclusion::Ignored | Exclusion::Secret));
         below(&self.entries, directory).next().is_none() && below(&self.left, directory).any(stays)
     }
 }
@@ -120,7 +121,7 @@ pub fn scan(
     keep: &dyn Fn(&TreePath) -> bool,
 ) -> io::Result<Scan> {
     let (mut scan, mut rules) = (Scan::default(), rules(root, options, None)?);
-    Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: None }.everything()?;
+    Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: None }.walk_all()?;
     Ok(scan)
 }
 
@@ -140,7 +141,7 @@ pub(super) struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    pub(super) fn everything(&mut self) -> io::Result<()> {
+    pub(super) fn walk_all(&mut self) -> io::Result<()> {
         let fd = sys::openat(&self.root.fd, c".", DIRECTORY, Mode::empty())?;
         self.directory(None, &fd, false)
     }
@@ -183,7 +184,7 @@ impl Walk<'_> {
         let entered = self.rules.try_enter(path.cloned(), &files, ignored);
         fail_closed(self.rules, entered)?;
         if path.is_none() {
-            self.scan.ways = self.rules.ways().clone();
+            self.scan.ways = self.rules.directions().clone();
         }
         Ok(())
     }
@@ -201,7 +202,7 @@ impl Walk<'_> {
             }
             return Ok(());
         };
-        let found = match look_at(fd, name) {
+        let found = match stat_at(fd, name) {
             Ok(found) => found,
             // Deleted since the directory was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -212,18 +213,18 @@ impl Walk<'_> {
         };
         let is_directory = found.entry.as_ref().is_some_and(|entry| entry.kind == Kind::Directory);
         if is_git_lock(&path) {
-            self.leave(path, Left::GitLock);
+            self.leave(path, Exclusion::GitLock);
             return Ok(());
         }
         let class = self.rules.class(&path, is_directory);
         match class {
             Class::Never => return Ok(()),
             Class::Ignored if !(is_directory && self.rules.tracks_below(&path)) => {
-                self.leave(path, Left::Ignored);
+                self.leave(path, Exclusion::Ignored);
                 return Ok(());
             }
             Class::Secret | Class::SecretIfKey if self.is_secret(&path, class) => {
-                self.leave(path, Left::Secret);
+                self.leave(path, Exclusion::Secret);
                 return Ok(());
             }
             Class::Ignored | Class::Sync | Class::Secret | Class::SecretIfKey => {}
@@ -240,7 +241,7 @@ impl Walk<'_> {
             if !self.below(fd, name, &path, class == Class::Ignored)? {
                 return Ok(());
             }
-            entry.only_ignored = self.scan.is_shell(&path);
+            entry.only_ignored = self.scan.has_only_excluded(&path);
         }
         if self.scan.entries.len() >= ENTRIES_MAX {
             return Err(io::Error::other(format!("the folder has more than {ENTRIES_MAX} paths")));
@@ -282,10 +283,10 @@ impl Walk<'_> {
     }
 
     pub(super) fn unfit(&mut self, path: TreePath, reason: &str) {
-        self.leave(path, Left::Unfit(reason.to_owned()));
+        self.leave(path, Exclusion::Unfit(reason.to_owned()));
     }
 
-    pub(super) fn leave(&mut self, path: TreePath, why: Left) {
+    pub(super) fn leave(&mut self, path: TreePath, why: Exclusion) {
         if self.scan.left.len() < ENTRIES_MAX {
             self.scan.left.insert(path, why);
         }

@@ -49,8 +49,8 @@ impl Scratch {
         self.stage.put(&path(to), staged, expected)
     }
 
-    fn look(&self, at: &str) -> Option<Entry> {
-        self.root.look(&path(at)).unwrap()
+    fn stat(&self, at: &str) -> Option<Entry> {
+        self.root.stat(&path(at)).unwrap()
     }
 
     /// Closes the stage and checks that nothing is left behind.
@@ -70,7 +70,7 @@ fn text(path: &Path) -> String {
 }
 
 #[test]
-fn a_file_comes_with_mode_and_time_and_only_where_nothing_is() {
+fn put_sets_mode_and_time_and_does_not_overwrite() {
     let mut scratch = Scratch::new();
     let Ok(Outcome::Done(Some(done))) = scratch.put("f", "new", None) else { panic!("not put") };
     assert_eq!((done.mode, done.stamp.mtime_ns), (0o640, 1_600_000_000_000_000_001));
@@ -83,7 +83,7 @@ fn a_file_comes_with_mode_and_time_and_only_where_nothing_is() {
 fn an_edit_that_raced_is_put_back() {
     let mut scratch = Scratch::new();
     fs::write(scratch.at("f"), "old").unwrap();
-    let expected = scratch.look("f").unwrap();
+    let expected = scratch.stat("f").unwrap();
     fs::write(scratch.at("f"), "edited meanwhile").unwrap();
     assert!(is_changed(&scratch.put("f", "theirs", Some(&expected))));
     assert!(is_changed(&scratch.stage.remove(&path("f"), Some(&expected))));
@@ -92,7 +92,7 @@ fn an_edit_that_raced_is_put_back() {
     fs::remove_file(scratch.at("f")).unwrap();
     assert!(is_changed(&scratch.put("f", "theirs", Some(&expected))), "it vanished");
     assert!(!scratch.at("f").exists());
-    let now = scratch.look("f");
+    let now = scratch.stat("f");
     assert!(now.is_none());
     scratch.close();
 }
@@ -101,7 +101,7 @@ fn an_edit_that_raced_is_put_back() {
 fn a_file_that_is_open_for_writing_is_left_alone() {
     let mut scratch = Scratch::new();
     fs::write(scratch.at("f"), "old").unwrap();
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     let mut writer = fs::OpenOptions::new().append(true).open(scratch.at("f")).unwrap();
     assert!(is_changed(&scratch.put("f", "theirs", expected.as_ref())));
     assert!(is_changed(&scratch.stage.remove(&path("f"), expected.as_ref())));
@@ -112,7 +112,7 @@ fn a_file_that_is_open_for_writing_is_left_alone() {
     writer.write_all(b", and the user's line").unwrap();
     drop(writer);
     assert_eq!(text(&scratch.at("f")), "old, and the user's line");
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     let reader = fs::File::open(scratch.at("f")).unwrap();
     assert!(matches!(scratch.put("f", "theirs", expected.as_ref()), Ok(Outcome::Done(_))));
     drop(reader);
@@ -120,7 +120,7 @@ fn a_file_that_is_open_for_writing_is_left_alone() {
 }
 
 #[test]
-fn what_is_read_after_an_edit_is_not_taken_for_what_was_listed() {
+fn a_hash_read_after_an_edit_is_not_cached() {
     let scratch = Scratch::new();
     fs::write(scratch.at("f"), "listed").unwrap();
     let mut listing = Listing::default();
@@ -136,24 +136,24 @@ fn what_is_read_after_an_edit_is_not_taken_for_what_was_listed() {
 }
 
 #[test]
-fn what_is_expected_is_replaced_and_removed() {
+fn expected_entries_are_replaced_and_removed() {
     let mut scratch = Scratch::new();
     fs::write(scratch.at("f"), "old").unwrap();
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     assert!(matches!(scratch.put("f", "new", expected.as_ref()), Ok(Outcome::Done(_))));
     assert_eq!(text(&scratch.at("f")), "new");
     let link = scratch.stage.symlink(b"/anywhere").unwrap();
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     assert!(matches!(scratch.stage.put(&path("f"), link, expected.as_ref()), Ok(Outcome::Done(_))));
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     assert_eq!(expected.as_ref().unwrap().target(), b"/anywhere");
     assert_eq!(
         scratch.stage.directory(&path("f"), 0o750, expected.as_ref()).unwrap(),
-        Outcome::Done(scratch.look("f"))
+        Outcome::Done(scratch.stat("f"))
     );
     assert_eq!(fs::metadata(scratch.at("f")).unwrap().permissions().mode() & 0o777, 0o750);
     fs::write(scratch.at("f/in"), "").unwrap();
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     assert_eq!(scratch.stage.remove(&path("f"), expected.as_ref()).unwrap(), Outcome::NotEmpty);
     assert!(matches!(scratch.put("f", "x", expected.as_ref()), Ok(Outcome::NotEmpty)));
     fs::remove_file(scratch.at("f/in")).unwrap();
@@ -162,7 +162,7 @@ fn what_is_expected_is_replaced_and_removed() {
 }
 
 #[test]
-fn no_way_leads_through_a_symlink() {
+fn paths_never_resolve_through_symlinks() {
     let mut scratch = Scratch::new();
     let outside = scratch.outside();
     symlink(&outside, scratch.at("absolute")).unwrap();
@@ -175,7 +175,7 @@ fn no_way_leads_through_a_symlink() {
         assert!(is_changed(&scratch.stage.directory(&path(&inside), 0o755, None)), "{parent}");
         let file = Entry::new(Kind::File, 0o644);
         assert!(is_changed(&scratch.stage.remove(&path(&inside), Some(&file))), "{parent}");
-        assert!(scratch.look(&inside).is_none());
+        assert!(scratch.stat(&inside).is_none());
         assert!(read_blocks(&scratch.root, &path(&inside), |_, _, _| Ok(())).is_err());
     }
     assert!(is_changed(&scratch.put("absolute", "evil", None)), "the link itself is not replaced");
@@ -184,7 +184,7 @@ fn no_way_leads_through_a_symlink() {
 }
 
 #[test]
-fn a_parent_swapped_all_the_time_never_lets_anything_out() {
+fn swapping_a_parent_for_a_symlink_never_escapes() {
     let mut scratch = Scratch::new();
     let (real, link) = (scratch.at("d"), scratch.at("l"));
     fs::create_dir(&real).unwrap();
@@ -236,10 +236,10 @@ fn a_stage_beside_a_folder_is_never_seen_in_it() {
     let staged = scratch.staged("new");
     assert_eq!(fs::read_dir(scratch.at(".")).unwrap().count(), 0);
     assert!(matches!(scratch.stage.put(&path("f"), staged, None), Ok(Outcome::Done(_))));
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     assert!(matches!(scratch.put("f", "newer", expected.as_ref()), Ok(Outcome::Done(_))));
     assert_eq!(text(&scratch.at("f")), "newer");
-    let expected = scratch.look("f");
+    let expected = scratch.stat("f");
     let removed = scratch.stage.remove(&path("f"), expected.as_ref());
     assert!(matches!(removed, Ok(Outcome::Done(None))));
     let Scratch { dir, stage, .. } = scratch;
@@ -248,7 +248,7 @@ fn a_stage_beside_a_folder_is_never_seen_in_it() {
 }
 
 #[test]
-fn what_could_not_be_put_back_is_in_the_folder_where_it_is_said_to_be() {
+fn an_unrestorable_file_is_at_the_reported_path() {
     let mut scratch = Scratch::new();
     scratch.stage = Stage::open_beside(&scratch.root, None, false).unwrap();
     scratch.staged("somebody's edit");
@@ -261,7 +261,7 @@ fn what_could_not_be_put_back_is_in_the_folder_where_it_is_said_to_be() {
 }
 
 #[test]
-fn blocks_are_taken_in_order_and_within_the_file_only() {
+fn blocks_must_be_in_order_and_in_bounds() {
     let mut scratch = Scratch::new();
     let size = (3 * BLOCK + 5) as u64;
     let mut file = scratch.stage.file(size).unwrap();

@@ -26,7 +26,7 @@ const EVENTS: WatchFlags = WatchFlags::CREATE
 
 /// File systems that can change without this kernel's knowledge (`linux/magic.h`): 9p, AFS, Ceph,
 /// CIFS, Coda, FUSE, NFS, SMB.
-const SHARED: [FsWord; 9] = [
+const NETWORK_FILE_SYSTEMS: [FsWord; 9] = [
     0x0102_1997,
     0x5346_414f,
     0x00c3_6400,
@@ -47,50 +47,50 @@ const EVENTS_MAX: usize = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Extent {
     /// The entry itself.
-    Itself,
+    Entry,
     /// The entry and all of its descendants.
-    Whole,
+    Subtree,
 }
 
 /// The paths to rescan.
-pub(super) type Told = BTreeMap<TreePath, Extent>;
+pub(super) type DirtyPaths = BTreeMap<TreePath, Extent>;
 
 /// Watches the directories of one tree.
 #[derive(Debug)]
 pub(super) struct Watch {
     fd: OwnedFd,
     /// The directory of each watch; `None` is the root.
-    places: BTreeMap<i32, Option<TreePath>>,
+    directories: BTreeMap<i32, Option<TreePath>>,
     watches: BTreeMap<TreePath, i32>,
     /// A directory is unwatched, or events were lost.
-    blind: bool,
+    degraded: bool,
 }
 
 impl Watch {
     /// Creates an empty watcher; `None` if inotify is unavailable or would miss changes.
     pub(super) fn new(root: &Root) -> Option<Self> {
         let kind = rustix::fs::fstatfs(&root.fd).ok()?.f_type;
-        if SHARED.contains(&kind) {
+        if NETWORK_FILE_SYSTEMS.contains(&kind) {
             return None;
         }
         let fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
-        Some(Self { fd, places: BTreeMap::new(), watches: BTreeMap::new(), blind: false })
+        Some(Self { fd, directories: BTreeMap::new(), watches: BTreeMap::new(), degraded: false })
     }
 
     /// Removes all watches and discards pending events.
-    pub(super) fn emptied(mut self) -> Option<Self> {
-        for watch in std::mem::take(&mut self.places).into_keys() {
+    pub(super) fn cleared(mut self) -> Option<Self> {
+        for watch in std::mem::take(&mut self.directories).into_keys() {
             let _ = inotify::remove_watch(&self.fd, watch);
         }
         self.watches.clear();
-        self.blind = false;
+        self.degraded = false;
         events(&self.fd)?;
         Some(self)
     }
 
     /// Returns whether a directory is unwatched or events were lost.
-    pub(super) fn is_blind(&self) -> bool {
-        self.blind
+    pub(super) fn watcher_degraded(&self) -> bool {
+        self.degraded
     }
 
     /// Returns a descriptor that is readable while events are pending.
@@ -103,13 +103,13 @@ impl Watch {
         let place = format!("/proc/self/fd/{}", directory.as_raw_fd());
         let Ok(watch) = inotify::add_watch(&self.fd, place, EVENTS) else {
             // Usually the system's watch limit is reached.
-            self.blind = true;
+            self.degraded = true;
             return;
         };
         if let Some(path) = path {
             self.watches.insert(path.clone(), watch);
         }
-        self.places.insert(watch, path.cloned());
+        self.directories.insert(watch, path.cloned());
     }
 
     /// Removes the watches of a moved or deleted directory and its descendants.
@@ -119,36 +119,36 @@ impl Watch {
         for path in gone {
             let Some(watch) = self.watches.remove(&path) else { continue };
             // If the directory was moved, the watch may belong to its new path by now.
-            if self.places.get(&watch) == Some(&Some(path)) {
-                self.places.remove(&watch);
+            if self.directories.get(&watch) == Some(&Some(path)) {
+                self.directories.remove(&watch);
                 let _ = inotify::remove_watch(&self.fd, watch);
             }
         }
     }
 
     /// Returns the changes since the last call; `None` if a full scan is needed.
-    pub(super) fn told(&mut self) -> Option<Told> {
-        let mut told = Told::new();
+    pub(super) fn take_dirty(&mut self) -> Option<DirtyPaths> {
+        let mut dirty = DirtyPaths::new();
         for event in events(&self.fd)? {
-            self.take(&event, &mut told);
+            self.take(&event, &mut dirty);
         }
-        (!self.blind).then_some(told)
+        (!self.degraded).then_some(dirty)
     }
 
-    fn take(&mut self, event: &Event, told: &mut Told) {
+    fn take(&mut self, event: &Event, dirty: &mut DirtyPaths) {
         if event.kinds.intersects(ReadFlags::QUEUE_OVERFLOW | ReadFlags::UNMOUNT) {
-            self.blind = true;
+            self.degraded = true;
             return;
         }
         if event.kinds.contains(ReadFlags::IGNORED) {
-            if let Some(Some(path)) = self.places.remove(&event.watch)
+            if let Some(Some(path)) = self.directories.remove(&event.watch)
                 && self.watches.get(&path) == Some(&event.watch)
             {
                 self.watches.remove(&path);
             }
             return;
         }
-        let path = match self.places.get(&event.watch) {
+        let path = match self.directories.get(&event.watch) {
             Some(Some(directory)) => directory.join(&event.name),
             Some(None) => TreePath::from_components(&[&event.name]),
             None => return,
@@ -160,8 +160,8 @@ impl Watch {
         if whole {
             self.forget(&path);
         }
-        let extent = if whole { Extent::Whole } else { Extent::Itself };
-        let known = told.entry(path).or_insert(extent);
+        let extent = if whole { Extent::Subtree } else { Extent::Entry };
+        let known = dirty.entry(path).or_insert(extent);
         *known = extent.max(*known);
     }
 }

@@ -20,12 +20,12 @@ pub(super) fn is_open_for_writing(directory: BorrowedFd<'_>, name: &[u8]) -> boo
         .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
     is_file
         && sys::openat(directory, name, flags, Mode::empty())
-            .is_ok_and(|file| !keep_writers_out(&file))
+            .is_ok_and(|file| !take_read_lease(&file))
 }
 
 /// Takes a read lease, which blocks writers until the read-only `file` is closed. Returns false if
 /// a writer already exists. Returns true without blocking anything if leases are unsupported.
-pub(super) fn keep_writers_out(file: &OwnedFd) -> bool {
+pub(super) fn take_read_lease(file: &OwnedFd) -> bool {
     let raw = file.as_raw_fd();
     // SAFETY: the descriptor stays open throughout this function, and both commands take an
     // integer. A writer that opens the file meanwhile blocks until `file` is closed. The

@@ -7,33 +7,33 @@ fn plan(
     base: &Model,
     laptop: &Model,
     guest: &Model,
-    brings_back: Option<Way>,
+    brings_back: Option<SyncDirection>,
     is_accepted: bool,
 ) -> BTreeMap<TreePath, Step> {
-    let facts = Facts {
+    let context = PlanContext {
         git_locked: false,
         accepted: &|_| is_accepted,
         files: &|| files(base).len(),
         removed: 0,
         kept_by_git: &|_| false,
-        ways: &Ways::new(b"up: /a\ndown: /b\n"),
+        ways: &DirectionRules::new(b"up: /a\ndown: /b\n"),
         brings_back,
         has_worktree: &|_| true,
     };
-    reconcile(&nodes(base), &nodes(laptop), &nodes(guest), facts)
+    reconcile(&nodes(base), &nodes(laptop), &nodes(guest), context)
 }
 
 /// Returns the step for one file, given its content in each tree.
-fn step(way: Way, base: Option<u8>, laptop: Option<u8>, guest: Option<u8>) -> Step {
-    let at = path(if way == Way::Up { "a" } else { "b" });
+fn step(way: SyncDirection, base: Option<u8>, laptop: Option<u8>, guest: Option<u8>) -> Step {
+    let at = path(if way == SyncDirection::Up { "a" } else { "b" });
     let tree = |text: Option<u8>| text.map(|text| (at.clone(), Some(text))).into_iter().collect();
     plan(&tree(base), &tree(laptop), &tree(guest), None, false)[&at]
 }
 
 #[test]
-fn the_table_of_what_only_goes_up() {
-    let step = |base, laptop, guest| step(Way::Up, base, laptop, guest);
-    let stays = Step::Held(Held::OneWay(Way::Up));
+fn upload_only_decision_table() {
+    let step = |base, laptop, guest| step(SyncDirection::Up, base, laptop, guest);
+    let stays = Step::Held(Held::OneWay(SyncDirection::Up));
     assert_eq!(step(None, Some(1), None), Step::ToGuest(0o644));
     assert_eq!(step(Some(1), Some(2), Some(1)), Step::ToGuest(0o644));
     assert_eq!(step(Some(1), None, Some(1)), Step::RemoveGuest);
@@ -50,9 +50,9 @@ fn the_table_of_what_only_goes_up() {
 }
 
 #[test]
-fn the_table_of_what_only_comes_down() {
-    let step = |base, laptop, guest| step(Way::Down, base, laptop, guest);
-    let stays = Step::Held(Held::OneWay(Way::Down));
+fn download_only_decision_table() {
+    let step = |base, laptop, guest| step(SyncDirection::Down, base, laptop, guest);
+    let stays = Step::Held(Held::OneWay(SyncDirection::Down));
     assert_eq!(step(None, None, Some(1)), Step::ToLaptop(0o644));
     assert_eq!(step(Some(1), Some(1), Some(2)), Step::ToLaptop(0o644));
     assert_eq!(step(Some(1), Some(1), None), Step::RemoveLaptop);
@@ -69,15 +69,16 @@ fn the_table_of_what_only_comes_down() {
 }
 
 #[test]
-fn what_was_removed_comes_back_and_another_one_is_taken_when_asked_for() {
+fn barriers_restore_deletions_and_accepting_overwrites() {
     let tree = |texts: &[(&str, u8)]| -> Model {
         texts.iter().map(|(name, text)| (path(name), Some(*text))).collect()
     };
     let base = tree(&[("a", 1), ("b", 1)]);
     let (laptop, guest) = (tree(&[("a", 1)]), tree(&[("b", 1)]));
-    for (way, at, step) in
-        [(Way::Up, "a", Step::ToGuest(0o644)), (Way::Down, "b", Step::ToLaptop(0o644))]
-    {
+    for (way, at, step) in [
+        (SyncDirection::Up, "a", Step::ToGuest(0o644)),
+        (SyncDirection::Down, "b", Step::ToLaptop(0o644)),
+    ] {
         let steps = plan(&base, &laptop, &guest, Some(way), false);
         assert_eq!(steps[&path(at)], step);
         let held = steps.values().filter(|step| matches!(step, Step::Held(_))).count();
@@ -97,11 +98,11 @@ fn part(model: &Model, top: &str) -> Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn nothing_goes_back_and_no_edit_here_is_lost(
+    fn nothing_flows_backwards_and_no_local_edit_is_lost(
         first in prop::collection::vec(edit(), 0..12),
         on_laptop in prop::collection::vec(edit(), 0..8),
         on_guest in prop::collection::vec(edit(), 0..8),
-        brings_back in prop::sample::select(vec![None, Some(Way::Up), Some(Way::Down)]),
+        brings_back in prop::sample::select(vec![None, Some(SyncDirection::Up), Some(SyncDirection::Down)]),
     ) {
         let mut base = Model::new();
         first.iter().for_each(|edit| apply_edit(&mut base, edit));

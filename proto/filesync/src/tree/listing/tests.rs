@@ -22,7 +22,7 @@ enum Edit {
     Mode(PathBuf, u32),
     Ignore(PathBuf, &'static str),
     /// Refreshes the listing.
-    Look,
+    Refresh,
 }
 
 fn place() -> impl Strategy<Value = PathBuf> {
@@ -41,7 +41,7 @@ fn edit() -> impl Strategy<Value = Edit> {
         3 => (place(), place()).prop_map(|(from, to)| Edit::Rename(from, to)),
         1 => (place(), prop::sample::select(vec![0o700, 0o755])).prop_map(|(at, mode)| Edit::Mode(at, mode)),
         1 => (place(), rules).prop_map(|(at, rules)| Edit::Ignore(at, rules)),
-        4 => Just(Edit::Look),
+        4 => Just(Edit::Refresh),
     ]
 }
 
@@ -59,7 +59,7 @@ fn apply(root: &Path, edit: &Edit) {
             fs::set_permissions(root.join(at), fs::Permissions::from_mode(*mode))
         }
         Edit::Ignore(at, rules) => fs::write(root.join(at).join(".gitignore"), rules),
-        Edit::Look => Ok(()),
+        Edit::Refresh => Ok(()),
     };
 }
 
@@ -78,14 +78,14 @@ fn settled(entries: &BTreeMap<TreePath, Entry>) -> BTreeMap<TreePath, Entry> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn it_is_what_a_new_scan_finds(edits in prop::collection::vec(edit(), 1..40)) {
+    fn refresh_equals_a_new_scan(edits in prop::collection::vec(edit(), 1..40)) {
         let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let root = Root::open(scratch.path()).unwrap();
         let mut listing = Listing::default();
         let mut known = BTreeMap::new();
-        for edit in edits.iter().chain([&Edit::Look]) {
+        for edit in edits.iter().chain([&Edit::Refresh]) {
             apply(scratch.path(), edit);
-            if !matches!(edit, Edit::Look) {
+            if !matches!(edit, Edit::Refresh) {
                 continue;
             }
             let changed = listing.refresh(&root, OPTIONS, &|_| false).unwrap();
@@ -104,7 +104,7 @@ proptest! {
 }
 
 #[test]
-fn an_edit_among_many_files_is_the_only_thing_that_is_looked_at() {
+fn refresh_rescans_only_the_edited_file() {
     let scratch = tempfile::tempdir().unwrap();
     for number in 0..50 {
         fs::create_dir(scratch.path().join(format!("d{number}"))).unwrap();
@@ -132,7 +132,7 @@ fn an_edit_among_many_files_is_the_only_thing_that_is_looked_at() {
 }
 
 #[test]
-fn an_edit_shows_at_every_name_of_a_file() {
+fn an_edit_is_seen_through_every_hard_link() {
     let (scratch, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let at = |name: &str| scratch.path().join(name);
     fs::create_dir(at("d")).unwrap();
@@ -154,13 +154,13 @@ fn an_edit_shows_at_every_name_of_a_file() {
     changed(&mut listing);
     if linked {
         fs::write(elsewhere.path().join("h"), "edited").unwrap();
-        listing.doubt();
+        listing.invalidate();
         assert_eq!(changed(&mut listing), ["h"]);
     }
 }
 
 #[test]
-fn what_git_begins_to_track_is_found_although_it_is_ignored() {
+fn newly_tracked_files_are_listed_although_ignored() {
     let scratch = tempfile::tempdir().unwrap();
     let git = |args: &[&str]| {
         let mut git = std::process::Command::new("git");

@@ -4,8 +4,8 @@ use std::fs;
 
 use super::*;
 use crate::content::BLOCK;
-use crate::tree::{Outcome, Reading, Root};
-use crate::wire::{self, Beginning};
+use crate::tree::{FileReader, Outcome, Root};
+use crate::wire::{self, ReceivedPrefix};
 
 const SIZE: usize = 20 * BLOCK + 5;
 
@@ -23,9 +23,9 @@ fn folder() -> (tempfile::TempDir, Root, Vec<u8>) {
 }
 
 /// Reads `f` for a receiver that has this prefix. Returns the offset of each block sent.
-fn given(root: &Root, has: &Beginning, mut take: impl FnMut(u64, &[u8])) -> Vec<u64> {
+fn given(root: &Root, has: &ReceivedPrefix, mut take: impl FnMut(u64, &[u8])) -> Vec<u64> {
     let mut starts = Vec::new();
-    let mut reading = Reading::open(root, &path("f")).unwrap();
+    let mut reading = FileReader::open(root, &path("f")).unwrap();
     reading.pass_over(has, |_| {}).unwrap();
     let read = reading.blocks(|_, start, block| {
         starts.push(start);
@@ -44,9 +44,9 @@ fn staged(scratch: &tempfile::TempDir) -> usize {
 }
 
 #[test]
-fn what_came_is_kept_in_its_stage_and_gone_on_with() {
+fn a_partial_file_is_retained_and_resumed() {
     let (scratch, root, bytes) = folder();
-    let stamp = root.look(&path("f")).unwrap().unwrap().stamp;
+    let stamp = root.stat(&path("f")).unwrap().unwrap().stamp;
     let mut stage = Stage::open(&root, None, false).unwrap();
     let mut part = stage.part(SIZE as u64).unwrap();
     for (number, block) in bytes.chunks(BLOCK).take(12).enumerate() {
@@ -56,7 +56,7 @@ fn what_came_is_kept_in_its_stage_and_gone_on_with() {
     parts.keep(path("g"), stamp, part, stage);
     assert_eq!(staged(&scratch), 1, "crash cleanup can find it");
 
-    let has = wire::beginnings(parts.to_wire()).unwrap().remove(&path("g")).unwrap();
+    let has = wire::received_prefixes(parts.to_wire()).unwrap().remove(&path("g")).unwrap();
     assert_eq!(has.bytes, 12 * BLOCK as u64);
     let mut stage = Stage::open(&root, None, false).unwrap();
     assert_eq!(staged(&scratch), 1, "it is in use");
@@ -77,23 +77,23 @@ fn what_came_is_kept_in_its_stage_and_gone_on_with() {
 }
 
 #[test]
-fn what_is_no_beginning_of_this_version_is_given_whole() {
+fn a_mismatched_prefix_restarts_the_transfer() {
     let (_scratch, root, bytes) = folder();
-    let stamp = root.look(&path("f")).unwrap().unwrap().stamp;
-    let first = |length: usize| Beginning {
+    let stamp = root.stat(&path("f")).unwrap().unwrap().stamp;
+    let first = |length: usize| ReceivedPrefix {
         stamp,
         bytes: length as u64,
         content: ContentId::of(&bytes[..length.min(SIZE)]),
     };
-    let begins_at = |has: &Beginning| given(&root, has, |_, _| {})[0];
+    let begins_at = |has: &ReceivedPrefix| given(&root, has, |_, _| {})[0];
     assert_eq!(begins_at(&first(BLOCK)), BLOCK as u64);
     assert_eq!(given(&root, &first(SIZE), |_, _| {}), [SIZE as u64], "all of it is there");
     let other = ContentId::of(b"other");
     let newer = Stamp { ctime_ns: stamp.ctime_ns + 1, ..stamp };
     for wrong in [
-        Beginning { content: other, ..first(BLOCK) },
-        Beginning { stamp: newer, ..first(BLOCK) },
-        Beginning { bytes: u64::MAX, ..first(SIZE) },
+        ReceivedPrefix { content: other, ..first(BLOCK) },
+        ReceivedPrefix { stamp: newer, ..first(BLOCK) },
+        ReceivedPrefix { bytes: u64::MAX, ..first(SIZE) },
         first(BLOCK + 1),
         first(0),
     ] {
@@ -102,7 +102,7 @@ fn what_is_no_beginning_of_this_version_is_given_whole() {
 }
 
 #[test]
-fn a_part_is_taken_once_for_its_own_version_and_only_a_few_are_kept() {
+fn partial_files_are_bounded_and_resume_once_per_version() {
     let (scratch, root, _) = folder();
     let mut parts = Parts::default();
     let keep = |parts: &mut Parts, name: &str, size| {
@@ -116,17 +116,17 @@ fn a_part_is_taken_once_for_its_own_version_and_only_a_few_are_kept() {
         parts.take(&path(name), stamp, from, &mut next).unwrap().is_some()
     };
     let (stamp, length) = (Stamp::default(), BLOCK as u64);
-    keep(&mut parts, "a", LONG);
+    keep(&mut parts, "a", RESUMABLE_BYTES_MIN);
     assert!(take(&mut parts, "a", stamp, length) && !take(&mut parts, "a", stamp, length));
     for (stamp, from) in [(Stamp { size: 1, ..stamp }, length), (stamp, 0)] {
-        keep(&mut parts, "a", LONG);
+        keep(&mut parts, "a", RESUMABLE_BYTES_MIN);
         assert!(!take(&mut parts, "a", stamp, from));
         assert!(parts.to_wire().is_empty(), "it is another file by now");
     }
-    keep(&mut parts, "a", LONG - 1);
+    keep(&mut parts, "a", RESUMABLE_BYTES_MIN - 1);
     assert!(parts.to_wire().is_empty(), "a short one comes anew");
     for number in 0..2 * PARTS_MAX {
-        keep(&mut parts, &format!("{number}"), LONG);
+        keep(&mut parts, &format!("{number}"), RESUMABLE_BYTES_MIN);
     }
     assert_eq!(parts.to_wire().len(), PARTS_MAX);
     assert!(take(&mut parts, "7", stamp, length), "the newest");
@@ -135,10 +135,10 @@ fn a_part_is_taken_once_for_its_own_version_and_only_a_few_are_kept() {
 }
 
 #[test]
-fn what_somebody_has_removed_meanwhile_is_not_gone_on_with() {
+fn a_deleted_partial_file_is_not_resumed() {
     let (scratch, root, _) = folder();
     let mut stage = Stage::open(&root, None, false).unwrap();
-    let mut part = stage.part(LONG).unwrap();
+    let mut part = stage.part(RESUMABLE_BYTES_MIN).unwrap();
     part.block(0, &[1; BLOCK]).unwrap();
     let mut parts = Parts::default();
     parts.keep(path("g"), Stamp::default(), part, stage);

@@ -5,7 +5,7 @@ use std::fs;
 use super::support::{Pair, barrier, read, write};
 use crate::Direction;
 
-/// A folder with `notes` that git ignores, and its first sandbox.
+/// Returns a folder with `notes` that git ignores, and its first sandbox.
 async fn folder() -> Pair {
     let pair = Pair::new();
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
@@ -26,7 +26,7 @@ async fn gets_notes(pair: &Pair) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_sandbox_gets_what_was_ignored_only_when_the_user_has_edited_those_rules() {
+async fn withheld_files_are_released_only_by_a_user_edit_of_the_rules() {
     for (file, text) in
         [(".gitignore", Some("")), (".gitignore", None), ("sub/.gitignore", Some("!notes\n"))]
     {
@@ -47,7 +47,7 @@ async fn the_next_sandbox_gets_what_was_ignored_only_when_the_user_has_edited_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_of_one_sandbox_do_not_pass_for_the_users_with_another() {
+async fn rules_from_one_sandbox_are_not_attributed_to_the_user() {
     let first = folder().await;
     let second = first.another("second");
     let both = [&first, &second].map(|pair| (pair, pair.keep(pair.opener())));
@@ -55,8 +55,8 @@ async fn rules_of_one_sandbox_do_not_pass_for_the_users_with_another() {
         let [(writer, its), (reader, others)] = [&both[turn % 2], &both[1 - turn % 2]];
         let text = format!("# {turn}\n");
         write(&writer.guest().join(".gitignore"), &text);
-        barrier(&its.asker(), Direction::Down).await;
-        barrier(&others.asker(), Direction::Up).await;
+        barrier(&its.handle(), Direction::Down).await;
+        barrier(&others.handle(), Direction::Up).await;
         assert_eq!(read(&reader.guest().join(".gitignore")), text);
     }
     for (pair, live) in both {
@@ -66,12 +66,12 @@ async fn rules_of_one_sandbox_do_not_pass_for_the_users_with_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_note_that_can_be_read_nothing_goes_up() {
+async fn an_unreadable_record_stops_all_uploads() {
     let pair = folder().await;
     write(&pair.guest().join(".gitignore"), "");
     pair.pull().await;
     fs::write(pair.shared_state().join("kept"), "damaged").unwrap();
     let error = pair.attempt(Direction::Up, pair.opener()).await.unwrap_err();
-    assert!(format!("{error:#}").contains("it is damaged"), "{error:#}");
+    assert!(format!("{error:#}").contains("the file is corrupt"), "{error:#}");
     assert!(!pair.guest().join("sub/notes").exists());
 }

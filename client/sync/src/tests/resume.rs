@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::io::duplex;
-use towline_filesync::packed::Unpacker;
+use towline_filesync::compression::Decompressor;
 use towline_filesync::wire::{self, FilesKind};
 use towline_proto::v1::{FilesOpen, FilesOps};
 
 use super::faults::cut_after;
+use super::round_trips::plain;
 use super::support::{Ends, Pair, framed, serve};
-use super::trips::plain;
 use crate::Direction;
 
 const SIZE: u64 = 8 << 20;
@@ -43,8 +43,8 @@ fn ends(pair: &Pair, up: bool) -> (&Path, &Path) {
 
 async fn arrives_over_streams_that_all_break(up: bool) {
     let pair = Pair::quick();
-    let (here, there) = ends(&pair, up);
-    write(&here.join("f"), &long(false));
+    let (local, remote) = ends(&pair, up);
+    write(&local.join("f"), &long(false));
     let (streams, guest) = (Arc::new(AtomicU64::new(0)), pair.guest().to_owned());
     let count = streams.clone();
     let direction = if up { Direction::Up } else { Direction::Down };
@@ -53,27 +53,27 @@ async fn arrives_over_streams_that_all_break(up: bool) {
         Ok(cut_after(guest.clone(), open, CUT, up))
     });
     synced.await.unwrap();
-    assert!(fs::read(there.join("f")).unwrap() == long(false), "it is another file");
+    assert!(fs::read(remote.join("f")).unwrap() == long(false), "it is another file");
     let sent = streams.load(Ordering::Relaxed) * CUT;
     assert!(sent < SIZE * 3 / 2, "up to {sent} bytes for {SIZE}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_file_goes_up_over_streams_that_all_break() {
+async fn a_large_upload_resumes_across_broken_streams() {
     arrives_over_streams_that_all_break(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_file_comes_down_over_streams_that_all_break() {
+async fn a_large_download_resumes_across_broken_streams() {
     arrives_over_streams_that_all_break(false).await;
 }
 
 async fn arrives_as_it_is_after_a_cut(up: bool) {
     let pair = Pair::quick();
-    let (here, there) = ends(&pair, up);
-    write(&here.join("f"), &long(false));
+    let (local, remote) = ends(&pair, up);
+    write(&local.join("f"), &long(false));
     let (streams, guest) = (AtomicU64::new(0), pair.guest().to_owned());
-    let changed = here.join("f");
+    let changed = local.join("f");
     let direction = if up { Direction::Up } else { Direction::Down };
     let synced = pair.attempt(direction, move |open| {
         if streams.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -83,23 +83,23 @@ async fn arrives_as_it_is_after_a_cut(up: bool) {
         Ok(cut_after(guest.clone(), open, u64::MAX, up))
     });
     synced.await.unwrap();
-    for side in [here, there] {
+    for side in [local, remote] {
         assert!(fs::read(side.join("f")).unwrap() == long(true), "it is of two versions, or old");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_file_that_changed_here_after_a_cut_goes_up_whole() {
+async fn an_upload_restarts_if_the_file_changed() {
     arrives_as_it_is_after_a_cut(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_file_that_changed_there_after_a_cut_comes_down_whole() {
+async fn a_download_restarts_if_the_file_changed() {
     arrives_as_it_is_after_a_cut(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_longer_wanted_of_a_long_file_is_dropped_by_the_next_changes() {
+async fn an_obsolete_partial_file_is_dropped_by_the_next_batch() {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), &long(false));
     let (streams, guest) = (AtomicU64::new(0), pair.guest().to_owned());
@@ -116,8 +116,8 @@ async fn what_is_no_longer_wanted_of_a_long_file_is_dropped_by_the_next_changes(
     fs::remove_file(pair.laptop().join("f")).unwrap();
     write(&pair.laptop().join("g"), b"short");
     pair.push().await;
-    let there = fs::read_dir(pair.guest()).unwrap().map(|item| item.unwrap().file_name());
-    assert_eq!(there.collect::<Vec<_>>(), ["g"]);
+    let remote = fs::read_dir(pair.guest()).unwrap().map(|item| item.unwrap().file_name());
+    assert_eq!(remote.collect::<Vec<_>>(), ["g"]);
     assert!(!kept.exists());
 }
 
@@ -132,9 +132,9 @@ fn noted(guest: PathBuf, open: FilesOpen, changes: Changes) -> Ends {
     let (mut from_laptop, mut to_laptop) = framed(middle_near);
     let (mut from_guest, mut to_guest) = framed(middle_far);
     let up = async move {
-        let mut unpacker = Unpacker::new().unwrap();
+        let mut decompressor = Decompressor::new().unwrap();
         while let Ok(Some(frame)) = from_laptop.next().await {
-            let said = plain(&mut unpacker, &frame);
+            let said = plain(&mut decompressor, &frame);
             if wire::is(&said, FilesKind::Ops) {
                 let FilesOps { ops, .. } = said.decode().unwrap();
                 let from = ops.last().map_or(0, |last| last.from);
@@ -157,7 +157,7 @@ fn noted(guest: PathBuf, open: FilesOpen, changes: Changes) -> Ends {
 
 /// Otherwise the wait for its result would time out while many zeros are read.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edit_does_not_wait_here_until_a_long_file_was_read() {
+async fn queued_edits_are_sent_before_a_large_file_is_read() {
     let pair = Pair::quick();
     write(&pair.laptop().join("a"), b"short");
     write(&pair.laptop().join("f"), &vec![0; usize::try_from(SIZE).unwrap()]);
@@ -171,7 +171,7 @@ async fn an_edit_does_not_wait_here_until_a_long_file_was_read() {
 
 /// Covers the same timeout while a very large file is compared with the sandbox's prefix.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edit_does_not_wait_here_until_a_long_file_was_passed_over() {
+async fn queued_edits_are_sent_before_a_large_prefix_is_verified() {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), &long(false));
     let (streams, guest) = (AtomicU64::new(0), pair.guest().to_owned());

@@ -8,7 +8,7 @@ use crate::patterns::{Grammar, Pattern, Patterns, lines};
 
 /// The only direction in which a path syncs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Way {
+pub enum SyncDirection {
     /// From the laptop to the sandbox.
     Up,
     /// From the sandbox to the laptop.
@@ -18,15 +18,15 @@ pub enum Way {
 /// The one-way rules, compiled as ignore patterns: a match is upload-only, a negated match
 /// download-only.
 #[derive(Debug, Clone, Default)]
-pub struct Ways(Patterns);
+pub struct DirectionRules(Patterns);
 
-impl Ways {
+impl DirectionRules {
     /// Parses the root `.towignore`. The last matching line wins.
     pub fn new(towignore: &[u8]) -> Self {
         let lines = lines(towignore, Grammar::Towignore).unwrap_or_default();
         let patterns = lines.iter().filter_map(|line| match parse(str::from_utf8(line).ok()?)? {
-            (Way::Up, pattern) => Some(format!("{pattern}\n")),
-            (Way::Down, pattern) => Some(format!("!{pattern}\n")),
+            (SyncDirection::Up, pattern) => Some(format!("{pattern}\n")),
+            (SyncDirection::Down, pattern) => Some(format!("!{pattern}\n")),
         });
         let patterns: String = patterns.collect();
         // Errors are reported when the same file is compiled as ignore rules.
@@ -40,7 +40,7 @@ impl Ways {
 
     /// Returns the only direction in which a path syncs; `None` for both. A `.git` inherits its
     /// parent's direction.
-    pub fn of(&self, path: &TreePath, is_directory: bool) -> Option<Way> {
+    pub fn of(&self, path: &TreePath, is_directory: bool) -> Option<SyncDirection> {
         if self.is_empty() {
             return None;
         }
@@ -52,16 +52,16 @@ impl Ways {
             let is_directory = is_directory || at != path;
             self.0.matching(at.as_bytes(), is_directory).map(Pattern::ignores)
         });
-        goes_up.map(|goes_up| if goes_up { Way::Up } else { Way::Down })
+        goes_up.map(|goes_up| if goes_up { SyncDirection::Up } else { SyncDirection::Down })
     }
 }
 
 /// Parses a line into its direction and pattern.
-fn parse(line: &str) -> Option<(Way, &str)> {
+fn parse(line: &str) -> Option<(SyncDirection, &str)> {
     let (word, pattern) = line.split_once(':')?;
     let way = match word {
-        "up" => Way::Up,
-        "down" => Way::Down,
+        "up" => SyncDirection::Up,
+        "down" => SyncDirection::Down,
         _ => return None,
     };
     let pattern = pattern.trim_start();
@@ -75,27 +75,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_takes_all_that_is_in_it_along() {
+    fn directory_rules_apply_to_descendants() {
         let rules = b"*.o\nup: /data/\ndown:dist/\r\nup: *.sdk\ndown: /one.sdk\nup: !x\nup:\n";
-        let ways = Ways::new(rules);
+        let ways = DirectionRules::new(rules);
         let of = |path: &str, is_directory| {
             ways.of(&TreePath::from_bytes(path.as_bytes()).unwrap(), is_directory)
         };
         for (path, is_directory, way) in [
-            ("data", true, Some(Way::Up)),
+            ("data", true, Some(SyncDirection::Up)),
             ("data", false, None),
-            ("data/dist/x", false, Some(Way::Up)),
-            ("data/.git/HEAD", false, Some(Way::Up)),
+            ("data/dist/x", false, Some(SyncDirection::Up)),
+            ("data/.git/HEAD", false, Some(SyncDirection::Up)),
             ("a/data/x", false, None),
-            ("a/dist/b/c", false, Some(Way::Down)),
-            ("a/b.sdk", false, Some(Way::Up)),
-            ("one.sdk", false, Some(Way::Down)),
+            ("a/dist/b/c", false, Some(SyncDirection::Down)),
+            ("a/b.sdk", false, Some(SyncDirection::Up)),
+            ("one.sdk", false, Some(SyncDirection::Down)),
             ("x.o", false, None),
             ("x", false, None),
             (".git/dist/x", false, None),
         ] {
             assert_eq!(of(path, is_directory), way, "{path}");
         }
-        assert_eq!(Ways::default().of(&TreePath::from_bytes(b"data").unwrap(), true), None);
+        assert_eq!(
+            DirectionRules::default().of(&TreePath::from_bytes(b"data").unwrap(), true),
+            None
+        );
     }
 }

@@ -7,14 +7,14 @@ use towline_filesync::TreePath;
 
 /// Dereferences to a map for reading. All writes go through its methods.
 #[derive(Debug)]
-pub(crate) struct Logged<T> {
+pub(crate) struct TrackedMap<T> {
     tree: BTreeMap<TreePath, T>,
     changed: BTreeSet<TreePath>,
     /// The first value that was replaced at each path since it was saved.
     replaced: BTreeMap<TreePath, T>,
 }
 
-impl<T: Clone + PartialEq> Logged<T> {
+impl<T: Clone + PartialEq> TrackedMap<T> {
     pub(crate) fn insert(&mut self, path: TreePath, value: T) {
         if self.tree.get(&path) != Some(&value) {
             self.changed.insert(path.clone());
@@ -31,7 +31,7 @@ impl<T: Clone + PartialEq> Logged<T> {
         }
     }
 
-    /// The value that the first unsaved change of a path replaced.
+    /// Returns the value that the first unsaved change of a path replaced.
     pub(super) fn replaced(&self, path: &TreePath) -> Option<&T> {
         self.replaced.get(path)
     }
@@ -80,13 +80,13 @@ impl<T: Clone + PartialEq> Logged<T> {
 }
 
 /// Builds a map that counts as saved.
-impl<T> FromIterator<(TreePath, T)> for Logged<T> {
+impl<T> FromIterator<(TreePath, T)> for TrackedMap<T> {
     fn from_iter<I: IntoIterator<Item = (TreePath, T)>>(all: I) -> Self {
         Self { tree: all.into_iter().collect(), ..Self::default() }
     }
 }
 
-impl<T> IntoIterator for Logged<T> {
+impl<T> IntoIterator for TrackedMap<T> {
     type Item = (TreePath, T);
     type IntoIter = btree_map::IntoIter<TreePath, T>;
 
@@ -95,13 +95,13 @@ impl<T> IntoIterator for Logged<T> {
     }
 }
 
-impl<T> Default for Logged<T> {
+impl<T> Default for TrackedMap<T> {
     fn default() -> Self {
         Self { tree: BTreeMap::new(), changed: BTreeSet::new(), replaced: BTreeMap::new() }
     }
 }
 
-impl<T> Deref for Logged<T> {
+impl<T> Deref for TrackedMap<T> {
     type Target = BTreeMap<TreePath, T>;
 
     fn deref(&self) -> &Self::Target {

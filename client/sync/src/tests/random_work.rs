@@ -29,7 +29,7 @@ const NAMES: [&[u8]; 7] = [b"a", b"A", b"b", b"caf\xe9 \n", b"-x", b"c.rs", &[b'
 const TIMES: [u64; 4] = [0, 1_000_000_000, 1_999_999_999, 4_000_000_000];
 
 #[test]
-fn random_work_on_both_sides_ends_alike_and_loses_nothing() {
+fn random_work_converges_and_loses_nothing() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("TOWLINE_SYNC_SEED") {
         Some(seed) => seed..=seed,
@@ -193,7 +193,7 @@ impl Work {
 
     async fn barrier(&mut self, direction: Direction) -> Report {
         let report = self.pair.attempt(direction, self.pair.opener()).await.unwrap();
-        self.told.extend(report.conflicts.iter().map(|(_, aside)| aside.clone()));
+        self.told.extend(report.conflicts.iter().map(|(_, copy)| copy.clone()));
         let kept = kept(self.pair.laptop());
         if direction == Direction::Up || !report.unsettled.is_empty() {
             // The daemon continued syncing and exited before another report was requested.
@@ -237,17 +237,17 @@ impl Work {
             }
         }
         let (laptop, guest) = (self.pair.laptop(), self.pair.guest());
-        let [here, there] = [laptop, guest].map(tree);
-        let differ = |path: &&PathBuf| here.get(*path) != there.get(*path);
-        let differing = here.keys().chain(there.keys()).filter(differ);
+        let [local, remote] = [laptop, guest].map(tree);
+        let differ = |path: &&PathBuf| local.get(*path) != remote.get(*path);
+        let differing = local.keys().chain(remote.keys()).filter(differ);
         let differing: BTreeMap<&PathBuf, _> =
-            differing.map(|path| (path, [here.get(path), there.get(path)])).collect();
+            differing.map(|path| (path, [local.get(path), remote.get(path)])).collect();
         let all = format!("{differing:#?}: {last:?}").replace(&"n".repeat(255), "nn");
         assert!(differing.is_empty(), "both sides differ: {all}");
         assert_eq!((last.held.len(), last.failed.len()), (0, 0), "{last:?}");
-        let there = texts(laptop);
+        let remote = texts(laptop);
         let lost: Vec<u32> = (1..=self.written)
-            .filter(|text| !there.contains(text) && !self.gone.contains(text))
+            .filter(|text| !remote.contains(text) && !self.gone.contains(text))
             .collect();
         assert!(lost.is_empty(), "texts {lost:?} are nowhere");
         let outside: Vec<_> = fs::read_dir(laptop.parent().unwrap()).unwrap().flatten().collect();
@@ -278,9 +278,9 @@ fn collect(folder: &Path, at: &Path, all: &mut Vec<PathBuf>) {
 
 /// Returns the conflict copies.
 fn kept(laptop: &Path) -> BTreeSet<PathBuf> {
-    let aside = Path::new(".tow/conflicts");
+    let copy = Path::new(".tow/conflicts");
     let mut all = Vec::new();
-    collect(laptop, aside, &mut all);
+    collect(laptop, copy, &mut all);
     all.retain(|path| laptop.join(path).is_file());
     all.into_iter().collect()
 }

@@ -28,7 +28,7 @@ pub struct Source {
 
 /// The destination of a copy.
 #[derive(Debug)]
-pub struct Place {
+pub struct Destination {
     /// The directory.
     pub root: Root,
     /// The only top-level entry to accept, and its new name; `None` accepts any.
@@ -83,12 +83,12 @@ impl Base {
 
     /// Opens the destination for an entry `name`, or for a directory's content if `None`. With
     /// `make`, a missing destination directory for content is created.
-    pub fn place(&self, path: &[u8], name: Option<&[u8]>, make: bool) -> io::Result<Place> {
+    pub fn place(&self, path: &[u8], name: Option<&[u8]>, make: bool) -> io::Result<Destination> {
         let missing = match self.open(path) {
             Ok(directory) => {
                 let only = name.map(|name| (name.to_vec(), name.to_vec()));
                 let root = Root::from_directory(directory)?;
-                return Ok(Place { root, only, directory_only: false });
+                return Ok(Destination { root, only, directory_only: false });
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTDIR) => false,
@@ -100,7 +100,7 @@ impl Base {
         }
         let directory = self.open(directory)?;
         match name {
-            Some(name) => Ok(Place {
+            Some(name) => Ok(Destination {
                 root: Root::from_directory(directory)?,
                 only: Some((name.to_vec(), last.to_vec())),
                 directory_only: path.ends_with(b"/"),
@@ -110,7 +110,7 @@ impl Base {
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let made = sys::openat(&directory, last, flags, Mode::empty())?;
                 let root = Root::from_directory(made)?;
-                Ok(Place { root, only: None, directory_only: false })
+                Ok(Destination { root, only: None, directory_only: false })
             }
             None if missing => Err(io::ErrorKind::NotFound.into()),
             None => Err(Errno::NOTDIR.into()),

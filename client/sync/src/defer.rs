@@ -7,7 +7,7 @@ use towline_filesync::reconcile::{Step, below};
 use towline_filesync::{Kind, TreePath, guard};
 
 use super::commits::rules_behind_removals;
-use super::engine::{Engine, Pace, paths_of};
+use super::engine::{Engine, RoundMode, paths_of};
 use super::link::Receiver;
 use super::state::Base;
 
@@ -18,49 +18,50 @@ const REMOVED_MAX: usize = 100;
 
 impl Engine {
     /// Removes the steps that must wait for an idle folder or the next barrier.
-    pub(super) fn put_off(
+    pub(super) fn defer_steps(
         &mut self,
         steps: &mut BTreeMap<TreePath, Step>,
-        pace: Pace,
+        round_mode: RoundMode,
         incoming: &Receiver,
     ) {
-        let is_much = pace == Pace::Quiet && self.removes_much(steps);
-        let has_failed = |path: &TreePath| self.failed_here.contains(path) && !self.is_news(path);
-        let waits = |path: &TreePath, step: &Step| match (pace, step) {
+        let is_bulk = round_mode == RoundMode::Idle && self.is_bulk_deletion(steps);
+        let has_failed =
+            |path: &TreePath| self.failed_locally.contains(path) && !self.changed_remotely(path);
+        let waits = |path: &TreePath, step: &Step| match (round_mode, step) {
             (_, Step::ToLaptop(_) | Step::RemoveLaptop | Step::Mode(_) | Step::Conflict)
                 if has_failed(path) =>
             {
                 true
             }
-            (Pace::Live, Step::RemoveLaptop | Step::RemoveGuest) => true,
+            (RoundMode::Live, Step::RemoveLaptop | Step::RemoveGuest) => true,
             // The directory's content must be deleted first, and deletions are deferred.
-            (Pace::Live, Step::ToLaptop(_)) => self.replaces_directory(path),
-            (Pace::Quiet, Step::ToLaptop(_)) => is_much && self.replaces_directory(path),
-            (Pace::Live, Step::ToGuest(_)) => self.root.is_open_for_writing(path),
-            (Pace::Quiet, Step::RemoveLaptop) => is_much,
+            (RoundMode::Live, Step::ToLaptop(_)) => self.replaces_directory(path),
+            (RoundMode::Idle, Step::ToLaptop(_)) => is_bulk && self.replaces_directory(path),
+            (RoundMode::Live, Step::ToGuest(_)) => self.root.is_open_for_writing(path),
+            (RoundMode::Idle, Step::RemoveLaptop) => is_bulk,
             _ => false,
         };
         let mut waiting: BTreeSet<TreePath> =
             steps.iter().filter(|(path, step)| waits(path, step)).map(|(p, _)| p.clone()).collect();
         if waiting.iter().any(|path| matches!(steps.get(path), Some(Step::ToGuest(_)))) {
-            incoming.look_again();
+            incoming.recheck_soon();
         }
-        if !matches!(pace, Pace::Settle(_)) {
+        if !matches!(round_mode, RoundMode::Barrier(_)) {
             waiting.extend(rules_behind_removals(steps, &waiting));
         }
         steps.retain(|path, _| !waiting.contains(path));
-        self.put_off = waiting;
+        self.deferred = waiting;
     }
 
     /// Returns whether the sandbox replaced a local directory with another file type.
     fn replaces_directory(&self, path: &TreePath) -> bool {
         let was = self.state.bases.get(path).map(|base| base.laptop.kind);
-        let is = self.state.guest.get(path).map(|there| there.kind);
+        let is = self.state.guest.get(path).map(|remote| remote.kind);
         was == Some(Kind::Directory) && is != was
     }
 
     /// Returns whether the sandbox's deletions exceed the limit during a command.
-    fn removes_much(&self, steps: &BTreeMap<TreePath, Step>) -> bool {
+    fn is_bulk_deletion(&self, steps: &BTreeMap<TreePath, Step>) -> bool {
         let removed = self.files_removed + paths_of(steps, Step::RemoveLaptop).len();
         removed > REMOVED_MAX && removed * 10 > self.files() + self.files_removed
     }

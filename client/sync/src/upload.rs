@@ -11,19 +11,19 @@ use std::sync::mpsc;
 use prost::Message as _;
 use towline_filesync::chunks::Chunked;
 use towline_filesync::decide::Side;
+use towline_filesync::direction::SyncDirection;
 use towline_filesync::reconcile::Step;
 use towline_filesync::reconcile::groups::group_of;
-use towline_filesync::tree::{Reading, Root, Scan};
-use towline_filesync::ways::Way;
-use towline_filesync::wire::{self, Beginning, FilesKind, PAGE_BYTES};
+use towline_filesync::tree::{FileReader, Root, Scan};
+use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, ReceivedPrefix};
 use towline_filesync::{BLOCK, Entry, Kind, TreePath, entry, guard};
 use towline_proto::v1::{self, files_op::What};
 
-use super::down::nonsense;
+use super::dedup::FrameSink;
+use super::download::protocol_error;
 use super::engine::{Engine, content_id};
 use super::link::{Receiver, Sender, SyncError, printable};
-use super::moving::Moving;
-use super::offers::Outlet;
+use super::progress::TransferProgress;
 
 /// Changes in one frame.
 const OPS: usize = 1024;
@@ -93,31 +93,40 @@ enum Sent {
 
 impl Engine {
     /// Applies all steps that change the sandbox.
-    pub(super) fn bring_up(
+    pub(super) fn upload(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
+        local: &Scan,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        let jobs = self.jobs(steps, here);
+        let jobs = self.jobs(steps, local);
         if jobs.is_empty() {
             return Ok(());
         }
-        self.unflushed_there = true;
+        self.is_remote_unflushed = true;
         let bytes = jobs.iter().map(Job::bytes).fold(0, u64::saturating_add);
-        let moving = Moving::new(&self.progress, jobs.len(), bytes);
+        let progress_meter = TransferProgress::new(&self.progress, jobs.len(), bytes);
         // The sandbox discards its partial files after this batch.
-        let begun = std::mem::take(&mut self.parts_there);
+        let prefixes = std::mem::take(&mut self.remote_parts);
         let root = self.root.try_clone().map_err(SyncError::local("open the folder again"))?;
-        let (tell, sent) = mpsc::channel();
-        let out = Outlet::new(out.clone(), incoming.begin_offers());
+        let (sent_tx, sent) = mpsc::channel();
+        let out = FrameSink::new(out.clone(), incoming.begin_offers());
         let is_atomic = self.groups.is_supported;
         std::thread::scope(|scope| {
             let sending = scope.spawn(move || {
                 let page = v1::FilesOps::default();
-                Uploader { root, begun, out, tell, moving, page, bytes: 0, is_torn: false }
-                    .send_all(jobs, is_atomic)
+                Uploader {
+                    root,
+                    prefixes,
+                    out,
+                    sent_tx,
+                    progress_meter,
+                    page,
+                    bytes: 0,
+                    is_torn: false,
+                }
+                .send_all(jobs, is_atomic)
             });
             let taken = self.take_results(sent, incoming);
             // Closing this channel and `sent` stops the sending thread.
@@ -144,44 +153,46 @@ impl Engine {
     }
 
     /// Returns the jobs in order: deletions bottom-up, the rest top-down, then git refs and groups.
-    fn jobs(&self, steps: &BTreeMap<TreePath, Step>, here: &Scan) -> Vec<Job> {
+    fn jobs(&self, steps: &BTreeMap<TreePath, Step>, local: &Scan) -> Vec<Job> {
         let mut removals = Vec::new();
         let mut puts = Vec::new();
         let mut groups: BTreeMap<TreePath, Vec<Job>> = BTreeMap::new();
         for (path, step) in steps {
-            let (now, there) = (here.entries.get(path), self.state.guest.get(path));
+            let (now, remote) = (local.entries.get(path), self.state.guest.get(path));
             let kind = match (step, now) {
                 (Step::RemoveGuest, _) => JobKind::Remove,
-                (Step::Conflict, _) if !self.is_aside(path) => continue,
+                (Step::Conflict, _) if !self.is_conflict_saved(path) => continue,
                 (Step::Conflict, None) => JobKind::Remove,
                 (Step::Conflict, Some(now)) => JobKind::Put(now.clone(), now.mode),
                 (Step::ToGuest(mode), Some(now)) => JobKind::Put(now.clone(), *mode),
                 (Step::ToLaptop(mode), _) => match self.own_modes.get(path) {
-                    Some(now) if here.ways.of(path, false) != Some(Way::Down) => {
+                    Some(now) if local.ways.of(path, false) != Some(SyncDirection::Down) => {
                         JobKind::Set(now.clone(), *mode)
                     }
                     _ => continue,
                 },
-                (Step::Mode(mode), Some(now)) if there.is_some_and(|there| there.mode != *mode) => {
+                (Step::Mode(mode), Some(now))
+                    if remote.is_some_and(|remote| remote.mode != *mode) =>
+                {
                     JobKind::Set(self.settled(path, now), *mode)
                 }
                 (Step::Adopt, Some(now))
-                    if there.is_some_and(|there| self.touched_here(path, now, there))
-                        && here.ways.of(path, false) != Some(Way::Down) =>
+                    if remote.is_some_and(|remote| self.touched_locally(path, now, remote))
+                        && local.ways.of(path, false) != Some(SyncDirection::Down) =>
                 {
                     JobKind::Set(self.settled(path, now), now.mode)
                 }
                 _ => continue,
             };
             let is_removal = matches!(kind, JobKind::Remove);
-            let job = Job { path: path.clone(), expected: there.cloned(), kind, group_size: 0 };
+            let job = Job { path: path.clone(), expected: remote.cloned(), kind, group_size: 0 };
             let transfer = self.groups.moves(path).then(|| group_of(path));
             match transfer.as_ref().and_then(|it| self.groups.transfers.get_key_value(it)) {
                 // The conflict copies are not saved yet.
-                Some((_, transfer)) if !transfer.aside.is_empty() => {}
+                Some((_, transfer)) if !transfer.conflict_copies.is_empty() => {}
                 Some((database, transfer))
                     if transfer.from == Side::Laptop
-                        && (!is_removal || here.entries.contains_key(database)) =>
+                        && (!is_removal || local.entries.contains_key(database)) =>
                 {
                     groups.entry(database.clone()).or_default().push(job);
                 }
@@ -193,19 +204,19 @@ impl Engine {
         puts.sort_by_key(|job| guard::waits_for_git(&job.path));
         removals.extend(puts);
         for (database, jobs) in groups {
-            removals.extend(self.group_jobs(&database, jobs, here));
+            removals.extend(self.group_jobs(&database, jobs, local));
         }
         removals
     }
 
     /// Completes a group's jobs: its unchanged files are checked too. Old sidecar files go first.
-    fn group_jobs(&self, database: &TreePath, mut jobs: Vec<Job>, here: &Scan) -> Vec<Job> {
+    fn group_jobs(&self, database: &TreePath, mut jobs: Vec<Job>, local: &Scan) -> Vec<Job> {
         for path in self.groups.transfers.get(database).into_iter().flat_map(|it| &it.members) {
-            if let (Some(now), Some(there)) = (here.entries.get(path), self.state.guest.get(path))
+            if let (Some(now), Some(remote)) = (local.entries.get(path), self.state.guest.get(path))
                 && jobs.iter().all(|job| job.path != *path)
             {
-                let kind = JobKind::Set(self.settled(path, now), there.mode);
-                let expected = Some(there.clone());
+                let kind = JobKind::Set(self.settled(path, now), remote.mode);
+                let expected = Some(remote.clone());
                 jobs.push(Job { path: path.clone(), expected, kind, group_size: 0 });
             }
         }
@@ -216,10 +227,10 @@ impl Engine {
 
     /// Returns whether the conflict copy of a path is saved, which must precede replacing the
     /// sandbox's version.
-    fn is_aside(&self, path: &TreePath) -> bool {
-        let is_file = self.state.guest.get(path).is_some_and(|there| there.kind == Kind::File);
+    fn is_conflict_saved(&self, path: &TreePath) -> bool {
+        let is_file = self.state.guest.get(path).is_some_and(|remote| remote.kind == Kind::File);
         let is_kept = || self.report.conflicts.iter().any(|(other, _)| other == path);
-        !self.failed_here.contains(path) && (!is_file || is_kept() && !self.raced.contains(path))
+        !self.failed_locally.contains(path) && (!is_file || is_kept() && !self.raced.contains(path))
     }
 
     /// Returns the local entry of a file on which both sides agree, with its hash if known.
@@ -228,11 +239,11 @@ impl Engine {
         now.clone().with_content(now.content().or(known))
     }
 
-    fn touched_here(&self, path: &TreePath, now: &Entry, there: &Entry) -> bool {
+    fn touched_locally(&self, path: &TreePath, now: &Entry, remote: &Entry) -> bool {
         // Git depends on the modification time of its index.
         now.kind == Kind::File
-            && now.stamp.mtime_ns != there.stamp.mtime_ns
-            && !self.is_news(path)
+            && now.stamp.mtime_ns != remote.stamp.mtime_ns
+            && !self.changed_remotely(path)
             && !guard::goes_up_only(path)
     }
 
@@ -266,7 +277,9 @@ impl Engine {
                 self.state.bases.remove(path);
                 self.report.removed_there += 1;
             }
-            (v1::FilesOutcome::Done, Some(laptop)) => self.went_up(&job, laptop, result.entry)?,
+            (v1::FilesOutcome::Done, Some(laptop)) => {
+                self.record_upload(&job, laptop, result.entry)?;
+            }
             (v1::FilesOutcome::Changed | v1::FilesOutcome::NotEmpty, _) => {
                 self.raced.insert(path.clone());
                 if let (None, Some(now)) = (&job.expected, result.entry) {
@@ -278,7 +291,9 @@ impl Engine {
                     .failed
                     .push((path.clone(), format!("in the sandbox: {}", result.message)));
             }
-            (v1::FilesOutcome::Unspecified, _) => return Err(nonsense("a result has no outcome")),
+            (v1::FilesOutcome::Unspecified, _) => {
+                return Err(protocol_error("a result has no outcome"));
+            }
         }
         Ok(())
     }
@@ -291,16 +306,21 @@ impl Engine {
         }
         let content = content_id(&self.root, path);
         // The hash must be of the version that was uploaded.
-        if self.root.is_still(path, &laptop) { laptop.with_content(content) } else { laptop }
+        if self.root.is_unchanged(path, &laptop) { laptop.with_content(content) } else { laptop }
     }
 
-    fn went_up(&mut self, job: &Job, laptop: Entry, there: Option<Entry>) -> Result<(), SyncError> {
-        let there = there.ok_or_else(|| nonsense("a successful put returned no entry"))?;
-        let mut base = there.clone();
-        let as_sent = there.kind == laptop.kind
-            && (there.kind != Kind::File
-                || (there.stamp.size == laptop.stamp.size
-                    && there.stamp.mtime_ns == laptop.stamp.mtime_ns));
+    fn record_upload(
+        &mut self,
+        job: &Job,
+        laptop: Entry,
+        remote: Option<Entry>,
+    ) -> Result<(), SyncError> {
+        let remote = remote.ok_or_else(|| protocol_error("a successful put returned no entry"))?;
+        let mut base = remote.clone();
+        let as_sent = remote.kind == laptop.kind
+            && (remote.kind != Kind::File
+                || (remote.stamp.size == laptop.stamp.size
+                    && remote.stamp.mtime_ns == laptop.stamp.mtime_ns));
         if !as_sent {
             // A process in the sandbox changed it again, so the stamp is not of the uploaded
             // version.
@@ -320,7 +340,7 @@ impl Engine {
             laptop.mode = listed.mode;
         }
         self.record(&job.path, laptop, base);
-        self.state.guest.insert(job.path.clone(), there.with_content(None));
+        self.state.guest.insert(job.path.clone(), remote.with_content(None));
         Ok(())
     }
 }
@@ -329,10 +349,10 @@ impl Engine {
 struct Uploader {
     root: Root,
     /// The sandbox's partial files from an earlier stream.
-    begun: BTreeMap<TreePath, Beginning>,
-    out: Outlet,
-    tell: mpsc::Sender<Sent>,
-    moving: Moving,
+    prefixes: BTreeMap<TreePath, ReceivedPrefix>,
+    out: FrameSink,
+    sent_tx: mpsc::Sender<Sent>,
+    progress_meter: TransferProgress,
     page: v1::FilesOps,
     bytes: usize,
     /// A file of the current group was not sent whole, so the rest is not sent.
@@ -342,7 +362,7 @@ struct Uploader {
 impl Uploader {
     /// `is_atomic`: the guest answers a group only when it has all of it, so no answer is awaited before.
     fn send_all(mut self, jobs: Vec<Job>, is_atomic: bool) -> Result<(), SyncError> {
-        let (mut untold, mut rest_of_group) = (Vec::new(), 0);
+        let (mut unreported, mut rest_of_group) = (Vec::new(), 0);
         let mut jobs = jobs.into_iter();
         while let Some(job) = jobs.next() {
             if rest_of_group == 0 {
@@ -358,13 +378,13 @@ impl Uploader {
             }
             rest_of_group -= 1;
             let size = job.bytes();
-            untold.push(if self.is_torn { Sent::Raced(job.path) } else { self.send(job)? });
-            self.moving.finished(size);
+            unreported.push(if self.is_torn { Sent::Raced(job.path) } else { self.send(job)? });
+            self.progress_meter.finished(size);
             if is_atomic && rest_of_group > 0 {
                 continue;
             }
             // The receiving end is gone only when the barrier failed.
-            if untold.drain(..).any(|sent| self.tell.send(sent).is_err()) {
+            if unreported.drain(..).any(|sent| self.sent_tx.send(sent).is_err()) {
                 return Ok(());
             }
         }
@@ -377,14 +397,14 @@ impl Uploader {
     fn frame(&mut self, frame: Chunked) -> Result<(), SyncError> {
         if self.out.send(frame)? {
             // The receiver is gone only if the barrier failed, and then no reply comes.
-            let _ = self.tell.send(Sent::Offer);
-            self.moving.waiting(self.out.waiting());
+            let _ = self.sent_tx.send(Sent::Offer);
+            self.progress_meter.waiting(self.out.waiting());
         }
         Ok(())
     }
 
     fn drain(&mut self) -> Result<(), SyncError> {
-        self.out.drain(|bytes| self.moving.waiting(bytes))
+        self.out.drain(|bytes| self.progress_meter.waiting(bytes))
     }
 
     fn send(&mut self, job: Job) -> Result<Sent, SyncError> {
@@ -425,7 +445,7 @@ impl Uploader {
                     inline = block.to_vec();
                     return Ok(());
                 }
-                self.moving.reached(offset);
+                self.progress_meter.reached(offset);
                 let sent = match (std::mem::replace(&mut streamed, true), block) {
                     // The sandbox already has the bytes before this offset.
                     (false, []) => self.announce(&job, now, mode, offset),
@@ -469,10 +489,10 @@ impl Uploader {
     }
 
     /// Opens a file and skips the prefix that the sandbox already has.
-    fn open(&mut self, root: &Root, path: &TreePath) -> io::Result<Reading> {
-        let mut reading = Reading::open(root, path)?;
-        if let Some(begun) = self.begun.remove(path) {
-            reading.pass_over(&begun, |offset| self.moving.reached(offset))?;
+    fn open(&mut self, root: &Root, path: &TreePath) -> io::Result<FileReader> {
+        let mut reading = FileReader::open(root, path)?;
+        if let Some(prefixes) = self.prefixes.remove(path) {
+            reading.pass_over(&prefixes, |offset| self.progress_meter.reached(offset))?;
         }
         Ok(reading)
     }
@@ -521,7 +541,7 @@ impl Results<'_> {
         let page: v1::FilesResults =
             self.incoming.expect(FilesKind::Results, "waiting for its results")?;
         if page.results.is_empty() && !page.last {
-            return Err(nonsense("empty page"));
+            return Err(protocol_error("empty page"));
         }
         self.ended |= page.last;
         self.page = page.results.into_iter();
@@ -542,15 +562,15 @@ impl Results<'_> {
                 break result;
             }
             if self.ended {
-                return Err(nonsense("too few results"));
+                return Err(protocol_error("too few results"));
             }
             self.turn_page()?;
         };
         let outcome = result.outcome();
-        let entry = result.entry.ok_or_else(|| nonsense("a result has no entry"))?;
+        let entry = result.entry.ok_or_else(|| protocol_error("a result has no entry"))?;
         let (path, entry) = wire::entries(vec![entry])?.remove(0);
         if path != *asked {
-            return Err(nonsense("a result is for the wrong path"));
+            return Err(protocol_error("a result is for the wrong path"));
         }
         Ok(Answer { outcome, entry, message: printable(&result.message) })
     }

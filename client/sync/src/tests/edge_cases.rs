@@ -23,7 +23,7 @@ fn deep_in(root: &Path, script: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn paths_of_4095_bytes_go_both_ways_and_longer_ones_are_named() {
+async fn paths_of_4095_bytes_sync_and_longer_ones_are_reported() {
     let pair = Pair::new();
     let [up, down] = ["u", "v"].map(|letter| letter.repeat(255));
     deep_in(pair.laptop(), &format!("echo mine > {up}"));
@@ -47,7 +47,7 @@ async fn paths_of_4095_bytes_go_both_ways_and_longer_ones_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn links_that_lead_in_circles_are_only_names() {
+async fn symlink_loops_sync_as_data() {
     let pair = Pair::new();
     for (side, [a, b, itself]) in
         [(pair.laptop(), ["a", "b", "c"]), (pair.guest(), ["x", "y", "z"])]
@@ -75,7 +75,7 @@ fn keep_a_log(path: &Path, line: usize, stop: &AtomicBool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_grows_and_is_emptied_all_the_time_is_whole_in_the_end_and_no_conflict() {
+async fn a_constantly_rewritten_file_converges_without_conflict() {
     let ways = [Direction::Up, Direction::Down];
     for (direction, line) in [10, 30_000].into_iter().flat_map(|line| ways.map(|way| (way, line))) {
         let pair = Pair::new();
@@ -85,11 +85,11 @@ async fn a_file_that_grows_and_is_emptied_all_the_time_is_whole_in_the_end_and_n
         let stopped = stop.clone();
         let writing = std::thread::spawn(move || keep_a_log(&log, line, &stopped));
         for _ in 0..20 {
-            assert!(barrier(&live.asker(), direction).await.conflicts.is_empty());
+            assert!(barrier(&live.handle(), direction).await.conflicts.is_empty());
         }
         stop.store(true, Ordering::Relaxed);
         writing.join().unwrap();
-        assert!(barrier(&live.asker(), direction).await.conflicts.is_empty());
+        assert!(barrier(&live.handle(), direction).await.conflicts.is_empty());
         live.end().await;
         assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     }
@@ -98,13 +98,13 @@ async fn a_file_that_grows_and_is_emptied_all_the_time_is_whole_in_the_end_and_n
 /// inotify can report a close before it completes. Here no event follows, because the file is open
 /// through a hard link elsewhere.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_still_open_when_its_closing_is_told_comes_by_itself() {
+async fn a_file_still_open_at_its_close_event_syncs_later() {
     let pair = Pair::new();
     let (file, elsewhere) = (pair.guest().join("f"), pair.guest().with_file_name("elsewhere"));
     write(&file, "first");
     fs::hard_link(&file, &elsewhere).unwrap();
     let live = pair.keep(pair.opener());
-    barrier(&live.asker(), Direction::Down).await;
+    barrier(&live.handle(), Direction::Down).await;
     let open = fs::File::options().write(true).open(elsewhere).unwrap();
     write(&file, "edited");
     tokio::time::sleep(Duration::from_millis(200)).await;

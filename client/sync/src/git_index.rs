@@ -87,18 +87,18 @@ impl Repository {
     ///
     /// Paths in the index are synced even if they are ignored or look like secrets. So paths for
     /// which `stays` is true are never added, regardless of the sandbox's commits.
-    pub(super) async fn follow(
+    pub(super) async fn update_index(
         &self,
         mut stays: impl FnMut(&TreePath) -> bool,
-    ) -> io::Result<Followed> {
-        let mut followed = Followed::default();
+    ) -> io::Result<IndexUpdate> {
+        let mut update = IndexUpdate::default();
         if !self.directory.exists() {
             // The user accepted the repository's deletion.
-            return Ok(followed);
+            return Ok(update);
         }
         let after = text(&self.head().await?);
         if after == self.before {
-            return Ok(followed);
+            return Ok(update);
         }
         let compare = ["-z", "--no-renames", &self.before];
         let moved = [&["diff-tree", "-r"], &compare[..], &[&after]].concat();
@@ -108,22 +108,22 @@ impl Repository {
         let staged: BTreeSet<&[u8]> = staged.split(|byte| *byte == 0).collect();
         let mut gone = Vec::new();
         let changes = changes(&moved, |path, is_removal, before| {
-            let path_here = self.here(path).filter(|path| !is_removal && stays(path));
-            let is_taken = path_here.is_none() && !staged.contains(path);
-            followed.left_out.extend(path_here);
-            if is_removal && is_taken {
+            let folder_path = self.folder_path(path).filter(|path| !is_removal && stays(path));
+            let is_applied = folder_path.is_none() && !staged.contains(path);
+            update.left_out.extend(folder_path);
+            if is_removal && is_applied {
                 gone.push((path.to_vec(), before.to_vec()));
             } else {
-                followed.others.extend(self.here(path));
+                update.others.extend(self.folder_path(path));
             }
-            is_taken
+            is_applied
         });
-        followed.gone = self.unchanged(gone).await.unwrap_or_default();
+        update.gone = self.unchanged(gone).await.unwrap_or_default();
         if !changes.is_empty() {
             self.git(&["update-index", "-z", "--index-info"], &changes).await?;
         }
-        followed.has_changed = !changes.is_empty();
-        Ok(followed)
+        update.has_changed = !changes.is_empty();
+        Ok(update)
     }
 
     /// Returns those of these files that still match their object id in the previous commit. Writes
@@ -145,11 +145,11 @@ impl Repository {
         let ids = self.git(&["hash-object", "--no-filters", "--stdin-paths"], &lines).await?;
         let same = gone.iter().zip(ids.split(|byte| *byte == b'\n'));
         let same = same.filter(|((_, before), now)| before == now);
-        Ok(same.filter_map(|((path, _), _)| self.here(path)).collect())
+        Ok(same.filter_map(|((path, _), _)| self.folder_path(path)).collect())
     }
 
     /// Converts a repository path to a folder path.
-    fn here(&self, path: &[u8]) -> Option<TreePath> {
+    fn folder_path(&self, path: &[u8]) -> Option<TreePath> {
         match &self.below {
             None => TreePath::from_bytes(path).ok(),
             Some(top) => TreePath::from_bytes(&[top.as_bytes(), b"/", path].concat()).ok(),
@@ -170,7 +170,7 @@ impl Repository {
 
 /// The result of an index update.
 #[derive(Debug, Default)]
-pub(super) struct Followed {
+pub(super) struct IndexUpdate {
     pub(super) has_changed: bool,
     /// Paths that the sandbox committed but that stay local-only.
     pub(super) left_out: Vec<TreePath>,
@@ -196,9 +196,9 @@ fn worktrees(folder: &Path, directory: &TreePath) -> Vec<Repository> {
 /// file that points to it.
 pub(super) fn dot_git_of(folder: &Path, gitdir: &TreePath) -> Option<TreePath> {
     let gitdir = folder.join(gitdir.as_path());
-    let said = fs::read_to_string(&gitdir).ok()?;
+    let target = fs::read_to_string(&gitdir).ok()?;
     // The path is absolute or relative to that file's directory.
-    let dot_git = fs::canonicalize(gitdir.parent()?.join(said.trim_end())).ok()?;
+    let dot_git = fs::canonicalize(gitdir.parent()?.join(target.trim_end())).ok()?;
     TreePath::from_bytes(dot_git.strip_prefix(folder).ok()?.as_os_str().as_bytes()).ok()
 }
 
@@ -207,15 +207,15 @@ fn text(output: &[u8]) -> String {
 }
 
 /// Converts the output of `git diff-tree -z` (alternating `:MODE MODE ID ID LETTER` and path) to
-/// input for `git update-index -z --index-info`. `is_taken` selects the changes, given the path,
+/// input for `git update-index -z --index-info`. `is_applied` selects the changes, given the path,
 /// whether it is deleted, and its previous id.
-fn changes(moved: &[u8], mut is_taken: impl FnMut(&[u8], bool, &[u8]) -> bool) -> Vec<u8> {
+fn changes(moved: &[u8], mut is_applied: impl FnMut(&[u8], bool, &[u8]) -> bool) -> Vec<u8> {
     let mut changes = Vec::new();
     let mut fields = moved.split(|byte| *byte == 0);
     while let (Some(what), Some(path)) = (fields.next(), fields.next()) {
         let words: Vec<&[u8]> = what.split(|byte| *byte == b' ').collect();
         if let [_, mode, before, id, _] = words[..]
-            && is_taken(path, mode.iter().all(|digit| *digit == b'0'), before)
+            && is_applied(path, mode.iter().all(|digit| *digit == b'0'), before)
         {
             changes.extend([mode, b" ", id, b" 0\t", path, b"\0"].concat());
         }

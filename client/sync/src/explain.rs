@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use towline_filesync::classes::is_nobodys;
+use towline_filesync::classes::is_never_synced;
 use towline_filesync::decide::Side;
 use towline_filesync::tree::LISTED_MAX;
 use towline_filesync::wire::FilesKind;
@@ -23,11 +23,11 @@ impl Engine {
     ) -> Result<BTreeMap<TreePath, Wait>, SyncError> {
         let mut waits = self.groups.open.clone();
         let others = self.raced.iter().filter(|path| !waits.contains_key(*path));
-        let (here, mut there): (Vec<TreePath>, Vec<TreePath>) =
+        let (local, mut remote): (Vec<TreePath>, Vec<TreePath>) =
             others.take(LISTED_MAX).cloned().partition(|path| self.root.is_open_for_writing(path));
-        waits.extend(here.into_iter().map(|path| (path, Wait::Open(Side::Laptop))));
-        there.retain(|path| self.state.guest.contains_key(path));
-        let open = self.open_there(&there, out, incoming)?;
+        waits.extend(local.into_iter().map(|path| (path, Wait::Open(Side::Laptop))));
+        remote.retain(|path| self.state.guest.contains_key(path));
+        let open = self.open_remotely(&remote, out, incoming)?;
         waits.extend(open.into_iter().map(|path| (path, Wait::Open(Side::Guest))));
         Ok(waits)
     }
@@ -43,18 +43,18 @@ impl Engine {
         if let Some(reason) = self.reason(path, report) {
             return Ok(format!("{}: {}", reason.label(), reason.text(path)));
         }
-        let left = self.here.why_left(&self.root, path);
+        let left = self.local.exclusion_reason(&self.root, path);
         if let Some(why) = left.map_err(SyncError::local("read the folder's ignore rules"))? {
             return Ok(format!("stays here: {why}"));
         }
         if let Some(why) = self.one_way.why(path, self.way(path)) {
             return Ok(why.to_owned());
         }
-        let (here, there) = (self.here.scan().entries.get(path), self.state.guest.get(path));
-        if there.is_some() && guard::goes_up_only(path) {
+        let (local, remote) = (self.local.scan().entries.get(path), self.state.guest.get(path));
+        if remote.is_some() && guard::goes_up_only(path) {
             return Ok("upload-only: each side's git maintains its own index".to_owned());
         }
-        if here.is_some() && there.is_some() && self.state.bases.contains_key(path) {
+        if local.is_some() && remote.is_some() && self.state.bases.contains_key(path) {
             return Ok("synced: both sides have the same".to_owned());
         }
         for above in ancestors(path) {
@@ -62,15 +62,15 @@ impl Engine {
                 return Ok(format!("{}: {above}: {}", reason.label(), reason.text(&above)));
             }
         }
-        let is_unlisted_there = there.is_none()
+        let is_unlisted_remote = remote.is_none()
             && !find(FilesKind::Lookup, std::slice::from_ref(path), out, incoming)?.is_empty();
-        Ok(match (here, there) {
-            _ if is_unlisted_there && is_nobodys(path) => {
+        Ok(match (local, remote) {
+            _ if is_unlisted_remote && is_never_synced(path) => {
                 "stays in the sandbox: it is a lock or a temporary file"
             }
-            _ if is_unlisted_there => "stays in the sandbox: it is ignored there",
+            _ if is_unlisted_remote => "stays in the sandbox: it is ignored there",
             (Some(_), Some(_)) => "not yet the same on both sides",
-            (Some(here), None) if here.only_ignored => "stays here: it holds only ignored files",
+            (Some(local), None) if local.only_ignored => "stays here: it holds only ignored files",
             (Some(_), None) => "here only",
             (None, Some(_)) => "in the sandbox only",
             (None, None) => "on neither side",

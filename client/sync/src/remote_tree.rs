@@ -1,7 +1,7 @@
 //! The client's view of the sandbox's tree, updated from scans, responses and notifications. All
 //! input is bounded here, and content hashes in listings are not trusted.
 
-use towline_filesync::classes::is_nobodys;
+use towline_filesync::classes::is_never_synced;
 use towline_filesync::tree::{ENTRIES_MAX, LISTED_MAX};
 use towline_filesync::wire::{self, FilesKind, PAGE_ENTRIES_MAX};
 use towline_filesync::{Entry, TreePath};
@@ -13,8 +13,8 @@ use super::lookup::lookup;
 use super::trees;
 
 /// Limits on the bytes and files of pushed content. Anything beyond them is requested later.
-const AHEAD_MAX: usize = 4 << 20;
-const AHEAD_FILES_MAX: usize = 1024;
+const PUSHED_BYTES_MAX: usize = 4 << 20;
+const PUSHED_FILES_MAX: usize = 1024;
 
 impl Engine {
     /// Requests all changes since the guest's last report.
@@ -36,16 +36,16 @@ impl Engine {
             self.gather(&mut all, page)?;
         };
         // Buffered notifications predate this scan.
-        self.take_news(incoming)?;
+        self.apply_notifications(incoming)?;
         self.take_scan(all, scanned)?;
         self.unlisted.values_mut().for_each(|(_, lists)| *lists += 1);
-        self.knows_guest = true;
+        self.is_remote_current = true;
         self.groups.is_scanned = true;
         Ok(())
     }
 
     /// Looks up paths that raced, since their cached entries may be wrong.
-    pub(super) fn ask_again(
+    pub(super) fn lookup_raced(
         &mut self,
         paths: &[TreePath],
         out: &Sender,
@@ -55,7 +55,7 @@ impl Engine {
             let Some(known) = self.state.guest.get(&path) else { return };
             if !now.as_ref().is_some_and(|now| now.is_version(known)) {
                 self.answered(&path, now.as_ref(), incoming);
-                self.heard_of(path);
+                self.mark_remote_change(path);
             }
         })
     }
@@ -72,16 +72,16 @@ impl Engine {
         }
         let contents = || all.contents.iter().chain(&page.contents);
         let bytes: usize = contents().map(|content| content.inline.len()).sum();
-        if bytes <= AHEAD_MAX && contents().count() <= AHEAD_FILES_MAX {
+        if bytes <= PUSHED_BYTES_MAX && contents().count() <= PUSHED_FILES_MAX {
             all.contents.extend(page.contents);
         }
         Ok(())
     }
 
     /// Applies the guest's buffered notifications.
-    pub(super) fn take_news(&mut self, incoming: &mut Receiver) -> Result<(), SyncError> {
+    pub(super) fn apply_notifications(&mut self, incoming: &mut Receiver) -> Result<(), SyncError> {
         let mut all = v1::FilesEntries::default();
-        for (answers, news) in incoming.news() {
+        for (answers, news) in incoming.notifications() {
             if let Some(mut entries) = news.entries {
                 let is_old = |path: &[Vec<u8>]| {
                     let path = TreePath::from_components(path);
@@ -98,7 +98,7 @@ impl Engine {
                 self.take_scan(std::mem::take(&mut all), scanned)?;
             }
         }
-        if !incoming.has_news() {
+        if !incoming.has_notifications() {
             self.answered.clear();
         }
         Ok(())
@@ -123,17 +123,17 @@ impl Engine {
     ) -> Result<(), SyncError> {
         if scanned.complete {
             self.state.guest.clear();
-            self.suspects = None;
+            self.dirty_paths = None;
         }
         for path in found.unlisted {
             let path = TreePath::from_components(&path.path).map_err(wire::WireError::from)?;
             self.state.guest.remove(&path);
-            self.heard_of(path);
+            self.mark_remote_change(path);
         }
         for message in found.changed {
             let (path, entry) = Entry::from_wire(message).map_err(wire::WireError::from)?;
             trees::check(&path)?;
-            let Some(entry) = entry.filter(|_| !is_nobodys(&path)) else { continue };
+            let Some(entry) = entry.filter(|_| !is_never_synced(&path)) else { continue };
             let known = self.state.guest.get(&path);
             if known.is_some_and(|known| {
                 entry.is_version(known) && entry.only_ignored == known.only_ignored
@@ -142,18 +142,18 @@ impl Engine {
             }
             // Drop the untrusted hash. Contents are hashed on download or looked up explicitly.
             self.state.guest.insert(path.clone(), entry.with_content(None));
-            self.heard_of(path);
+            self.mark_remote_change(path);
         }
         for content in found.contents {
             let path = content.entry.as_ref().map(|entry| TreePath::from_components(&entry.path));
             let Some(Ok(path)) = path else { continue };
-            if self.ahead_bytes + content.inline.len() <= AHEAD_MAX {
-                self.ahead_bytes += content.inline.len();
-                self.ahead.insert(path, content);
+            if self.pushed_bytes + content.inline.len() <= PUSHED_BYTES_MAX {
+                self.pushed_bytes += content.inline.len();
+                self.pushed.insert(path, content);
             }
         }
         self.state.head.index = scanned.index;
-        self.git_locked_there = scanned.git_locked;
+        self.remote_git_locked = scanned.git_locked;
         self.report.unwatched_there = scanned.unwatched;
         self.report.ignored_count = scanned.ignored;
         self.report.ignored = wire::paths(scanned.ignored_paths)?;
@@ -165,11 +165,11 @@ impl Engine {
         Ok(())
     }
 
-    fn heard_of(&mut self, path: TreePath) {
-        self.ahead.remove(&path);
-        if let Some(suspects) = &mut self.suspects {
-            suspects.insert(path.clone());
+    fn mark_remote_change(&mut self, path: TreePath) {
+        self.pushed.remove(&path);
+        if let Some(dirty_paths) = &mut self.dirty_paths {
+            dirty_paths.insert(path.clone());
         }
-        self.news.insert(path);
+        self.remote_changes.insert(path);
     }
 }

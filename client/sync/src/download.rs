@@ -12,18 +12,18 @@ use std::path::PathBuf;
 
 use rustix::io::Errno;
 use towline_filesync::decide::Side;
+use towline_filesync::direction::SyncDirection;
 use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{Outcome, Part, Scan, Stage, StagedFile};
-use towline_filesync::ways::Way;
 use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{BLOCK, ContentId, Entry, Kind, TreePath, guard};
 use towline_proto::frame::Frame;
 use towline_proto::v1;
 
-use super::aside;
-use super::engine::{Engine, REQUEST, ancestors};
+use super::conflicts;
+use super::engine::{Engine, REQUEST_PATHS_MAX, ancestors};
 use super::link::{Receiver, Sender, SyncError};
-use super::moving::Moving;
+use super::progress::TransferProgress;
 use super::state::Base;
 
 /// Local disk space that downloads always leave free.
@@ -33,24 +33,24 @@ const DISK_RESERVE: u64 = 64 << 20;
 const DISK_CHECK: u64 = 8 << 20;
 
 /// Maximum number of conflict copies of one path.
-const ASIDE_MAX: u32 = 1000;
+const CONFLICT_COPIES_MAX: u32 = 1000;
 
 /// A file to fetch.
 #[derive(Debug)]
-struct Wanted {
+struct Download {
     path: TreePath,
-    place: Place,
+    place: Destination,
     /// The size in the sandbox's listing.
     size: u64,
 }
 
 /// The destination of a fetched file.
 #[derive(Debug)]
-enum Place {
+enum Destination {
     /// Its path in the folder.
     Folder(Modes),
     /// A conflict copy, because both sides changed the file.
-    Aside,
+    ConflictCopy,
 }
 
 /// The mode of a file that is fetched.
@@ -65,14 +65,14 @@ struct Modes {
 
 impl Engine {
     /// Applies all steps that change the local folder.
-    pub(super) fn bring_down(
+    pub(super) fn download(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
+        local: &Scan,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        let wanted = self.wanted(steps, here);
+        let wanted = self.wanted(steps, local);
         let changes = |step: &Step| {
             matches!(
                 step,
@@ -84,55 +84,56 @@ impl Engine {
             )
         };
         let transfers = self.groups.transfers.values();
-        let aside: Vec<TreePath> = transfers.flat_map(|it| it.aside.iter().cloned()).collect();
-        if wanted.is_empty() && aside.is_empty() && !steps.values().any(changes) {
+        let conflict_copies: Vec<TreePath> =
+            transfers.flat_map(|it| it.conflict_copies.iter().cloned()).collect();
+        if wanted.is_empty() && conflict_copies.is_empty() && !steps.values().any(changes) {
             return Ok(());
         }
         if let Some(why) = self.root.why_unwritable() {
             // Commands still run and see the local files.
             let comes = |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
-            for path in steps.iter().filter(comes).map(|(path, _)| path).chain(&aside) {
+            for path in steps.iter().filter(comes).map(|(path, _)| path).chain(&conflict_copies) {
                 self.fail(path, format!("this folder cannot be written to: {why}"));
             }
             return Ok(());
         }
         let mut stage = LazyStage(None);
         let done = self
-            .remove_here(steps, here, &mut stage)
-            .and_then(|()| self.shape_here(steps, here, &mut stage))
+            .apply_removals(steps, local, &mut stage)
+            .and_then(|()| self.apply_metadata(steps, local, &mut stage))
             .and_then(|()| {
                 self.fetch_all(
                     wanted,
                     &mut stage,
                     out,
                     incoming,
-                    |this, it, fetched, stage, asked| this.place(it, fetched, here, stage, asked),
+                    |this, it, fetched, stage, asked| this.place(it, fetched, local, stage, asked),
                 )
             })
-            .and_then(|()| self.fetch_groups(steps, here, &mut stage, out, incoming));
+            .and_then(|()| self.fetch_groups(steps, local, &mut stage, out, incoming));
         let Some(open) = stage.0 else { return done };
         done.and(open.close().map_err(SyncError::local("finish changes in the folder")))
     }
 
     /// Applies deletions, bottom-up.
-    fn remove_here(
+    fn apply_removals(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
+        local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         for (path, _) in steps.iter().rev().filter(|(_, step)| **step == Step::RemoveLaptop) {
             if self.groups.moves(path) {
                 continue;
             }
-            let outcome = stage.get(self)?.remove(path, here.entries.get(path));
-            match self.judge(path, outcome)? {
+            let outcome = stage.get(self)?.remove(path, local.entries.get(path));
+            match self.record_outcome(path, outcome)? {
                 Some(Outcome::Done(_)) => {
                     self.state.bases.remove(path);
                     self.report.removed_here += 1;
                     let is_file = |entry: &Entry| entry.kind != Kind::Directory;
                     let is_asked = self.accepts(path) || self.is_kept_by_git(path);
-                    let counts = here.entries.get(path).is_some_and(is_file) && !is_asked;
+                    let counts = local.entries.get(path).is_some_and(is_file) && !is_asked;
                     self.files_removed += usize::from(counts);
                 }
                 // The directory contains ignored files, so it stays and is no longer synced.
@@ -146,26 +147,26 @@ impl Engine {
     }
 
     /// Applies the changes that need no content: directories, symlinks, modes and times.
-    fn shape_here(
+    fn apply_metadata(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
+        local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         for (path, step) in steps {
-            let now = here.entries.get(path);
-            let Some(there) = self.state.guest.get(path).cloned() else { continue };
-            if *step == Step::Conflict && there.kind == Kind::Symlink {
-                self.link_aside(path, &there, stage)?;
+            let now = local.entries.get(path);
+            let Some(remote) = self.state.guest.get(path).cloned() else { continue };
+            if *step == Step::Conflict && remote.kind == Kind::Symlink {
+                self.save_symlink_conflict(path, &remote, stage)?;
                 continue;
             }
             let outcome = match step {
-                Step::ToLaptop(mode) if there.kind == Kind::Directory => {
+                Step::ToLaptop(mode) if remote.kind == Kind::Directory => {
                     stage.get(self)?.directory(path, *mode | 0o700, now)
                 }
-                Step::ToLaptop(_) if there.kind == Kind::Symlink => {
+                Step::ToLaptop(_) if remote.kind == Kind::Symlink => {
                     let stage = stage.get(self)?;
-                    stage.symlink(there.target()).and_then(|link| stage.put(path, link, now))
+                    stage.symlink(remote.target()).and_then(|link| stage.put(path, link, now))
                 }
                 Step::Mode(mode) => match now {
                     Some(now) if now.mode != *mode => {
@@ -176,10 +177,10 @@ impl Engine {
                 Step::Adopt => match now {
                     // Touched in the sandbox. Build tools depend on modification times.
                     Some(now)
-                        if self.news_time(path, now, &there)
-                            && here.ways.of(path, false) != Some(Way::Up) =>
+                        if self.touched_remotely(path, now, &remote)
+                            && local.ways.of(path, false) != Some(SyncDirection::Up) =>
                     {
-                        stage.get(self)?.set(path, now.mode, there.stamp.mtime_ns, now)
+                        stage.get(self)?.set(path, now.mode, remote.stamp.mtime_ns, now)
                     }
                     _ => continue,
                 },
@@ -190,40 +191,43 @@ impl Engine {
                     self.report.came_down += 1;
                 }
                 let content = self.state.bases.get(path).and_then(|base| base.laptop.content());
-                self.record(path, done.with_content(content), there);
+                self.record(path, done.with_content(content), remote);
             }
         }
         Ok(())
     }
 
     /// Returns whether the sandbox changed only the modification time of a file.
-    fn news_time(&self, path: &TreePath, now: &Entry, there: &Entry) -> bool {
+    fn touched_remotely(&self, path: &TreePath, now: &Entry, remote: &Entry) -> bool {
         now.kind == Kind::File
-            && now.stamp.mtime_ns != there.stamp.mtime_ns
-            && self.is_news(path)
+            && now.stamp.mtime_ns != remote.stamp.mtime_ns
+            && self.changed_remotely(path)
             && !guard::goes_up_only(path)
     }
 
-    fn wanted(&mut self, steps: &BTreeMap<TreePath, Step>, here: &Scan) -> Vec<Wanted> {
+    fn wanted(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) -> Vec<Download> {
         let mut wanted = Vec::new();
         for (path, step) in steps {
-            let there = self.state.guest.get(path).filter(|there| there.kind == Kind::File);
-            let Some((size, listed)) = there.map(|there| (there.stamp.size, there.mode)) else {
+            let remote = self.state.guest.get(path).filter(|remote| remote.kind == Kind::File);
+            let Some((size, listed)) = remote.map(|remote| (remote.stamp.size, remote.mode)) else {
                 continue;
             };
             let place = match step {
                 _ if self.groups.moves(path) => continue,
-                Step::ToLaptop(merged) => Place::Folder(Modes { merged: *merged, listed }),
-                Step::Conflict => Place::Aside,
+                Step::ToLaptop(merged) => Destination::Folder(Modes { merged: *merged, listed }),
+                Step::Conflict => Destination::ConflictCopy,
                 _ => continue,
             };
-            let is_here = here.entries.get(path).is_some_and(|now| now.kind == Kind::File);
-            if matches!(place, Place::Folder(_)) && is_here && self.root.is_open_for_writing(path) {
+            let is_here = local.entries.get(path).is_some_and(|now| now.kind == Kind::File);
+            if matches!(place, Destination::Folder(_))
+                && is_here
+                && self.root.is_open_for_writing(path)
+            {
                 // The file would not be replaced, so do not fetch it.
                 self.raced.insert(path.clone());
                 continue;
             }
-            wanted.push(Wanted { path: path.clone(), place, size });
+            wanted.push(Download { path: path.clone(), place, size });
         }
         // Fetch git objects before the refs that point to them.
         wanted.sort_by_key(|wanted| guard::waits_for_git(&wanted.path));
@@ -234,30 +238,30 @@ impl Engine {
     /// content.
     fn fetch_all(
         &mut self,
-        wanted: Vec<Wanted>,
+        wanted: Vec<Download>,
         stage: &mut LazyStage,
         out: &Sender,
         incoming: &mut Receiver,
         mut take: impl FnMut(
             &mut Self,
-            &Wanted,
+            &Download,
             Fetched,
             &mut LazyStage,
             Option<&Receiver>,
         ) -> Result<(), SyncError>,
     ) -> Result<(), SyncError> {
         let bytes = wanted.iter().map(|wanted| wanted.size).fold(0, u64::saturating_add);
-        let moving = Moving::new(&self.progress, wanted.len(), bytes);
-        let ahead = std::mem::take(&mut self.ahead);
+        let progress_meter = TransferProgress::new(&self.progress, wanted.len(), bytes);
+        let pushed = std::mem::take(&mut self.pushed);
         let asked: Vec<v1::FilesPath> = wanted
             .iter()
-            .filter(|wanted| !ahead.contains_key(&wanted.path))
+            .filter(|wanted| !pushed.contains_key(&wanted.path))
             .map(|wanted| wire::path(&wanted.path))
             .collect();
         let parts = self.parts.to_wire();
         let request =
             |paths: &[v1::FilesPath]| v1::FilesGet { paths: paths.to_vec(), parts: parts.clone() };
-        let requests: Vec<v1::FilesGet> = asked.chunks(REQUEST).map(request).collect();
+        let requests: Vec<v1::FilesGet> = asked.chunks(REQUEST_PATHS_MAX).map(request).collect();
         std::thread::scope(|scope| {
             let out = out.clone();
             // The guest usually pushes an edit's content, so no request is needed.
@@ -266,12 +270,13 @@ impl Engine {
                     requests.iter().try_for_each(|request| out.send(FilesKind::Get, request))
                 })
             });
-            let mut answers = Answers { incoming, ahead, page: Vec::new().into_iter(), moving };
+            let mut answers =
+                Responses { incoming, pushed, page: Vec::new().into_iter(), progress_meter };
             for wanted in wanted {
-                let was_asked = !answers.ahead.contains_key(&wanted.path);
+                let was_asked = !answers.pushed.contains_key(&wanted.path);
                 let fetched = answers.next(&wanted.path, self, stage)?;
                 take(self, &wanted, fetched, stage, was_asked.then_some(&*answers.incoming))?;
-                answers.moving.finished(wanted.size);
+                answers.progress_meter.finished(wanted.size);
             }
             match asking.map_or(Ok(Ok(())), |asking| asking.join()) {
                 Ok(asked) => asked,
@@ -283,14 +288,14 @@ impl Engine {
     /// Moves a fetched file to its destination.
     fn place(
         &mut self,
-        wanted: &Wanted,
+        wanted: &Download,
         fetched: Fetched,
-        here: &Scan,
+        local: &Scan,
         stage: &mut LazyStage,
         asked: Option<&Receiver>,
     ) -> Result<(), SyncError> {
         let path = &wanted.path;
-        let (there, file, content) = match fetched {
+        let (remote, file, content) = match fetched {
             Fetched::File { entry, file, content } => (entry, file, content),
             Fetched::Changed => {
                 self.raced.insert(path.clone());
@@ -302,12 +307,14 @@ impl Engine {
             }
         };
         if let Some(incoming) = asked {
-            self.answered(path, Some(&there), incoming);
+            self.answered(path, Some(&remote), incoming);
         }
-        self.report.bytes += there.stamp.size;
+        self.report.bytes += remote.stamp.size;
         match wanted.place {
-            Place::Folder(modes) => self.put(path, modes, there, content, file, here, stage),
-            Place::Aside => self.put_aside(path, &there, file, stage),
+            Destination::Folder(modes) => {
+                self.put(path, modes, remote, content, file, local, stage)
+            }
+            Destination::ConflictCopy => self.save_conflict(path, &remote, file, stage),
         }
     }
 
@@ -316,21 +323,21 @@ impl Engine {
         &mut self,
         path: &TreePath,
         modes: Modes,
-        there: Entry,
+        remote: Entry,
         content: ContentId,
         file: StagedFile,
-        here: &Scan,
+        local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
-        let now = here.entries.get(path);
-        if let Some(now) = now.filter(|now| self.is_known_here(path, now, content)) {
+        let now = local.entries.get(path);
+        if let Some(now) = now.filter(|now| self.has_local_content(path, now, content)) {
             // The content is unchanged, so apply only the time and mode.
             stage.get(self)?.discard(file);
-            return self.put_time(path, modes, content, now, there, stage);
+            return self.put_time(path, modes, content, now, remote, stage);
         }
         let was_linked = now.is_some() && self.root.is_hard_linked(path);
         let stage = stage.get(self)?;
-        let mtime_ns = there.stamp.mtime_ns;
+        let mtime_ns = remote.stamp.mtime_ns;
         let outcome = stage
             .finish(file, modes.merged, mtime_ns)
             .and_then(|staged| stage.put(path, staged, now));
@@ -340,17 +347,17 @@ impl Engine {
                 self.report.unlinked.push((path.clone(), Side::Laptop));
             }
             let mut laptop = done.with_content(Some(content));
-            if laptop.stamp.mtime_ns != mtime_ns || laptop.stamp.size != there.stamp.size {
+            if laptop.stamp.mtime_ns != mtime_ns || laptop.stamp.size != remote.stamp.size {
                 // Already edited again, so the stamp does not describe the sandbox's version.
                 laptop.stamp = towline_filesync::Stamp::default();
             }
-            self.record_fetched(path, modes, laptop, there);
+            self.record_fetched(path, modes, laptop, remote);
         }
         Ok(())
     }
 
     /// Returns whether the listed local version is known to have this content.
-    fn is_known_here(&self, path: &TreePath, now: &Entry, content: ContentId) -> bool {
+    fn has_local_content(&self, path: &TreePath, now: &Entry, content: ContentId) -> bool {
         let base = self.state.bases.get(path).map(|base| &base.laptop);
         let known = match now.content() {
             Some(id) => Some(id),
@@ -365,59 +372,59 @@ impl Engine {
         modes: Modes,
         content: ContentId,
         now: &Entry,
-        there: Entry,
+        remote: Entry,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
-        let mtime_ns = there.stamp.mtime_ns;
+        let mtime_ns = remote.stamp.mtime_ns;
         let done = if (now.mode, now.stamp.mtime_ns) == (modes.merged, mtime_ns) {
             now.clone()
         } else {
             let outcome = stage.get(self)?.set(path, modes.merged, mtime_ns, now);
-            let Some(Outcome::Done(Some(done))) = self.judge(path, outcome)? else {
+            let Some(Outcome::Done(Some(done))) = self.record_outcome(path, outcome)? else {
                 return Ok(());
             };
             self.report.came_down += 1;
             done
         };
-        self.record_fetched(path, modes, done.with_content(Some(content)), there);
+        self.record_fetched(path, modes, done.with_content(Some(content)), remote);
         Ok(())
     }
 
     /// Saves the conflict copy of a symlink as a file that contains its target.
-    fn link_aside(
+    fn save_symlink_conflict(
         &mut self,
         path: &TreePath,
-        there: &Entry,
+        remote: &Entry,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         let open = stage.get(self)?;
-        let begun = open.file(there.target().len() as u64).and_then(|mut file| {
-            file.block(0, there.target())?;
+        let begun = open.file(remote.target().len() as u64).and_then(|mut file| {
+            file.block(0, remote.target())?;
             Ok(file)
         });
         let file = begun.map_err(SyncError::local(format!("save a conflict copy of `{path}`")))?;
-        self.put_aside(path, there, file, stage)
+        self.save_conflict(path, remote, file, stage)
     }
 
     /// Saves the sandbox's version of a conflict under a name that no tool interprets.
-    fn put_aside(
+    fn save_conflict(
         &mut self,
         path: &TreePath,
-        there: &Entry,
+        remote: &Entry,
         file: StagedFile,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         let stage = stage.get(self)?;
         let keep = || -> io::Result<TreePath> {
             let mut staged =
-                stage.finish(file, there.mode & 0o666 | 0o600, there.stamp.mtime_ns)?;
-            for number in 1..=ASIDE_MAX {
-                let aside = aside::place(path, number, there.kind == Kind::Symlink)?;
-                match stage.try_aside(&aside, staged)? {
+                stage.finish(file, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
+            for number in 1..=CONFLICT_COPIES_MAX {
+                let copy = conflicts::copy_path(path, number, remote.kind == Kind::Symlink)?;
+                match stage.try_aside(&copy, staged)? {
                     None => {
                         // If this fails the copy shows up in git, which is better than losing it.
-                        ancestors(&aside).last().map(|ours| stage.hide(&ours).ok());
-                        return Ok(aside);
+                        ancestors(&copy).last().map(|ours| stage.hide(&ours).ok());
+                        return Ok(copy);
                     }
                     Some(again) => staged = again,
                 }
@@ -425,15 +432,21 @@ impl Engine {
             Err(io::Error::other("too many conflict copies exist"))
         };
         let kept = keep();
-        self.note_aside(path, kept)
+        self.report_conflict(path, kept)
     }
 
     /// Reports a conflict, or the failure to save its copy.
-    fn note_aside(&mut self, path: &TreePath, kept: io::Result<TreePath>) -> Result<(), SyncError> {
+    fn report_conflict(
+        &mut self,
+        path: &TreePath,
+        kept: io::Result<TreePath>,
+    ) -> Result<(), SyncError> {
         match kept {
-            Ok(aside) => {
-                self.must_last(&aside);
-                self.report.conflicts.push((path.clone(), PathBuf::from(aside.as_path())));
+            Ok(conflict_copies) => {
+                self.schedule_flush(&conflict_copies);
+                self.report
+                    .conflicts
+                    .push((path.clone(), PathBuf::from(conflict_copies.as_path())));
             }
             Err(error) if is_full(&error) => {
                 let what = format!("save a conflict copy of `{path}`");
@@ -453,7 +466,7 @@ impl Engine {
     }
 
     /// Records the outcome of a local change. Returns `None` if it failed permanently.
-    fn judge(
+    fn record_outcome(
         &mut self,
         path: &TreePath,
         outcome: io::Result<Outcome>,
@@ -461,9 +474,9 @@ impl Engine {
         match outcome {
             // Its parent directory could not be created, which is already reported.
             Ok(Outcome::Changed(None))
-                if ancestors(path).any(|above| self.failed_here.contains(&above)) =>
+                if ancestors(path).any(|above| self.failed_locally.contains(&above)) =>
             {
-                self.failed_here.insert(path.clone());
+                self.failed_locally.insert(path.clone());
                 Ok(None)
             }
             Ok(Outcome::Changed(now)) => {
@@ -487,7 +500,7 @@ impl Engine {
         path: &TreePath,
         outcome: io::Result<Outcome>,
     ) -> Result<Option<Entry>, SyncError> {
-        match self.judge(path, outcome)? {
+        match self.record_outcome(path, outcome)? {
             Some(Outcome::Done(done)) => Ok(done),
             // A child was just edited, and so was not deleted.
             Some(Outcome::NotEmpty)
@@ -508,26 +521,26 @@ impl Engine {
     /// Reports a failed download. The path is retried at the next barrier or remote change.
     fn fail(&mut self, path: &TreePath, why: String) {
         self.report.failed.push((path.clone(), why));
-        self.failed_here.insert(path.clone());
+        self.failed_locally.insert(path.clone());
     }
 
     /// Records a fetched file as the base, noting a local mode that must still be uploaded.
-    fn record_fetched(&mut self, path: &TreePath, modes: Modes, laptop: Entry, there: Entry) {
-        let has_own = there.mode != modes.merged;
-        let is_edited = laptop.stamp.mtime_ns != there.stamp.mtime_ns;
-        if there.mode != modes.listed || has_own && is_edited {
+    fn record_fetched(&mut self, path: &TreePath, modes: Modes, laptop: Entry, remote: Entry) {
+        let has_own = remote.mode != modes.merged;
+        let is_edited = laptop.stamp.mtime_ns != remote.stamp.mtime_ns;
+        if remote.mode != modes.listed || has_own && is_edited {
             // Changed again on either side; the next round merges it.
             self.raced.insert(path.clone());
         } else if has_own {
             self.own_modes.insert(path.clone(), laptop.clone());
         }
-        self.record(path, Entry { mode: modes.listed, ..laptop }, there);
+        self.record(path, Entry { mode: modes.listed, ..laptop }, remote);
     }
 
     /// Records both sides' versions as the base.
     pub(super) fn record(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
         let guest = guest.with_content(None);
-        self.must_last(path);
+        self.schedule_flush(path);
         self.state.guest.insert(path.clone(), guest.clone());
         self.state.bases.insert(path.clone(), Base { laptop, guest });
     }
@@ -555,15 +568,15 @@ enum Fetched {
 }
 
 /// The stream of file contents, in request order.
-struct Answers<'a> {
+struct Responses<'a> {
     incoming: &'a mut Receiver,
     /// Contents that the guest pushed without a request.
-    ahead: BTreeMap<TreePath, v1::FilesContent>,
+    pushed: BTreeMap<TreePath, v1::FilesContent>,
     page: std::vec::IntoIter<v1::FilesContent>,
-    moving: Moving,
+    progress_meter: TransferProgress,
 }
 
-impl Answers<'_> {
+impl Responses<'_> {
     /// Receives the response for this path, including the blocks of a large file.
     fn next(
         &mut self,
@@ -571,7 +584,7 @@ impl Answers<'_> {
         engine: &mut Engine,
         stage: &mut LazyStage,
     ) -> Result<Fetched, SyncError> {
-        let first = match self.ahead.remove(path) {
+        let first = match self.pushed.remove(path) {
             Some(content) => v1::FilesContent { streamed: false, ..content },
             None => self.content()?,
         };
@@ -580,7 +593,7 @@ impl Answers<'_> {
             return self.finish(first, announced, None, engine, stage);
         }
         let announced =
-            announced.ok_or_else(|| nonsense("content was streamed for a missing file"))?;
+            announced.ok_or_else(|| protocol_error("content was streamed for a missing file"))?;
         let mut received = Received::begin(path, &announced, first.from, engine, stage)?;
         let last = match self.rest(&mut received, engine) {
             Ok(last) => last,
@@ -623,14 +636,14 @@ impl Answers<'_> {
         let size = entry.stamp.size;
         let mut received = match received {
             Some(received) if received.size != size => {
-                return Err(nonsense("a file's size differs from the announced size"));
+                return Err(protocol_error("a file's size differs from the announced size"));
             }
             Some(received) => received,
             None => Received::new(size, engine, stage)?,
         };
         if !content.inline.is_empty() {
             if content.inline.len() > BLOCK {
-                return Err(nonsense("inline content exceeds one block"));
+                return Err(protocol_error("inline content exceeds one block"));
             }
             received.block(0, &content.inline, engine)?;
         }
@@ -653,7 +666,7 @@ impl Answers<'_> {
             }
             let (offset, block) = split(&frame)?;
             received.block(offset, &block, engine)?;
-            self.moving.reached(offset);
+            self.progress_meter.reached(offset);
         }
     }
 
@@ -665,7 +678,7 @@ impl Answers<'_> {
             let page: v1::FilesContents =
                 self.incoming.expect(FilesKind::Contents, "waiting for files")?;
             if page.contents.is_empty() {
-                return Err(nonsense("empty page"));
+                return Err(protocol_error("empty page"));
             }
             self.page = page.contents.into_iter();
         }
@@ -703,20 +716,20 @@ impl Received {
         match engine.parts.take(path, announced.stamp, from, open).map_err(gone)? {
             Some(part) => Ok(Self { part, size, until_check: 0 }),
             None if from == 0 => Self::new(size, engine, stage),
-            None => Err(nonsense("a transfer resumes without a partial file")),
+            None => Err(protocol_error("a transfer resumes without a partial file")),
         }
     }
 
     fn block(&mut self, offset: u64, block: &[u8], engine: &Engine) -> Result<(), SyncError> {
         let length = block.len() as u64;
         if self.until_check < length {
-            leave_room(engine)?;
+            check_free_space(engine)?;
             self.until_check = DISK_CHECK;
         }
         self.until_check -= length;
         let written = self.part.block(offset, block);
         written.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => nonsense(&error.to_string()),
+            io::ErrorKind::InvalidData => protocol_error(&error.to_string()),
             _ => SyncError::local("write a file in the folder")(error),
         })
     }
@@ -726,7 +739,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT))
 }
 
-fn leave_room(engine: &Engine) -> Result<(), SyncError> {
+fn check_free_space(engine: &Engine) -> Result<(), SyncError> {
     let free = engine.root.free_bytes().map_err(SyncError::local("check the free disk space"))?;
     if free < DISK_RESERVE + DISK_CHECK {
         let error = io::Error::from(io::ErrorKind::StorageFull);
@@ -743,15 +756,15 @@ fn split(frame: &Frame) -> Result<(u64, bytes::Bytes), SyncError> {
 
 /// Decodes the entry of a response, which must be for the requested path.
 fn checked(content: &v1::FilesContent, asked: &TreePath) -> Result<Option<Entry>, SyncError> {
-    let entry = content.entry.clone().ok_or_else(|| nonsense("a response has no entry"))?;
+    let entry = content.entry.clone().ok_or_else(|| protocol_error("a response has no entry"))?;
     let (path, entry) = wire::entries(vec![entry])?.remove(0);
     if path != *asked {
-        return Err(nonsense("a response is for the wrong path"));
+        return Err(protocol_error("a response is for the wrong path"));
     }
     Ok(entry)
 }
 
-pub(super) fn nonsense(what: &str) -> SyncError {
+pub(super) fn protocol_error(what: &str) -> SyncError {
     SyncError::Protocol(what.to_owned())
 }
 
@@ -764,7 +777,7 @@ mod tests {
     use crate::state::Store;
 
     #[test]
-    fn what_belongs_in_a_directory_that_cannot_be_made_waits_with_it() {
+    fn children_of_a_failed_directory_fail_with_it() {
         let scratch = tempfile::tempdir().unwrap();
         let (folder, state) = (scratch.path().to_owned(), scratch.path().join("state"));
         let store = Store::open(&state, || {}).unwrap();
@@ -772,11 +785,11 @@ mod tests {
         let mut engine = Engine::new(&target, Arc::new(store)).unwrap();
         let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
         let refused = Err(io::ErrorKind::PermissionDenied.into());
-        assert!(engine.judge(&path("d"), refused).unwrap().is_none());
+        assert!(engine.record_outcome(&path("d"), refused).unwrap().is_none());
         for name in ["d/e/f", "g"] {
-            engine.judge(&path(name), Ok(Outcome::Changed(None))).unwrap();
+            engine.record_outcome(&path(name), Ok(Outcome::Changed(None))).unwrap();
         }
-        assert_eq!(engine.failed_here, BTreeSet::from(["d", "d/e/f"].map(path)));
+        assert_eq!(engine.failed_locally, BTreeSet::from(["d", "d/e/f"].map(path)));
         assert_eq!(engine.raced, BTreeSet::from([path("g")]));
         assert_eq!(engine.report.failed.len(), 1);
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::io::duplex;
 use tokio::sync::Notify;
-use towline_filesync::packed::Unpacker;
+use towline_filesync::compression::Decompressor;
 use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{Entry, Kind, Stamp, TreePath, entry};
 use towline_proto::frame::Frame;
@@ -34,7 +34,7 @@ async fn new_files_of_one_size_and_time_that_differ_are_a_conflict() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_are_compared_together_and_what_changes_meanwhile_is_not_missed() {
+async fn comparisons_are_pipelined_and_miss_no_concurrent_change() {
     let pair = Pair::new();
     for number in 0..FILES {
         let time = UNIX_EPOCH + Duration::from_secs(1_600_000_000 + number as u64);
@@ -52,13 +52,13 @@ async fn files_are_compared_together_and_what_changes_meanwhile_is_not_missed() 
         tokio::spawn(between(framed(middle_near), framed(middle_far), guest.join("f00")));
         Ok(framed(near))
     });
-    let asker = live.asker();
-    let made = tokio::time::timeout(Duration::from_secs(30), barrier(&asker, Direction::Up));
+    let handle = live.handle();
+    let made = tokio::time::timeout(Duration::from_secs(30), barrier(&handle, Direction::Up));
     let report = made.await.expect("each file waits for the one before");
     assert_eq!((report.went_up, report.conflicts.len()), (0, 0), "{report:?}");
     let edited = pair.laptop().join("f00");
     eventually("the edit comes", || read(&edited) == "edited there").await;
-    drop(asker);
+    drop(handle);
     live.end().await;
 }
 
@@ -68,9 +68,10 @@ async fn between(laptop: Ends, guest: Ends, edited: PathBuf) {
     let ((mut from_laptop, mut to_laptop), (mut from_guest, mut to_guest)) = (laptop, guest);
     let (found, news) = (Notify::new(), Notify::new());
     let up = async {
-        let (mut unpacker, mut held, mut lookups) = (Unpacker::new().unwrap(), Vec::new(), 0);
+        let (mut decompressor, mut held, mut lookups) =
+            (Decompressor::new().unwrap(), Vec::new(), 0);
         while let Ok(Some(frame)) = from_laptop.next().await {
-            let is_lookup = wire::is(&plain(&mut unpacker, &frame), FilesKind::Lookup);
+            let is_lookup = wire::is(&plain(&mut decompressor, &frame), FilesKind::Lookup);
             lookups += usize::from(is_lookup);
             held.push(frame);
             if is_lookup && lookups < FILES / 2 {
@@ -89,9 +90,9 @@ async fn between(laptop: Ends, guest: Ends, edited: PathBuf) {
         to_guest.finish().await.unwrap();
     };
     let down = async {
-        let mut unpacker = Unpacker::new().unwrap();
+        let mut decompressor = Decompressor::new().unwrap();
         while let Ok(Some(frame)) = from_guest.next().await {
-            let said = plain(&mut unpacker, &frame);
+            let said = plain(&mut decompressor, &frame);
             if to_laptop.send(&frame).await.is_err() {
                 break;
             }
@@ -106,9 +107,9 @@ async fn between(laptop: Ends, guest: Ends, edited: PathBuf) {
     tokio::join!(up, down);
 }
 
-pub(super) fn plain(unpacker: &mut Unpacker, frame: &Frame) -> Frame {
+pub(super) fn plain(decompressor: &mut Decompressor, frame: &Frame) -> Frame {
     match wire::is(frame, FilesKind::Packed) {
-        true => unpacker.unpack(frame).unwrap(),
+        true => decompressor.decompress(frame).unwrap(),
         false => frame.clone(),
     }
 }
@@ -162,7 +163,7 @@ impl Greeted {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_laptop_hears_of_its_own_changes_only_where_it_may_have_missed_the_results() {
+async fn the_guest_echoes_uploads_only_if_results_may_have_been_lost() {
     let scratch = tempfile::tempdir().unwrap();
     let folder = scratch.path().join("folder");
     fs::create_dir(&folder).unwrap();

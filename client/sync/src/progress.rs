@@ -7,13 +7,13 @@ use towline_sdk::human;
 use super::Progress;
 
 /// Interval between progress updates.
-const TELL: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Minimum elapsed time before the rate is used for an estimate.
-const STEADY: Duration = Duration::from_secs(1);
+const ESTIMATE_DELAY: Duration = Duration::from_secs(1);
 
 /// The progress of a transfer in one direction.
-pub(super) struct Moving {
+pub(super) struct TransferProgress {
     progress: Progress,
     all: Amount,
     done: Amount,
@@ -22,7 +22,7 @@ pub(super) struct Moving {
     /// Bytes that are counted but not sent yet.
     waiting: u64,
     began: Instant,
-    told: Instant,
+    reported_at: Instant,
 }
 
 /// A count of files and their bytes.
@@ -32,20 +32,21 @@ struct Amount {
     bytes: u64,
 }
 
-impl Moving {
+impl TransferProgress {
     /// Starts a transfer of this many files and bytes.
     pub(super) fn new(progress: &Progress, files: usize, bytes: u64) -> Self {
         let (all, now) = (Amount { files, bytes }, Instant::now());
         let (done, progress) = (Amount::default(), progress.clone());
-        let moving = Self { progress, all, done, part: 0, waiting: 0, began: now, told: now };
-        moving.tell();
-        moving
+        let progress_meter =
+            Self { progress, all, done, part: 0, waiting: 0, began: now, reported_at: now };
+        progress_meter.report();
+        progress_meter
     }
 
     /// Records the offset reached in the current file.
     pub(super) fn reached(&mut self, offset: u64) {
         self.part = offset;
-        self.tell_again();
+        self.report_if_due();
     }
 
     /// Records that the current file, of this size, is complete.
@@ -53,23 +54,23 @@ impl Moving {
         self.done.files += 1;
         self.done.bytes = self.done.bytes.saturating_add(size);
         self.part = 0;
-        self.tell_again();
+        self.report_if_due();
     }
 
     /// Records how many of the counted bytes are not sent yet.
     pub(super) fn waiting(&mut self, bytes: u64) {
         self.waiting = bytes;
-        self.tell_again();
+        self.report_if_due();
     }
 
-    fn tell_again(&mut self) {
-        if self.told.elapsed() >= TELL {
-            self.told = Instant::now();
-            self.tell();
+    fn report_if_due(&mut self) {
+        if self.reported_at.elapsed() >= UPDATE_INTERVAL {
+            self.reported_at = Instant::now();
+            self.report();
         }
     }
 
-    fn tell(&self) {
+    fn report(&self) {
         let bytes = self.done.bytes.saturating_add(self.part).saturating_sub(self.waiting);
         let done = Amount { bytes, ..self.done };
         (self.progress)(line(done, self.all, self.began.elapsed()));
@@ -85,7 +86,7 @@ fn line(done: Amount, all: Amount, elapsed: Duration) -> String {
     }
     let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
     let per_second = moved.saturating_mul(1000) / elapsed_ms;
-    if elapsed >= STEADY && per_second > 0 && moved < all.bytes {
+    if elapsed >= ESTIMATE_DELAY && per_second > 0 && moved < all.bytes {
         let left = Duration::from_secs((all.bytes - moved).div_ceil(per_second));
         parts.push(format!("{}/s", human::bytes(per_second)));
         parts.push(format!("{} left", human::duration(left)));
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_how_far_it_is_and_how_long_it_will_take() {
+    fn a_line_shows_progress_and_time_remaining() {
         const MIB: u64 = 1 << 20;
         let all = Amount { files: 20_000, bytes: 98 * MIB };
         let check = |files, bytes, elapsed_ms, text: &str| {

@@ -25,7 +25,7 @@ const LINK: &str = "-symlink";
 
 /// A saved copy of the sandbox's version of a conflict.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Aside {
+pub struct ConflictCopy {
     /// The conflicting path.
     pub path: PathBuf,
     /// The sequence number; later copies have higher ones.
@@ -37,24 +37,29 @@ pub struct Aside {
 }
 
 /// Returns the path of a conflict copy.
-pub(super) fn place(path: &TreePath, number: u32, is_link: bool) -> io::Result<TreePath> {
-    place_within(path, number, is_link, NAME_MAX)
+pub(super) fn copy_path(path: &TreePath, number: u32, is_link: bool) -> io::Result<TreePath> {
+    copy_path_within(path, number, is_link, NAME_MAX)
 }
 
 /// Returns the path of a database's conflict copy, leaving room for the sidecar suffixes.
-pub(super) fn place_of_database(path: &TreePath, number: u32) -> io::Result<TreePath> {
+pub(super) fn database_copy_path(path: &TreePath, number: u32) -> io::Result<TreePath> {
     let longest = SIDECARS.iter().map(|suffix| suffix.len()).max().unwrap_or(0);
-    place_within(path, number, false, NAME_MAX - longest)
+    copy_path_within(path, number, false, NAME_MAX - longest)
 }
 
-fn place_within(path: &TreePath, number: u32, is_link: bool, max: usize) -> io::Result<TreePath> {
-    let is_obeyed = guard::guarded(path, |_| false).is_some()
+fn copy_path_within(
+    path: &TreePath,
+    number: u32,
+    is_link: bool,
+    max: usize,
+) -> io::Result<TreePath> {
+    let is_interpreted = guard::guarded(path, |_| false).is_some()
         || path.components().any(|name| name.eq_ignore_ascii_case(b".git"));
     let mut full = format!("{CONFLICTS}/").into_bytes();
     for byte in path.as_bytes() {
         match byte {
             b'%' => full.extend(b"%25"),
-            b'/' if is_obeyed => full.extend(b"%2F"),
+            b'/' if is_interpreted => full.extend(b"%2F"),
             byte => full.push(*byte),
         }
     }
@@ -65,7 +70,7 @@ fn place_within(path: &TreePath, number: u32, is_link: bool, max: usize) -> io::
     TreePath::from_bytes(&full).map_err(io::Error::other)
 }
 
-impl Aside {
+impl ConflictCopy {
     /// Parses a path relative to the folder; `None` if it is not a conflict copy.
     pub fn at(kept: PathBuf) -> Option<Self> {
         let text = kept.extension()?.to_str()?;
@@ -99,23 +104,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_found_by_the_path_that_it_is_of() {
+    fn conflict_copy_paths_round_trip() {
         for (path, kept) in [
             ("src/a.rs", ".tow/conflicts/src/a.rs.3"),
             ("100%/%2F", ".tow/conflicts/100%25/%252F.3"),
             (".git/refs/heads/main", ".tow/conflicts/.git%2Frefs%2Fheads%2Fmain.3"),
             ("a/.envrc", ".tow/conflicts/a%2F.envrc.3"),
         ] {
-            let place = place(&TreePath::from_bytes(path.as_bytes()).unwrap(), 3, false).unwrap();
-            assert_eq!(place.to_string(), kept);
-            let aside = Aside::at(PathBuf::from(kept)).unwrap();
-            assert_eq!((aside.path, aside.number, aside.is_link), (path.into(), 3, false));
+            let saved =
+                copy_path(&TreePath::from_bytes(path.as_bytes()).unwrap(), 3, false).unwrap();
+            assert_eq!(saved.to_string(), kept);
+            let copy = ConflictCopy::at(PathBuf::from(kept)).unwrap();
+            assert_eq!((copy.path, copy.number, copy.is_link), (path.into(), 3, false));
         }
-        let link = place(&TreePath::from_bytes(b"a").unwrap(), 1, true).unwrap();
-        let aside = Aside::at(PathBuf::from(link.to_string())).unwrap();
-        assert_eq!((aside.path, aside.number, aside.is_link), ("a".into(), 1, true));
+        let link = copy_path(&TreePath::from_bytes(b"a").unwrap(), 1, true).unwrap();
+        let copy = ConflictCopy::at(PathBuf::from(link.to_string())).unwrap();
+        assert_eq!((copy.path, copy.number, copy.is_link), ("a".into(), 1, true));
         let long = TreePath::from_bytes(&[b'n'; 255]).unwrap();
-        assert_eq!(place(&long, 12, false).unwrap().name().len(), 255);
-        assert_eq!(Aside::at(".tow/conflicts/notes.txt".into()), None);
+        assert_eq!(copy_path(&long, 12, false).unwrap().name().len(), 255);
+        assert_eq!(ConflictCopy::at(".tow/conflicts/notes.txt".into()), None);
     }
 }

@@ -6,37 +6,37 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Step, Trees};
-use crate::decide::{Side, What};
+use crate::decide::{NodeKind, Side};
+use crate::direction::SyncDirection;
 use crate::guard::Held;
 use crate::path::TreePath;
-use crate::ways::Way;
 
 /// Keeps directories that are to be removed or replaced but in which something survives.
 pub(super) fn keep_needed_directories(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step>) {
     let mut needed: BTreeSet<TreePath> = BTreeSet::new();
-    let mut needed_there: BTreeSet<TreePath> = BTreeSet::new();
+    let mut needed_remotely: BTreeSet<TreePath> = BTreeSet::new();
     // Directories needed only for one-way paths that were modified at their destination.
-    let mut needed_once: BTreeSet<TreePath> = BTreeSet::new();
+    let mut needed_one_sided: BTreeSet<TreePath> = BTreeSet::new();
     for (path, step) in steps.iter_mut().rev() {
         if needed.contains(path) {
             *step = keep(trees, path, *step);
-        } else if needed_once.contains(path) {
-            *step = keep_once(trees, path, *step);
+        } else if needed_one_sided.contains(path) {
+            *step = keep_one_sided(trees, path, *step);
         }
         // The guest's deletion is held, but the client has a new entry in the directory.
-        if let (Step::Held(_), true) = (&step, needed_there.contains(path))
+        if let (Step::Held(_), true) = (&step, needed_remotely.contains(path))
             && let (Some(directory), None) = (trees.laptop.get(path), trees.guest.get(path))
         {
             *step = Step::ToGuest(directory.mode);
         }
         if let (Step::ToGuest(_), Some(parent)) = (&step, path.parent()) {
-            needed_there.insert(parent);
+            needed_remotely.insert(parent);
         }
         if survives(trees, path, *step)
             && let Some(parent) = path.parent()
         {
             let is_one_way = matches!(step, Step::Held(Held::OneWay(_)));
-            let needed = if is_one_way { &mut needed_once } else { &mut needed };
+            let needed = if is_one_way { &mut needed_one_sided } else { &mut needed };
             needed.insert(parent);
         }
     }
@@ -48,17 +48,19 @@ fn keep(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
     let [laptop, guest] = [Side::Laptop, Side::Guest].map(|side| trees.is_directory(side, path));
     match step {
         Step::RemoveGuest | Step::RemoveLaptop if trees.way(path).is_some() => {
-            keep_once(trees, path, step)
+            keep_one_sided(trees, path, step)
         }
         Step::RemoveGuest if guest => Step::ToLaptop(mode(Side::Guest)),
         Step::RemoveLaptop if laptop => Step::ToGuest(mode(Side::Laptop)),
         Step::ToLaptop(_) if laptop && !guest => match trees.way(path) {
-            Some(Way::Down) => Step::Held(Held::OtherHere),
-            Some(Way::Up) | None => Step::Conflict,
+            Some(SyncDirection::Down) => Step::Held(Held::OtherHere),
+            Some(SyncDirection::Up) | None => Step::Conflict,
         },
         // The directory was deleted or replaced at its destination.
-        Step::Held(Held::OneWay(Way::Up)) if laptop && !guest => Step::ToGuest(mode(Side::Laptop)),
-        Step::Held(Held::OneWay(Way::Down)) if guest && !laptop => {
+        Step::Held(Held::OneWay(SyncDirection::Up)) if laptop && !guest => {
+            Step::ToGuest(mode(Side::Laptop))
+        }
+        Step::Held(Held::OneWay(SyncDirection::Down)) if guest && !laptop => {
             let is_replaced = trees.laptop.contains_key(path);
             let held = Step::Held(Held::OtherHere);
             if is_replaced { held } else { Step::ToLaptop(mode(Side::Guest)) }
@@ -69,10 +71,10 @@ fn keep(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
 
 /// Returns the step for a directory that is needed only on the side that has it. The other side's
 /// deletion is not propagated.
-fn keep_once(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
+fn keep_one_sided(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
     match step {
-        Step::RemoveGuest => Step::Held(Held::OneWay(Way::Down)),
-        Step::RemoveLaptop => Step::Held(Held::OneWay(Way::Up)),
+        Step::RemoveGuest => Step::Held(Held::OneWay(SyncDirection::Down)),
+        Step::RemoveLaptop => Step::Held(Held::OneWay(SyncDirection::Up)),
         Step::ToLaptop(_) => keep(trees, path, step),
         other => other,
     }
@@ -93,16 +95,16 @@ fn survives(trees: &Trees<'_>, path: &TreePath, step: Step) -> bool {
 }
 
 /// Walks the tree top-down and applies each directory's [`Rule`] to its descendants.
-pub(super) fn find_places(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step>) {
+pub(super) fn apply_ancestor_rules(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step>) {
     // The nearest ancestor that has a rule.
-    let mut ruler: Option<(TreePath, Rule)> = None;
+    let mut ancestor: Option<(TreePath, Rule)> = None;
     for (path, step) in steps.iter_mut() {
-        if ruler.as_ref().is_some_and(|(above, _)| !path.is_below(above)) {
-            ruler = None;
+        if ancestor.as_ref().is_some_and(|(above, _)| !path.is_below(above)) {
+            ancestor = None;
         }
-        match &ruler {
+        match &ancestor {
             Some((_, rule)) => *step = rule.apply(trees, path, *step),
-            None => ruler = Rule::of(trees, path, *step).map(|rule| (path.clone(), rule)),
+            None => ancestor = Rule::of(trees, path, *step).map(|rule| (path.clone(), rule)),
         }
     }
 }
@@ -111,7 +113,7 @@ pub(super) fn find_places(trees: &Trees<'_>, steps: &mut BTreeMap<TreePath, Step
 #[derive(Debug, Clone, Copy)]
 enum Rule {
     /// The client's non-directory stays, so the guest's entries have no parent.
-    NoPlace,
+    NoParent,
     /// The laptop's directory stays although the guest replaced it.
     LaptopStays,
     /// The guest's change from or to a directory is held, and so are all descendants.
@@ -124,7 +126,7 @@ impl Rule {
         let guest = trees.is_directory(Side::Guest, path);
         let laptop_other = !laptop && trees.laptop.contains_key(path);
         match step {
-            Step::ToGuest(_) | Step::Conflict if guest && laptop_other => Some(Self::NoPlace),
+            Step::ToGuest(_) | Step::Conflict if guest && laptop_other => Some(Self::NoParent),
             Step::Conflict if laptop && !guest => Some(Self::LaptopStays),
             Step::Held(Held::OneWay(_)) if !trees.laptop.contains_key(path) => None,
             Step::Held(held) if laptop != guest && trees.guest.contains_key(path) => {
@@ -136,17 +138,17 @@ impl Rule {
 
     fn apply(self, trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
         match self {
-            Self::NoPlace => match step {
+            Self::NoParent => match step {
                 Step::ToLaptop(_) | Step::Conflict | Step::Held(_) | Step::Compare
                     if trees.guest.contains_key(path) =>
                 {
-                    let directory = trees.guest[path].what == What::Directory;
+                    let directory = trees.guest[path].what == NodeKind::Directory;
                     if directory { Step::RemoveGuest } else { Step::Conflict }
                 }
                 other => other,
             },
-            Self::LaptopStays if trees.way(path) == Some(Way::Down) => {
-                Step::Held(Held::OneWay(Way::Down))
+            Self::LaptopStays if trees.way(path) == Some(SyncDirection::Down) => {
+                Step::Held(Held::OneWay(SyncDirection::Down))
             }
             Self::LaptopStays => match trees.laptop.get(path) {
                 Some(node) => Step::ToGuest(node.mode),

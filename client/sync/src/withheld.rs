@@ -21,22 +21,22 @@ use towline_proto::v1;
 use towline_sdk::config::write_private;
 
 use super::link::SyncError;
-use super::state::{paths, take_turn};
+use super::state::{lock_directory, paths};
 
-const NOTE: &str = "kept";
+const RECORD_FILE: &str = "kept";
 /// The lock file that engines hold in shared mode while they change rules.
-const CHANGING: &str = "changing";
+const LOCK_FILE: &str = "changing";
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-struct Note {
-    by_rules: BTreeMap<TreePath, Changed>,
+struct Record {
+    by_rules: BTreeMap<TreePath, ChangedRules>,
     committed: BTreeSet<TreePath>,
 }
 
 /// A rule file that a sandbox changed.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-struct Changed {
-    /// The result of [`holds`] after the change; `None` until it has been read.
+struct ChangedRules {
+    /// The result of [`content_hash`] after the change; `None` until it has been read.
     left: Option<Vec<u8>>,
     /// The paths in the file's scope that were ignored before.
     ignored: BTreeSet<TreePath>,
@@ -44,56 +44,56 @@ struct Changed {
 
 /// One engine's view of a folder's record.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct Withheld {
     directory: PathBuf,
-    note: Arc<Note>,
+    record: Arc<Record>,
     /// The file that was read. While it is open, no newer file can reuse its inode.
     file: Option<File>,
     /// The record before the scan. Paths released since then may have been listed under the
     /// sandbox's rules.
-    earlier: Arc<Note>,
+    earlier: Arc<Record>,
 }
 
 /// A lock during which no rule change is attributed to the user.
 #[derive(Debug)]
-pub(super) struct Changing(File);
+pub(super) struct RuleChangeLock(File);
 
-impl Drop for Changing {
+impl Drop for RuleChangeLock {
     fn drop(&mut self) {
         // Unlock explicitly: a child process being spawned also holds the descriptor.
         drop(self.0.unlock());
     }
 }
 
-impl Kept {
+impl Withheld {
     /// Opens the record in a directory, which is created on the first write.
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, note: Arc::default(), file: None, earlier: Arc::default() }
+        Self { directory, record: Arc::default(), file: None, earlier: Arc::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.notes().all(|note| *note == Note::default())
+        self.records().all(|record| *record == Record::default())
     }
 
     /// Returns whether a path was ignored until a sandbox changed the rules.
     pub(super) fn was_ignored(&self, path: &TreePath) -> bool {
-        let mut all = self.notes().flat_map(|note| note.by_rules.values());
+        let mut all = self.records().flat_map(|record| record.by_rules.values());
         all.any(|changed| changed.ignored.contains(path))
     }
 
     /// Returns whether a path was local-only when a sandbox committed.
     pub(super) fn was_committed(&self, path: &TreePath) -> bool {
-        self.note.committed.contains(path)
+        self.record.committed.contains(path)
     }
 
     /// Runs a scan, reading the record before and after it.
-    pub(super) fn around<T>(
+    pub(super) fn with_scan<T>(
         &mut self,
         root: &Root,
         list: impl FnOnce() -> T,
     ) -> Result<T, SyncError> {
-        self.look_at_rules(root)?;
-        self.earlier = self.note.clone();
+        self.refresh_rules(root)?;
+        self.earlier = self.record.clone();
         let listed = list();
         self.read()?;
         Ok(listed)
@@ -105,37 +105,37 @@ impl Kept {
         &mut self,
         files: &[TreePath],
         ignored: impl IntoIterator<Item = TreePath>,
-    ) -> Result<Changing, SyncError> {
+    ) -> Result<RuleChangeLock, SyncError> {
         let ignored: BTreeMap<TreePath, ()> = ignored.into_iter().map(|path| (path, ())).collect();
-        self.edit(|note, changing| {
+        self.edit(|record, changing| {
             changing.0.try_lock_shared()?;
             for file in files {
                 let scope = file.parent().filter(|_| file.name() == b".gitignore");
-                let changed = note.by_rules.entry(file.clone()).or_default();
+                let changed = record.by_rules.entry(file.clone()).or_default();
                 changed.left = None;
                 match scope {
                     Some(scope) => changed.ignored.extend(below(&ignored, &scope).cloned()),
                     None => changed.ignored.extend(ignored.keys().cloned()),
                 }
             }
-            note.by_rules.retain(|_, changed| !changed.ignored.is_empty());
+            record.by_rules.retain(|_, changed| !changed.ignored.is_empty());
             Ok(changing)
         })
     }
 
     /// Records the content that sandboxes left in rule files, and releases the files that the user
     /// has edited since.
-    pub(super) fn look_at_rules(&mut self, root: &Root) -> Result<(), SyncError> {
+    pub(super) fn refresh_rules(&mut self, root: &Root) -> Result<(), SyncError> {
         self.read()?;
-        let mut all = self.note.by_rules.iter();
-        if all.all(|(file, changed)| changed.left == holds(root, file)) {
+        let mut all = self.record.by_rules.iter();
+        if all.all(|(file, changed)| changed.left == content_hash(root, file)) {
             return Ok(());
         }
-        self.edit(|note, changing| {
+        self.edit(|record, changing| {
             // If another engine is changing rules, the last one to finish does this.
             if changing.0.try_lock().is_ok() {
-                note.by_rules.retain(|file, changed| {
-                    holds(root, file)
+                record.by_rules.retain(|file, changed| {
+                    content_hash(root, file)
                         .is_none_or(|now| *changed.left.get_or_insert(now.clone()) == now)
                 });
             }
@@ -145,35 +145,35 @@ impl Kept {
 
     /// Records the paths that were local-only when a sandbox committed.
     pub(super) fn commit(&mut self, stayed: &BTreeSet<TreePath>) -> Result<(), SyncError> {
-        if stayed.is_subset(&self.note.committed) {
+        if stayed.is_subset(&self.record.committed) {
             return Ok(());
         }
-        self.edit(|note, _| {
-            note.committed.extend(stayed.iter().cloned());
+        self.edit(|record, _| {
+            record.committed.extend(stayed.iter().cloned());
             Ok(())
         })
     }
 
-    fn notes(&self) -> impl Iterator<Item = &Note> {
-        [&*self.note, &*self.earlier].into_iter()
+    fn records(&self) -> impl Iterator<Item = &Record> {
+        [&*self.record, &*self.earlier].into_iter()
     }
 
     /// Updates the latest record under the directory lock.
     fn edit<T>(
         &mut self,
-        edit: impl FnOnce(&mut Note, Changing) -> io::Result<T>,
+        edit: impl FnOnce(&mut Record, RuleChangeLock) -> io::Result<T>,
     ) -> Result<T, SyncError> {
-        let _turn = take_turn(&self.directory, || {})?;
+        let _lock = lock_directory(&self.directory, || {})?;
         self.read()?;
-        let path = self.directory.join(NOTE);
+        let path = self.directory.join(RECORD_FILE);
         let failed = || SyncError::local(format!("save `{}`", path.display()));
         let mut options = File::options();
         let changing = options.create(true).read(true).append(true);
-        let changing = changing.open(self.directory.join(CHANGING)).map_err(failed())?;
-        let mut note = Note::clone(&self.note);
-        let done = edit(&mut note, Changing(changing)).map_err(failed())?;
-        if note != *self.note {
-            write_private(&path, &note.to_wire().encode_to_vec()).map_err(failed())?;
+        let changing = changing.open(self.directory.join(LOCK_FILE)).map_err(failed())?;
+        let mut record = Record::clone(&self.record);
+        let done = edit(&mut record, RuleChangeLock(changing)).map_err(failed())?;
+        if record != *self.record {
+            write_private(&path, &record.to_wire().encode_to_vec()).map_err(failed())?;
             self.read()?;
         }
         Ok(done)
@@ -182,7 +182,7 @@ impl Kept {
     /// Reloads the record. An unreadable record is an error, because secrets could be uploaded
     /// without it.
     fn read(&mut self) -> Result<(), SyncError> {
-        let path = self.directory.join(NOTE);
+        let path = self.directory.join(RECORD_FILE);
         let mut read = || {
             let inode = match fs::metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -198,8 +198,8 @@ impl Kept {
                 file.read_to_end(&mut bytes)?;
             }
             let damaged = "the file is corrupt; review .gitignore, then remove the file";
-            let note = Note::decode(&bytes).ok_or_else(|| io::Error::other(damaged))?;
-            (self.note, self.file) = (Arc::new(note), file);
+            let record = Record::decode(&bytes).ok_or_else(|| io::Error::other(damaged))?;
+            (self.record, self.file) = (Arc::new(record), file);
             Ok(())
         };
         read().map_err(|error| SyncError::local(format!("read `{}`", path.display()))(error))
@@ -207,14 +207,14 @@ impl Kept {
 }
 
 /// Returns a file's content hash, empty if there is no file; `None` if it cannot be read now.
-fn holds(root: &Root, file: &TreePath) -> Option<Vec<u8>> {
-    match root.look(file).ok()? {
+fn content_hash(root: &Root, file: &TreePath) -> Option<Vec<u8>> {
+    match root.stat(file).ok()? {
         Some(found) if found.kind == Kind::File => Some(content_of(root, file).ok()??.to_wire()),
         _ => Some(Vec::new()),
     }
 }
 
-impl Note {
+impl Record {
     fn to_wire(&self) -> v1::SyncKept {
         let rules = self.by_rules.iter().map(|(file, changed)| v1::SyncRules {
             path: file.to_wire(),
@@ -228,7 +228,7 @@ impl Note {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let message = v1::SyncKept::decode(bytes).ok()?;
         let by_rules = message.rules.into_iter().map(|rules| {
-            let changed = Changed { left: rules.left, ignored: paths(&rules.ignored)? };
+            let changed = ChangedRules { left: rules.left, ignored: paths(&rules.ignored)? };
             Some((TreePath::from_components(&rules.path).ok()?, changed))
         });
         Some(Self {

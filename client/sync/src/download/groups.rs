@@ -10,15 +10,15 @@ use towline_filesync::reconcile::groups::members;
 use towline_filesync::tree::{Outcome, Root, Scan, Stage, StagedFile};
 use towline_filesync::{ContentId, Entry, Stamp, TreePath};
 
-use super::{ASIDE_MAX, Fetched, LazyStage, Modes, Place, Wanted};
-use crate::aside;
+use super::{CONFLICT_COPIES_MAX, Destination, Download, Fetched, LazyStage, Modes};
+use crate::conflicts;
 use crate::engine::{Engine, ancestors};
 use crate::link::{Receiver, Sender, SyncError};
 
 /// A member that was fetched.
 struct File {
     path: TreePath,
-    there: Entry,
+    remote: Entry,
     staged: StagedFile,
     content: ContentId,
 }
@@ -28,7 +28,7 @@ impl Engine {
     pub(super) fn fetch_groups(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
+        local: &Scan,
         stage: &mut LazyStage,
         out: &Sender,
         incoming: &mut Receiver,
@@ -39,17 +39,23 @@ impl Engine {
                 let paths: Vec<TreePath> = transfer.members.iter().filter(comes).cloned().collect();
                 let is_done = match self.fetch_group(&paths, stage, out, incoming)? {
                     Some(files) => {
-                        self.put_group(&database, &transfer.members, files, steps, here, stage)?
+                        self.put_group(&database, &transfer.members, files, steps, local, stage)?
                     }
                     None => false,
                 };
-                if !is_done && !paths.iter().any(|path| self.failed_here.contains(path)) {
+                if !is_done && !paths.iter().any(|path| self.failed_locally.contains(path)) {
                     self.raced.extend(paths);
                 }
-            } else if !transfer.aside.is_empty()
-                && self.keep_group(&database, &transfer.aside, stage, out, incoming)?
+            } else if !transfer.conflict_copies.is_empty()
+                && self.save_group_conflict(
+                    &database,
+                    &transfer.conflict_copies,
+                    stage,
+                    out,
+                    incoming,
+                )?
             {
-                self.groups.transfers.entry(database).and_modify(|it| it.aside.clear());
+                self.groups.transfers.entry(database).and_modify(|it| it.conflict_copies.clear());
             }
         }
         Ok(())
@@ -65,7 +71,7 @@ impl Engine {
     ) -> Result<Option<Vec<File>>, SyncError> {
         let wanted = paths.iter().filter_map(|path| {
             let size = self.state.guest.get(path)?.stamp.size;
-            Some(Wanted { path: path.clone(), place: Place::Aside, size })
+            Some(Download { path: path.clone(), place: Destination::ConflictCopy, size })
         });
         let wanted = wanted.collect();
         let (mut files, mut failure) = (Vec::new(), None);
@@ -73,7 +79,7 @@ impl Engine {
             let path = wanted.path.clone();
             match fetched {
                 Fetched::File { entry, file, content } => {
-                    files.push(File { path, there: entry, staged: file, content });
+                    files.push(File { path, remote: entry, staged: file, content });
                 }
                 Fetched::Changed => {}
                 Fetched::Failed(why) => failure = Some(format!("in the sandbox: {path}: {why}")),
@@ -81,10 +87,10 @@ impl Engine {
             Ok(())
         })?;
         let is_listed = |file: &File| {
-            self.state.guest.get(&file.path).is_some_and(|listed| file.there.survived_as(listed))
+            self.state.guest.get(&file.path).is_some_and(|listed| file.remote.survived_as(listed))
         };
         if files.len() == paths.len() && files.iter().all(is_listed) {
-            self.report.bytes += files.iter().map(|file| file.there.stamp.size).sum::<u64>();
+            self.report.bytes += files.iter().map(|file| file.remote.stamp.size).sum::<u64>();
             return Ok(Some(files));
         }
         match failure {
@@ -101,26 +107,26 @@ impl Engine {
         members: &[TreePath],
         files: Vec<File>,
         steps: &BTreeMap<TreePath, Step>,
-        here: &Scan,
+        local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<bool, SyncError> {
-        let expected: Vec<_> = members.iter().map(|path| (path, here.entries.get(path))).collect();
+        let expected: Vec<_> = members.iter().map(|path| (path, local.entries.get(path))).collect();
         if !self.root.is_group_replaceable(database, &expected).unwrap_or(false) {
             return Ok(false);
         }
         for path in members.iter().filter(|path| steps.get(*path) == Some(&Step::RemoveLaptop)) {
-            let outcome = stage.get(self)?.remove(path, here.entries.get(path));
-            if !matches!(self.judge(path, outcome)?, Some(Outcome::Done(_))) {
+            let outcome = stage.get(self)?.remove(path, local.entries.get(path));
+            if !matches!(self.record_outcome(path, outcome)?, Some(Outcome::Done(_))) {
                 return Ok(false);
             }
             self.state.bases.remove(path);
             self.report.removed_here += 1;
         }
-        for File { path, there, staged, content } in files {
+        for File { path, remote, staged, content } in files {
             let Some(Step::ToLaptop(merged)) = steps.get(&path) else { continue };
-            let modes = Modes { merged: *merged, listed: there.mode };
-            self.put(&path, modes, there, content, staged, here, stage)?;
-            if self.raced.contains(&path) || self.failed_here.contains(&path) {
+            let modes = Modes { merged: *merged, listed: remote.mode };
+            self.put(&path, modes, remote, content, staged, local, stage)?;
+            if self.raced.contains(&path) || self.failed_locally.contains(&path) {
                 return Ok(false);
             }
         }
@@ -128,7 +134,7 @@ impl Engine {
     }
 
     /// Saves the guest's files of a conflict as conflict copies. Returns whether all were saved.
-    fn keep_group(
+    fn save_group_conflict(
         &mut self,
         database: &TreePath,
         paths: &[TreePath],
@@ -143,17 +149,17 @@ impl Engine {
         }
         let Some(files) = self.fetch_group(paths, stage, out, incoming)? else { return Ok(false) };
         if paths.contains(database) {
-            let kept = put_aside(stage.get(self)?, &self.root, database, files);
+            let kept = save_conflict(stage.get(self)?, &self.root, database, files);
             if let Ok(places) = &kept {
-                places.iter().for_each(|place| self.must_last(place));
+                places.iter().for_each(|place| self.schedule_flush(place));
             }
-            self.note_aside(database, kept.map(|places| places[0].clone()))?;
+            self.report_conflict(database, kept.map(|places| places[0].clone()))?;
         } else {
             for file in files {
-                self.put_aside(&file.path, &file.there, file.staged, stage)?;
+                self.save_conflict(&file.path, &file.remote, file.staged, stage)?;
             }
         }
-        let is_kept = !paths.iter().any(|path| self.failed_here.contains(path));
+        let is_kept = !paths.iter().any(|path| self.failed_locally.contains(path));
         if is_kept {
             self.groups.kept.insert(database.clone(), stamps);
         }
@@ -163,24 +169,24 @@ impl Engine {
 
 /// Saves a database as `NAME.N` and its sidecar files as `NAME.N-wal` and so on, so that it can be
 /// opened in place. Returns their paths, the database's first.
-fn put_aside(
+fn save_conflict(
     stage: &mut Stage,
     root: &Root,
     database: &TreePath,
     files: Vec<File>,
 ) -> io::Result<Vec<TreePath>> {
     let taken = || io::Error::other("too many conflict copies exist");
-    let is_free =
-        |place: &TreePath| members(place).all(|it| matches!(root.is_taken(&it), Ok(false)));
-    let mut places = (1..=ASIDE_MAX).map(|number| aside::place_of_database(database, number));
+    let is_free = |place: &TreePath| members(place).all(|it| matches!(root.exists(&it), Ok(false)));
+    let mut places =
+        (1..=CONFLICT_COPIES_MAX).map(|number| conflicts::database_copy_path(database, number));
     let kept = places.find(|place| place.as_ref().map_or(true, is_free)).ok_or_else(taken)??;
     let mut places = Vec::new();
     // Save the database last, because its presence makes the conflict appear in listings.
-    for File { path, there, staged, .. } in files.into_iter().rev() {
+    for File { path, remote, staged, .. } in files.into_iter().rev() {
         let suffix = &path.as_bytes()[database.as_bytes().len()..];
         let place =
             TreePath::from_bytes(&[kept.as_bytes(), suffix].concat()).map_err(io::Error::other)?;
-        let staged = stage.finish(staged, there.mode & 0o666 | 0o600, there.stamp.mtime_ns)?;
+        let staged = stage.finish(staged, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
         if stage.try_aside(&place, staged)?.is_some() {
             return Err(taken());
         }

@@ -11,27 +11,28 @@ use towline_proto::v1::ChunksHave;
 use super::link::{Sender, SyncError};
 
 /// Bytes sent without an offer. At 100 Mbit/s they take as long as a 20 ms round trip.
-const UNASKED: usize = 256 << 10;
+const DIRECT_BYTES: usize = 256 << 10;
 
 /// The sink for the frames of one batch.
-pub(super) struct Outlet {
+pub(super) struct FrameSink {
     out: Sender,
     /// `None`: the node has no store.
     answers: Option<mpsc::Receiver<ChunksHave>>,
-    unasked: usize,
+    direct_bytes: usize,
     offers: Option<Offers>,
 }
 
-impl Outlet {
+impl FrameSink {
     pub(super) fn new(out: Sender, answers: Option<mpsc::Receiver<ChunksHave>>) -> Self {
-        Self { out, answers, unasked: 0, offers: None }
+        Self { out, answers, direct_bytes: 0, offers: None }
     }
 
     /// Sends or queues a frame. Returns true if it was offered; the caller must then read the
     /// stream until the reply arrives.
     pub(super) fn send(&mut self, next: Chunked) -> Result<bool, SyncError> {
-        let Some(answers) = self.answers.as_ref().filter(|_| self.unasked >= UNASKED) else {
-            self.unasked = self.unasked.saturating_add(next.frame.body.len());
+        let Some(answers) = self.answers.as_ref().filter(|_| self.direct_bytes >= DIRECT_BYTES)
+        else {
+            self.direct_bytes = self.direct_bytes.saturating_add(next.frame.body.len());
             return self.out.frame(next.frame).map(|()| false);
         };
         let offers = self.offers.take().map_or_else(Offers::new, Ok);
@@ -39,12 +40,12 @@ impl Outlet {
         // Complete only one frame per offer. Queued behind all answered frames, this offer would
         // leave the link idle for a round trip.
         if let Ok(answer) = answers.try_recv() {
-            self.out.as_it_is(offers.rest(&answer)?)?;
+            self.out.send_uncompressed(offers.rest(&answer)?)?;
         }
         while !offers.has_room_for(&next) {
-            self.out.as_it_is(offers.rest(&wait(answers)?)?)?;
+            self.out.send_uncompressed(offers.rest(&wait(answers)?)?)?;
         }
-        self.out.as_it_is(offers.offer(next)).map(|()| true)
+        self.out.send_uncompressed(offers.offer(next)).map(|()| true)
     }
 
     /// Returns the number of bytes still to be sent.
@@ -53,20 +54,20 @@ impl Outlet {
     }
 
     /// Sends all queued frames, reporting the remaining bytes after each.
-    pub(super) fn drain(&mut self, mut tell: impl FnMut(u64)) -> Result<(), SyncError> {
+    pub(super) fn drain(&mut self, mut report: impl FnMut(u64)) -> Result<(), SyncError> {
         let (Some(offers), Some(answers)) = (&mut self.offers, &self.answers) else {
             return Ok(());
         };
         while !offers.is_empty() {
-            self.out.as_it_is(offers.rest(&wait(answers)?)?)?;
-            tell(offers.bytes() as u64);
+            self.out.send_uncompressed(offers.rest(&wait(answers)?)?)?;
+            report(offers.bytes() as u64);
         }
         Ok(())
     }
 
     /// Ends a drained batch.
     pub(super) fn end(self) -> Result<(), SyncError> {
-        self.offers.map_or(Ok(()), |offers| self.out.as_it_is(offers.end()))
+        self.offers.map_or(Ok(()), |offers| self.out.send_uncompressed(offers.end()))
     }
 }
 
