@@ -16,12 +16,12 @@ use super::state::{Base, Head};
 use super::withheld::{RuleChangeLock, Withheld};
 
 impl Engine {
-    /// Updates the local indexes for the downloaded commits. `stayed` holds the paths withheld
+    /// Updates the local indexes for the downloaded commits. `local_only` holds the paths withheld
     /// before those commits.
     pub(super) fn follow_commits(
         &mut self,
         repositories: &[Repository],
-        mut stayed: BTreeSet<TreePath>,
+        mut local_only: BTreeSet<TreePath>,
         withheld_paths: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) {
@@ -47,7 +47,7 @@ impl Engine {
                         let top = ancestors(&path).find(|above| left.contains_key(above));
                         top.unwrap_or(path)
                     };
-                    stayed.extend(followed.left_out.into_iter().map(top));
+                    local_only.extend(followed.left_out.into_iter().map(top));
                     if followed.has_changed {
                         self.mark_index_synced(index);
                     }
@@ -65,8 +65,8 @@ impl Engine {
         self.raced.extend(released.map(|(path, _)| path.clone()));
         // Until every index is updated, no ignored path may be uploaded for being tracked.
         if all {
-            stayed.extend(listing.scan().secrets().cloned());
-            self.state.head.committed = stayed;
+            local_only.extend(listing.scan().secrets().cloned());
+            self.state.head.committed = local_only;
         }
     }
 
@@ -132,14 +132,14 @@ impl Engine {
         local: &Scan,
         withheld_paths: &BTreeSet<TreePath>,
     ) -> Result<Option<RuleChangeLock>, SyncError> {
-        let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
+        let is_download = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
         // Any local `git reset` would track the paths in the sandbox's commits.
-        if steps.iter().any(|(path, step)| comes(step) && guard::waits_for_git(path)) {
+        if steps.iter().any(|(path, step)| is_download(step) && guard::waits_for_git(path)) {
             let staying = local.secrets().chain(local.ignored()).chain(withheld_paths);
             self.state.head.committed.extend(staying.cloned());
         }
         // A change of mode can make rules unreadable.
-        let changes = |step: &Step| comes(step) || matches!(step, Step::Mode(_));
+        let changes = |step: &Step| is_download(step) || matches!(step, Step::Mode(_));
         let is_rules = |path: &TreePath| has_rules(path) || self.git.has_rules_from(path);
         let changed = steps.iter().filter(|(path, step)| changes(step) && is_rules(path));
         let changed: Vec<TreePath> = changed.map(|(path, _)| path.clone()).collect();

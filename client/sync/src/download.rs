@@ -91,8 +91,11 @@ impl Engine {
         }
         if let Some(why) = self.root.why_unwritable() {
             // Commands still run and see the local files.
-            let comes = |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
-            for path in steps.iter().filter(comes).map(|(path, _)| path).chain(&conflict_copies) {
+            let is_download =
+                |(_, step): &(&TreePath, &Step)| changes(step) && **step != Step::Adopt;
+            for path in
+                steps.iter().filter(is_download).map(|(path, _)| path).chain(&conflict_copies)
+            {
                 self.fail(path, format!("this folder cannot be written to: {why}"));
             }
             return Ok(());
@@ -107,7 +110,9 @@ impl Engine {
                     &mut stage,
                     out,
                     incoming,
-                    |this, it, fetched, stage, asked| this.place(it, fetched, local, stage, asked),
+                    |this, it, fetched, stage, requested| {
+                        this.place(it, fetched, local, stage, requested)
+                    },
                 )
             })
             .and_then(|()| self.fetch_groups(steps, local, &mut stage, out, incoming));
@@ -132,8 +137,8 @@ impl Engine {
                     self.state.bases.remove(path);
                     self.report.removed_here += 1;
                     let is_file = |entry: &Entry| entry.kind != Kind::Directory;
-                    let is_asked = self.accepts(path) || self.is_kept_by_git(path);
-                    let counts = local.entries.get(path).is_some_and(is_file) && !is_asked;
+                    let is_intended = self.accepts(path) || self.is_kept_by_git(path);
+                    let counts = local.entries.get(path).is_some_and(is_file) && !is_intended;
                     self.files_removed += usize::from(counts);
                 }
                 // The directory contains ignored files, so it stays and is no longer synced.
@@ -186,7 +191,7 @@ impl Engine {
                 },
                 _ => continue,
             };
-            if let Some(done) = self.placed(path, outcome)? {
+            if let Some(done) = self.record_replacement(path, outcome)? {
                 if matches!(step, Step::ToLaptop(_)) {
                     self.report.came_down += 1;
                 }
@@ -218,9 +223,9 @@ impl Engine {
                 Step::Conflict => Destination::ConflictCopy,
                 _ => continue,
             };
-            let is_here = local.entries.get(path).is_some_and(|now| now.kind == Kind::File);
+            let is_local = local.entries.get(path).is_some_and(|now| now.kind == Kind::File);
             if matches!(place, Destination::Folder(_))
-                && is_here
+                && is_local
                 && self.root.is_open_for_writing(path)
             {
                 // The file would not be replaced, so do not fetch it.
@@ -253,7 +258,7 @@ impl Engine {
         let bytes = wanted.iter().map(|wanted| wanted.size).fold(0, u64::saturating_add);
         let progress_meter = TransferProgress::new(&self.progress, wanted.len(), bytes);
         let pushed = std::mem::take(&mut self.pushed);
-        let asked: Vec<v1::FilesPath> = wanted
+        let requested: Vec<v1::FilesPath> = wanted
             .iter()
             .filter(|wanted| !pushed.contains_key(&wanted.path))
             .map(|wanted| wire::path(&wanted.path))
@@ -261,11 +266,12 @@ impl Engine {
         let parts = self.parts.to_wire();
         let request =
             |paths: &[v1::FilesPath]| v1::FilesGet { paths: paths.to_vec(), parts: parts.clone() };
-        let requests: Vec<v1::FilesGet> = asked.chunks(REQUEST_PATHS_MAX).map(request).collect();
+        let requests: Vec<v1::FilesGet> =
+            requested.chunks(REQUEST_PATHS_MAX).map(request).collect();
         std::thread::scope(|scope| {
             let out = out.clone();
             // The guest usually pushes an edit's content, so no request is needed.
-            let asking = (!requests.is_empty()).then(|| {
+            let requester = (!requests.is_empty()).then(|| {
                 scope.spawn(move || {
                     requests.iter().try_for_each(|request| out.send(FilesKind::Get, request))
                 })
@@ -273,13 +279,13 @@ impl Engine {
             let mut answers =
                 Responses { incoming, pushed, page: Vec::new().into_iter(), progress_meter };
             for wanted in wanted {
-                let was_asked = !answers.pushed.contains_key(&wanted.path);
+                let was_requested = !answers.pushed.contains_key(&wanted.path);
                 let fetched = answers.next(&wanted.path, self, stage)?;
-                take(self, &wanted, fetched, stage, was_asked.then_some(&*answers.incoming))?;
+                take(self, &wanted, fetched, stage, was_requested.then_some(&*answers.incoming))?;
                 answers.progress_meter.finished(wanted.size);
             }
-            match asking.map_or(Ok(Ok(())), |asking| asking.join()) {
-                Ok(asked) => asked,
+            match requester.map_or(Ok(Ok(())), |requester| requester.join()) {
+                Ok(requested) => requested,
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         })
@@ -292,7 +298,7 @@ impl Engine {
         fetched: Fetched,
         local: &Scan,
         stage: &mut LazyStage,
-        asked: Option<&Receiver>,
+        requested: Option<&Receiver>,
     ) -> Result<(), SyncError> {
         let path = &wanted.path;
         let (remote, file, content) = match fetched {
@@ -306,7 +312,7 @@ impl Engine {
                 return Ok(());
             }
         };
-        if let Some(incoming) = asked {
+        if let Some(incoming) = requested {
             self.answered(path, Some(&remote), incoming);
         }
         self.report.bytes += remote.stamp.size;
@@ -341,7 +347,7 @@ impl Engine {
         let outcome = stage
             .finish(file, modes.merged, mtime_ns)
             .and_then(|staged| stage.put(path, staged, now));
-        if let Some(done) = self.placed(path, outcome)? {
+        if let Some(done) = self.record_replacement(path, outcome)? {
             self.report.came_down += 1;
             if was_linked {
                 self.report.unlinked.push((path.clone(), Side::Laptop));
@@ -495,7 +501,7 @@ impl Engine {
     }
 
     /// Records the outcome of a replacement and returns the new entry, if it succeeded.
-    fn placed(
+    fn record_replacement(
         &mut self,
         path: &TreePath,
         outcome: io::Result<Outcome>,
@@ -755,10 +761,10 @@ fn split(frame: &Frame) -> Result<(u64, bytes::Bytes), SyncError> {
 }
 
 /// Decodes the entry of a response, which must be for the requested path.
-fn checked(content: &v1::FilesContent, asked: &TreePath) -> Result<Option<Entry>, SyncError> {
+fn checked(content: &v1::FilesContent, requested: &TreePath) -> Result<Option<Entry>, SyncError> {
     let entry = content.entry.clone().ok_or_else(|| protocol_error("a response has no entry"))?;
     let (path, entry) = wire::entries(vec![entry])?.remove(0);
-    if path != *asked {
+    if path != *requested {
         return Err(protocol_error("a response is for the wrong path"));
     }
     Ok(entry)

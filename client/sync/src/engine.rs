@@ -276,9 +276,9 @@ impl Engine {
             self.drop_one_way_bases()?;
         }
         // Drop paths that were held only until the commit that explains them arrived.
-        let told = std::mem::take(&mut self.report.held).into_iter();
+        let reported = std::mem::take(&mut self.report.held).into_iter();
         self.report.held =
-            told.filter_map(|(path, _)| self.held_as(&path).map(|held| (path, held))).collect();
+            reported.filter_map(|(path, _)| self.held_as(&path).map(|held| (path, held))).collect();
         self.report.unsettled = self.raced.iter().cloned().collect();
         self.report.waits = self.waits(out, incoming)?;
         self.report.orphans.clone_from(&self.groups.orphans);
@@ -484,8 +484,9 @@ impl Engine {
         done?;
         // Partial files are complete or obsolete by now.
         self.parts = Parts::default();
-        let goes_on = |path: &TreePath| self.raced.contains(path) || self.deferred.contains(path);
-        self.remote_changes.retain(goes_on);
+        let is_pending =
+            |path: &TreePath| self.raced.contains(path) || self.deferred.contains(path);
+        self.remote_changes.retain(is_pending);
         Ok(())
     }
 
@@ -554,18 +555,18 @@ impl Engine {
         self.plan_groups(databases, &mut steps, local, &excluded, round_mode, out, incoming)?;
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
-        let stayed = self.state.head.committed.clone();
+        let local_only = self.state.head.committed.clone();
         let changing = self.note_rule_changes(&steps, local, &withheld_paths)?;
         self.note_arriving(&steps, local);
         self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
         self.settle(&steps, local);
-        let comes = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
-        let coming = steps.iter().filter(|(_, step)| comes(step)).map(|(path, _)| path);
+        let is_download = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
+        let coming = steps.iter().filter(|(_, step)| is_download(step)).map(|(path, _)| path);
         let repositories =
             Handle::current().block_on(Repository::all(&self.folder, &self.git, coming));
         let done = self.download(&steps, local, out, incoming);
-        self.follow_commits(&repositories, stayed, &withheld_paths, listing);
+        self.follow_commits(&repositories, local_only, &withheld_paths, listing);
         self.withheld.commit(&self.state.head.committed)?;
         if let Some(changing) = changing {
             drop(changing);
@@ -708,10 +709,10 @@ impl Engine {
             _ => None,
         });
         self.held = held.collect();
-        let told: BTreeSet<TreePath> =
+        let reported: BTreeSet<TreePath> =
             self.report.held.iter().map(|(path, _)| path.clone()).collect();
         let new = self.held.iter().filter(|(path, _)| self.remote_changes.contains(path));
-        self.report.held.extend(new.filter(|(path, _)| !told.contains(path)).cloned());
+        self.report.held.extend(new.filter(|(path, _)| !reported.contains(path)).cloned());
     }
 
     /// Updates the bases of paths on which both sides already agree.

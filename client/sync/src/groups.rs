@@ -22,7 +22,7 @@ use super::lookup::find;
 use super::reasons::Wait;
 
 /// Above this many paths, one pass over the listings is cheaper than looking up each path's sidecar names.
-const MANY: usize = 1000;
+const FULL_PASS_THRESHOLD: usize = 1000;
 
 type Steps = BTreeMap<TreePath, Step>;
 
@@ -90,7 +90,7 @@ impl Engine {
     pub(super) fn databases(&self, paths: &BTreeSet<TreePath>, local: &Scan) -> BTreeSet<TreePath> {
         let (guest, bases) = (&self.state.guest, &self.state.bases);
         let mut databases: BTreeSet<TreePath> = paths.iter().filter_map(database_of).collect();
-        if paths.len() > MANY {
+        if paths.len() > FULL_PASS_THRESHOLD {
             let all = local.entries.keys().chain(local.left.keys());
             let all = all.chain(guest.keys()).chain(bases.keys());
             databases.extend(all.filter_map(database_of).filter(|path| paths.contains(path)));

@@ -559,7 +559,7 @@ mod tests {
         let (reader, writer) = tokio::io::split(near);
         let (requests, mut request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
         let options = SyncRequest { direction: Direction::Up, accept: Vec::new(), why: None };
-        let asking =
+        let requester =
             tokio::spawn(
                 async move { SyncHandle(requests).request(options, Arc::new(|_| {})).await },
             );
@@ -571,6 +571,6 @@ mod tests {
         let paused = link::with_stream(reader, writer, &mut request_rx, work);
         let request_rx = tokio::time::timeout(Duration::from_secs(30), paused).await;
         assert!(request_rx.expect("the pause goes on"));
-        assert!(asking.await.unwrap().is_none(), "it was not made");
+        assert!(requester.await.unwrap().is_none(), "it was not made");
     }
 }

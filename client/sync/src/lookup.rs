@@ -55,12 +55,12 @@ fn query(
     }
     // The guest hashes contents before it responds, so small requests keep responses flowing.
     let at_once = if contents { 1 } else { REQUEST_PATHS_MAX };
-    let (asked, answered) = mpsc::sync_channel(REQUESTS_IN_FLIGHT_MAX);
+    let (requested, answered) = mpsc::sync_channel(REQUESTS_IN_FLIGHT_MAX);
     std::thread::scope(|scope| {
         let out = out.clone();
-        let asking = scope.spawn(move || -> Result<(), SyncError> {
+        let requester = scope.spawn(move || -> Result<(), SyncError> {
             for paths in paths.chunks(at_once) {
-                if asked.send(()).is_err() {
+                if requested.send(()).is_err() {
                     break;
                 }
                 let paths = paths.iter().map(wire::path).collect();
@@ -82,8 +82,8 @@ fn query(
                 take(path, entry, incoming);
             }
         }
-        match asking.join() {
-            Ok(asked) => asked,
+        match requester.join() {
+            Ok(requested) => requested,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })

@@ -10,10 +10,10 @@ use towline_filesync::guard::Held;
 use super::reasons::{Reason, Wait, conflict_reason, side_name};
 
 /// Maximum number of paths named in one line.
-const NAMED: usize = 3;
+const NAMED_PATHS_MAX: usize = 3;
 
 /// Maximum number of reasons shown under one label.
-const REASONS: usize = 20;
+const REASONS_MAX: usize = 20;
 
 /// The result of a barrier.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -134,9 +134,13 @@ impl Report {
         if self.ignored_count > 0 {
             let paths: Vec<&TreePath> = self.ignored.iter().collect();
             let count = counted(self.ignored_count, "ignored path");
-            let more =
-                if self.ignored_count > NAMED.min(paths.len()) as u64 { ", …" } else { "" };
-            let names: Vec<String> = paths.iter().take(NAMED).map(ToString::to_string).collect();
+            let more = if self.ignored_count > NAMED_PATHS_MAX.min(paths.len()) as u64 {
+                ", …"
+            } else {
+                ""
+            };
+            let names: Vec<String> =
+                paths.iter().take(NAMED_PATHS_MAX).map(ToString::to_string).collect();
             lines.push(format!("{count} stayed in the sandbox ({}{more})", names.join(", ")));
         }
         lines
@@ -151,7 +155,8 @@ fn by_reason<'a>(
     for (path, reason) in items {
         if let Some((_, paths)) = groups.iter_mut().find(|(other, _)| *other == reason) {
             paths.push(path);
-        } else if groups.iter().filter(|(it, _)| it.label() == reason.label()).count() < REASONS {
+        } else if groups.iter().filter(|(it, _)| it.label() == reason.label()).count() < REASONS_MAX
+        {
             groups.push((reason, vec![path]));
         }
     }
@@ -168,9 +173,10 @@ fn named(paths: &[&TreePath]) -> String {
             tops.push(path);
         }
     }
-    let mut text: Vec<String> = tops.iter().take(NAMED).map(ToString::to_string).collect();
-    if tops.len() > NAMED {
-        text.push(format!("and {} more", tops.len() - NAMED));
+    let mut text: Vec<String> =
+        tops.iter().take(NAMED_PATHS_MAX).map(ToString::to_string).collect();
+    if tops.len() > NAMED_PATHS_MAX {
+        text.push(format!("and {} more", tops.len() - NAMED_PATHS_MAX));
     }
     text.join(", ")
 }

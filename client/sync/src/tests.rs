@@ -118,7 +118,7 @@ async fn both_versions_of_a_conflict_are_kept() {
     assert_eq!(report.conflicts.len(), 1);
     assert!(report.lines()[0].contains(".tow/conflicts/d/f.1"), "{:?}", report.lines());
     let after = pair.push().await;
-    assert!(after.conflicts.is_empty() && after.went_up == 0, "it is told once: {after:?}");
+    assert!(after.conflicts.is_empty() && after.went_up == 0, "it is reported once: {after:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -209,7 +209,7 @@ async fn secrets_stay_even_when_the_sandbox_changes_the_rules() {
     assert_eq!(report.kept_back.len(), 1);
     write(&pair.laptop().join(".towignore"), "!.env\n");
     pair.push().await;
-    assert_eq!(read(&pair.guest().join(".env")), "TOKEN=1", "the user let it go up");
+    assert_eq!(read(&pair.guest().join(".env")), "TOKEN=1", "the user allowed the upload");
 }
 
 #[tokio::test(flavor = "multi_thread")]

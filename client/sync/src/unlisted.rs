@@ -17,7 +17,7 @@ use super::trees;
 
 /// An existing path that is missing from this many of the sandbox's listings counts as ignored,
 /// even if it keeps changing.
-const LISTS: u32 = 3;
+const IGNORED_AFTER_LISTINGS: u32 = 3;
 
 impl Engine {
     /// Records the new paths that are about to be downloaded.
@@ -92,8 +92,8 @@ impl Engine {
             unlisted.map(|path| (path.clone(), look(path))).collect();
         excluded.extend(trees::ignored_only_directories(unsettled, listings));
         let mut missing = trees::missing_remote(unsettled, listings);
-        let is_here = |path: &TreePath| local.entries.contains_key(path);
-        self.unlisted.retain(|path, _| is_here(path) && !self.state.guest.contains_key(path));
+        let is_local = |path: &TreePath| local.entries.contains_key(path);
+        self.unlisted.retain(|path, _| is_local(path) && !self.state.guest.contains_key(path));
         // Paths known to be ignored in the sandbox are rechecked only outside of live rounds.
         let known = self.unlisted.iter().filter(|(path, _)| !self.state.bases.contains_key(*path));
         for (path, (_, lists)) in known {
@@ -115,7 +115,7 @@ impl Engine {
             let is_new = !self.state.bases.contains_key(&path);
             let (stamp, lists) = self.unlisted.entry(path.clone()).or_insert((found.stamp, 0));
             let is_same = std::mem::replace(stamp, found.stamp) == found.stamp;
-            if *lists == 0 || *lists < LISTS && !is_new && !is_same {
+            if *lists == 0 || *lists < IGNORED_AFTER_LISTINGS && !is_new && !is_same {
                 // Possibly recreated after the sandbox reported it deleted; the next listing
                 // decides.
                 self.raced.insert(path.clone());

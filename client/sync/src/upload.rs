@@ -26,14 +26,14 @@ use super::link::{Receiver, Sender, SyncError, printable};
 use super::progress::TransferProgress;
 
 /// Changes in one frame.
-const OPS: usize = 1024;
+const OPS_PER_FRAME: usize = 1024;
 
 /// Reading a file of this size may take a while without producing output, because zeros and resumed
 /// prefixes are not sent.
-const LONG: u64 = 1 << 20;
+const FLUSH_BEFORE_BYTES: u64 = 1 << 20;
 
 /// Before a file of this size, draining all offers is worth a round trip.
-const VERY_LONG: u64 = 64 << 20;
+const DRAIN_BEFORE_BYTES: u64 = 64 << 20;
 
 /// One change for the sandbox.
 #[derive(Debug, Clone)]
@@ -432,11 +432,11 @@ impl Uploader {
         let mut inline = Vec::new();
         let mut streamed = false;
         let mut broken = None;
-        if job.bytes() >= LONG {
+        if job.bytes() >= FLUSH_BEFORE_BYTES {
             // The read may outlast the timeout for the results of the queued ops.
             self.flush()?;
         }
-        if job.bytes() >= VERY_LONG {
+        if job.bytes() >= DRAIN_BEFORE_BYTES {
             self.drain()?;
         }
         let read = self.open(&root, &job.path).and_then(|reading| {
@@ -510,7 +510,11 @@ impl Uploader {
         let op = v1::FilesOp { inline, ..job.op(what) };
         self.bytes += op.encoded_len();
         self.page.ops.push(op);
-        if self.bytes < PAGE_BYTES && self.page.ops.len() < OPS { Ok(()) } else { self.flush() }
+        if self.bytes < PAGE_BYTES && self.page.ops.len() < OPS_PER_FRAME {
+            Ok(())
+        } else {
+            self.flush()
+        }
     }
 
     fn flush(&mut self) -> Result<(), SyncError> {
@@ -556,7 +560,7 @@ impl Results<'_> {
         Ok(())
     }
 
-    fn next(&mut self, asked: &TreePath) -> Result<Answer, SyncError> {
+    fn next(&mut self, requested: &TreePath) -> Result<Answer, SyncError> {
         let result = loop {
             if let Some(result) = self.page.next() {
                 break result;
@@ -569,7 +573,7 @@ impl Results<'_> {
         let outcome = result.outcome();
         let entry = result.entry.ok_or_else(|| protocol_error("a result has no entry"))?;
         let (path, entry) = wire::entries(vec![entry])?.remove(0);
-        if path != *asked {
+        if path != *requested {
             return Err(protocol_error("a result is for the wrong path"));
         }
         Ok(Answer { outcome, entry, message: printable(&result.message) })

@@ -144,12 +144,12 @@ impl Withheld {
     }
 
     /// Records the paths that were local-only when a sandbox committed.
-    pub(super) fn commit(&mut self, stayed: &BTreeSet<TreePath>) -> Result<(), SyncError> {
-        if stayed.is_subset(&self.record.committed) {
+    pub(super) fn commit(&mut self, local_only: &BTreeSet<TreePath>) -> Result<(), SyncError> {
+        if local_only.is_subset(&self.record.committed) {
             return Ok(());
         }
         self.edit(|record, _| {
-            record.committed.extend(stayed.iter().cloned());
+            record.committed.extend(local_only.iter().cloned());
             Ok(())
         })
     }

@@ -35,8 +35,10 @@ impl Engine {
     ) -> Result<(), SyncError> {
         for (database, transfer) in self.groups.transfers.clone() {
             if transfer.from == Side::Guest {
-                let comes = |path: &&TreePath| matches!(steps.get(*path), Some(Step::ToLaptop(_)));
-                let paths: Vec<TreePath> = transfer.members.iter().filter(comes).cloned().collect();
+                let is_download =
+                    |path: &&TreePath| matches!(steps.get(*path), Some(Step::ToLaptop(_)));
+                let paths: Vec<TreePath> =
+                    transfer.members.iter().filter(is_download).cloned().collect();
                 let is_done = match self.fetch_group(&paths, stage, out, incoming)? {
                     Some(files) => {
                         self.put_group(&database, &transfer.members, files, steps, local, stage)?

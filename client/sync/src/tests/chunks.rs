@@ -120,7 +120,7 @@ async fn a_small_edit_makes_no_chunk_offer() {
 async fn barrier_requests_do_not_block_chunk_replies() {
     let (node, pair) = (Node::new(64), Pair::new());
     fs::write(pair.laptop().join("weights"), noise(0, 40 << 20)).unwrap();
-    let live = pair.keep(node.opener(&pair));
+    let live = pair.start_session(node.opener(&pair));
     let mut all = tokio::task::JoinSet::new();
     for number in 0..16 {
         while node.sent.load(Ordering::Relaxed) < number * MIB {
@@ -137,7 +137,7 @@ async fn barrier_requests_do_not_block_chunk_replies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn trees_converge_despite_broken_links_and_eviction() {
     let (node, pair, mut random) = (Node::new(4), Pair::quick(), Random::new(1));
-    let live = pair.keep(node.opener(&pair));
+    let live = pair.start_session(node.opener(&pair));
     for step in 0..60 {
         node.sent.store(0, Ordering::Relaxed);
         node.cut_at.store(random.below(1 << 20) as u64, Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! Both sides create, replace, rename and delete their own files during continuous sync, as builds
 //! do. No conflict occurs, and no deleted file reappears.
-#![allow(clippy::print_stderr, reason = "says how to replay what failed")]
+#![allow(clippy::print_stderr, reason = "prints the seed of a failure")]
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,7 @@ async fn edits_to_disjoint_files_never_conflict() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     for seed in 1..=number("TOWLINE_CHURN_SEEDS").unwrap_or(SEEDS) {
         let pair = Pair::quick();
-        let live = pair.keep(pair.opener());
+        let live = pair.start_session(pair.opener());
         barrier(&live.handle(), Direction::Up).await;
         let owners = [("here", pair.laptop()), ("there", pair.guest())];
         let work = owners.map(|(name, side)| {

@@ -47,11 +47,11 @@ fn open(path: &Path) -> File {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_on_both_sides_are_one_conflict_and_both_databases_are_intact() {
-    for (crashes_here, crashes_there) in [(false, true), (true, false), (true, true)] {
+    for (crashes_locally, crashes_remotely) in [(false, true), (true, false), (true, true)] {
         for direction in [Direction::Up, Direction::Down] {
             let pair = synced_database().await;
-            insert(pair.laptop(), "laptop", crashes_here);
-            insert(pair.guest(), "sandbox", crashes_there);
+            insert(pair.laptop(), "laptop", crashes_locally);
+            insert(pair.guest(), "sandbox", crashes_remotely);
             let report = pair.attempt(direction, pair.opener()).await.unwrap();
             assert_eq!(report.lines().len(), 1, "{report:?}");
             let [(path, kept)] = &report.conflicts[..] else { panic!("{report:?}") };
@@ -87,7 +87,7 @@ async fn nothing_moves_while_either_side_has_the_database_open() {
         let sides = [pair.laptop(), pair.guest()];
         insert(sides[changed], "new", true);
         let (writer, before) = (open(&sides[opened].join("app.db")), tree(sides[1 - changed]));
-        let live = pair.keep(pair.opener());
+        let live = pair.start_session(pair.opener());
         let report = barrier(&live.handle(), Direction::Down).await;
         assert!(report.lines()[0].contains("the database is open for writing"), "{report:?}");
         assert_eq!(report.only_there, changed == 1);
@@ -102,10 +102,10 @@ async fn nothing_moves_while_either_side_has_the_database_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_follows_without_a_barrier() {
     let pair = synced_database().await;
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     insert(pair.guest(), "sandbox", true);
-    eventually("the log comes", || pair.laptop().join("app.db-wal").exists()).await;
+    eventually("the log arrives", || pair.laptop().join("app.db-wal").exists()).await;
     live.end().await;
     assert_eq!(writers(&pair.laptop().join("app.db")), "base,sandbox");
 }

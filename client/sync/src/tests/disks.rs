@@ -1,6 +1,6 @@
 //! Full and read-only disks, and exhausted inotify limits. Each test re-executes itself in new user
 //! and mount namespaces to set these up.
-#![allow(clippy::print_stderr, reason = "says what is skipped")]
+#![allow(clippy::print_stderr, reason = "reports a skipped test")]
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -25,9 +25,9 @@ fn is_inside(name: &str) -> bool {
         unshare.env(INSIDE, "1").env("TMPDIR", scratch.path()).output()
     };
     if inside(Path::new("true")).is_ok_and(|done| done.status.success()) {
-        let said = inside(&std::env::current_exe().unwrap()).unwrap().stdout;
-        let said = String::from_utf8_lossy(&said);
-        assert!(said.contains("ok. 1 passed"), "{said}");
+        let stdout = inside(&std::env::current_exe().unwrap()).unwrap().stdout;
+        let stdout = String::from_utf8_lossy(&stdout);
+        assert!(stdout.contains("ok. 1 passed"), "{stdout}");
     } else {
         eprintln!("SKIPPED: `unshare` makes no user namespace here");
     }
@@ -75,8 +75,11 @@ async fn a_full_disk_in_the_sandbox_is_reported_and_loses_nothing() {
     pair.push().await;
     write(&pair.laptop().join("data"), &"new ".repeat(1 << 20));
     let error = pair.attempt(Direction::Up, pair.opener()).await.unwrap_err();
-    let said = format!("{error:#}");
-    assert!(said.contains("`data` in the sandbox") && said.contains("No space left"), "{said}");
+    let stdout = format!("{error:#}");
+    assert!(
+        stdout.contains("`data` in the sandbox") && stdout.contains("No space left"),
+        "{stdout}"
+    );
     assert_eq!(read(&pair.guest().join("data")), "old");
     mount(&disk, "remount,size=20m");
     assert!(pair.push().await.lines().is_empty());
@@ -106,7 +109,7 @@ async fn a_read_only_folder_uploads_and_reports_failed_downloads() {
     assert_eq!(report.failed.len(), 4, "{report:?}");
     pair.push().await;
     assert_eq!(read(&guest.join("source")), "mine");
-    assert!(guest.join("both").is_symlink(), "it is not kept aside yet");
+    assert!(guest.join("both").is_symlink(), "no conflict copy exists yet");
     mount(laptop, "remount,rw");
     assert_eq!(pair.pull().await.conflicts.len(), 1);
     assert_eq!(read(&laptop.join("made/output")), "theirs");

@@ -64,7 +64,7 @@ async fn symlink_loops_sync_as_data() {
 }
 
 /// Repeatedly appends distinct lines to a file and truncates it, until stopped.
-fn keep_a_log(path: &Path, line: usize, stop: &AtomicBool) {
+fn rewrite_log(path: &Path, line: usize, stop: &AtomicBool) {
     for letter in (b'a'..=b'z').cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
         let mut log = fs::File::create(path).unwrap();
         for _ in 0..8 {
@@ -81,9 +81,9 @@ async fn a_constantly_rewritten_file_converges_without_conflict() {
         let pair = Pair::new();
         let from = if direction == Direction::Up { pair.laptop() } else { pair.guest() };
         let (log, stop) = (from.join("log"), Arc::new(AtomicBool::new(false)));
-        let live = pair.keep(pair.opener());
+        let live = pair.start_session(pair.opener());
         let stopped = stop.clone();
-        let writing = std::thread::spawn(move || keep_a_log(&log, line, &stopped));
+        let writing = std::thread::spawn(move || rewrite_log(&log, line, &stopped));
         for _ in 0..20 {
             assert!(barrier(&live.handle(), direction).await.conflicts.is_empty());
         }
@@ -103,13 +103,13 @@ async fn a_file_still_open_at_its_close_event_syncs_later() {
     let (file, elsewhere) = (pair.guest().join("f"), pair.guest().with_file_name("elsewhere"));
     write(&file, "first");
     fs::hard_link(&file, &elsewhere).unwrap();
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Down).await;
     let open = fs::File::options().write(true).open(elsewhere).unwrap();
     write(&file, "edited");
     tokio::time::sleep(Duration::from_millis(200)).await;
     drop(open);
-    eventually("the edit comes", || read(&pair.laptop().join("f")) == "edited").await;
+    eventually("the edit arrives", || read(&pair.laptop().join("f")) == "edited").await;
     live.end().await;
 }
 

@@ -1,5 +1,5 @@
 //! Repositories that both sides modify: git's status stays correct on each.
-#![allow(clippy::print_stderr, reason = "says what was skipped")]
+#![allow(clippy::print_stderr, reason = "reports a skipped test")]
 
 use std::fs;
 use std::path::Path;
@@ -127,7 +127,7 @@ async fn a_remote_commit_does_not_expose_local_only_files() {
     assert!(lines.contains("a line `!.env` in .towignore allows the upload"), "{lines}");
     write(&laptop.join(".towignore"), "!.env\n");
     pair.push().await;
-    assert_eq!(read(&guest.join(".env")), "PASSWORD=mine", "now it was asked for");
+    assert_eq!(read(&guest.join(".env")), "PASSWORD=mine", "the user has tracked it");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,7 +286,7 @@ async fn a_file_tracked_on_one_branch_and_ignored_on_another_follows_checkouts()
         git(local, &["add", "."]);
         git(local, &["commit", "--quiet", "-m", branch]);
     }
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     let moves =
         [(remote, "old"), (local, "older"), (remote, "new"), (local, "old"), (local, "new")];
@@ -312,7 +312,7 @@ async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_t
     write(&laptop.join(".gitignore"), "notes\nplanted\n");
     write(&laptop.join("notes"), "mine");
     pair.push().await;
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     write(&guest.join("notes"), "bait");
     git(guest, &["add", "--force", "."]);
     git(guest, &["commit", "--quiet", "-m", "bait"]);
@@ -339,7 +339,7 @@ async fn git_rm_deletes_an_ignored_file_but_untracking_does_not() {
     }
     git(local, &["add", "--force", "."]);
     git(local, &["commit", "--quiet", "-m", "ignored and tracked"]);
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     for (side, goes, stays) in [(local, "0.made", "1.made"), (remote, "2.made", "3.made")] {
         git(side, &["rm", "--quiet", goes]);

@@ -21,7 +21,7 @@ async fn executable_config_is_held_and_reported() {
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".git/index"), "laptop's index");
     pair.push().await;
-    assert_eq!(read(&pair.guest().join(".git/config")), "[core]\n", "it goes up");
+    assert_eq!(read(&pair.guest().join(".git/config")), "[core]\n", "it is uploaded");
     let guest = pair.guest();
     write(&guest.join(".git/hooks/pre-commit"), "evil");
     write(&guest.join(".git/config"), "[core]\nfsmonitor = evil\n");
@@ -63,7 +63,7 @@ async fn executable_config_is_held_and_reported() {
     }
     assert!(fs::symlink_metadata(laptop.join("within")).is_ok());
     let again = pair.pull().await;
-    assert!(again.held.is_empty(), "it is told once: {again:?}");
+    assert!(again.held.is_empty(), "it is reported once: {again:?}");
     assert_eq!(again.went_up + again.came_down, 0);
 }
 
@@ -87,12 +87,12 @@ async fn against(
     entries: Vec<v1::Entry>,
     answer: impl Fn(u8) -> Vec<towline_proto::frame::Frame> + Clone + Send + Sync + 'static,
 ) -> anyhow::Result<crate::Report> {
-    pair.attempt(Direction::Down, saying(false, entries, answer)).await
+    pair.attempt(Direction::Down, scripted_guest(false, entries, answer)).await
 }
 
 /// Scripts a guest that answers the handshake and the scan as given, and all other requests with
 /// `answer`.
-fn saying(
+fn scripted_guest(
     live: bool,
     entries: Vec<v1::Entry>,
     answer: impl Fn(u8) -> Vec<towline_proto::frame::Frame> + Clone + Send + Sync + 'static,
@@ -245,7 +245,7 @@ async fn a_failing_download_is_requested_once_per_barrier() {
     let pair = Pair::new();
     let asked = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&asked);
-    let opener = saying(true, vec![file(&[b"f"], 200_000)], move |kind| {
+    let opener = scripted_guest(true, vec![file(&[b"f"], 200_000)], move |kind| {
         assert_eq!(kind, FilesKind::Get as u8);
         count.fetch_add(1, Ordering::Relaxed);
         let failed = v1::FilesContent {
@@ -261,7 +261,7 @@ async fn a_failing_download_is_requested_once_per_barrier() {
             wire::frame(FilesKind::Contents, &v1::FilesContents { contents: vec![failed] }),
         ]
     });
-    let live = pair.keep(opener);
+    let live = pair.start_session(opener);
     for times in 1..3 {
         let report = barrier(&live.handle(), Direction::Down).await;
         assert_eq!(report.failed.len(), 1, "{report:?}");

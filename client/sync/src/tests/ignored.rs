@@ -357,7 +357,7 @@ async fn rules_and_index_above_the_folder_are_followed_during_a_session() {
     let top = laptop.parent().unwrap();
     git(top, &["init", "--quiet"]);
     write(&laptop.join(".towignore"), "/never.out\n");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     write(&top.join(".gitignore"), "*.out\n");
     let names = ["tracked.out", "never.out", "ignored.out"];

@@ -15,7 +15,7 @@ use towline_proto::frame::FrameKind;
 use towline_proto::v1::{FilesOpen, StreamError, StreamErrorCode};
 
 use super::support::{
-    Ends, Pair, barrier, eventually, framed, just, read, request, serve, tree, write,
+    Ends, Pair, barrier, barrier_request, eventually, framed, read, request, serve, tree, write,
 };
 use crate::{Direction, SyncRequest};
 
@@ -27,7 +27,7 @@ fn text(path: PathBuf) -> Option<String> {
 async fn edits_sync_without_a_barrier() {
     let pair = Pair::new();
     write(&pair.laptop().join("d/f"), "first");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     assert_eq!(read(&pair.guest().join("d/f")), "first");
 
@@ -45,7 +45,7 @@ async fn edits_sync_without_a_barrier() {
     })
     .await;
     fs::rename(pair.laptop().join("new"), pair.laptop().join("old")).unwrap();
-    eventually("a rename goes over, and what had the old name goes", || {
+    eventually("a rename syncs and removes the old name", || {
         text(pair.guest().join("old/deep/g")).is_some() && !pair.guest().join("new").exists()
     })
     .await;
@@ -54,7 +54,8 @@ async fn edits_sync_without_a_barrier() {
     fs::write(pair.laptop().join("late/x.o"), "ignored").unwrap();
     for name in ["late/h", "late/i"] {
         fs::write(pair.laptop().join(name), "late").unwrap();
-        eventually("what comes after new rules is seen", || pair.guest().join(name).exists()).await;
+        eventually("files created after a rule change sync", || pair.guest().join(name).exists())
+            .await;
     }
     assert!(!pair.guest().join("late/x.o").exists());
     fs::remove_file(pair.laptop().join("late/x.o")).unwrap();
@@ -75,7 +76,7 @@ async fn edits_download_after_an_upload_overflows_the_inotify_queue() {
     }
     // Many frames follow the last event.
     fs::write(pair.laptop().join("long"), vec![1; 32 << 20]).unwrap();
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     fs::write(pair.guest().join("made"), "there").unwrap();
     eventually("this machine sees it", || pair.laptop().join("made").exists()).await;
@@ -86,16 +87,16 @@ async fn edits_download_after_an_upload_overflows_the_inotify_queue() {
 async fn an_open_file_is_downloaded_when_complete() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Down).await;
     let mut half = fs::File::create(pair.guest().join("half")).unwrap();
     half.write_all(b"half").unwrap();
     fs::write(pair.guest().join("whole"), "whole").unwrap();
-    eventually("the other file comes", || pair.laptop().join("whole").exists()).await;
+    eventually("the other file arrives", || pair.laptop().join("whole").exists()).await;
     assert!(!pair.laptop().join("half").exists());
     half.write_all(b" and half").unwrap();
     drop(half);
-    eventually("it comes whole", || {
+    eventually("the complete file arrives", || {
         text(pair.laptop().join("half")).is_some_and(|text| text == "half and half")
     })
     .await;
@@ -108,7 +109,7 @@ async fn a_mass_deletion_is_held() {
     for number in 0..300 {
         write(&pair.laptop().join(format!("f{number}")), "precious");
     }
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Down).await;
     for number in 0..300 {
         fs::remove_file(pair.guest().join(format!("f{number}"))).unwrap();
@@ -128,7 +129,7 @@ async fn a_gradual_mass_deletion_is_held() {
     for number in 0..300 {
         write(&pair.laptop().join(format!("f{number}")), "precious");
     }
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Down).await;
     let left = || fs::read_dir(pair.laptop()).unwrap().count();
     let remove = |numbers: std::ops::Range<u32>| {
@@ -140,7 +141,7 @@ async fn a_gradual_mass_deletion_is_held() {
     eventually("a few removals are followed", || left() == 240).await;
     remove(60..120);
     write(&pair.guest().join("g"), "comes all the same");
-    eventually("the rest goes on", || pair.laptop().join("g").exists()).await;
+    eventually("other files still sync", || pair.laptop().join("g").exists()).await;
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(left(), 241, "more than a hundred wait for the command's end");
     remove(120..300);
@@ -158,11 +159,11 @@ async fn a_revert_after_a_daemon_crash_is_preserved() {
     write(&pair.laptop().join("f"), "first");
     write(&pair.laptop().join("g"), "first");
     pair.push().await;
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     write(&pair.laptop().join("f"), "second");
     fs::remove_file(pair.laptop().join("g")).unwrap();
-    eventually("both edits go over", || {
+    eventually("both edits sync", || {
         text(pair.guest().join("f")).is_some_and(|text| text == "second")
             && !pair.guest().join("g").exists()
     })
@@ -189,14 +190,14 @@ async fn rules_reverted_by_a_sandbox_after_a_daemon_crash_expose_nothing() {
     write(&local.join(".gitignore"), "/notes\n");
     write(&local.join("notes"), "mine");
     pair.push().await;
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     // Swapping its directory out and back leaves a file's stamp unchanged.
     let copy = pair.guest().with_file_name("aside");
     write(&copy.join(".gitignore"), "");
     let swap = || renameat_with(CWD, &remote, CWD, &copy, RenameFlags::EXCHANGE).unwrap();
     swap();
-    eventually("the rules come", || text(local.join(".gitignore")).as_deref() == Some("")).await;
+    eventually("the rules arrive", || text(local.join(".gitignore")).as_deref() == Some("")).await;
     let killed = pair.saved_state();
     live.end().await;
     pair.restore_state(killed);
@@ -214,7 +215,7 @@ async fn the_next_daemon_resumes_sync_without_a_barrier() {
     pair.push().await;
     write(&pair.guest().join("g"), "made while there was none");
     let live = pair.resume_session();
-    eventually("what was made comes", || pair.laptop().join("g").exists()).await;
+    eventually("the new file arrives", || pair.laptop().join("g").exists()).await;
     fs::write(pair.laptop().join("f"), "edited here").unwrap();
     eventually("the sandbox sees an edit", || {
         text(pair.guest().join("f")).is_some_and(|text| text == "edited here")
@@ -228,16 +229,16 @@ async fn refs_sync_when_git_releases_its_lock() {
     let pair = Pair::new();
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".git/refs/heads/main"), "1234\n");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     fs::write(pair.guest().join(".git/index.lock"), "").unwrap();
     fs::write(pair.guest().join(".git/refs/heads/main"), "5678\n").unwrap();
     fs::write(pair.guest().join("f"), "f").unwrap();
-    eventually("other files come", || pair.laptop().join("f").exists()).await;
+    eventually("other files arrive", || pair.laptop().join("f").exists()).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(read(&pair.laptop().join(".git/refs/heads/main")), "1234\n");
     fs::remove_file(pair.guest().join(".git/index.lock")).unwrap();
-    eventually("the branch comes without anything else", || {
+    eventually("the ref arrives without another change", || {
         read(&pair.laptop().join(".git/refs/heads/main")) == "5678\n"
     })
     .await;
@@ -277,7 +278,7 @@ async fn sync_waits_for_a_node_to_adopt_the_sandbox() {
     write(&pair.laptop().join("f"), "first");
     let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
     let (guest, cuts, count) = (pair.guest().to_owned(), cut.clone(), opened.clone());
-    let live = pair.keep(move |open| match count.fetch_add(1, Ordering::Relaxed) {
+    let live = pair.start_session(move |open| match count.fetch_add(1, Ordering::Relaxed) {
         1 | 2 => Ok(not_running()),
         _ => Ok(until_cut(guest.clone(), open, cuts.clone())),
     });
@@ -298,7 +299,7 @@ async fn a_broken_stream_is_reopened_and_misses_nothing() {
     write(&pair.laptop().join("f"), "first");
     let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
     let (guest, cuts, count) = (pair.guest().to_owned(), cut.clone(), opened.clone());
-    let live = pair.keep(move |open| {
+    let live = pair.start_session(move |open| {
         count.fetch_add(1, Ordering::Relaxed);
         Ok(until_cut(guest.clone(), open, cuts.clone()))
     });
@@ -307,7 +308,7 @@ async fn a_broken_stream_is_reopened_and_misses_nothing() {
         cut.notify_one();
         fs::write(pair.laptop().join("f"), format!("here {number}")).unwrap();
         fs::write(pair.guest().join("g"), format!("there {number}")).unwrap();
-        eventually("both edits go over", || {
+        eventually("both edits sync", || {
             text(pair.guest().join("f")).is_some_and(|text| text == format!("here {number}"))
                 && text(pair.laptop().join("g"))
                     .is_some_and(|text| text == format!("there {number}"))
@@ -322,7 +323,7 @@ async fn a_broken_stream_is_reopened_and_misses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_edits_converge() {
     let pair = Pair::quick();
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     let work = |root: PathBuf, step: usize| async move {
         for number in 0..400 {
@@ -360,14 +361,14 @@ async fn accepting_a_held_file_applies_only_once() {
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".gitignore"), "*.o\n");
     write(&pair.laptop().join("d/x.o"), "object");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     write(&pair.guest().join(".envrc"), "first");
     write(&pair.guest().join(".vscode/tasks.json"), "tasks");
     let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
     let handle = live.handle();
     let why = async |text: &str| {
-        request(&handle, SyncRequest { why: Some(path(text)), ..just(Direction::Down) })
+        request(&handle, SyncRequest { why: Some(path(text)), ..barrier_request(Direction::Down) })
             .await
             .why
             .unwrap()
@@ -376,13 +377,13 @@ async fn accepting_a_held_file_applies_only_once() {
     assert_eq!(why("d/x.o").await, "stays here: ignored by `*.o` in .gitignore");
     assert_eq!(why(".gitignore").await, "synced: both sides have the same");
 
-    let accept = SyncRequest { accept: vec![path(".envrc")], ..just(Direction::Down) };
+    let accept = SyncRequest { accept: vec![path(".envrc")], ..barrier_request(Direction::Down) };
     let state = request(&handle, accept).await;
     assert_eq!(read(&pair.laptop().join(".envrc")), "first");
     assert!(state.held.iter().all(|(path, _)| path.to_string().starts_with(".vscode")));
     assert!(!state.held.is_empty() && !pair.laptop().join(".vscode").exists());
     write(&pair.guest().join(".envrc"), "second");
-    let state = request(&handle, just(Direction::Down)).await;
+    let state = request(&handle, barrier_request(Direction::Down)).await;
     assert!(state.held.iter().any(|(held, _)| *held == path(".envrc")), "{:?}", state.held);
     assert_eq!(read(&pair.laptop().join(".envrc")), "first");
     drop(handle);
@@ -394,7 +395,7 @@ async fn accepting_a_held_file_applies_only_once() {
 async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), "first");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     barrier(&live.handle(), Direction::Up).await;
     for number in 0..400_u64 {
         let at = side(&pair).join(format!("t{}.o", number % 3));

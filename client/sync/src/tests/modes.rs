@@ -40,9 +40,12 @@ async fn one_barrier_syncs_modes_and_reverts_none() {
             }
         }
         // The barrier before a command does not scan the sandbox.
-        let is_quiet_there = mode(&sides[1]) == agreed && !matches!(work, Some((1, _)));
-        let direction =
-            if is_quiet_there && random.below(2) == 0 { Direction::Up } else { Direction::Down };
+        let is_remote_unchanged = mode(&sides[1]) == agreed && !matches!(work, Some((1, _)));
+        let direction = if is_remote_unchanged && random.below(2) == 0 {
+            Direction::Up
+        } else {
+            Direction::Down
+        };
         let [laptop, guest] = [mode(&sides[0]), mode(&sides[1])];
         let wanted = if laptop == agreed { guest } else { laptop };
         let edited = work.map(|(side, text)| (side, text.len()));

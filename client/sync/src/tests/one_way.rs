@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use towline_filesync::TreePath;
 
-use super::support::{Pair, barrier, just, read, request, write};
+use super::support::{Pair, barrier, barrier_request, read, request, write};
 use crate::{Direction, SyncRequest};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +27,7 @@ async fn upload_only_paths_are_never_downloaded() {
     let report = pair.pull().await;
     assert_eq!(report.lines(), Vec::<String>::new());
     assert_eq!((report.came_down, report.removed_here), (0, 0), "{report:?}");
-    assert!(!guest.join("removed").exists(), "whoever removes a directory is not disturbed");
+    assert!(!guest.join("removed").exists(), "a deleted directory is not restored");
 
     write(&laptop.join("updated"), "mine, and newer");
     pair.push().await;
@@ -112,13 +112,14 @@ async fn only_the_client_sets_directions() {
     let pair = Pair::new();
     write(&pair.laptop().join(".towignore"), "up: /sdk/\n");
     write(&pair.laptop().join("sdk/f"), "mine");
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     let handle = live.handle();
     barrier(&handle, Direction::Up).await;
     write(&pair.guest().join(".towignore"), "");
     write(&pair.guest().join("sdk/f"), "theirs");
     let path = TreePath::from_bytes(b"sdk/f").unwrap();
-    let state = request(&handle, SyncRequest { why: Some(path), ..just(Direction::Down) }).await;
+    let state =
+        request(&handle, SyncRequest { why: Some(path), ..barrier_request(Direction::Down) }).await;
     let why = "upload-only: changes in the sandbox are not downloaded";
     assert_eq!(state.why.unwrap(), why);
     let held: Vec<String> = state.held.iter().map(|(path, _)| path.to_string()).collect();

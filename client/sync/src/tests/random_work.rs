@@ -68,12 +68,13 @@ struct Work {
     /// Numbers that were deliberately overwritten or deleted, and so may be gone.
     gone: BTreeSet<u32>,
     /// Conflict copies that were reported, or created while no report was delivered.
-    told: BTreeSet<PathBuf>,
+    reported: BTreeSet<PathBuf>,
 }
 
 async fn play(seed: u64) -> u32 {
-    let (gone, told) = Default::default();
-    let mut work = Work { random: Random::new(seed), pair: Pair::quick(), written: 0, gone, told };
+    let (gone, reported) = Default::default();
+    let mut work =
+        Work { random: Random::new(seed), pair: Pair::quick(), written: 0, gone, reported };
     for _ in 0..STEPS {
         work.step().await;
     }
@@ -100,7 +101,7 @@ impl Work {
                 self.barrier(direction).await;
             }
             92..96 => self.cut().await,
-            96..98 => self.kill_here().await,
+            96..98 => self.kill_daemon().await,
             _ => self.pair.restart_guest(),
         }
     }
@@ -193,16 +194,16 @@ impl Work {
 
     async fn barrier(&mut self, direction: Direction) -> Report {
         let report = self.pair.attempt(direction, self.pair.opener()).await.unwrap();
-        self.told.extend(report.conflicts.iter().map(|(_, copy)| copy.clone()));
-        let kept = kept(self.pair.laptop());
+        self.reported.extend(report.conflicts.iter().map(|(_, copy)| copy.clone()));
+        let copies = conflict_copies(self.pair.laptop());
         if direction == Direction::Up || !report.unsettled.is_empty() {
             // The daemon continued syncing and exited before another report was requested.
-            self.told.extend(kept.iter().cloned());
+            self.reported.extend(copies.iter().cloned());
         }
         assert!(
-            kept.is_subset(&self.told),
+            copies.is_subset(&self.reported),
             "unreported conflicts: {:?}",
-            kept.difference(&self.told)
+            copies.difference(&self.reported)
         );
         report
     }
@@ -216,15 +217,15 @@ impl Work {
             _ => Err(anyhow::anyhow!("no way")),
         };
         let _ = self.pair.attempt(direction, open).await;
-        self.told.extend(kept(self.pair.laptop()));
+        self.reported.extend(conflict_copies(self.pair.laptop()));
     }
 
     /// Simulates a daemon that dies after changing both sides but before reporting or saving.
-    async fn kill_here(&mut self) {
+    async fn kill_daemon(&mut self) {
         let saved = self.pair.saved_state();
         self.cut().await;
         self.pair.restore_state(saved);
-        self.told.extend(kept(self.pair.laptop()));
+        self.reported.extend(conflict_copies(self.pair.laptop()));
     }
 
     async fn settle(&mut self) {
@@ -277,7 +278,7 @@ fn collect(folder: &Path, at: &Path, all: &mut Vec<PathBuf>) {
 }
 
 /// Returns the conflict copies.
-fn kept(laptop: &Path) -> BTreeSet<PathBuf> {
+fn conflict_copies(laptop: &Path) -> BTreeSet<PathBuf> {
     let copy = Path::new(".tow/conflicts");
     let mut all = Vec::new();
     collect(laptop, copy, &mut all);

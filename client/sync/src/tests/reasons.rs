@@ -7,7 +7,7 @@ use std::path::Path;
 
 use towline_filesync::TreePath;
 
-use super::support::{Pair, barrier, just, request, write};
+use super::support::{Pair, barrier, barrier_request, request, write};
 use crate::{Direction, SyncRequest};
 
 /// Makes a path unable to sync, and returns the file that must stay open for that.
@@ -101,7 +101,7 @@ async fn synced_pair() -> Pair {
 fn why(path: &str) -> SyncRequest {
     SyncRequest {
         why: Some(TreePath::from_bytes(path.as_bytes()).unwrap()),
-        ..just(Direction::Down)
+        ..barrier_request(Direction::Down)
     }
 }
 
@@ -110,10 +110,10 @@ async fn run_flush_and_why_give_the_same_reason() {
     for (path, label, words, cause) in CASES {
         let pair = synced_pair().await;
         let _writer = cause(pair.laptop(), pair.guest());
-        let live = pair.keep(pair.opener());
+        let live = pair.start_session(pair.opener());
         let mut run = barrier(&live.handle(), Direction::Down).await.lines();
         run.extend(barrier(&live.handle(), Direction::Up).await.lines());
-        let flush = request(&live.handle(), just(Direction::Down)).await;
+        let flush = request(&live.handle(), barrier_request(Direction::Down)).await;
         let answer = request(&live.handle(), why(path)).await.why.unwrap();
         live.end().await;
 
@@ -135,7 +135,7 @@ async fn run_flush_and_why_give_the_same_reason() {
 async fn why_tells_an_ignored_file_in_the_sandbox_from_a_missing_one() {
     let pair = synced_pair().await;
     edit(&pair.guest().join("x.o"));
-    let live = pair.keep(pair.opener());
+    let live = pair.start_session(pair.opener());
     for (path, wanted) in
         [("x.o", "stays in the sandbox: it is ignored there"), ("y.o", "on neither side")]
     {

@@ -17,7 +17,7 @@ async fn interrupted(command: impl FnOnce(&Path)) -> Pair {
     pair.push().await;
     let link: Arc<Mutex<Option<JoinHandle<()>>>> = Arc::default();
     let (guest, opened) = (pair.guest().to_owned(), link.clone());
-    let live = pair.keep(move |open| {
+    let live = pair.start_session(move |open| {
         let mut opened = opened.lock().unwrap();
         anyhow::ensure!(opened.is_none(), "the sandbox is stopped");
         let ((near, mut middle_near), (mut middle_far, far)) = (duplex(1 << 16), duplex(1 << 16));

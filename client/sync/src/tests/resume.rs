@@ -112,7 +112,7 @@ async fn an_obsolete_partial_file_is_dropped_by_the_next_batch() {
     synced.await.unwrap_err();
     let kept = pair.guest().with_file_name(".tow-stage");
     assert!(kept.exists());
-    assert_eq!(fs::read_dir(pair.guest()).unwrap().count(), 0, "it is in nobody's way");
+    assert_eq!(fs::read_dir(pair.guest()).unwrap().count(), 0, "it is not visible in the folder");
     fs::remove_file(pair.laptop().join("f")).unwrap();
     write(&pair.laptop().join("g"), b"short");
     pair.push().await;

@@ -45,7 +45,7 @@ async fn comparisons_are_pipelined_and_miss_no_concurrent_change() {
         }
     }
     let guest = pair.guest().to_owned();
-    let live = pair.keep(move |open| {
+    let live = pair.start_session(move |open| {
         let (near, middle_near) = duplex(64 << 10);
         let (middle_far, far) = duplex(64 << 10);
         serve(guest.clone(), open, far);
@@ -57,7 +57,7 @@ async fn comparisons_are_pipelined_and_miss_no_concurrent_change() {
     let report = made.await.expect("each file waits for the one before");
     assert_eq!((report.went_up, report.conflicts.len()), (0, 0), "{report:?}");
     let edited = pair.laptop().join("f00");
-    eventually("the edit comes", || read(&edited) == "edited there").await;
+    eventually("the edit arrives", || read(&edited) == "edited there").await;
     drop(handle);
     live.end().await;
 }
@@ -146,18 +146,19 @@ impl Greeted {
         known: Option<v1::FilesIndex>,
     ) -> (BTreeSet<TreePath>, v1::FilesIndex) {
         self.say(FilesKind::Scan, &v1::FilesScan { known, ..v1::FilesScan::default() }).await;
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         loop {
             let frame = self.hear().await;
             let entries = if wire::is(&frame, FilesKind::Scanned) {
                 let scanned: v1::FilesScanned = frame.decode().unwrap();
-                return (told, scanned.index.unwrap());
+                return (reported, scanned.index.unwrap());
             } else if wire::is(&frame, FilesKind::News) {
                 frame.decode::<v1::FilesNews>().unwrap().entries.unwrap_or_default()
             } else {
                 wire::expect(&frame, FilesKind::Entries, "ENTRIES").unwrap()
             };
-            told.extend(wire::entries(entries.changed).unwrap().into_iter().map(|(path, _)| path));
+            reported
+                .extend(wire::entries(entries.changed).unwrap().into_iter().map(|(path, _)| path));
         }
     }
 }
@@ -185,10 +186,10 @@ async fn the_guest_echoes_uploads_only_if_results_may_have_been_lost() {
     laptop.say(FilesKind::Ops, &ops).await;
     assert!(wire::is(&laptop.hear().await, FilesKind::Results));
     fs::write(folder.join("made"), "by a command").unwrap();
-    let (told, _) = laptop.scan(Some(empty.clone())).await;
-    assert_eq!(told, BTreeSet::from([path("made")]));
+    let (reported, _) = laptop.scan(Some(empty.clone())).await;
+    assert_eq!(reported, BTreeSet::from([path("made")]));
 
     let mut again = Greeted::new(&folder).await;
-    let (told, _) = again.scan(Some(empty)).await;
-    assert_eq!(told, BTreeSet::from(["a", "b", "made"].map(path)));
+    let (reported, _) = again.scan(Some(empty)).await;
+    assert_eq!(reported, BTreeSet::from(["a", "b", "made"].map(path)));
 }

@@ -2,7 +2,7 @@
 //! by sending false frames and by swapping directories for symlinks during operations.
 //!
 //! `TOWLINE_SIEGE_S` sets the duration.
-#![allow(clippy::print_stderr, reason = "says which round failed")]
+#![allow(clippy::print_stderr, reason = "prints the failing round")]
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -130,8 +130,8 @@ impl Pair {
         direction: Direction,
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
     ) -> anyhow::Result<Report> {
-        let live = self.keep(open);
-        let state = live.handle().request(just(direction), quiet()).await;
+        let live = self.start_session(open);
+        let state = live.handle().request(barrier_request(direction), quiet()).await;
         live.end().await;
         let state =
             state.unwrap_or_else(|| Err(anyhow::anyhow!("the session ended before the barrier")));
@@ -139,7 +139,7 @@ impl Pair {
     }
 
     /// Starts a session that syncs from the first barrier on.
-    pub(super) fn keep(
+    pub(super) fn start_session(
         &self,
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
     ) -> SyncSession {
@@ -190,14 +190,14 @@ impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener fo
 }
 
 pub(super) async fn barrier(handle: &SyncHandle, direction: Direction) -> Report {
-    request(handle, just(direction)).await.report
+    request(handle, barrier_request(direction)).await.report
 }
 
 pub(super) async fn request(handle: &SyncHandle, options: SyncRequest) -> State {
     handle.request(options, quiet()).await.unwrap().unwrap()
 }
 
-pub(super) fn just(direction: Direction) -> SyncRequest {
+pub(super) fn barrier_request(direction: Direction) -> SyncRequest {
     SyncRequest { direction, accept: Vec::new(), why: None }
 }
 

@@ -50,7 +50,7 @@ async fn withheld_files_are_released_only_by_a_user_edit_of_the_rules() {
 async fn rules_from_one_sandbox_are_not_attributed_to_the_user() {
     let first = folder().await;
     let second = first.another("second");
-    let both = [&first, &second].map(|pair| (pair, pair.keep(pair.opener())));
+    let both = [&first, &second].map(|pair| (pair, pair.start_session(pair.opener())));
     for turn in 0..6 {
         let [(writer, its), (reader, others)] = [&both[turn % 2], &both[1 - turn % 2]];
         let text = format!("# {turn}\n");

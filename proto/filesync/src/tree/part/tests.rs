@@ -66,7 +66,7 @@ fn a_partial_file_is_retained_and_resumed() {
             part.block(start, block).unwrap();
         }
     });
-    assert_eq!((starts[0], starts.len()), (has.bytes, 1 + 9), "where that ends, and the rest");
+    assert_eq!((starts[0], starts.len()), (has.bytes, 1 + 9), "the prefix's end, then the rest");
     let (file, content) = part.into_file();
     assert_eq!(content, ContentId::of(&bytes));
     let staged = stage.finish(file, 0o644, 0).unwrap();
@@ -124,7 +124,7 @@ fn partial_files_are_bounded_and_resume_once_per_version() {
         assert!(parts.to_wire().is_empty(), "it is another file by now");
     }
     keep(&mut parts, "a", RESUMABLE_BYTES_MIN - 1);
-    assert!(parts.to_wire().is_empty(), "a short one comes anew");
+    assert!(parts.to_wire().is_empty(), "a small file is not retained");
     for number in 0..2 * PARTS_MAX {
         keep(&mut parts, &format!("{number}"), RESUMABLE_BYTES_MIN);
     }
