@@ -1,8 +1,8 @@
-//! How `tow` reaches its daemon: the socket if somebody answers, else a new daemon, and a daemon of
-//! another version is asked to leave first.
+//! The client of the daemon's socket. It starts a daemon if none is running, and replaces a daemon
+//! of another version.
 //!
-//! A daemon says that it is ready on its standard output, so nothing here guesses at times; what is
-//! waited for has a bound and is named when it does not come.
+//! A starting daemon reports readiness on its standard output. Every wait for startup or for a
+//! first response has a timeout, and its error names the step that timed out.
 
 use std::fs;
 use std::io::{self, Read};
@@ -33,21 +33,21 @@ use towline_streams::{FrameReader, FrameWriter};
 use crate::VERSION;
 use crate::runtime_dir::RuntimeDir;
 
-/// Bound on finding or starting a daemon.
-const START_MAX: Duration = Duration::from_secs(15);
-/// Bound on the answer to a request; opening a stream may take a new link and ticket.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
-/// Between two looks at a daemon that another `tow` is starting.
-const LOOK: Duration = Duration::from_millis(20);
-/// Daemons that are asked to leave, or leave under us, before we give up.
+/// Timeout for finding or starting a daemon.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for the response to a request, which may need a new connection and ticket.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval for polling a daemon that another process is starting.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of attempts at a request when daemons exit or are replaced before responding.
 const REPLACEMENTS_MAX: u32 = 5;
 
-/// What a starting daemon says once its socket answers.
+/// The line that a starting daemon prints once its socket accepts connections.
 pub(super) const READY: &[u8] = b"ready\n";
-/// What a starting daemon says when another one is there.
+/// The line that a starting daemon prints if another daemon holds the lock.
 pub(super) const TAKEN: &[u8] = b"taken\n";
 
-/// A connection to the daemon for as long as something is wanted of it; dropping it ends that.
+/// A connection that keeps leased ports or a sync session alive. Dropping it ends the lease.
 #[derive(Debug)]
 pub struct Lease {
     reader: FrameReader<OwnedReadHalf>,
@@ -55,25 +55,25 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Waits until the daemon is gone.
+    /// Waits until the daemon closes the connection.
     pub async fn lost(&mut self) {
         while let Ok(Some(_)) = self.reader.next().await {}
     }
 }
 
-/// Says why there is no stream.
+/// The error of a request to the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The daemon, the control plane or the node said no.
+    /// The daemon, the control plane or the node refused the request.
     #[error(transparent)]
     Refused(#[from] TransportError),
-    /// No daemon could be reached or started, or it went away.
+    /// The daemon could not be reached or started, or it exited.
     #[error("the daemon could not be used")]
     Daemon(#[source] anyhow::Error),
 }
 
 impl OpenError {
-    /// Whether trying again may help: a daemon that died is started anew.
+    /// Returns whether a retry may succeed. A retry restarts a daemon that has died.
     pub fn may_retry(&self) -> bool {
         match self {
             Self::Refused(failure) => failure.retry,
@@ -94,40 +94,40 @@ impl From<OpenError> for towline_sdk::Error {
     }
 }
 
-/// Reaches one daemon, for one context.
+/// A client of one daemon, for one context.
 #[derive(Debug, Clone)]
 pub struct DaemonClient {
-    place: RuntimeDir,
+    runtime_dir: RuntimeDir,
     context: String,
     config: PathBuf,
-    /// What is started: `tow daemon`.
+    /// The command line that starts the daemon, by default `tow daemon`.
     program: Vec<std::ffi::OsString>,
 }
 
 impl DaemonClient {
-    /// For a context by its name; the daemon reads the same configuration file.
-    pub fn new(place: RuntimeDir, context: &str) -> anyhow::Result<Self> {
+    /// Creates a client for the named context. The daemon reads the client's configuration file.
+    pub fn new(runtime_dir: RuntimeDir, context: &str) -> anyhow::Result<Self> {
         let tow = std::env::current_exe().context("finding the path of `tow`")?;
         let program = vec![tow.into(), "daemon".into()];
-        Ok(Self { place, context: context.into(), config: config::path()?, program })
+        Ok(Self { runtime_dir, context: context.into(), config: config::path()?, program })
     }
 
-    /// Means the contexts of another configuration file.
+    /// Sets the configuration file in which the context is looked up.
     pub fn with_config(mut self, config: PathBuf) -> Self {
         self.config = config;
         self
     }
 
-    /// Starts another program than `tow daemon`.
+    /// Sets the command line that starts the daemon.
     pub fn with_program(mut self, program: Vec<std::ffi::OsString>) -> Self {
         self.program = program;
         self
     }
 
-    /// Opens a stream; afterwards its frames are those of the stream's kind. The daemon sends OPEN.
+    /// Opens a stream. The daemon sends OPEN; all later frames are passed through.
     pub async fn open(&self, open: OpenSandboxStream) -> Result<OpenedStream, OpenError> {
-        let asked = self.ask(Request::Open(open), true).await.map_err(OpenError::Daemon)?;
-        let Some((answer, reader, writer)) = asked else {
+        let response = self.request(Request::Open(open), true).await.map_err(OpenError::Daemon)?;
+        let Some((answer, reader, writer)) = response else {
             return Err(OpenError::Daemon(anyhow!("no daemon was started")));
         };
         match answer {
@@ -136,19 +136,20 @@ impl DaemonClient {
                 Ok(OpenedStream { sandbox_id, reader, writer })
             }
             Answer::Error(error) => Err(OpenError::Refused(error.into())),
-            _ => Err(OpenError::Daemon(anyhow!("the daemon answered something else"))),
+            _ => Err(OpenError::Daemon(anyhow!("unexpected response from the daemon"))),
         }
     }
 
-    /// Makes a folder and its copy in a sandbox agree; `progress` is told what is being done. The lease is
-    /// of use where the folder shall be kept.
+    /// Syncs a folder with its copy in a sandbox, and reports each stage to `progress`. The lease
+    /// matters only if the request sets `keep`.
     pub async fn sync(
         &self,
         request: SyncFolder,
         progress: impl Fn(String),
     ) -> Result<(FolderSynced, Lease), OpenError> {
-        let asked = self.ask(Request::Sync(request), true).await.map_err(OpenError::Daemon)?;
-        let Some((mut answer, mut reader, writer)) = asked else {
+        let response =
+            self.request(Request::Sync(request), true).await.map_err(OpenError::Daemon)?;
+        let Some((mut answer, mut reader, writer)) = response else {
             return Err(OpenError::Daemon(anyhow!("no daemon was started")));
         };
         loop {
@@ -156,27 +157,28 @@ impl DaemonClient {
                 Answer::Syncing(syncing) => progress(syncing.doing),
                 Answer::Synced(synced) => return Ok((synced, Lease { reader, _writer: writer })),
                 Answer::Error(error) => return Err(OpenError::Refused(error.into())),
-                _ => return Err(OpenError::Daemon(anyhow!("the daemon answered something else"))),
+                _ => return Err(OpenError::Daemon(anyhow!("unexpected response from the daemon"))),
             }
-            // The daemon bounds what it waits for; its own end is seen here.
+            // No timeout: the daemon has its own, and its exit closes the connection.
             let next =
                 reader.next().await.map_err(anyhow::Error::from).map_err(OpenError::Daemon)?;
             let next = next.and_then(|frame| frame.decode::<DaemonAnswer>().ok()?.answer);
-            answer = next.ok_or_else(|| OpenError::Daemon(anyhow!("the daemon left")))?;
+            answer = next.ok_or_else(|| OpenError::Daemon(anyhow!("the daemon exited")))?;
         }
     }
 
-    /// Has this machine's system lent to a sandbox, for as long as that runs.
+    /// Serves the host image to a sandbox for as long as the sandbox runs.
     pub async fn lend(&self, request: LendSystem) -> Result<(), OpenError> {
-        let asked = self.ask(Request::Lend(request), true).await.map_err(OpenError::Daemon)?;
-        match asked {
+        let response =
+            self.request(Request::Lend(request), true).await.map_err(OpenError::Daemon)?;
+        match response {
             Some((Answer::Opened(_), ..)) => Ok(()),
             Some((Answer::Error(error), ..)) => Err(OpenError::Refused(error.into())),
-            _ => Err(OpenError::Daemon(anyhow!("the daemon answered something else"))),
+            _ => Err(OpenError::Daemon(anyhow!("unexpected response from the daemon"))),
         }
     }
 
-    /// Publishes ports of a sandbox; leased ones until the lease ends.
+    /// Publishes ports of a sandbox. Leased ports stay published until the lease is dropped.
     pub async fn publish(
         &self,
         request: PublishPorts,
@@ -184,7 +186,7 @@ impl DaemonClient {
         self.ports(Request::Publish(request)).await
     }
 
-    /// Unpublishes ports of a sandbox; returns what is left.
+    /// Unpublishes ports of a sandbox and returns its remaining ports.
     pub async fn unpublish(
         &self,
         request: UnpublishPorts,
@@ -192,42 +194,42 @@ impl DaemonClient {
         Ok(self.ports(Request::Unpublish(request)).await?.0)
     }
 
-    /// What is published of a sandbox, or of all.
+    /// Lists the published ports of one sandbox, or of all sandboxes in the context.
     pub async fn list_ports(&self, request: ListPorts) -> Result<Vec<PublishedPort>, OpenError> {
         Ok(self.ports(Request::ListPorts(request)).await?.0)
     }
 
     async fn ports(&self, request: Request) -> Result<(Vec<PublishedPort>, Lease), OpenError> {
-        let asked = self.ask(request, true).await.map_err(OpenError::Daemon)?;
-        match asked {
+        let response = self.request(request, true).await.map_err(OpenError::Daemon)?;
+        match response {
             Some((Answer::Ports(answer), reader, writer)) => {
                 Ok((answer.ports, Lease { reader, _writer: writer }))
             }
             Some((Answer::Error(error), ..)) => Err(OpenError::Refused(error.into())),
-            _ => Err(OpenError::Daemon(anyhow!("the daemon answered something else"))),
+            _ => Err(OpenError::Daemon(anyhow!("unexpected response from the daemon"))),
         }
     }
 
-    /// What the daemon does now; `None` when there is none. Starts none.
+    /// Returns the daemon's status, or `None` if no daemon is running. Does not start one.
     pub async fn status(&self) -> anyhow::Result<Option<DaemonStatus>> {
-        match self.ask(Request::Status(DaemonStatusRequest {}), false).await? {
+        match self.request(Request::Status(DaemonStatusRequest {}), false).await? {
             Some((Answer::Status(status), ..)) => Ok(Some(status)),
-            Some(_) => bail!("the daemon answered something else"),
+            Some(_) => bail!("unexpected response from the daemon"),
             None => Ok(None),
         }
     }
 
-    /// Asks the daemon to leave; true if there was one. Streams end with it.
+    /// Stops the daemon and aborts its streams. Returns whether a daemon was running.
     pub async fn shutdown(&self) -> anyhow::Result<bool> {
-        let asked = self.ask(Request::Shutdown(DaemonShutdown {}), false).await?;
-        let Some((_, mut reader, _writer)) = asked else { return Ok(false) };
-        // The connection ends when the daemon does.
-        let gone = tokio::time::timeout(START_MAX, reader.next()).await;
-        gone.context("waiting for the daemon to leave")?.ok();
+        let response = self.request(Request::Shutdown(DaemonShutdown {}), false).await?;
+        let Some((_, mut reader, _writer)) = response else { return Ok(false) };
+        // The connection closes when the daemon exits.
+        let gone = tokio::time::timeout(START_TIMEOUT, reader.next()).await;
+        gone.context("waiting for the daemon to exit")?.ok();
         Ok(true)
     }
 
-    async fn ask(&self, request: Request, start: bool) -> anyhow::Result<Option<Asked>> {
+    async fn request(&self, request: Request, start: bool) -> anyhow::Result<Option<Response>> {
         let request = DaemonRequest {
             version: VERSION.into(),
             context: self.context.clone(),
@@ -238,49 +240,53 @@ impl DaemonClient {
         let versionless =
             matches!(request.request, Some(Request::Status(_) | Request::Shutdown(_)));
         let frame = Frame::message(FrameKind::DaemonRequest, &request);
-        let deadline = Instant::now() + START_MAX;
+        let deadline = Instant::now() + START_TIMEOUT;
         for _ in 0..REPLACEMENTS_MAX {
-            let stream = match connect(&self.place.socket()).await? {
+            let stream = match connect(&self.runtime_dir.socket()).await? {
                 Some(stream) => stream,
                 None if start => self.start(deadline).await?,
                 None => return Ok(None),
             };
-            // A daemon that left while we asked ends the connection: look for the next one.
-            let answer = tokio::time::timeout(ANSWER_MAX, exchange(stream, &frame))
+            // If the daemon exits during the request, retry with its successor.
+            let answer = tokio::time::timeout(RESPONSE_TIMEOUT, exchange(stream, &frame))
                 .await
                 .context("waiting for the daemon's answer")?;
             match answer? {
                 Some((Answer::Leaving(_), ..)) if !versionless => {}
-                Some(asked) => return Ok(Some(asked)),
+                Some(response) => return Ok(Some(response)),
                 None => {}
             }
         }
-        bail!("the daemon left {REPLACEMENTS_MAX} times without an answer; see {}", self.log())
+        bail!("the daemon exited {REPLACEMENTS_MAX} times without responding; see {}", self.log())
     }
 
-    /// Starts a daemon and connects to it, or to the one that somebody else started meanwhile.
+    /// Starts a daemon and connects to it, or to one that another process started concurrently.
     async fn start(&self, deadline: Instant) -> anyhow::Result<UnixStream> {
         loop {
-            let said = timeout_at(deadline, self.spawn()).await.with_context(|| {
+            let status = timeout_at(deadline, self.spawn()).await.with_context(|| {
                 format!("waiting for the daemon to start; see {}", self.log())
             })??;
-            if let Some(stream) = connect(&self.place.socket()).await? {
+            if let Some(stream) = connect(&self.runtime_dir.socket()).await? {
                 return Ok(stream);
             }
-            if said != TAKEN && said != READY {
-                bail!("the daemon did not start; see {}\n{}", self.log(), self.last_words());
+            if status != TAKEN && status != READY {
+                bail!("the daemon did not start; see {}\n{}", self.log(), self.log_tail());
             }
-            // Another daemon holds the lock: it is starting, or leaving.
+            // Another daemon holds the lock and is either starting or shutting down.
             if Instant::now() >= deadline {
-                bail!("another daemon holds {} and does not answer", self.place.lock().display());
+                bail!(
+                    "another daemon holds {} and does not answer",
+                    self.runtime_dir.lock().display()
+                );
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Starts the program and returns what it says.
+    /// Spawns the daemon and returns the status line that it prints.
     async fn spawn(&self) -> anyhow::Result<Vec<u8>> {
-        let log = open_log(&self.place.log()).with_context(|| format!("opening {}", self.log()))?;
+        let log =
+            open_log(&self.runtime_dir.log()).with_context(|| format!("opening {}", self.log()))?;
         let (program, args) = self.program.split_first().context("no program to start")?;
         super::descriptors::cloexec_inherited_fds();
         let mut child = Command::new(program)
@@ -293,29 +299,29 @@ impl DaemonClient {
             .with_context(|| format!("starting {}", Path::new(program).display()))?;
         let stdout = child.stdout.take().context("the daemon has no output")?;
         let mut stdout = tokio::process::ChildStdout::from_std(stdout)?;
-        let mut said = vec![0; READY.len()];
+        let mut status = vec![0; READY.len()];
         let mut len = 0;
-        while len < said.len() {
-            match stdout.read(&mut said[len..]).await? {
+        while len < status.len() {
+            match stdout.read(&mut status[len..]).await? {
                 0 => break,
                 n => len += n,
             }
         }
-        said.truncate(len);
-        if said != READY {
-            // It ends by itself; whoever started it must not leave a zombie.
+        status.truncate(len);
+        if status != READY {
+            // The process is exiting. Reap it to avoid a zombie.
             tokio::task::spawn_blocking(move || child.wait()).await??;
         }
-        Ok(said)
+        Ok(status)
     }
 
     fn log(&self) -> String {
-        self.place.log().display().to_string()
+        self.runtime_dir.log().display().to_string()
     }
 
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let mut text = String::new();
-        let read = fs::File::open(self.place.log())
+        let read = fs::File::open(self.runtime_dir.log())
             .and_then(|log| io::BufReader::new(log).take(1 << 20).read_to_string(&mut text));
         match read {
             Ok(_) => text
@@ -331,11 +337,11 @@ impl DaemonClient {
     }
 }
 
-type Asked = (Answer, FrameReader<OwnedReadHalf>, FrameWriter<OwnedWriteHalf>);
+type Response = (Answer, FrameReader<OwnedReadHalf>, FrameWriter<OwnedWriteHalf>);
 
-/// Sends a request and reads the answer; `None` when the daemon left instead.
-async fn exchange(stream: UnixStream, request: &Frame) -> anyhow::Result<Option<Asked>> {
-    let uid = stream.peer_cred().context("looking who the daemon is")?.uid();
+/// Sends a request and reads the response. Returns `None` if the daemon closed the connection.
+async fn exchange(stream: UnixStream, request: &Frame) -> anyhow::Result<Option<Response>> {
+    let uid = stream.peer_cred().context("reading the daemon's peer credentials")?.uid();
     if uid != rustix::process::geteuid().as_raw() {
         bail!("the daemon's socket is served by uid {uid}");
     }
@@ -356,7 +362,7 @@ async fn connect(socket: &Path) -> anyhow::Result<Option<UnixStream>> {
     match UnixStream::connect(socket).await {
         Ok(stream) => Ok(Some(stream)),
         Err(error) => match error.kind() {
-            // Reset: it dies at this very moment, with our connection not yet accepted.
+            // A reset means that the daemon exited before accepting this connection.
             io::ErrorKind::NotFound
             | io::ErrorKind::ConnectionRefused
             | io::ErrorKind::ConnectionReset => Ok(None),

@@ -1,4 +1,4 @@
-//! The clusters that the daemon has to do with, each with its session, links and tickets.
+//! The cache of connectors, one for each cluster that the daemon uses.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,46 +7,46 @@ use towline_sdk::session::Sessions;
 use towline_sdk::transport::Connector;
 use towline_sdk::transport::TransportError;
 
-/// Clusters at once; the oldest is forgotten first.
+/// Maximum number of cached connectors. The oldest is evicted first.
 const CLUSTERS_MAX: usize = 32;
 
-/// All of them.
+/// The sessions and connectors of all clusters.
 #[derive(Debug, Default)]
 pub(super) struct Clusters {
     sessions: Sessions,
-    known: tokio::sync::Mutex<Vec<Arc<Connector>>>,
+    connectors: tokio::sync::Mutex<Vec<Arc<Connector>>>,
 }
 
 impl Clusters {
-    /// The cluster of a context in a configuration file.
+    /// Returns the connector for a context in a configuration file.
     pub(super) async fn get(
         &self,
         config: &Path,
         context: &str,
     ) -> Result<Arc<Connector>, TransportError> {
         let session = self.sessions.get(config, context).await?;
-        let mut known = self.known.lock().await;
-        if let Some(cluster) = known.iter().find(|c| Arc::ptr_eq(c.session(), &session)) {
+        let mut connectors = self.connectors.lock().await;
+        if let Some(cluster) = connectors.iter().find(|c| Arc::ptr_eq(c.session(), &session)) {
             return Ok(Arc::clone(cluster));
         }
-        // A session that was replaced is not found again: its streams keep what they need of it.
-        known.retain(|c| c.session().context() != session.context());
-        if known.len() >= CLUSTERS_MAX {
-            known.remove(0);
+        // Evict the connector of a replaced session. Its open streams hold their own references.
+        connectors.retain(|c| c.session().context() != session.context());
+        if connectors.len() >= CLUSTERS_MAX {
+            connectors.remove(0);
         }
         let cluster = Arc::new(Connector::new(session)?);
-        known.push(Arc::clone(&cluster));
+        connectors.push(Arc::clone(&cluster));
         Ok(cluster)
     }
 
-    /// Links of all clusters.
+    /// Returns the number of connections to nodes, over all clusters.
     pub(super) async fn links(&self) -> usize {
-        self.known.lock().await.iter().map(|c| c.connections()).sum()
+        self.connectors.lock().await.iter().map(|c| c.connections()).sum()
     }
 
-    /// Says good-bye to all nodes.
+    /// Closes all connections to nodes gracefully.
     pub(super) async fn close(&self) {
-        for cluster in self.known.lock().await.iter() {
+        for cluster in self.connectors.lock().await.iter() {
             cluster.close().await;
         }
     }

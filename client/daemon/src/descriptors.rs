@@ -1,21 +1,23 @@
-//! Keeps what `tow` was given by its shell (a lock, a pipe) from living on in the daemon.
+//! Prevents descriptors that `tow` inherited, such as locks and pipes, from leaking into the
+//! daemon.
 
-#![expect(unsafe_code, reason = "a descriptor that is known only by its number")]
+#![expect(unsafe_code, reason = "borrows descriptors by number")]
 
 use std::fs;
 use std::os::fd::BorrowedFd;
 
 use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};
 
-/// Marks every descriptor beyond the standard three as not for children. What cannot be listed or
-/// marked is left as it is: that costs a descriptor, nothing more.
+/// Sets `FD_CLOEXEC` on every descriptor above 2. Errors are ignored, since the only consequence is
+/// a leaked descriptor.
 pub(super) fn cloexec_inherited_fds() {
     let Ok(entries) = fs::read_dir("/proc/self/fd") else { return };
     let numbers: Vec<i32> =
         entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
     for number in numbers.into_iter().filter(|&number| number > 2) {
-        // SAFETY: only flags of the descriptor are read and set, at once; one that was closed
-        // meanwhile (that of the listing itself is) gives EBADF.
+        // SAFETY: the borrow is used only to get and set the descriptor's flags, immediately. A
+        // descriptor that has been closed since, such as that of the listing itself, yields
+        // `EBADF`.
         let fd = unsafe { BorrowedFd::borrow_raw(number) };
         if let Ok(flags) = fcntl_getfd(fd) {
             let _ = fcntl_setfd(fd, flags | FdFlags::CLOEXEC);

@@ -1,5 +1,8 @@
-//! Folders that are kept alike with their copies in sandboxes, for as long as those run: begun by the
-//! first command there, and gone on with for those that still run if another daemon was killed.
+//! Live sync sessions between project folders and their copies in sandboxes.
+//!
+//! The first command in a sandbox starts its session, which lasts as long as the sandbox runs. If
+//! the daemon is killed, the commands that are still running restart their sessions in the next
+//! one.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -28,29 +31,30 @@ use super::clusters::Clusters;
 use super::ports::Scope;
 use super::server::answer;
 
-/// How long a leaving daemon waits for disks.
-const LEAVE_MAX: Duration = Duration::from_secs(10);
+/// Timeout for a session to flush its state at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a barrier is begun on a folder that is just being given up.
-const ATTEMPTS: u32 = 3;
+/// Maximum number of attempts at a barrier when its session ends concurrently.
+const BARRIER_ATTEMPTS_MAX: u32 = 3;
 
-/// How often whoever waits for a barrier hears that it goes on: less than any `tow` waits for a word.
-const STILL_AT_IT: Duration = Duration::from_secs(5);
+/// Interval between progress messages during a barrier. It is shorter than the response timeout of
+/// every version of `tow`.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Held paths in one answer.
+/// Maximum number of held paths in one response.
 const HELD_MAX: usize = 1000;
 
-/// All of them.
+/// The sync sessions of all folders.
 #[derive(Debug)]
 pub(super) struct Folders {
     clusters: Arc<Clusters>,
-    kept: Mutex<Vec<Kept>>,
-    /// The next daemon keeps them.
-    has_left: AtomicBool,
+    sessions: Mutex<Vec<FolderSession>>,
+    /// Set at shutdown, after which background sessions are left to the next daemon.
+    is_shut_down: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct FolderSession {
     scope: Scope,
     target: Target,
     live: Live,
@@ -58,34 +62,37 @@ struct Kept {
 
 impl Folders {
     pub(super) fn new(clusters: Arc<Clusters>) -> Self {
-        Self { clusters, kept: Mutex::default(), has_left: AtomicBool::new(false) }
+        Self { clusters, sessions: Mutex::default(), is_shut_down: AtomicBool::new(false) }
     }
 
-    /// Whether a sandbox runs whose folder is kept.
-    pub(super) async fn are_in_use(&self) -> bool {
-        self.kept.lock().await.iter().any(|kept| !kept.live.has_ended())
+    /// Returns whether any session is active.
+    pub(super) async fn is_in_use(&self) -> bool {
+        self.sessions.lock().await.iter().any(|session| !session.live.has_ended())
     }
 
-    /// Gives all of them up, everything on the disks.
-    pub(super) async fn leave(&self) {
-        self.has_left.store(true, Ordering::Relaxed);
-        let kept = std::mem::take(&mut *self.kept.lock().await);
-        let all = kept.into_iter().map(|kept| tokio::spawn(kept.live.end()));
+    /// Ends all sessions and waits for them to flush their state.
+    pub(super) async fn shutdown(&self) {
+        self.is_shut_down.store(true, Ordering::Relaxed);
+        let sessions = std::mem::take(&mut *self.sessions.lock().await);
+        let all = sessions.into_iter().map(|session| tokio::spawn(session.live.end()));
         for ended in all.collect::<Vec<_>>() {
-            let _ = timeout(LEAVE_MAX, ended).await;
+            let _ = timeout(SHUTDOWN_TIMEOUT, ended).await;
         }
     }
 
-    /// Fails if the sandbox is a fork. For a `tow` of an older version, whose command outlived an
-    /// upgrade: it would sync a fork like any other sandbox.
+    /// Fails if the sandbox is a fork.
+    ///
+    /// This guards against an older `tow` whose command outlived an upgrade, and which would sync a
+    /// fork like any other sandbox.
     pub(super) async fn refuse_fork(
         &self,
         scope: Result<Scope, TransportError>,
     ) -> Result<Scope, TransportError> {
         let scope = scope?;
-        let is_kept =
-            |kept: &Kept| kept.scope == scope && !towline_sync::is_fork(&kept.target.state);
-        if self.kept.lock().await.iter().any(is_kept) {
+        let has_session = |session: &FolderSession| {
+            session.scope == scope && !towline_sync::is_fork(&session.target.state)
+        };
+        if self.sessions.lock().await.iter().any(has_session) {
             return Ok(scope);
         }
         let cluster = self.clusters.get(&scope.config, &scope.context).await?;
@@ -107,33 +114,33 @@ impl Folders {
         }
     }
 
-    /// Makes a barrier, and says meanwhile what is being done.
+    /// Runs a sync barrier and streams its progress and result to the client.
     pub(super) async fn serve(
         &self,
         client: &mut UnixStream,
         scope: Result<Scope, TransportError>,
         wanted: SyncFolder,
     ) {
-        let (tell, mut told) = mpsc::channel(1);
-        let mut barrier = std::pin::pin!(self.barrier(scope, wanted, tell));
-        let mut last = "waiting for what is under way".to_owned();
-        let mut still = tokio::time::interval(STILL_AT_IT);
-        still.reset();
+        let (progress_tx, mut progress_rx) = mpsc::channel(1);
+        let mut barrier = std::pin::pin!(self.barrier(scope, wanted, progress_tx));
+        let mut last = "waiting for a sync in progress".to_owned();
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
+        heartbeat.reset();
         loop {
             tokio::select! {
                 done = &mut barrier => {
-                    let said = match done {
+                    let response = match done {
                         Ok(state) => Answer::Synced(synced(state)),
                         Err(failure) => Answer::Error(failure.into()),
                     };
-                    return answer(client, said).await;
+                    return answer(client, response).await;
                 }
-                Some(doing) = told.recv() => {
+                Some(doing) = progress_rx.recv() => {
                     last.clone_from(&doing);
-                    still.reset();
+                    heartbeat.reset();
                     answer(client, Answer::Syncing(FolderSyncing { doing })).await;
                 }
-                _ = still.tick() => {
+                _ = heartbeat.tick() => {
                     let doing = last.clone();
                     answer(client, Answer::Syncing(FolderSyncing { doing })).await;
                 }
@@ -141,19 +148,21 @@ impl Folders {
         }
     }
 
-    /// Keeps a folder for as long as this is waited for. What does so ends by itself where the sandbox
-    /// refuses, or is away for long: it is begun anew `every` so often.
-    pub(super) async fn keep(
+    /// Keeps a folder's session alive until this future is dropped.
+    ///
+    /// A session ends if the sandbox refuses it or stays unreachable, so it is restarted at each
+    /// `interval`.
+    pub(super) async fn keep_alive(
         &self,
         scope: Result<Scope, TransportError>,
         wanted: SyncFolder,
-        every: Duration,
+        interval: Duration,
     ) {
         loop {
-            tokio::time::sleep(every).await;
-            let (tell, _told) = mpsc::channel(1);
-            if let Err(error) = self.barrier(scope.clone(), wanted.clone(), tell).await {
-                tracing::debug!(%error, "the folder is not kept");
+            tokio::time::sleep(interval).await;
+            let (progress_tx, _progress_rx) = mpsc::channel(1);
+            if let Err(error) = self.barrier(scope.clone(), wanted.clone(), progress_tx).await {
+                tracing::debug!(%error, "could not restart the sync session");
             }
         }
     }
@@ -162,12 +171,12 @@ impl Folders {
         &self,
         scope: Result<Scope, TransportError>,
         wanted: SyncFolder,
-        tell: mpsc::Sender<String>,
+        progress_tx: mpsc::Sender<String>,
     ) -> Result<State, TransportError> {
         let scope = scope?;
         let target = Target { folder: path(wanted.folder)?, state: path(wanted.state)? };
         if wanted.pause {
-            self.give_up(&scope, &target).await;
+            self.end_session(&scope, &target).await;
             return Ok(State::default());
         }
         if wanted.keep {
@@ -176,58 +185,64 @@ impl Folders {
         }
         let wish = Wish {
             direction: if wanted.after { Direction::Down } else { Direction::Up },
-            accept: wanted.accept.iter().map(|path| below(path)).collect::<Result<_, _>>()?,
-            why: (!wanted.why.is_empty()).then(|| below(&wanted.why)).transpose()?,
+            accept: wanted.accept.iter().map(|path| tree_path(path)).collect::<Result<_, _>>()?,
+            why: (!wanted.why.is_empty()).then(|| tree_path(&wanted.why)).transpose()?,
         };
         let progress = Arc::new(move |doing| {
-            // Whoever is slow to read hears of what is done later.
-            let _ = tell.try_send(doing);
+            // Drop the update if the client is slow. It receives a later one.
+            let _ = progress_tx.try_send(doing);
         });
-        for _ in 0..ATTEMPTS {
+        for _ in 0..BARRIER_ATTEMPTS_MAX {
             if let Some(asker) = self.asker(&scope, &target, false).await
                 && let Some(state) = asker.ask(wish.clone(), progress.clone()).await
             {
                 if towline_sync::is_fork(&target.state) {
-                    // The session ends with its last asker.
+                    // The session ends when its last handle is dropped.
                     drop(asker);
-                    self.give_up(&scope, &target).await;
+                    self.end_session(&scope, &target).await;
                 }
                 return state.map_err(failure);
             }
         }
-        Err(TransportError::passing("the sandbox goes away again and again"))
+        Err(TransportError::transient("the sync session with the sandbox ended repeatedly"))
     }
 
-    /// Keeps a folder no longer, after the barriers that are under way.
-    async fn give_up(&self, scope: &Scope, target: &Target) {
-        let mut all = self.kept.lock().await;
-        let is_it = |kept: &Kept| kept.scope == *scope && kept.target == *target;
-        let given_up = all.iter().position(is_it).map(|at| all.swap_remove(at));
+    /// Ends a folder's session after the barriers in progress.
+    async fn end_session(&self, scope: &Scope, target: &Target) {
+        let mut all = self.sessions.lock().await;
+        let matches =
+            |session: &FolderSession| session.scope == *scope && session.target == *target;
+        let removed = all.iter().position(matches).map(|at| all.swap_remove(at));
         drop(all);
-        if let Some(kept) = given_up {
-            kept.live.end().await;
+        if let Some(session) = removed {
+            session.live.end().await;
         }
     }
 
-    /// `at_once`: without a barrier. `None` where nobody wants that any more.
-    async fn asker(&self, scope: &Scope, target: &Target, at_once: bool) -> Option<Asker> {
-        let mut all = self.kept.lock().await;
-        all.retain(|kept| !kept.live.has_ended());
-        if let Some(kept) = all.iter().find(|kept| kept.scope == *scope && kept.target == *target) {
-            return Some(kept.live.asker());
+    /// Returns a handle to the folder's session, starting one if necessary.
+    ///
+    /// With `background`, the session starts without waiting for a barrier. That returns `None` if
+    /// the folder is paused, the sandbox is a fork or the daemon is shutting down.
+    async fn asker(&self, scope: &Scope, target: &Target, background: bool) -> Option<Asker> {
+        let mut all = self.sessions.lock().await;
+        all.retain(|session| !session.live.has_ended());
+        if let Some(session) =
+            all.iter().find(|session| session.scope == *scope && session.target == *target)
+        {
+            return Some(session.live.asker());
         }
-        // Whoever pauses a folder, or leaves, says so first and then ends what has begun by then.
-        if at_once && (target.is_paused() || self.has_left.load(Ordering::Relaxed)) {
+        // Pause and shutdown set their flag before ending sessions, so no new session escapes.
+        if background && (target.is_paused() || self.is_shut_down.load(Ordering::Relaxed)) {
             return None;
         }
         // A fork syncs for one barrier, never in the background.
-        if at_once && towline_sync::is_fork(&target.state) {
+        if background && towline_sync::is_fork(&target.state) {
             return None;
         }
-        let way = Way { clusters: Arc::clone(&self.clusters), scope: scope.clone() };
-        let live = Live::start(target.clone(), way, at_once);
+        let opener = SandboxOpener { clusters: Arc::clone(&self.clusters), scope: scope.clone() };
+        let live = Live::start(target.clone(), opener, background);
         let asker = live.asker();
-        all.push(Kept { scope: scope.clone(), target: target.clone(), live });
+        all.push(FolderSession { scope: scope.clone(), target: target.clone(), live });
         Some(asker)
     }
 }
@@ -238,7 +253,7 @@ fn path(bytes: Vec<u8>) -> Result<PathBuf, TransportError> {
     path.is_absolute().then_some(path).ok_or_else(invalid)
 }
 
-fn below(path: &[u8]) -> Result<TreePath, TransportError> {
+fn tree_path(path: &[u8]) -> Result<TreePath, TransportError> {
     TreePath::from_bytes(path).map_err(|error| TransportError::invalid(error.to_string()))
 }
 
@@ -263,7 +278,7 @@ fn failure(error: anyhow::Error) -> TransportError {
         Ok(failure) => failure,
         Err(error) => {
             let retry = match error.downcast_ref::<SyncError>() {
-                // It has said so several times by now.
+                // The session has already retried this error several times.
                 Some(SyncError::Refused { code: StreamErrorCode::Internal, .. }) => false,
                 Some(error) => error.may_retry(),
                 None => true,
@@ -274,30 +289,30 @@ fn failure(error: anyhow::Error) -> TransportError {
     }
 }
 
-/// The way to one sandbox's files.
-struct Way {
+/// Opens sync streams to one sandbox.
+struct SandboxOpener {
     clusters: Arc<Clusters>,
     scope: Scope,
 }
 
-impl Opener for Way {
+impl Opener for SandboxOpener {
     type Reader = LinkRecv;
     type Writer = LinkSend;
 
     async fn open(
         &self,
         open: FilesOpen,
-        anew: bool,
+        refresh: bool,
     ) -> Result<Stream<LinkRecv, LinkSend>, NoStream> {
         let none = |failure: TransportError| {
-            // What was taken down with all that ran does not come back by itself.
+            // A cluster stopped by `tow down` does not come back on its own.
             let retry = failure.retry && !towline_sdk::config::is_down(&self.scope.context);
             NoStream { retry, error: failure.into() }
         };
         let open = StreamOpen { kind: Some(Kind::Files(open)), ..Default::default() };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await;
         let cluster = cluster.map_err(none)?;
-        let dialled = cluster.open_raw(self.scope.sandbox, &open, anew).await;
+        let dialled = cluster.open_raw(self.scope.sandbox, &open, refresh).await;
         let (stream, lease) = dialled.map_err(none)?;
         Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(Box::new(lease)) })
     }
@@ -311,8 +326,8 @@ mod tests {
 
     use super::*;
 
-    /// A folder, and a sandbox of a cluster that nobody knows: what keeps it ends at once.
-    fn nowhere(scratch: &tempfile::TempDir) -> (Scope, Target) {
+    /// Returns a folder and a sandbox in an unknown context, whose session ends immediately.
+    fn unreachable_target(scratch: &tempfile::TempDir) -> (Scope, Target) {
         let target =
             Target { folder: scratch.path().to_owned(), state: scratch.path().join("state") };
         let scope = Scope {
@@ -324,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_a_barrier_learns_whether_to_try_again() {
+    fn barrier_errors_are_classified_as_retryable_or_permanent() {
         let refused = |code| SyncError::Refused { code, message: "no".into() };
         let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
         let cases = [
@@ -340,15 +355,15 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_leased_is_kept_again_when_that_has_ended() {
+    async fn a_leased_session_is_restarted_after_it_ends() {
         let scratch = tempfile::tempdir().unwrap();
-        let (scope, Target { folder, state }) = nowhere(&scratch);
+        let (scope, Target { folder, state }) = unreachable_target(&scratch);
         let begun = state.join("lock");
         let bytes = |path: PathBuf| path.into_os_string().into_vec();
         let (folder, state) = (bytes(folder), bytes(state));
         let wanted = SyncFolder { keep: true, folder, state, ..SyncFolder::default() };
         let folders = Folders::new(Arc::default());
-        let keeping = folders.keep(Ok(scope), wanted, Duration::from_millis(1));
+        let keep_alive = folders.keep_alive(Ok(scope), wanted, Duration::from_millis(1));
         let thrice = async {
             for _ in 0..3 {
                 while fs::remove_file(&begun).is_err() {
@@ -357,32 +372,32 @@ mod tests {
             }
         };
         tokio::select! {
-            () = keeping => panic!("it is leased"),
-            done = timeout(Duration::from_secs(60), thrice) => done.expect("it is begun anew"),
+            () = keep_alive => panic!("`keep_alive` must not return"),
+            done = timeout(Duration::from_secs(60), thrice) => done.expect("the session restarts"),
         }
     }
 
     #[tokio::test]
     async fn no_session_is_resumed_for_a_fork() {
         let scratch = tempfile::tempdir().unwrap();
-        let (scope, target) = nowhere(&scratch);
+        let (scope, target) = unreachable_target(&scratch);
         towline_sync::mark_fork(&target.state).unwrap();
         let folders = Folders::new(Arc::default());
         assert!(folders.asker(&scope, &target, true).await.is_none());
     }
 
     #[tokio::test]
-    async fn what_is_paused_or_the_next_daemons_is_not_kept_again() {
+    async fn no_background_session_starts_when_paused_or_shutting_down() {
         let scratch = tempfile::tempdir().unwrap();
-        let (scope, target) = nowhere(&scratch);
+        let (scope, target) = unreachable_target(&scratch);
         let folders = Folders::new(Arc::default());
-        let is_kept = async || folders.asker(&scope, &target, true).await.is_some();
+        let has_session = async || folders.asker(&scope, &target, true).await.is_some();
         fs::create_dir(&target.state).unwrap();
         fs::write(target.state.join("paused"), "").unwrap();
-        assert!(!is_kept().await);
+        assert!(!has_session().await);
         fs::remove_file(target.state.join("paused")).unwrap();
-        assert!(is_kept().await);
-        folders.leave().await;
-        assert!(!is_kept().await);
+        assert!(has_session().await);
+        folders.shutdown().await;
+        assert!(!has_session().await);
     }
 }

@@ -1,8 +1,9 @@
-//! This machine's own system, lent to sandboxes on other machines whose image it is. Their nodes
-//! ask for what they lack, over a stream that is opened from here, and anew whenever it breaks.
+//! Exports this machine's system (the `local` image) to sandboxes on remote nodes.
 //!
-//! What may be read is the manifest's say, and `towline-images` reads it. Beside each manifest is
-//! noted whose it is while it is lent, so that the next daemon goes on.
+//! The daemon opens a stream to the sandbox's node and reopens it whenever it breaks. The node
+//! requests missing blocks over that stream. The manifest determines which files may be read, and
+//! `towline-images` reads them. A record next to each manifest identifies the sandbox, so that the
+//! next daemon can restore the export.
 
 mod profile;
 
@@ -29,128 +30,137 @@ use towline_sdk::config::write_private;
 use towline_sdk::env_vars;
 use towline_sdk::network::ReconnectBackoff;
 use towline_sdk::transport::TransportError;
-use towline_streams::{FrameReader, FrameWriter, answer_each};
+use towline_streams::{FrameReader, FrameWriter, serve_requests};
 
 use super::clusters::Clusters;
 use super::ports::Scope;
 use crate::MANIFEST;
 use profile::Profile;
 
-/// Questions of one node that are answered at once; each holds a block.
-const ANSWERED_MAX: usize = 32;
-/// Longest pause between two streams.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// How long a node that refuses is asked again: it may not know yet that the sandbox shall run.
-const REFUSED_MAX: Duration = Duration::from_secs(60);
-/// How long one that is out of reach is dialled, after it was of use or asked for.
-const UNREACHED_MAX: Duration = Duration::from_secs(3600);
-/// Beside a manifest.
-const NOTE: &str = "local.json";
+/// Maximum number of concurrent requests per stream. Each one holds a block in memory.
+const CONCURRENT_REQUESTS_MAX: usize = 32;
+/// Maximum delay before reopening a stream.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Time for which a refusal is retried. The node may not know yet that the sandbox should run.
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which an unreachable node is retried, from the export's last use or request.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Name of the [`ExportRecord`] file, which is stored next to the manifest.
+const RECORD_FILE: &str = "local.json";
 
-/// All sandboxes that it is lent to.
+/// The active exports of the host image, one per sandbox.
 #[derive(Debug)]
-pub(super) struct Lent {
+pub(super) struct HostImageExports {
     clusters: Arc<Clusters>,
     servers: Arc<Servers>,
-    loans: Mutex<Loans>,
+    exports: Mutex<Exports>,
 }
 
 #[derive(Debug, Default)]
-struct Loans {
+struct Exports {
     tasks: JoinSet<()>,
-    all: Vec<Loan>,
+    all: Vec<HostImageExport>,
 }
 
 #[derive(Debug)]
-struct Loan {
+struct HostImageExport {
     scope: Scope,
-    asked: watch::Sender<Instant>,
+    /// The time of the last request for this export, which restarts its timeouts.
+    requested: watch::Sender<Instant>,
     task: AbortHandle,
 }
 
-/// Manifests in use. They are large, and sandboxes that are made together have the same.
+/// The servers of the manifests in use. Manifests are large, so sandboxes with the same one share
+/// it.
 #[derive(Debug, Default)]
 struct Servers(Mutex<BTreeMap<Digest, Weak<Server>>>);
 
+/// The on-disk record of the sandbox to which a manifest is exported.
 #[derive(Debug, Serialize, Deserialize)]
-struct Note {
+struct ExportRecord {
     config: PathBuf,
     context: String,
     sandbox: String,
 }
 
-impl Lent {
+impl HostImageExports {
     pub(super) fn new(clusters: Arc<Clusters>) -> Self {
-        Self { clusters, servers: Arc::default(), loans: Mutex::default() }
+        Self { clusters, servers: Arc::default(), exports: Mutex::default() }
     }
 
-    /// Goes on where another daemon has left, by what is noted in the folders of this one.
-    pub(super) fn take_up(&self, folders: &Path) {
+    /// Restores the exports that a previous daemon recorded in the subdirectories of `folders`.
+    pub(super) fn restore(&self, folders: &Path) {
         for folder in fs::read_dir(folders).into_iter().flatten().flatten() {
-            let note = folder.path().join(NOTE);
-            let Some(note) = fs::read(&note).ok().and_then(|it| serde_json::from_slice(&it).ok())
+            let record = folder.path().join(RECORD_FILE);
+            let Some(record) =
+                fs::read(&record).ok().and_then(|it| serde_json::from_slice(&it).ok())
             else {
                 continue;
             };
-            let Note { config, context, sandbox } = note;
+            let ExportRecord { config, context, sandbox } = record;
             let Ok(sandbox) = sandbox.parse() else { continue };
-            self.go_on(Scope { config, context, sandbox }, folder.path().join(MANIFEST));
+            self.start(Scope { config, context, sandbox }, folder.path().join(MANIFEST));
         }
     }
 
-    /// Lends it to a sandbox, for as long as that runs.
-    pub(super) fn lend(&self, scope: Scope, manifest: PathBuf) -> Result<(), TransportError> {
+    /// Records and starts an export, which lasts as long as the sandbox runs.
+    pub(super) fn export(&self, scope: Scope, manifest: PathBuf) -> Result<(), TransportError> {
         let (config, context) = (scope.config.clone(), scope.context.clone());
-        let note = Note { config, context, sandbox: scope.sandbox.to_string() };
-        let note = serde_json::to_vec(&note).map_err(std::io::Error::other);
-        let noted = note.and_then(|note| write_private(&manifest.with_file_name(NOTE), &note));
-        noted.map_err(|error| {
-            let text = format!("could not note what is lent: {error}");
+        let record = ExportRecord { config, context, sandbox: scope.sandbox.to_string() };
+        let record = serde_json::to_vec(&record).map_err(std::io::Error::other);
+        let written =
+            record.and_then(|record| write_private(&manifest.with_file_name(RECORD_FILE), &record));
+        written.map_err(|error| {
+            let text = format!("could not record the host image export: {error}");
             TransportError::new(StreamErrorCode::Internal, text)
         })?;
-        self.go_on(scope, manifest);
+        self.start(scope, manifest);
         Ok(())
     }
 
-    fn go_on(&self, scope: Scope, manifest: PathBuf) {
-        let mut loans = lock(&self.loans);
-        while loans.tasks.try_join_next().is_some() {}
-        loans.all.retain(|loan| !loan.task.is_finished());
-        if let Some(loan) = loans.all.iter().find(|loan| loan.scope == scope) {
-            loan.asked.send_replace(Instant::now());
+    fn start(&self, scope: Scope, manifest: PathBuf) {
+        let mut exports = lock(&self.exports);
+        while exports.tasks.try_join_next().is_some() {}
+        exports.all.retain(|export| !export.task.is_finished());
+        if let Some(export) = exports.all.iter().find(|export| export.scope == scope) {
+            export.requested.send_replace(Instant::now());
             return;
         }
-        let (asked, told) = watch::channel(Instant::now());
+        let (requested, requests) = watch::channel(Instant::now());
         let (clusters, servers) = (Arc::clone(&self.clusters), Arc::clone(&self.servers));
-        let its = scope.clone();
-        let task = loans.tasks.spawn(async move {
-            let note = manifest.with_file_name(NOTE);
+        let task_scope = scope.clone();
+        let task = exports.tasks.spawn(async move {
+            let record = manifest.with_file_name(RECORD_FILE);
             match spawn_blocking(move || servers.open(&manifest)).await {
                 Ok(Ok(server)) => {
-                    if lend_while_wanted(&clusters, &its, &server, told).await {
-                        let _ = fs::remove_file(note);
+                    if serve_with_retries(&clusters, &task_scope, &server, requests).await {
+                        let _ = fs::remove_file(record);
                     }
                 }
-                Ok(Err(error)) => tracing::warn!(%error, sandbox = %its.sandbox, "nothing lent"),
-                Err(error) => tracing::error!(%error, "nothing lent"),
+                Ok(Err(error)) => {
+                    let sandbox = task_scope.sandbox;
+                    tracing::warn!(%error, %sandbox, "could not export the host image");
+                }
+                Err(error) => tracing::error!(%error, "could not export the host image"),
             }
         });
-        loans.all.push(Loan { scope, asked, task });
+        exports.all.push(HostImageExport { scope, requested, task });
     }
 
-    /// Whether a sandbox may ask.
+    /// Returns whether any export is active.
     pub(super) fn is_in_use(&self) -> bool {
-        lock(&self.loans).all.iter().any(|loan| !loan.task.is_finished())
+        lock(&self.exports).all.iter().any(|export| !export.task.is_finished())
     }
 
-    /// Leaves it to the next daemon.
-    pub(super) fn leave(&self) {
-        lock(&self.loans).tasks.abort_all();
+    /// Stops all exports. Their records remain for the next daemon.
+    pub(super) fn shutdown(&self) {
+        lock(&self.exports).tasks.abort_all();
     }
 }
 
 impl Servers {
-    /// One after another: reading a manifest takes as much memory again.
+    /// Opens a manifest or returns its existing server. Calls are serialised, because parsing
+    /// temporarily doubles a manifest's memory.
     fn open(&self, manifest: &Path) -> Result<Arc<Server>, LocalError> {
         let mut servers = lock(&self.0);
         servers.retain(|_, server| server.strong_count() > 0);
@@ -169,54 +179,57 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Has one stream after the other, until the sandbox is gone, or stopped, or out of reach for long.
-/// Returns whether it was refused: then only `tow` has it lent again.
-async fn lend_while_wanted(
+/// Serves the image, reconnecting until the sandbox is removed, stopped or unreachable for too
+/// long.
+///
+/// Returns whether the export was refused, in which case only `tow` may start it again.
+async fn serve_with_retries(
     clusters: &Clusters,
     scope: &Scope,
     server: &Arc<Server>,
-    mut asked: watch::Receiver<Instant>,
+    mut requested: watch::Receiver<Instant>,
 ) -> bool {
-    let (mut pauses, mut used, mut anew) =
-        (ReconnectBackoff::up_to(PAUSE_MAX), Instant::now(), false);
+    let (mut backoff, mut last_used, mut refresh) =
+        (ReconnectBackoff::up_to(MAX_BACKOFF), Instant::now(), false);
     loop {
         let began = Instant::now();
-        let ended = Box::pin(lend_once(clusters, scope, server, anew)).await;
+        let ended = Box::pin(serve_stream(clusters, scope, server, refresh)).await;
         if ended.is_ok() {
-            used = Instant::now();
+            last_used = Instant::now();
         }
-        let patience = match &ended {
-            Err(failure) if failure.retry => UNREACHED_MAX,
-            // Another ticket may do: the sandbox may have been started since.
+        let retry_timeout = match &ended {
+            Err(failure) if failure.retry => UNREACHABLE_TIMEOUT,
+            // A new ticket may work if the sandbox has been started in the meantime.
             Err(failure) => match failure.code {
-                StreamErrorCode::Ticket | StreamErrorCode::NotRunning => REFUSED_MAX,
+                StreamErrorCode::Ticket | StreamErrorCode::NotRunning => REFUSED_TIMEOUT,
                 _ => Duration::ZERO,
             },
-            Ok(()) => UNREACHED_MAX,
+            Ok(()) => UNREACHABLE_TIMEOUT,
         };
-        anew = patience == REFUSED_MAX;
-        if used.max(*asked.borrow_and_update()).elapsed() > patience {
+        refresh = retry_timeout == REFUSED_TIMEOUT;
+        if last_used.max(*requested.borrow_and_update()).elapsed() > retry_timeout {
             let failure = ended.err();
             let why = failure.as_ref().map(|failure| failure.message.as_str());
-            tracing::info!(sandbox = %scope.sandbox, why, "this system is not lent any more");
+            tracing::info!(sandbox = %scope.sandbox, why, "host image export ended");
             return failure.is_some_and(|failure| failure.code != StreamErrorCode::Internal);
         }
-        if began.elapsed() > PAUSE_MAX {
-            pauses.reset();
+        if began.elapsed() > MAX_BACKOFF {
+            backoff.reset();
         }
         tokio::select! {
-            () = pauses.after(began) => {}
-            _ = asked.changed() => pauses.reset(),
+            () = backoff.after(began) => {}
+            _ = requested.changed() => backoff.reset(),
         }
     }
 }
 
-/// Lends over one stream, until that ends; an error is a refusal, or that there is no stream.
-async fn lend_once(
+/// Serves the image over one stream until it ends. Fails if the stream cannot be opened or the node
+/// refuses it.
+async fn serve_stream(
     clusters: &Clusters,
     scope: &Scope,
     server: &Arc<Server>,
-    anew: bool,
+    refresh: bool,
 ) -> Result<(), TransportError> {
     let cluster = clusters.get(&scope.config, &scope.context).await?;
     let manifest = server.manifest().digest().to_string();
@@ -225,21 +238,22 @@ async fn lend_once(
     let profile = Profile::of(&cache, &scope.context, Arc::clone(server));
     let kind = Some(Kind::LocalImage(LocalImageOpen { manifest, profile: profile.blocks().await }));
     let open = StreamOpen { kind, ..Default::default() };
-    let (mut stream, _lease) = cluster.open_raw(scope.sandbox, &open, anew).await?;
-    let (noted, asked) = mpsc::channel(PROFILE_BLOCKS_MAX);
-    // It ends by itself after the stream, and the next one does not wait for that.
-    tokio::spawn(profile.record(asked));
-    let last = answer(server, &noted, &mut stream.reader, &mut stream.writer).await;
+    let (mut stream, _lease) = cluster.open_raw(scope.sandbox, &open, refresh).await?;
+    let (accesses, requested) = mpsc::channel(PROFILE_BLOCKS_MAX);
+    // The task ends after the stream does, without delaying the next stream.
+    tokio::spawn(profile.record(requested));
+    let last = serve_blocks(server, &accesses, &mut stream.reader, &mut stream.writer).await;
     match last.and_then(|frame| frame.decode::<StreamError>().ok()) {
         Some(refused) => Err(TransportError::new(refused.code(), refused.message)),
         None => Ok(()),
     }
 }
 
-/// Answers a node until the stream ends, or it says something else. What it asks for is `noted`.
-async fn answer<R, W>(
+/// Serves block requests and reports each to `accesses`. Returns the first frame of another kind,
+/// or `None` when the stream ends.
+async fn serve_blocks<R, W>(
     server: &Arc<Server>,
-    noted: &mpsc::Sender<LocalContentWanted>,
+    accesses: &mpsc::Sender<LocalContentWanted>,
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
 ) -> Option<Frame>
@@ -247,11 +261,11 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let answer = |frame: Frame| {
+    let handle = |frame: Frame| {
         let server = Arc::clone(server);
         let wanted = frame.decode().ok();
         if let Some(wanted) = wanted {
-            let _ = noted.try_send(wanted);
+            let _ = accesses.try_send(wanted);
         }
         async move {
             let wanted = wanted?;
@@ -259,7 +273,8 @@ where
             Some(Frame::message(FrameKind::LocalContent, &content))
         }
     };
-    answer_each(reader, writer, FrameKind::LocalContentWanted, ANSWERED_MAX, answer).await
+    serve_requests(reader, writer, FrameKind::LocalContentWanted, CONCURRENT_REQUESTS_MAX, handle)
+        .await
 }
 
 #[cfg(test)]
@@ -270,7 +285,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_gets_what_it_asks_for_until_it_refuses() {
+    async fn requests_are_served_until_the_node_sends_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let (cache, root) = (dir.path().join("cache"), dir.path().join("root"));
         fs::create_dir(&root).unwrap();
@@ -282,8 +297,8 @@ mod tests {
         let (near, far) = tokio::io::duplex(1 << 20);
         let (read, write) = tokio::io::split(near);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
-        let (noted, mut asked) = mpsc::channel(1);
-        let answering = answer(&server, &noted, &mut reader, &mut writer);
+        let (accesses, mut requested) = mpsc::channel(1);
+        let serving = serve_blocks(&server, &accesses, &mut reader, &mut writer);
         let (read, write) = tokio::io::split(far);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let node = async {
@@ -295,15 +310,15 @@ mod tests {
             writer.send_message(FrameKind::Error, &refused).await.unwrap();
             content
         };
-        let (last, content) = tokio::join!(answering, node);
+        let (last, content) = tokio::join!(serving, node);
         assert_eq!(local::unpack(&content, None).unwrap(), built.manifest.bytes());
-        assert_eq!(asked.try_recv(), Ok(LocalContentWanted::default()));
+        assert_eq!(requested.try_recv(), Ok(LocalContentWanted::default()));
         let last: StreamError = last.unwrap().decode().unwrap();
         assert_eq!(last.code(), StreamErrorCode::NotRunning);
     }
 
     #[tokio::test]
-    async fn the_next_daemon_goes_on() {
+    async fn exports_are_restored_by_the_next_daemon() {
         let folders = tempfile::tempdir().unwrap();
         let scope = Scope {
             config: folders.path().join("config.toml"),
@@ -311,13 +326,13 @@ mod tests {
             sandbox: SandboxId::from_bytes([5; 16]),
         };
         let manifest = folders.path().join("05").join(MANIFEST);
-        Lent::new(Arc::default()).lend(scope.clone(), manifest).unwrap();
-        let next = Lent::new(Arc::default());
+        HostImageExports::new(Arc::default()).export(scope.clone(), manifest).unwrap();
+        let next = HostImageExports::new(Arc::default());
         assert!(!next.is_in_use());
-        next.take_up(folders.path());
-        next.take_up(folders.path());
+        next.restore(folders.path());
+        next.restore(folders.path());
         assert!(next.is_in_use());
-        let loans = lock(&next.loans);
-        assert!(loans.all.iter().map(|loan| &loan.scope).eq([&scope]));
+        let exports = lock(&next.exports);
+        assert!(exports.all.iter().map(|export| &export.scope).eq([&scope]));
     }
 }

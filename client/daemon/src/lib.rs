@@ -1,12 +1,17 @@
-//! The laptop's background process, one per user: it holds what must go on between two `tow`s, so
-//! that the second one finds a warm link and a ticket.
+//! The per-user background process of `tow`.
 //!
-//! Reading order: `place.rs` (where its socket is), `client.rs` (how `tow` reaches and starts it),
-//! `server.rs` (accepting, idleness, leaving), `request.rs` (one stream from open to end),
-//! `clusters.rs`, `tickets.rs`, `links.rs`, `ports.rs` (what listens on the laptop), `folders.rs`
-//! (what is kept alike with a sandbox), `lent.rs` (this machine's system as an image elsewhere). It
-//! decides nothing about sandboxes and keeps no state that its death would lose: streams are taken up
-//! again by their two ends, all else from files.
+//! The daemon holds the state that outlives a single command: connections to nodes, tickets,
+//! published ports, live sync sessions and exports of the host image. It makes no decisions about
+//! sandboxes and can be killed at any time. Streams are resumed by their two ends, and everything
+//! else is restored from files or by the commands that are still running.
+//!
+//! - [`runtime_dir`]: the location of the socket, lock and log.
+//! - [`client`]: connecting to the daemon and starting it on demand.
+//! - `server`: the accept loop, request dispatch and shutdown.
+//! - `clusters`: the cached connector of each cluster.
+//! - `ports` and [`tcp`]: port forwarding.
+//! - `folders`: live sync of project folders.
+//! - `host_image`: serving this machine's system as an image to remote nodes.
 
 pub mod client;
 mod clusters;
@@ -20,8 +25,9 @@ pub mod tcp;
 
 pub use server::run;
 
-/// What `tow` and its daemon compare: another version is asked to leave and replaced.
-/// The number grows with whatever the daemon does differently.
+/// The version that `tow` and the daemon compare. A daemon of another version is replaced.
+///
+/// Increment the suffix whenever the daemon's behaviour changes.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+3");
 
 /// Name of the host image's manifest in a sandbox's state directory.

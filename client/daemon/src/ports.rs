@@ -1,11 +1,11 @@
-//! Published ports: listeners on the laptop whose connections go to a port of a sandbox.
+//! Published ports: local listeners whose traffic is forwarded to a port of a sandbox.
 //!
-//! `listen.rs` takes addresses and accepts, `datagrams.rs` serves UDP, `dial.rs` opens streams,
-//! `watch.rs` notices that a sandbox runs or is gone, `state.rs` is the file from which a daemon
-//! that was killed is taken up.
-//! A port is kept (until it is unpublished or its sandbox removed) or leased (for as long as a
-//! client stays connected). Only the kept ones are in the file; which address a port got is part of
-//! it, so that it comes back where it was.
+//! A port is either *persistent* (until it is unpublished or its sandbox is removed) or *leased*
+//! (while a client stays connected). Persistent ports are saved with the host port that they were
+//! bound to, so that the next daemon restores them at the same address.
+//!
+//! `listen` binds and accepts, `datagrams` forwards UDP, `dial` opens streams, `watch` tracks the
+//! sandbox's state, and `state` reads and writes the file.
 
 mod datagrams;
 mod dial;
@@ -22,20 +22,20 @@ use tokio::sync::{Mutex, Semaphore};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{PortMapping, PublishedPort, StreamErrorCode};
 use towline_sdk::transport::TransportError;
-use towline_streams::Memory;
+use towline_streams::MemoryBudget;
 
 use super::clusters::Clusters;
 use listen::Listening;
 use watch::Watch;
 
-/// Published ports of all sandboxes.
+/// Maximum number of published ports, over all sandboxes.
 const PORTS_MAX: usize = 256;
-/// Forwarded connections at once; further ones wait to be accepted.
+/// Maximum number of concurrent forwarded connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: u32 = 2048;
-/// Bytes of all connections in memory before each is held to little.
-const HELD_MAX: usize = 256 << 20;
+/// Total bytes buffered for all connections, above which each one gets a small window.
+const BUFFERED_BYTES_MAX: usize = 256 << 20;
 
-/// Whose ports: a sandbox of a context in a configuration file.
+/// A sandbox, qualified by its context and configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Scope {
     pub(super) config: PathBuf,
@@ -43,29 +43,29 @@ pub(super) struct Scope {
     pub(super) sandbox: SandboxId,
 }
 
-/// What was asked for.
+/// A requested mapping from a host address to a port of a sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mapping {
-    /// `None`: both loopbacks.
+    /// The address to bind. `None` means both loopback addresses.
     pub(super) host: Option<IpAddr>,
-    /// 0: any that is free.
+    /// The port to bind. 0 means any free port.
     pub(super) host_port: u16,
     pub(super) port: u16,
-    /// It takes datagrams, not connections.
+    /// Whether the protocol is UDP instead of TCP.
     pub(super) udp: bool,
 }
 
 impl Mapping {
-    /// Reads a mapping of a request.
+    /// Validates a mapping from a request.
     pub(super) fn parse(wire: &PortMapping) -> Result<Self, TransportError> {
         let wrong = |what: &str| TransportError::invalid(format!("the request has {what}"));
         let host = match wire.host.len() {
             0 => None,
             4 => <[u8; 4]>::try_from(&wire.host[..]).ok().map(IpAddr::from),
             16 => <[u8; 16]>::try_from(&wire.host[..]).ok().map(IpAddr::from),
-            _ => return Err(wrong("an address that is none")),
+            _ => return Err(wrong("an invalid address")),
         };
-        let port = |number| u16::try_from(number).map_err(|_| wrong("a port that is none"));
+        let port = |number| u16::try_from(number).map_err(|_| wrong("an invalid port"));
         let (host_port, port) = (port(wire.host_port)?, port(wire.port)?);
         Ok(Self { host, host_port, port, udp: wire.udp })
     }
@@ -80,8 +80,9 @@ impl Mapping {
         PortMapping { host, host_port, port, udp: self.udp }
     }
 
-    /// Whether this names it, when ports are to be unpublished.
-    fn names(self, other: Self) -> bool {
+    /// Returns whether this mapping selects `other` for unpublishing. An unset host or host port is
+    /// a wildcard.
+    fn selects(self, other: Self) -> bool {
         self.port == other.port
             && self.udp == other.udp
             && (self.host_port == 0 || self.host_port == other.host_port)
@@ -94,65 +95,68 @@ impl Mapping {
 struct Entry {
     scope: Scope,
     name: String,
-    asked: Mapping,
-    kept: bool,
+    requested: Mapping,
+    persistent: bool,
     leases: u32,
     connections: Arc<AtomicU32>,
     listening: Listening,
 }
 
-/// All of them.
+/// The published ports of all sandboxes.
 #[derive(Debug)]
 pub(super) struct Ports {
     clusters: Arc<Clusters>,
     file: PathBuf,
-    book: Mutex<Book>,
+    table: Mutex<Table>,
     slots: Arc<Semaphore>,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryBudget>,
     me: Weak<Self>,
 }
 
 #[derive(Debug, Default)]
-struct Book {
+struct Table {
     entries: Vec<Entry>,
     watches: Vec<Watch>,
 }
 
 impl Ports {
-    /// None published yet; `file` is where the kept ones are written.
+    /// Creates an empty table whose persistent ports are saved in `file`.
     pub(super) fn new(clusters: Arc<Clusters>, file: PathBuf) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             clusters,
             file,
-            book: Mutex::default(),
+            table: Mutex::default(),
             slots: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
-            memory: Memory::new(HELD_MAX),
+            memory: MemoryBudget::new(BUFFERED_BYTES_MAX),
             me: me.clone(),
         })
     }
 
-    /// Listens again where the file says.
-    pub(super) async fn take_up(&self) {
+    /// Republishes the persistent ports from the file.
+    pub(super) async fn restore(&self) {
         let records = match state::load(&self.file) {
             Ok(records) => records,
-            Err(error) => return tracing::warn!(%error, "published ports not taken up"),
+            Err(error) => return tracing::warn!(%error, "could not restore published ports"),
         };
-        let mut book = self.book.lock().await;
+        let mut table = self.table.lock().await;
         for record in records.into_iter().take(PORTS_MAX) {
-            match listen::bind(record.asked, record.host_port) {
-                Ok(bound) => self.add(&mut book, record.scope, record.name, record.asked, bound),
+            match listen::bind(record.requested, record.host_port) {
+                Ok(bound) => {
+                    self.add(&mut table, record.scope, record.name, record.requested, bound);
+                }
                 Err(error) => {
-                    tracing::warn!(%error, port = record.asked.port, "port not taken up");
+                    let port = record.requested.port;
+                    tracing::warn!(%error, port, "could not restore a port");
                     continue;
                 }
-            };
-            if let Some(entry) = book.entries.last_mut() {
-                entry.kept = true;
+            }
+            if let Some(entry) = table.entries.last_mut() {
+                entry.persistent = true;
             }
         }
     }
 
-    /// Publishes ports of a sandbox; those that are already are left as they are.
+    /// Publishes ports of a sandbox, reusing the listeners of those that are already published.
     pub(super) async fn publish(
         &self,
         scope: &Scope,
@@ -163,92 +167,93 @@ impl Ports {
         if let Some(mapping) = wanted.iter().find(|mapping| mapping.udp) {
             datagrams::check(&self.clusters, scope, mapping.port).await?;
         }
-        let mut book = self.book.lock().await;
-        let added = self.add_missing(&mut book, scope, name, wanted);
+        let mut table = self.table.lock().await;
+        let added = self.add_missing(&mut table, scope, name, wanted);
         if added.is_ok() {
-            for entry in &mut book.entries {
-                let times = wanted.iter().filter(|mapping| entry.is(scope, **mapping)).count();
-                entry.kept |= !leased && times > 0;
+            for entry in &mut table.entries {
+                let times =
+                    wanted.iter().filter(|mapping| entry.satisfies(scope, **mapping)).count();
+                entry.persistent |= !leased && times > 0;
                 entry.leases += u32::from(leased && times > 0);
             }
         }
-        // What was begun and is not wanted as a whole.
-        book.retain(Entry::is_wanted);
+        // If any port failed, roll back the ones that this call added.
+        table.retain(Entry::is_wanted);
         added?;
-        self.store(&book)?;
-        Ok(book.of(|entry| entry.scope == *scope))
+        self.store(&table)?;
+        Ok(table.list(|entry| entry.scope == *scope))
     }
 
     fn add_missing(
         &self,
-        book: &mut Book,
+        table: &mut Table,
         scope: &Scope,
         name: &str,
         wanted: &[Mapping],
     ) -> Result<(), TransportError> {
         for mapping in wanted {
             if mapping.port == 0 {
-                return Err(TransportError::invalid("0 is no port of a sandbox"));
+                return Err(TransportError::invalid("invalid sandbox port 0"));
             }
-            if book.entries.iter().any(|entry| entry.is(scope, *mapping)) {
+            if table.entries.iter().any(|entry| entry.satisfies(scope, *mapping)) {
                 continue;
             }
-            if book.entries.len() >= PORTS_MAX {
+            if table.entries.len() >= PORTS_MAX {
                 let text = format!("{PORTS_MAX} ports are published already");
                 return Err(TransportError::new(StreamErrorCode::Limit, text)
                     .hint("tow ports --unpublish PORT"));
             }
             let bound = listen::bind(*mapping, mapping.host_port)?;
-            self.add(book, scope.clone(), name.to_owned(), *mapping, bound);
+            self.add(table, scope.clone(), name.to_owned(), *mapping, bound);
         }
         Ok(())
     }
 
-    /// Ends a lease of these ports.
+    /// Releases one lease on each of the given ports.
     pub(super) async fn release(&self, scope: &Scope, leased: &[Mapping]) {
-        let mut book = self.book.lock().await;
+        let mut table = self.table.lock().await;
         for mapping in leased {
-            if let Some(entry) = book.entries.iter_mut().find(|e| e.is(scope, *mapping)) {
+            if let Some(entry) = table.entries.iter_mut().find(|e| e.satisfies(scope, *mapping)) {
                 entry.leases = entry.leases.saturating_sub(1);
             }
         }
-        book.retain(Entry::is_wanted);
+        table.retain(Entry::is_wanted);
     }
 
-    /// Unpublishes these ports, or all of the sandbox; connections that are open go on. Returns
-    /// what is left.
+    /// Unpublishes the given ports, or all ports of the sandbox if `which` is empty. Open
+    /// connections are unaffected. Returns the sandbox's remaining ports.
     pub(super) async fn unpublish(
         &self,
         scope: &Scope,
         which: &[Mapping],
     ) -> Result<Vec<PublishedPort>, TransportError> {
-        let mut book = self.book.lock().await;
+        let mut table = self.table.lock().await;
         let mine = |entry: &Entry| entry.scope == *scope;
         let unknown = which.iter().find(|wanted| {
-            !book.entries.iter().any(|entry| mine(entry) && wanted.names(entry.where_it_is()))
+            !table.entries.iter().any(|entry| mine(entry) && wanted.selects(entry.bound_mapping()))
         });
         if let Some(unknown) = unknown {
             let port = crate::port_label(unknown.port.into(), unknown.udp);
             let text = format!("port {port} of the sandbox is not published there");
             return Err(TransportError::new(StreamErrorCode::NotFound, text).hint("tow ports"));
         }
-        book.retain(|entry| {
-            let named =
-                which.is_empty() || which.iter().any(|wanted| wanted.names(entry.where_it_is()));
+        table.retain(|entry| {
+            let named = which.is_empty()
+                || which.iter().any(|wanted| wanted.selects(entry.bound_mapping()));
             !(mine(entry) && named)
         });
-        self.store(&book)?;
-        Ok(book.of(mine))
+        self.store(&table)?;
+        Ok(table.list(mine))
     }
 
-    /// What is published of a sandbox, or of all of a context.
+    /// Lists the published ports of one sandbox, or of all sandboxes in a context.
     pub(super) async fn list(
         &self,
         config: &std::path::Path,
         context: &str,
         sandbox: Option<SandboxId>,
     ) -> Vec<PublishedPort> {
-        self.book.lock().await.of(|entry| {
+        self.table.lock().await.list(|entry| {
             let scope = &entry.scope;
             scope.config == config
                 && scope.context == context
@@ -256,31 +261,32 @@ impl Ports {
         })
     }
 
-    /// A sandbox was removed.
+    /// Unpublishes all ports of a removed sandbox.
     async fn forget(&self, scope: &Scope) {
-        let mut book = self.book.lock().await;
-        book.retain(|entry| entry.scope != *scope);
-        if let Err(error) = self.store(&book) {
-            tracing::warn!(%error, "removed sandbox's ports");
+        let mut table = self.table.lock().await;
+        table.retain(|entry| entry.scope != *scope);
+        if let Err(error) = self.store(&table) {
+            tracing::warn!(%error, "could not save the published ports");
         }
-        tracing::info!(sandbox = %scope.sandbox, "sandbox is gone: its ports are free");
+        tracing::info!(sandbox = %scope.sandbox, "unpublished the ports of a removed sandbox");
     }
 
-    /// How many are published.
+    /// Returns the number of published ports.
     pub(super) async fn count(&self) -> usize {
-        self.book.lock().await.entries.len()
+        self.table.lock().await.entries.len()
     }
 
-    /// Whether somebody may come: a running sandbox has published ports, or connections are open.
-    pub(super) async fn are_in_use(&self) -> bool {
+    /// Returns whether a running sandbox has published ports or any connection is open.
+    pub(super) async fn is_in_use(&self) -> bool {
         self.slots.available_permits() < CONNECTIONS_MAX as usize
-            || self.book.lock().await.watches.iter().any(Watch::is_running)
+            || self.table.lock().await.watches.iter().any(Watch::is_running)
     }
 
-    /// Leaves the kept ports to the next daemon; connections that are open go on.
-    pub(super) async fn leave(&self) {
-        let mut book = self.book.lock().await;
-        book.retain(|entry| !entry.kept);
+    /// Closes the listeners of persistent ports, so that the next daemon can bind them. Open
+    /// connections are unaffected.
+    pub(super) async fn shutdown(&self) {
+        let mut table = self.table.lock().await;
+        table.retain(|entry| !entry.persistent);
     }
 
     /// Waits until no connection is open.
@@ -290,56 +296,57 @@ impl Ports {
 
     fn add(
         &self,
-        book: &mut Book,
+        table: &mut Table,
         scope: Scope,
         name: String,
-        asked: Mapping,
+        requested: Mapping,
         bound: listen::Bound,
     ) {
         let connections = Arc::<AtomicU32>::default();
-        let way = dial::Way {
+        let forwarder = dial::Forwarder {
             clusters: Arc::clone(&self.clusters),
             scope: scope.clone(),
-            port: asked.port,
+            port: requested.port,
             memory: Arc::clone(&self.memory),
             connections: Arc::clone(&connections),
         };
-        let listening = Listening::start(bound, &way, &self.slots);
-        if !book.watches.iter().any(|watch| watch.scope == scope) {
+        let listening = Listening::start(bound, &forwarder, &self.slots);
+        if !table.watches.iter().any(|watch| watch.scope == scope) {
             let watch = Watch::start(self.me.clone(), Arc::clone(&self.clusters), scope.clone());
-            book.watches.push(watch);
+            table.watches.push(watch);
         }
-        book.entries.push(Entry {
+        table.entries.push(Entry {
             scope,
             name,
-            asked,
-            kept: false,
+            requested,
+            persistent: false,
             leases: 0,
             connections,
             listening,
         });
     }
 
-    fn store(&self, book: &Book) -> Result<(), TransportError> {
-        let kept = book.entries.iter().filter(|entry| entry.kept).map(|entry| state::Record {
-            scope: entry.scope.clone(),
-            name: entry.name.clone(),
-            asked: entry.asked,
-            host_port: entry.listening.port,
-        });
-        state::store(&self.file, kept.collect()).map_err(|error| {
-            let text = format!("could not note the published ports: {error}");
+    fn store(&self, table: &Table) -> Result<(), TransportError> {
+        let persistent =
+            table.entries.iter().filter(|entry| entry.persistent).map(|entry| state::Record {
+                scope: entry.scope.clone(),
+                name: entry.name.clone(),
+                requested: entry.requested,
+                host_port: entry.listening.port,
+            });
+        state::store(&self.file, persistent.collect()).map_err(|error| {
+            let text = format!("could not save the published ports: {error}");
             TransportError::new(StreamErrorCode::Internal, text)
         })
     }
 }
 
-impl Book {
-    fn of(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<PublishedPort> {
+impl Table {
+    fn list(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<PublishedPort> {
         self.entries.iter().filter(|entry| wanted(entry)).map(Entry::to_wire).collect()
     }
 
-    /// Lets go of all other entries, and of what was there for them only.
+    /// Drops the entries that fail the predicate, and the watches that only they needed.
     fn retain(&mut self, wanted: impl Fn(&Entry) -> bool) {
         self.entries.retain(wanted);
         let entries = &self.entries;
@@ -348,28 +355,29 @@ impl Book {
 }
 
 impl Entry {
-    fn is(&self, scope: &Scope, asked: Mapping) -> bool {
-        self.scope == *scope && (self.asked == asked || self.where_it_is() == asked)
+    /// Returns whether this entry satisfies the mapping, as requested or as bound.
+    fn satisfies(&self, scope: &Scope, requested: Mapping) -> bool {
+        self.scope == *scope && (self.requested == requested || self.bound_mapping() == requested)
     }
 
     fn is_wanted(&self) -> bool {
-        self.kept || self.leases > 0
+        self.persistent || self.leases > 0
     }
 
-    fn where_it_is(&self) -> Mapping {
-        Mapping { host_port: self.listening.port, ..self.asked }
+    fn bound_mapping(&self) -> Mapping {
+        Mapping { host_port: self.listening.port, ..self.requested }
     }
 
     fn to_wire(&self) -> PublishedPort {
         PublishedPort {
             sandbox_id: self.scope.sandbox.to_vec(),
             sandbox_name: self.name.clone(),
-            asked: Some(self.asked.to_wire()),
+            asked: Some(self.requested.to_wire()),
             addresses: self.listening.addresses.iter().map(ToString::to_string).collect(),
             host_port: self.listening.port.into(),
             connections: self.connections.load(Ordering::Relaxed),
             problem: self.listening.problem.clone(),
-            leased: !self.kept,
+            leased: !self.persistent,
         }
     }
 }

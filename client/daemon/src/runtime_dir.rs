@@ -1,7 +1,7 @@
-//! Where the daemon's socket, lock and log are: a 0700 folder of this user, and nobody else's.
+//! The private directory that holds the daemon's socket, lock and log.
 //!
-//! `$XDG_RUNTIME_DIR/towline`, or `towline-<uid>` in the temp directory. In a shared temp directory
-//! somebody else may have made that name first: owner and mode are checked before it is used.
+//! The directory is `$XDG_RUNTIME_DIR/towline`, or `towline-<uid>` in the temporary directory.
+//! Another user could create the latter first, so the owner and mode are checked before use.
 
 use std::fs;
 use std::io;
@@ -10,40 +10,40 @@ use std::path::{Path, PathBuf};
 
 use towline_sdk::env_vars;
 
-/// `sun_path` has 108 bytes with the final NUL.
+/// Maximum length of a socket path: `sun_path` has 108 bytes, including the final NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// The daemon's folder, checked.
+/// The daemon's runtime directory, verified to be private to this user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeDir {
     dir: PathBuf,
 }
 
-/// Says why the folder cannot be used.
+/// The reason why a runtime directory is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeDirError {
-    /// It could not be made or looked at.
+    /// The directory could not be created or inspected.
     #[error("could not use the daemon's folder `{path}`")]
     Io {
-        /// The folder.
+        /// The path of the directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// It is not ours alone.
+    /// The path is not a directory that only this user can access.
     #[error(
         "`{path}` {wrong}: the daemon's folder must be a directory of uid {uid} with mode 0700"
     )]
     NotPrivate {
-        /// The folder.
+        /// The path of the directory.
         path: PathBuf,
-        /// What it is instead.
+        /// A description of the problem, such as "has mode 0755".
         wrong: String,
-        /// Ours.
+        /// The effective user id of this process.
         uid: u32,
     },
-    /// Too long for a Unix socket.
+    /// The socket path would exceed the limit for Unix sockets.
     #[error(
         "`{0}` is too long for a socket (107 bytes at most): set XDG_RUNTIME_DIR to a shorter folder"
     )]
@@ -51,7 +51,7 @@ pub enum RuntimeDirError {
 }
 
 impl RuntimeDir {
-    /// The folder that the environment names, made if it is not there.
+    /// Opens the directory that the environment selects, creating it if necessary.
     pub fn discover() -> Result<Self, RuntimeDirError> {
         let runtime = env_vars::get(env_vars::XDG_RUNTIME_DIR).map(PathBuf::from);
         match runtime.filter(|dir| dir.is_absolute()) {
@@ -63,7 +63,7 @@ impl RuntimeDir {
         }
     }
 
-    /// A folder by its path, made if it is not there.
+    /// Opens the directory `dir`, creating it if necessary.
     pub fn at(dir: PathBuf) -> Result<Self, RuntimeDirError> {
         let io = |source| RuntimeDirError::Io { path: dir.clone(), source };
         match fs::DirBuilder::new().mode(0o700).create(&dir) {
@@ -75,31 +75,33 @@ impl RuntimeDir {
             Err(error) => return Err(io(error)),
         }
         check(&dir)?;
-        let place = Self { dir };
-        if place.socket().as_os_str().len() > SOCKET_PATH_MAX {
-            return Err(RuntimeDirError::TooLong(place.socket()));
+        let runtime_dir = Self { dir };
+        if runtime_dir.socket().as_os_str().len() > SOCKET_PATH_MAX {
+            return Err(RuntimeDirError::TooLong(runtime_dir.socket()));
         }
-        Ok(place)
+        Ok(runtime_dir)
     }
 
-    /// The daemon's socket.
+    /// Returns the path of the daemon's socket.
     pub fn socket(&self) -> PathBuf {
         self.dir.join("daemon.sock")
     }
 
-    /// The file of published ports. Not in this folder, which does not outlive the machine's boot;
-    /// named after it, because a daemon of another folder has ports of its own.
+    /// Returns the path of the file of published ports.
+    ///
+    /// The file is in the state directory so that it survives a reboot. Its name is derived from
+    /// the runtime directory, because each daemon has its own ports.
     pub fn ports(&self) -> Result<PathBuf, env_vars::NoHome> {
         let hash = blake3::hash(self.dir.as_os_str().as_encoded_bytes()).to_hex();
         Ok(env_vars::state_dir()?.join(format!("ports-{}.json", &hash.as_str()[..16])))
     }
 
-    /// Held by the daemon that may touch the socket's name.
+    /// Returns the path of the lock file. Only the lock's holder may bind or unlink the socket.
     pub fn lock(&self) -> PathBuf {
         self.dir.join("daemon.lock")
     }
 
-    /// The daemon's stderr.
+    /// Returns the path of the log, which is the daemon's standard error.
     pub fn log(&self) -> PathBuf {
         self.dir.join("daemon.log")
     }
@@ -127,11 +129,11 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn only_a_private_directory_will_do() {
+    fn only_a_private_directory_is_accepted() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a/towline");
-        let place = RuntimeDir::at(dir.clone()).unwrap();
-        assert_eq!(place.socket(), dir.join("daemon.sock"));
+        let runtime_dir = RuntimeDir::at(dir.clone()).unwrap();
+        assert_eq!(runtime_dir.socket(), dir.join("daemon.sock"));
         RuntimeDir::at(dir.clone()).unwrap();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
         let error = RuntimeDir::at(dir.clone()).unwrap_err().to_string();

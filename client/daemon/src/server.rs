@@ -1,8 +1,9 @@
-//! The daemon's life: one per user, a task per connection, gone half an hour after its last use.
+//! The daemon's accept loop, request dispatch and shutdown.
 //!
-//! Whoever holds the lock owns the socket's name. A daemon that leaves (another version was asked
-//! for, a signal) first gives up name and lock, so that the next one can start while its last
-//! streams end.
+//! There is one daemon per user, with a task per connection. It exits after 30 idle minutes, on a
+//! signal, on request, or when a client needs another version. The holder of the lock file owns the
+//! socket path. On shutdown the daemon releases both before it drains its streams, so that its
+//! successor can start in the meantime.
 
 use std::ffi::OsString;
 use std::fs;
@@ -41,58 +42,59 @@ use super::VERSION;
 use super::client::{READY, TAKEN};
 use super::clusters::Clusters;
 use super::folders::Folders;
-use super::host_image::Lent;
+use super::host_image::HostImageExports;
 use super::ports::{Mapping, Ports, Scope};
 use crate::runtime_dir::RuntimeDir;
 
-/// Gone so long after the last use.
-const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
-/// Bound on a client's first frame.
-const REQUEST_MAX: Duration = Duration::from_secs(10);
-/// Connections at once.
+/// Time without use after which the daemon exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Timeout for a client's first frame.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent client connections.
 const CONNECTIONS_MAX: usize = 4096;
-/// How often a folder that somebody has leased is begun anew if it is not kept any more.
-const KEEP_EVERY: Duration = Duration::from_secs(60);
-/// The log begins anew when it is longer.
+/// Interval at which the sync session of a leased folder is restarted if it has ended.
+const SYNC_RESTART_INTERVAL: Duration = Duration::from_secs(60);
+/// Size in bytes above which the log is truncated.
 const LOG_MAX: u64 = 1 << 20;
 
-/// Runs the daemon until it is of no more use; says on stdout when it can be reached. Inside a
-/// multi-threaded runtime, in a process of its own.
+/// Runs the daemon until it shuts down, and reports readiness on standard output.
+///
+/// Requires a multi-threaded runtime and a dedicated process.
 pub async fn run() -> anyhow::Result<()> {
-    let place = RuntimeDir::discover()?;
-    // Not the terminal's any more: neither its signals nor its end.
+    let runtime_dir = RuntimeDir::discover()?;
+    // Detach from the terminal, so that its signals and hangup do not reach the daemon.
     let _ = rustix::process::setsid();
     let lock = fs::OpenOptions::new()
         .create(true)
         .append(true)
         .mode(0o600)
-        .open(place.lock())
-        .with_context(|| format!("opening {}", place.lock().display()))?;
+        .open(runtime_dir.lock())
+        .with_context(|| format!("opening {}", runtime_dir.lock().display()))?;
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        return say(TAKEN);
+        return report_status(TAKEN);
     }
-    let listener = bind(&place)?;
+    let listener = bind(&runtime_dir)?;
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()]
         .map(signal)
         .into_iter()
         .collect::<io::Result<Vec<_>>>()
-        .context("catching signals")?;
-    say(READY)?;
-    rustix::stdio::dup2_stdout(io::stderr()).context("leaving stdout")?;
+        .context("installing signal handlers")?;
+    report_status(READY)?;
+    rustix::stdio::dup2_stdout(io::stderr()).context("redirecting stdout")?;
     tracing::info!(version = VERSION, pid = std::process::id(), "daemon ready");
-    let ended = serve(&place, listener, lock, &mut signals).await;
-    tracing::info!("daemon left");
+    let ended = serve(&runtime_dir, listener, lock, &mut signals).await;
+    tracing::info!("daemon stopped");
     ended
 }
 
-fn say(what: &[u8]) -> anyhow::Result<()> {
+fn report_status(status: &[u8]) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
-    stdout.write_all(what).and_then(|()| stdout.flush()).context("telling that it is ready")
+    stdout.write_all(status).and_then(|()| stdout.flush()).context("reporting readiness")
 }
 
-/// Takes the socket's name, which only the lock's holder may do.
-fn bind(place: &RuntimeDir) -> anyhow::Result<UnixListener> {
-    let socket = place.socket();
+/// Binds the socket, replacing a stale one. The caller must hold the lock.
+fn bind(runtime_dir: &RuntimeDir) -> anyhow::Result<UnixListener> {
+    let socket = runtime_dir.socket();
     match fs::remove_file(&socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("removing the old {}", socket.display()));
@@ -102,51 +104,52 @@ fn bind(place: &RuntimeDir) -> anyhow::Result<UnixListener> {
     UnixListener::bind(&socket).with_context(|| format!("listening at {}", socket.display()))
 }
 
-/// What all connections share.
+/// State shared by all connections.
 #[derive(Debug)]
 struct Shared {
     clusters: Arc<Clusters>,
     ports: Arc<Ports>,
     folders: Folders,
-    lent: Lent,
+    host_image: HostImageExports,
     streams: AtomicU32,
 }
 
-/// Why the daemon leaves.
+/// The mode of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Leave {
-    /// Another version is wanted: streams end by themselves.
-    WhenIdle,
-    /// Asked to: streams end now.
-    Now,
+enum Shutdown {
+    /// Waits for open streams to end. Used when the daemon is idle or is being replaced.
+    Graceful,
+    /// Aborts open streams.
+    Immediate,
 }
 
 async fn serve(
-    place: &RuntimeDir,
+    runtime_dir: &RuntimeDir,
     listener: UnixListener,
     lock: fs::File,
     signals: &mut [Signal],
 ) -> anyhow::Result<()> {
     raise_files_limit();
     let clusters = Arc::<Clusters>::default();
-    let ports = Ports::new(Arc::clone(&clusters), place.ports()?);
-    ports.take_up().await;
+    let ports = Ports::new(Arc::clone(&clusters), runtime_dir.ports()?);
+    ports.restore().await;
     let folders = Folders::new(Arc::clone(&clusters));
-    let lent = Lent::new(Arc::clone(&clusters));
-    lent.take_up(&env_vars::state_dir()?.join("sync"));
-    let shared = Arc::new(Shared { clusters, ports, folders, lent, streams: AtomicU32::new(0) });
-    let (leave, mut leaving) = mpsc::channel(16);
+    let host_image = HostImageExports::new(Arc::clone(&clusters));
+    host_image.restore(&env_vars::state_dir()?.join("sync"));
+    let shared =
+        Arc::new(Shared { clusters, ports, folders, host_image, streams: AtomicU32::new(0) });
+    let (shutdown, mut shutdown_requests) = mpsc::channel(16);
     let mut connections = JoinSet::new();
-    let mut idle_at = Instant::now() + IDLE_MAX;
+    let mut idle_at = Instant::now() + IDLE_TIMEOUT;
     let why = loop {
         tokio::select! {
             accepted = listener.accept() => {
-                idle_at = Instant::now() + IDLE_MAX;
-                bound_log();
+                idle_at = Instant::now() + IDLE_TIMEOUT;
+                truncate_log();
                 match accepted {
-                    Ok((stream, _)) if may_connect(&stream, connections.len()) => {
-                        let (shared, leave) = (Arc::clone(&shared), leave.clone());
-                        connections.spawn(async move { connection(stream, shared, leave).await });
+                    Ok((stream, _)) if admit(&stream, connections.len()) => {
+                        let (shared, shutdown) = (Arc::clone(&shared), shutdown.clone());
+                        connections.spawn(connection(stream, shared, shutdown));
                     }
                     Ok(_) => {}
                     Err(error) => {
@@ -156,37 +159,37 @@ async fn serve(
                 }
             }
             Some(_) = connections.join_next(), if !connections.is_empty() => {
-                idle_at = Instant::now() + IDLE_MAX;
+                idle_at = Instant::now() + IDLE_TIMEOUT;
             }
             () = sleep_until(idle_at), if connections.is_empty() => {
-                let is_in_use = shared.ports.are_in_use().await
-                    || shared.folders.are_in_use().await
-                    || shared.lent.is_in_use();
+                let is_in_use = shared.ports.is_in_use().await
+                    || shared.folders.is_in_use().await
+                    || shared.host_image.is_in_use();
                 if !is_in_use {
-                    break Leave::WhenIdle;
+                    break Shutdown::Graceful;
                 }
-                idle_at = Instant::now() + IDLE_MAX;
+                idle_at = Instant::now() + IDLE_TIMEOUT;
             }
-            Some(why) = leaving.recv() => break why,
-            () = any(signals) => break Leave::Now,
+            Some(why) = shutdown_requests.recv() => break why,
+            () = any_signal(signals) => break Shutdown::Immediate,
         }
     };
     drop(listener);
-    shared.ports.leave().await;
-    shared.folders.leave().await;
-    shared.lent.leave();
-    let _ = fs::remove_file(place.socket());
+    shared.ports.shutdown().await;
+    shared.folders.shutdown().await;
+    shared.host_image.shutdown();
+    let _ = fs::remove_file(runtime_dir.socket());
     drop(lock);
-    drop(leaving); // whoever waits to be told that name and lock are free
-    tracing::info!(?why, streams = shared.streams.load(Ordering::Relaxed), "daemon leaves");
-    if why == Leave::WhenIdle {
+    drop(shutdown_requests); // wakes the tasks that wait for the socket and lock to be released
+    tracing::info!(?why, streams = shared.streams.load(Ordering::Relaxed), "daemon shutting down");
+    if why == Shutdown::Graceful {
         let ended = async {
             while connections.join_next().await.is_some() {}
             shared.ports.drained().await;
         };
         tokio::select! {
             () = ended => {}
-            () = any(signals) => {}
+            () = any_signal(signals) => {}
         }
     }
     connections.shutdown().await;
@@ -194,7 +197,7 @@ async fn serve(
     Ok(())
 }
 
-async fn any(signals: &mut [Signal]) {
+async fn any_signal(signals: &mut [Signal]) {
     let mut waiting: Vec<_> = signals.iter_mut().map(|s| Box::pin(s.recv())).collect();
     std::future::poll_fn(|cx| {
         let ready = waiting.iter_mut().any(|s| s.as_mut().poll(cx).is_ready());
@@ -203,8 +206,8 @@ async fn any(signals: &mut [Signal]) {
     .await;
 }
 
-/// Only this user's processes, and only so many.
-fn may_connect(stream: &UnixStream, connections: usize) -> bool {
+/// Returns whether to serve a connection: the peer must be this user, within the connection limit.
+fn admit(stream: &UnixStream, connections: usize) -> bool {
     let ours = rustix::process::geteuid().as_raw();
     match stream.peer_cred() {
         Ok(peer) if peer.uid() == ours && connections < CONNECTIONS_MAX => true,
@@ -219,9 +222,9 @@ fn may_connect(stream: &UnixStream, connections: usize) -> bool {
     }
 }
 
-async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender<Leave>) {
+async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sender<Shutdown>) {
     let mut reader = FrameReader::new(stream);
-    let request = match timeout(REQUEST_MAX, reader.next()).await {
+    let request = match timeout(REQUEST_TIMEOUT, reader.next()).await {
         Ok(Ok(Some(frame))) if frame.is(FrameKind::DaemonRequest) => {
             frame.decode::<DaemonRequest>()
         }
@@ -231,10 +234,10 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender
     let Ok(DaemonRequest { version, context, config, traceparent, request: Some(request) }) =
         request
     else {
-        let failure = TransportError::invalid("the request cannot be read");
+        let failure = TransportError::invalid("malformed request");
         return answer(&mut stream, Answer::Error(failure.into())).await;
     };
-    let goes_on = goes_on(&request);
+    let is_continuation = is_continuation(&request);
     match request {
         Request::Status(_) => {
             let status = shared.status().await;
@@ -242,14 +245,14 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender
         }
         Request::Shutdown(_) => {
             answer(&mut stream, Answer::Leaving(DaemonLeaving {})).await;
-            let _ = leave.send(Leave::Now).await;
-            // The client waits for the end of this connection, which comes with the daemon's.
-            tokio::time::sleep(REQUEST_MAX).await;
+            let _ = shutdown.send(Shutdown::Immediate).await;
+            // Keep the connection open: the client takes its closing as the daemon's exit.
+            tokio::time::sleep(REQUEST_TIMEOUT).await;
         }
-        _ if version != VERSION && !goes_on => {
-            tracing::info!(wanted = version, "another version is wanted");
-            let _ = leave.send(Leave::WhenIdle).await;
-            leave.closed().await; // the name and the lock are given up
+        _ if version != VERSION && !is_continuation => {
+            tracing::info!(wanted = version, "client requires another version");
+            let _ = shutdown.send(Shutdown::Graceful).await;
+            shutdown.closed().await; // the socket and the lock have been released
             answer(&mut stream, Answer::Leaving(DaemonLeaving {})).await;
         }
         Request::Publish(publish) => {
@@ -275,33 +278,34 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender
                 scope = Box::pin(shared.folders.refuse_fork(scope)).await;
             }
             let leased = sync.keep.then(|| (scope.clone(), sync.clone()));
-            let step = Span::with_remote_parent("daemon sync", &traceparent);
-            step.instrument(shared.folders.serve(&mut stream, scope, sync)).await;
-            drop(step);
+            let span = Span::with_remote_parent("daemon sync", &traceparent);
+            span.instrument(shared.folders.serve(&mut stream, scope, sync)).await;
+            drop(span);
             if let Some((scope, sync)) = leased {
-                // The client says nothing more. It asks the next daemon as soon as that can have the folder.
-                let mut nothing = [0];
+                // The lease lasts until the client disconnects. On shutdown, close the connection
+                // once the next daemon can take over the folder, so that the client reconnects.
+                let mut buffer = [0];
                 tokio::select! {
-                    _ = tokio::io::AsyncReadExt::read(&mut stream, &mut nothing) => {}
-                    () = leave.closed() => {}
-                    () = shared.folders.keep(scope, sync, KEEP_EVERY) => {}
+                    _ = tokio::io::AsyncReadExt::read(&mut stream, &mut buffer) => {}
+                    () = shutdown.closed() => {}
+                    () = shared.folders.keep_alive(scope, sync, SYNC_RESTART_INTERVAL) => {}
                 }
             }
         }
         Request::Lend(LendSystem { sandbox_id, manifest }) => {
             let manifest = PathBuf::from(OsString::from_vec(manifest));
             let scope = shared.scope(config, &context, &sandbox_id).await;
-            let said = match scope.and_then(|scope| shared.lent.lend(scope, manifest)) {
+            let response = match scope.and_then(|scope| shared.host_image.export(scope, manifest)) {
                 Ok(()) => Answer::Opened(StreamOpened { sandbox_id }),
                 Err(failure) => Answer::Error(failure.into()),
             };
-            answer(&mut stream, said).await;
+            answer(&mut stream, response).await;
         }
         Request::Open(open) => {
             shared.streams.fetch_add(1, Ordering::Relaxed);
-            let _count = Count(&shared.streams);
-            let step = Span::with_remote_parent("daemon stream", &traceparent);
-            let step = step
+            let _count = CountGuard(&shared.streams);
+            let span = Span::with_remote_parent("daemon stream", &traceparent);
+            let span = span
                 .with_attribute("context", &context)
                 .with_attribute("sandbox", &open.sandbox_name);
             let serve = async {
@@ -314,9 +318,9 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender
                 cluster.forward(pending, &mut stream, early).await;
                 Ok::<_, TransportError>(())
             };
-            let opened = step.instrument(serve).await;
+            let opened = span.instrument(serve).await;
             if let Err(failure) = opened {
-                step.set_error(&failure);
+                span.set_error(&failure);
                 tracing::info!(error = %failure, context, "stream not opened");
                 answer(&mut stream, Answer::Error(failure.into())).await;
             }
@@ -324,9 +328,11 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, leave: mpsc::Sender
     }
 }
 
-/// Whether it is what the `tow` of a command that runs asks, again and again. That is served to any
-/// version: two that both have commands running would replace each other for ever.
-fn goes_on(request: &Request) -> bool {
+/// Returns whether `tow` repeats this request on behalf of a command that is already running.
+///
+/// Such requests are served regardless of version. Otherwise two versions that both have running
+/// commands would replace each other's daemon forever.
+fn is_continuation(request: &Request) -> bool {
     match request {
         Request::Open(open) => match open.open.as_ref().and_then(|open| open.kind.as_ref()) {
             Some(Kind::Exec(exec)) => matches!(exec.how, Some(How::Resume(_))),
@@ -342,7 +348,7 @@ fn goes_on(request: &Request) -> bool {
     }
 }
 
-/// Publishes ports; a lease lasts as long as the client's connection.
+/// Publishes ports. A lease lasts as long as the client's connection.
 async fn publish(
     shared: &Shared,
     stream: &mut UnixStream,
@@ -362,9 +368,9 @@ async fn publish(
     };
     answer_ports(stream, Ok(ports)).await;
     if leased {
-        // The client says nothing more: what can be read is its end.
-        let mut nothing = [0];
-        let _ = tokio::io::AsyncReadExt::read(stream, &mut nothing).await;
+        // The client sends nothing more, so the read returns when it disconnects.
+        let mut buffer = [0];
+        let _ = tokio::io::AsyncReadExt::read(stream, &mut buffer).await;
         shared.ports.release(&scope, &wanted).await;
     }
 }
@@ -374,24 +380,24 @@ fn mappings(wire: &[PortMapping]) -> Result<Vec<Mapping>, TransportError> {
 }
 
 async fn answer_ports(stream: &mut UnixStream, ports: Result<Vec<PublishedPort>, TransportError>) {
-    let said = match ports {
+    let response = match ports {
         Ok(ports) => Answer::Ports(PublishedPorts { ports }),
         Err(failure) => Answer::Error(failure.into()),
     };
-    answer(stream, said).await;
+    answer(stream, response).await;
 }
 
-/// Each forwarded connection is a descriptor: as many as the system allows.
+/// Raises `RLIMIT_NOFILE` to the hard limit, since each forwarded connection needs a descriptor.
 fn raise_files_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Counts a stream until it ends, however it ends.
-struct Count<'a>(&'a AtomicU32);
+/// A guard that decrements the stream count when dropped.
+struct CountGuard<'a>(&'a AtomicU32);
 
-impl Drop for Count<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -401,12 +407,12 @@ pub(super) async fn answer(stream: &mut UnixStream, answer: Answer) {
     use tokio::io::AsyncWriteExt;
     let frame = Frame::message(FrameKind::DaemonAnswer, &DaemonAnswer { answer: Some(answer) });
     if let Err(error) = stream.write_all(&frame.to_bytes()).await {
-        tracing::debug!(%error, "client left before its answer");
+        tracing::debug!(%error, "client disconnected before the response");
     }
 }
 
 impl Shared {
-    /// Whose ports are meant.
+    /// Resolves the sandbox and context of a request.
     async fn scope(
         &self,
         config: Vec<u8>,
@@ -416,7 +422,7 @@ impl Shared {
         let sandbox = SandboxId::try_from(sandbox)
             .map_err(|error| TransportError::invalid(error.to_string()))?;
         let config = config_path(config)?;
-        // The current context may be another one tomorrow: its name counts.
+        // Store the resolved name, because the current context may change later.
         let cluster = self.clusters.get(&config, context).await?;
         Ok(Scope { config, context: cluster.session().name().to_owned(), sandbox })
     }
@@ -452,8 +458,8 @@ impl Shared {
     }
 }
 
-/// Begins the log anew when it is long; stderr appends, so nothing else has to know.
-fn bound_log() {
+/// Truncates the log if it exceeds [`LOG_MAX`]. Writers need no seek, as it is in append mode.
+fn truncate_log() {
     let stderr = io::stderr();
     let Ok(meta) = rustix::fs::fstat(stderr.as_fd()) else { return };
     let regular = rustix::fs::FileType::from_raw_mode(meta.st_mode).is_file();
@@ -462,7 +468,7 @@ fn bound_log() {
     }
 }
 
-/// The configuration file of a request.
+/// Parses the path of the configuration file in a request, which must be absolute.
 fn config_path(bytes: Vec<u8>) -> Result<std::path::PathBuf, TransportError> {
     use std::os::unix::ffi::OsStringExt;
     let path = std::path::PathBuf::from(std::ffi::OsString::from_vec(bytes));
@@ -480,7 +486,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_running_command_asks_for_is_served_to_any_version() {
+    fn requests_of_running_commands_are_served_to_any_version() {
         let exec = |how| Kind::Exec(v1::ExecOpen { exec_id: vec![1; 16], how: Some(how) });
         let open = |kind| {
             let open = Some(v1::StreamOpen { kind: Some(kind), ..Default::default() });
@@ -503,7 +509,7 @@ mod tests {
             (sync(false, false), false),
         ];
         for (request, expected) in cases {
-            assert_eq!(goes_on(&request), expected, "{request:?}");
+            assert_eq!(is_continuation(&request), expected, "{request:?}");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! The laptop's end of a forwarded connection: dials the sandbox, carries bytes over one link after
-//! another, and takes the connection up again whenever a link breaks.
+//! The client side of a forwarded TCP connection, which resumes on a new stream whenever the
+//! current one breaks.
 //!
-//! What is kept and acknowledged is `towline_streams::Pipe`'s. The bound here: from each break on a
-//! link is tried again for [`RESUME_MAX`]; then, or when the sandbox is gone, the local socket is
-//! reset.
+//! [`Pipe`] does the buffering and acknowledging. After each break, this module retries for up to
+//! an hour. The local socket is reset if that time runs out or the sandbox is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,86 +13,89 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::TCP_FIRST_BYTES_MAX;
 use towline_proto::v1::{self, StreamErrorCode, tcp_open::How};
 use towline_sdk::network::ReconnectBackoff;
-use towline_streams::{Attachment, FrameReader, FrameWriter, Memory, Over, Pipe, Socket};
+use towline_streams::{
+    Attachment, DetachReason, FrameReader, FrameWriter, MemoryBudget, Pipe, Socket,
+};
 
-/// How long a connection is tried that is not there yet: longer than a restart of all on the way.
-const CONNECT_MAX: Duration = Duration::from_secs(600);
-/// How long a broken link is tried again: as long as the guest agent keeps the connection.
-const RESUME_MAX: Duration = Duration::from_secs(60 * 60);
-/// How long a sandbox that does not run is tried again: its node may be taking it over.
-const NOT_RUNNING_MAX: Duration = Duration::from_secs(20);
-/// Bound on one attempt to open the stream and hear the answer.
-const OPEN_MAX: Duration = Duration::from_secs(30);
-/// Longest pause between attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Timeout for establishing a connection. It outlasts a restart of every component on the path.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for resuming a connection. It matches the time for which the guest agent retains one.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// Time for which a "not running" error is retried. A restarted node may be adopting the sandbox.
+const NOT_RUNNING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for one attempt to open a stream and receive the response.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum delay between attempts.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// What a connection goes to.
+/// The sandbox's end of a forwarded connection.
 #[derive(Debug, Clone)]
 pub enum Target {
     /// A port of the sandbox.
     Port(u16),
-    /// A connection that was announced by a forward.
+    /// A connection that a reverse forward has announced, identified by its id.
     Announced(Vec<u8>),
 }
 
-/// Says why there is no stream.
+/// A failure to open a stream.
 #[derive(Debug)]
 pub struct NoStream {
-    /// What happened.
+    /// A description of the failure.
     pub message: String,
-    /// What a program goes by.
+    /// The machine-readable category.
     pub code: StreamErrorCode,
-    /// Whether trying again may help.
+    /// Whether a retry may succeed.
     pub retry: bool,
 }
 
 /// Opens streams to one sandbox.
 pub trait Dialer {
-    /// What a stream is read from.
+    /// The read half of a stream.
     type Reader: AsyncRead + Unpin + Send;
-    /// What a stream is written to.
+    /// The write half of a stream.
     type Writer: AsyncWrite + Unpin + Send;
 
-    /// Opens a stream whose first frame holds `open`; `anew` after the ticket was refused.
+    /// Opens a stream whose first frame carries `open`. If `refresh` is set, a new ticket is
+    /// fetched.
     fn dial(
         &self,
         open: v1::TcpOpen,
-        anew: bool,
+        refresh: bool,
     ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, NoStream>> + Send;
 }
 
-/// One opened stream.
+/// An open stream to the guest.
 #[derive(Debug)]
 pub struct Stream<R, W> {
-    /// From the guest.
+    /// Frames from the guest.
     pub reader: FrameReader<R>,
-    /// To the guest.
+    /// Frames to the guest.
     pub writer: FrameWriter<W>,
-    /// What must live as long as the stream.
+    /// A guard that must live as long as the stream.
     pub held: Option<Box<dyn std::any::Any + Send>>,
 }
 
-/// How a connection ended.
+/// The outcome of a forwarded connection.
 #[derive(Debug)]
 pub enum Ended {
-    /// By one of its own ends.
+    /// One of the endpoints closed or reset the connection.
     Closed,
-    /// The other end was not there.
+    /// The guest or the node refused the connection.
     Refused(v1::StreamError),
-    /// The way to it was lost.
+    /// The connection could not be established or resumed, for the given reason.
     Lost(String),
 }
 
-/// Carries one connection to its end.
+/// Forwards `socket` to `target` until the connection ends.
 pub async fn forward<D: Dialer, S: Socket>(
     dialer: &D,
     id: [u8; 16],
     target: &Target,
     socket: S,
-    memory: &Arc<Memory>,
+    memory: &Arc<MemoryBudget>,
 ) -> Ended {
     let pipe = Pipe::new(memory);
-    let far = async {
+    let remote = async {
         let mut session = Session::new(&pipe, id, target);
         let ended = session.run(dialer).await;
         if !matches!(ended, Ended::Closed) {
@@ -101,71 +103,78 @@ pub async fn forward<D: Dialer, S: Socket>(
         }
         ended
     };
-    tokio::join!(pipe.local(socket), far).1
+    tokio::join!(pipe.local(socket), remote).1
 }
 
-/// One connection over its links.
+/// The state of one connection across its streams.
 struct Session<'a> {
     pipe: &'a Pipe,
     id: [u8; 16],
     target: &'a Target,
-    /// The guest may know it, and have some of its first bytes.
-    asked: bool,
+    /// Whether an open was attempted. The guest may then know the connection and its first bytes.
+    open_attempted: bool,
     connected: bool,
-    /// How long a broken link is tried again.
-    patience: Duration,
+    /// Timeout for resuming after a break.
+    resume_timeout: Duration,
 }
 
-/// Why one link was of no use, or not any more.
-enum Stop {
+/// The reason why a stream failed to open or ended.
+enum Interruption {
     Ended(Ended),
-    /// Try again.
+    /// A transient failure: retry.
     Broken(String),
-    /// Try again with another ticket.
+    /// The ticket was rejected: retry with a new one.
     Ticket(String),
-    /// Try again for a short while.
+    /// The sandbox is not running: retry for [`NOT_RUNNING_TIMEOUT`].
     NotRunning(String),
 }
 
 impl<'a> Session<'a> {
     fn new(pipe: &'a Pipe, id: [u8; 16], target: &'a Target) -> Self {
-        Self { pipe, id, target, asked: false, connected: false, patience: RESUME_MAX }
+        Self {
+            pipe,
+            id,
+            target,
+            open_attempted: false,
+            connected: false,
+            resume_timeout: RESUME_TIMEOUT,
+        }
     }
 
     async fn run<D: Dialer>(&mut self, dialer: &D) -> Ended {
-        let mut deadline = Instant::now() + CONNECT_MAX;
+        let mut deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut not_running = None;
-        let mut pauses = ReconnectBackoff::up_to(PAUSE_MAX);
-        let mut anew = false;
+        let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
+        let mut refresh = false;
         loop {
             let began = Instant::now();
-            let stop = match self.open(dialer, anew).await {
+            let interruption = match self.open(dialer, refresh).await {
                 Ok((attachment, mut stream)) => {
                     let Stream { reader, writer, .. } = &mut stream;
-                    let over = self.pipe.carry(attachment, reader, writer).await;
-                    // From its break on, however long it held.
-                    deadline = Instant::now() + self.patience;
+                    let reason = self.pipe.carry(attachment, reader, writer).await;
+                    // The timeout starts at the break, regardless of the connection's age.
+                    deadline = Instant::now() + self.resume_timeout;
                     not_running = None;
-                    pauses.reset();
-                    let stop = self.left(over);
-                    if matches!(stop, Stop::Ended(Ended::Closed)) {
-                        let _ = timeout(OPEN_MAX, stream.writer.finish()).await;
+                    backoff.reset();
+                    let interruption = self.on_detach(reason);
+                    if matches!(interruption, Interruption::Ended(Ended::Closed)) {
+                        let _ = timeout(OPEN_TIMEOUT, stream.writer.finish()).await;
                     }
-                    stop
+                    interruption
                 }
-                Err(stop) => stop,
+                Err(interruption) => interruption,
             };
-            let why = match stop {
-                Stop::Ended(ended) => return ended,
-                Stop::Broken(why) => why,
-                Stop::Ticket(why) => {
-                    anew = true;
+            let why = match interruption {
+                Interruption::Ended(ended) => return ended,
+                Interruption::Broken(why) => why,
+                Interruption::Ticket(why) => {
+                    refresh = true;
                     why
                 }
-                Stop::NotRunning(why) => {
-                    // Another node may have it by now.
-                    anew = true;
-                    let until = *not_running.get_or_insert(Instant::now() + NOT_RUNNING_MAX);
+                Interruption::NotRunning(why) => {
+                    // The sandbox may have moved to another node.
+                    refresh = true;
+                    let until = *not_running.get_or_insert(Instant::now() + NOT_RUNNING_TIMEOUT);
                     deadline = deadline.min(until);
                     why
                 }
@@ -174,48 +183,51 @@ impl<'a> Session<'a> {
             if Instant::now() >= deadline || !self.connected && self.pipe.is_local_ended() {
                 return Ended::Lost(why);
             }
-            pauses.after(began).await;
+            backoff.after(began).await;
         }
     }
 
-    /// Opens a stream and hears that the connection is there.
+    /// Opens a stream and waits for the guest to confirm the connection.
     async fn open<D: Dialer>(
         &mut self,
         dialer: &D,
-        anew: bool,
-    ) -> Result<(Attachment, Stream<D::Reader, D::Writer>), Stop> {
-        let is_first = !std::mem::replace(&mut self.asked, true);
+        refresh: bool,
+    ) -> Result<(Attachment, Stream<D::Reader, D::Writer>), Interruption> {
+        let is_first = !std::mem::replace(&mut self.open_attempted, true);
         let open = v1::TcpOpen { stream_id: self.id.to_vec(), how: Some(self.how()) };
         let opening = async {
-            let mut stream = dialer.dial(open, anew).await.map_err(|e| self.no_stream(e))?;
-            let first = self.answer(&mut stream, is_first).await;
+            let mut stream = dialer.dial(open, refresh).await.map_err(|e| self.on_dial_error(e))?;
+            let first = self.first_frame(&mut stream, is_first).await;
             Ok((first, stream))
         };
-        let late = || Stop::Broken("the sandbox's node did not answer".into());
-        let (first, stream) = timeout(OPEN_MAX, opening).await.map_err(|_| late())??;
+        let timed_out = || Interruption::Broken("the sandbox's node did not answer".into());
+        let (first, stream) = timeout(OPEN_TIMEOUT, opening).await.map_err(|_| timed_out())??;
         let frame = match first {
             Ok(Some(frame)) => frame,
-            Ok(None) => return Err(Stop::Broken("the stream ended".into())),
-            Err(error) => return Err(Stop::Broken(error.to_string())),
+            Ok(None) => return Err(Interruption::Broken("the stream ended".into())),
+            Err(error) => return Err(Interruption::Broken(error.to_string())),
         };
         if frame.is(FrameKind::Error) {
-            return Err(self.refused(frame.decode().unwrap_or_default()));
+            return Err(self.on_error_frame(frame.decode().unwrap_or_default()));
         }
-        let hostile = |what: String| Stop::Ended(Ended::Lost(what));
+        let protocol_error = |what: String| Interruption::Ended(Ended::Lost(what));
         if !frame.is(FrameKind::TcpConnected) {
-            return Err(hostile(format!("the guest answered with kind {}", frame.kind)));
+            return Err(protocol_error(format!("the guest answered with kind {}", frame.kind)));
         }
         let connected: v1::TcpConnected =
-            frame.decode().map_err(|error| hostile(error.to_string()))?;
+            frame.decode().map_err(|error| protocol_error(error.to_string()))?;
         let attachment = self.pipe.attach(connected.received_offset);
-        let attachment = attachment.map_err(|error| hostile(error.to_string()))?;
+        let attachment = attachment.map_err(|error| protocol_error(error.to_string()))?;
         self.connected = true;
         Ok((attachment, stream))
     }
 
-    /// Hears the guest's first frame. What is said here meanwhile follows the open, so that its answer
-    /// takes one round trip, too: only behind the first open, whose own bytes the guest surely takes.
-    async fn answer<R, W>(
+    /// Reads the guest's first frame.
+    ///
+    /// Local data that arrives in the meantime is sent right behind the open, to save a round trip.
+    /// That is safe only on the first attempt, where the guest is certain to accept the open's own
+    /// bytes.
+    async fn first_frame<R, W>(
         &self,
         stream: &mut Stream<R, W>,
         is_first: bool,
@@ -229,7 +241,7 @@ impl<'a> Session<'a> {
             tokio::select! {
                 frame = reader.next() => return frame,
                 (offset, bytes) = self.pipe.next_first(TCP_FIRST_BYTES_MAX) => {
-                    // A guest that does not listen any more has said why.
+                    // If the guest stopped reading, its error frame arrives on the reader.
                     let _ = writer.send_data(FrameKind::TcpData, offset, &bytes).await;
                 }
             }
@@ -251,35 +263,39 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn no_stream(&self, error: NoStream) -> Stop {
+    fn on_dial_error(&self, error: NoStream) -> Interruption {
         match (error.code, error.retry) {
-            (_, true) => Stop::Broken(error.message),
-            // A connection that was there may be again: its node is taking the sandbox over.
-            (StreamErrorCode::NotRunning, _) if self.connected => Stop::NotRunning(error.message),
-            _ => Stop::Ended(Ended::Lost(error.message)),
-        }
-    }
-
-    fn refused(&self, error: v1::StreamError) -> Stop {
-        match error.code() {
-            StreamErrorCode::Ticket => Stop::Ticket(error.message),
-            StreamErrorCode::NotRunning => Stop::NotRunning(error.message),
-            StreamErrorCode::Internal if self.connected => Stop::Broken(error.message),
-            // The guest forgets a connection when both ends have all.
-            StreamErrorCode::UnknownExec if self.connected && self.pipe.is_in_ended() => {
-                Stop::Ended(Ended::Closed)
+            (_, true) => Interruption::Broken(error.message),
+            // An established connection may recover once the node has adopted the sandbox.
+            (StreamErrorCode::NotRunning, _) if self.connected => {
+                Interruption::NotRunning(error.message)
             }
-            _ => Stop::Ended(Ended::Refused(error)),
+            _ => Interruption::Ended(Ended::Lost(error.message)),
         }
     }
 
-    fn left(&self, over: Over) -> Stop {
-        match over {
-            Over::Complete | Over::Reset => Stop::Ended(Ended::Closed),
-            Over::Cut => Stop::Broken("the stream ended".into()),
-            Over::TakenOver => Stop::Ended(Ended::Lost("another stream took it up".into())),
-            Over::Refused(error) => self.refused(error),
-            Over::Broken(error) => Stop::Ended(Ended::Lost(error.to_string())),
+    fn on_error_frame(&self, error: v1::StreamError) -> Interruption {
+        match error.code() {
+            StreamErrorCode::Ticket => Interruption::Ticket(error.message),
+            StreamErrorCode::NotRunning => Interruption::NotRunning(error.message),
+            StreamErrorCode::Internal if self.connected => Interruption::Broken(error.message),
+            // The guest discards a connection once both ends have received everything.
+            StreamErrorCode::UnknownExec if self.connected && self.pipe.is_in_ended() => {
+                Interruption::Ended(Ended::Closed)
+            }
+            _ => Interruption::Ended(Ended::Refused(error)),
+        }
+    }
+
+    fn on_detach(&self, reason: DetachReason) -> Interruption {
+        match reason {
+            DetachReason::Complete | DetachReason::Reset => Interruption::Ended(Ended::Closed),
+            DetachReason::Cut => Interruption::Broken("the stream ended".into()),
+            DetachReason::TakenOver => {
+                Interruption::Ended(Ended::Lost("another stream took over the connection".into()))
+            }
+            DetachReason::Refused(error) => self.on_error_frame(error),
+            DetachReason::Broken(error) => Interruption::Ended(Ended::Lost(error.to_string())),
         }
     }
 }
@@ -292,13 +308,13 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(500);
+    const TEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-    /// A link that breaks after more than [`PATIENCE`]; then there is none.
+    /// A dialer whose only stream breaks after more than [`TEST_TIMEOUT`].
     #[derive(Default)]
-    struct Once(AtomicBool);
+    struct OneShotDialer(AtomicBool);
 
-    impl Dialer for Once {
+    impl Dialer for OneShotDialer {
         type Reader = ReadHalf<DuplexStream>;
         type Writer = WriteHalf<DuplexStream>;
 
@@ -311,12 +327,12 @@ mod tests {
                 let (message, code) = ("asked again".to_owned(), StreamErrorCode::Internal);
                 return Err(NoStream { message, code, retry: false });
             }
-            let (near, far) = duplex(1 << 16);
+            let (near, remote) = duplex(1 << 16);
             tokio::spawn(async move {
-                let mut writer = FrameWriter::new(far);
+                let mut writer = FrameWriter::new(remote);
                 let connected = v1::TcpConnected::default();
                 writer.send_message(FrameKind::TcpConnected, &connected).await.unwrap();
-                tokio::time::sleep(PATIENCE + PATIENCE / 5).await;
+                tokio::time::sleep(TEST_TIMEOUT + TEST_TIMEOUT / 5).await;
             });
             let (read, write) = split(near);
             let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));
@@ -325,11 +341,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_old_connection_is_taken_up_again_as_a_young_one_is() {
-        let (pipe, target) = (Pipe::new(&Memory::new(1 << 20)), Target::Port(80));
+    async fn the_resume_timeout_starts_at_the_break() {
+        let (pipe, target) = (Pipe::new(&MemoryBudget::new(1 << 20)), Target::Port(80));
         let mut session = Session::new(&pipe, [7; 16], &target);
-        session.patience = PATIENCE;
-        let ended = session.run(&Once::default()).await;
+        session.resume_timeout = TEST_TIMEOUT;
+        let ended = session.run(&OneShotDialer::default()).await;
         assert!(matches!(&ended, Ended::Lost(why) if why == "asked again"), "{ended:?}");
     }
 }

@@ -1,8 +1,7 @@
-//! The user's configuration, `$XDG_CONFIG_HOME/towline/config.toml`: which clusters there are
-//! (contexts) and which one is meant.
+//! The user's configuration file, `$XDG_CONFIG_HOME/towline/config.toml`.
 //!
-//! Leaves talking to a cluster to `session.rs` and the project folder's file to `folder.rs`. The
-//! file is replaced as a whole and readable by its owner only; an unknown key is an error.
+//! As in a kubeconfig, a *context* names a cluster and the credentials for it, and one context is
+//! current. The file is replaced atomically and has mode 0600. Unknown keys are errors.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,11 +16,11 @@ use crate::{env_vars, human, small_file};
 /// Name of the context that `tow up` writes.
 pub const EMBEDDED: &str = "embedded";
 
-/// All contexts, and which one is current.
+/// The contents of the configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The context in use unless `TOWLINE_CONTEXT` says otherwise.
+    /// The default context. `TOWLINE_CONTEXT` overrides it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     /// Contexts by name.
@@ -29,73 +28,73 @@ pub struct Config {
     pub context: BTreeMap<String, Context>,
 }
 
-/// How one cluster is reached and who we are there.
+/// The address of one cluster and the user's credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Context {
-    /// `host:port` of a member.
+    /// `host:port` of a control plane member.
     pub endpoint: String,
-    /// The cluster's CA certificate, PEM.
+    /// Path of the cluster's CA certificate (PEM).
     pub ca_file: PathBuf,
-    /// Our certificate, PEM.
+    /// Path of the client certificate (PEM).
     pub cert_file: PathBuf,
-    /// Our key, PEM, 0600.
+    /// Path of the client's private key (PEM, mode 0600).
     pub key_file: PathBuf,
     /// The cluster's id.
     pub cluster_id: String,
 }
 
 impl Context {
-    /// Where the other members of its control plane are kept, `host:port` by line: they change
-    /// without its user.
+    /// Returns the path of the cached member list, which has one `host:port` per line. The list is
+    /// separate from the configuration because it is updated automatically.
     pub fn members_file(&self) -> PathBuf {
         self.cert_file.with_file_name("members")
     }
 }
 
-/// Says why the configuration could not be used.
+/// An error in reading, writing or querying the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// No place for it.
+    /// The configuration directory could not be determined.
     #[error(transparent)]
     NoHome(#[from] env_vars::NoHome),
     /// The file could not be read or written.
     #[error("could not {what} `{path}`")]
     Io {
-        /// `read` or `write`.
+        /// The failed operation: `read` or `write`.
         what: &'static str,
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The file is not what it should be.
+    /// The file's contents are invalid.
     #[error("`{path}` is not a valid configuration: {message}")]
     Invalid {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         message: String,
     },
-    /// A context that is not there.
+    /// The requested context does not exist.
     #[error("there is no context `{name}` in `{path}` (it has: {known})")]
     UnknownContext {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What there is.
+        /// The names of the existing contexts, separated by commas.
         known: String,
     },
 }
 
-/// Returns the file's path.
+/// Returns the path of the configuration file.
 pub fn path() -> Result<PathBuf, ConfigError> {
     Ok(env_vars::config_dir()?.join("config.toml"))
 }
 
-/// Where `tow login` keeps the key and certificates of a context.
+/// Returns the directory in which `tow login` stores the key and certificates of a context.
 pub fn login_dir(name: &str) -> Result<PathBuf, ConfigError> {
     Ok(env_vars::config_dir()?.join("contexts").join(name))
 }
@@ -111,7 +110,7 @@ pub fn is_down(context: &str) -> bool {
 }
 
 impl Config {
-    /// Reads the file; a missing one is an empty configuration.
+    /// Reads the configuration file. A missing file yields an empty configuration.
     pub fn load() -> Result<Self, ConfigError> {
         let path = path()?;
         let text = match small_file::read_config(&path) {
@@ -125,7 +124,7 @@ impl Config {
         })
     }
 
-    /// Replaces the file atomically.
+    /// Replaces the configuration file atomically.
     pub fn store(&self) -> Result<(), ConfigError> {
         let path = path()?;
         let text = toml::to_string_pretty(self).map_err(|error| ConfigError::Invalid {
@@ -139,8 +138,10 @@ impl Config {
         })
     }
 
-    /// Returns the context in use, by `name` if given, else by `TOWLINE_CONTEXT`, else the current
-    /// one; `None` when nothing is configured.
+    /// Returns the selected context and its name, or `None` if no context is selected.
+    ///
+    /// `name` takes precedence over `TOWLINE_CONTEXT`, which takes precedence over
+    /// [`Self::current`].
     pub fn selected(&self, name: Option<&str>) -> Result<Option<(String, &Context)>, ConfigError> {
         let from_env = env_vars::get(env_vars::TOWLINE_CONTEXT)
             .map(|value| value.to_string_lossy().into_owned());
@@ -164,14 +165,14 @@ impl Config {
     }
 }
 
-/// Makes a folder and its parents, 0700.
+/// Creates a directory and its missing parents with mode 0700.
 pub fn ensure_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Replaces a file atomically with bytes that only its owner may read, and makes it durable.
+/// Atomically replaces a file with one of mode 0600, and syncs the file and its directory.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let dir = path.parent().ok_or_else(|| io::Error::other("the path has no folder"))?;
+    let dir = path.parent().ok_or_else(|| io::Error::other("the path has no parent directory"))?;
     ensure_private_dir(dir)?;
     let mut file = tempfile::Builder::new().prefix(".new-").make_in(dir, |path| {
         fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
@@ -186,7 +187,7 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn two() -> Config {
+    fn two_contexts() -> Config {
         let context = |n: u32| Context {
             endpoint: format!("127.0.0.1:{n}"),
             ca_file: "/c/ca.pem".into(),
@@ -202,9 +203,9 @@ mod tests {
 
     #[test]
     fn round_trips_and_selects() {
-        let text = toml::to_string_pretty(&two()).unwrap();
+        let text = toml::to_string_pretty(&two_contexts()).unwrap();
         let config: Config = toml::from_str(&text).unwrap();
-        assert_eq!(config, two());
+        assert_eq!(config, two_contexts());
         assert_eq!(config.selected(None).unwrap().unwrap().0, "b");
         assert_eq!(config.selected(Some("a")).unwrap().unwrap().1.endpoint, "127.0.0.1:1");
         let error = config.selected(Some("c")).unwrap_err().to_string();
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_file_is_replaced_whole_and_is_0600() {
+    fn write_private_replaces_atomically_with_mode_0600() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");

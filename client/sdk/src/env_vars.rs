@@ -1,62 +1,62 @@
-//! Every environment variable that `tow` reads, and the folders that follow from them.
+//! The environment variables that the client reads, and the directories derived from them.
 //!
-//! Leaves the files inside those folders to their owners. Folders are only named here; whoever
-//! writes makes them, 0700.
+//! The functions only compute paths. The code that writes to a directory creates it, with mode
+//! 0700.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// Where the user's home is.
+/// The user's home directory.
 pub const HOME: &str = "HOME";
-/// Base of the configuration folder; `~/.config` when unset.
+/// Base directory for configuration. Defaults to `~/.config`.
 pub const XDG_CONFIG_HOME: &str = "XDG_CONFIG_HOME";
-/// Base of the data folder; `~/.local/share` when unset.
+/// Base directory for data. Defaults to `~/.local/share`.
 pub const XDG_DATA_HOME: &str = "XDG_DATA_HOME";
-/// Base of the cache folder; `~/.cache` when unset.
+/// Base directory for caches. Defaults to `~/.cache`.
 pub const XDG_CACHE_HOME: &str = "XDG_CACHE_HOME";
-/// Base of the state folder; `~/.local/state` when unset.
+/// Base directory for state. Defaults to `~/.local/state`.
 pub const XDG_STATE_HOME: &str = "XDG_STATE_HOME";
-/// Base of the runtime folder; a 0700 folder in the temp directory when unset.
+/// Base directory for the daemon's socket. If unset, a private temporary directory is used.
 pub const XDG_RUNTIME_DIR: &str = "XDG_RUNTIME_DIR";
-/// Uses this context instead of the current one.
+/// The context to use instead of the current one.
 pub const TOWLINE_CONTEXT: &str = "TOWLINE_CONTEXT";
-/// Cache folder (guest kernels, image layers) instead of `$XDG_CACHE_HOME/towline`.
+/// Cache directory for guest kernels and image layers. Defaults to `$XDG_CACHE_HOME/towline`.
 pub const TOWLINE_CACHE: &str = "TOWLINE_CACHE";
-/// Image of new sandboxes, over the folder's `towline.toml`.
+/// The image for new sandboxes. Overrides the project's `towline.toml`.
 pub const TOWLINE_IMAGE: &str = "TOWLINE_IMAGE";
-/// Hides progress when set and not empty.
+/// Disables progress output if set and not empty.
 pub const TOWLINE_NO_PROGRESS: &str = "TOWLINE_NO_PROGRESS";
-/// `auto`, `kvm` or `tcg`: how the embedded node runs its microVMs.
+/// The accelerator for the embedded node's microVMs: `auto`, `kvm` or `tcg`.
 pub const TOWLINE_ACCEL: &str = "TOWLINE_ACCEL";
-/// `off`: the embedded node boots each sandbox instead of starting from a saved guest.
+/// If `off`, the embedded node boots each sandbox instead of restoring a template.
 pub const TOWLINE_WARM: &str = "TOWLINE_WARM";
-/// `1` allows `--isolation process` on the embedded node, which must then run as root.
+/// If `1`, the embedded node allows `--isolation process`. It must then run as root.
 pub const TOWLINE_ISOLATION_PROCESS: &str = "TOWLINE_ISOLATION_PROCESS";
-/// Seconds without a packet (3 to 30) after which the daemon redials a node; 30 when unset.
+/// Idle timeout of connections to nodes, in seconds (3 to 30). Defaults to 30.
 pub const TOWLINE_LINK_TIMEOUT: &str = "TOWLINE_LINK_TIMEOUT";
-/// The static guest agent, instead of the file beside `tow`.
+/// The congestion controller for data sent to nodes: `towline` (the default) or `cubic`.
+pub const TOWLINE_CONGESTION: &str = towline_link::congestion::CONGESTION_VARIABLE;
+/// Path of the statically linked guest agent. Defaults to the file next to `tow`.
 pub const TOWLINE_GUEST_AGENT: &str = "TOWLINE_GUEST_AGENT";
-/// Folder of docker's configuration instead of `~/.docker`, for registry logins.
+/// Docker's configuration directory, read for registry credentials. Defaults to `~/.docker`.
 pub const DOCKER_CONFIG: &str = "DOCKER_CONFIG";
-/// podman's file of registry logins, instead of `containers/auth.json` in the runtime folder.
+/// Podman's registry credentials. Defaults to `$XDG_RUNTIME_DIR/containers/auth.json`.
 pub const REGISTRY_AUTH_FILE: &str = "REGISTRY_AUTH_FILE";
-/// Seconds since 1970 that later times become in a saved image (reproducible-builds.org).
+/// Unix time to which timestamps in a saved image are clamped (reproducible-builds.org).
 pub const SOURCE_DATE_EPOCH: &str = "SOURCE_DATE_EPOCH";
-/// The step of a trace that `tow` is run in, as `traceparent` of W3C; its own steps go on from there.
+/// The W3C `traceparent` of the span under which `tow` records its own spans.
 pub const TRACEPARENT: &str = "TRACEPARENT";
-/// Hides colour when set and not empty (no-color.org).
+/// Disables colour if set and not empty (no-color.org).
 pub const NO_COLOR: &str = "NO_COLOR";
 
-/// Returns the variable unless it is unset or empty.
+/// Returns the value of a variable, or `None` if it is unset or empty.
 pub fn get(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// Says that a needed variable is missing.
+/// The error returned when neither an XDG variable nor `HOME` is an absolute path.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "neither {0} nor HOME is set to an absolute path, so there is no place for Towline's files"
-)]
+#[error("cannot locate Towline's files: neither {0} nor HOME is set to an absolute path")]
 pub struct NoHome(&'static str);
 
 fn base(variable: &'static str, below_home: &str) -> Result<PathBuf, NoHome> {
@@ -68,22 +68,22 @@ fn base(variable: &'static str, below_home: &str) -> Result<PathBuf, NoHome> {
     Ok(home.join(below_home))
 }
 
-/// Returns `$XDG_CONFIG_HOME/towline`: contexts and client keys.
+/// Returns `$XDG_CONFIG_HOME/towline`, which holds contexts and client keys.
 pub fn config_dir() -> Result<PathBuf, NoHome> {
     Ok(base(XDG_CONFIG_HOME, ".config")?.join("towline"))
 }
 
-/// Returns `$XDG_DATA_HOME/towline`: the embedded cluster's member and node.
+/// Returns `$XDG_DATA_HOME/towline`, which holds the data of the embedded cluster.
 pub fn data_dir() -> Result<PathBuf, NoHome> {
     Ok(base(XDG_DATA_HOME, ".local/share")?.join("towline"))
 }
 
-/// Returns `$XDG_STATE_HOME/towline`: what is known of folders and their sandboxes.
+/// Returns `$XDG_STATE_HOME/towline`, which holds sync state and published ports.
 pub fn state_dir() -> Result<PathBuf, NoHome> {
     Ok(base(XDG_STATE_HOME, ".local/state")?.join("towline"))
 }
 
-/// Returns the cache of guest kernels and image layers.
+/// Returns the cache directory for guest kernels and image layers.
 pub fn cache_dir() -> Result<PathBuf, NoHome> {
     match get(TOWLINE_CACHE) {
         Some(path) => Ok(std::path::absolute(&path).unwrap_or_else(|_| path.into())),

@@ -1,9 +1,9 @@
-//! Tables, sizes and ages as people read them. Nothing here depends on colour.
+//! Plain-text formatting of tables, sizes and durations.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Lays rows out in columns; the first row is the heading. Control characters are made visible, so
-/// that no name can drive the terminal.
+/// Aligns rows in columns and returns one line per row, starting with the heading row. Cells pass
+/// through [`printable`], so they cannot inject terminal escape sequences.
 pub fn table(rows: &[Vec<String>]) -> Vec<String> {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let cells: Vec<Vec<String>> =
@@ -24,12 +24,12 @@ fn line(row: &[String], widths: &[usize]) -> String {
     text.trim_end().to_owned()
 }
 
-/// Replaces control characters.
+/// Replaces each control character with U+FFFD.
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
-/// Returns text of at most `max` characters, with a mark where something is left out.
+/// Truncates text to `max` characters, ending it with an ellipsis if it was longer.
 pub fn shortened(text: &str, max: usize) -> String {
     match text.char_indices().nth(max) {
         None => text.to_owned(),
@@ -37,17 +37,17 @@ pub fn shortened(text: &str, max: usize) -> String {
     }
 }
 
-/// Returns as much of an input as an error message may repeat.
+/// Returns a [`printable`] prefix of at most 200 characters, for quoting input in an error.
 pub fn excerpt(text: &str) -> String {
     printable(&shortened(text, 200))
 }
 
-/// Returns `1.5 GiB` for mebibytes.
+/// Formats a size given in mebibytes, such as `1.5 GiB`.
 pub fn mib(mib: u64) -> String {
     bytes(mib << 20)
 }
 
-/// Returns `1.5 GiB` for bytes.
+/// Formats a size given in bytes, such as `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let (mut unit, mut scaled) = (0, bytes);
@@ -63,7 +63,8 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
-/// Returns `3 min` for the time since then, in Unix milliseconds; empty when there is none.
+/// Formats the time elapsed since a Unix timestamp in milliseconds, such as `3 min`. Returns an
+/// empty string for 0.
 pub fn age(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return String::new();
@@ -72,7 +73,7 @@ pub fn age(unix_ms: u64) -> String {
     duration(now.saturating_sub(Duration::from_millis(unix_ms)))
 }
 
-/// Returns `2h 30m`, or `never` for 0 seconds.
+/// Formats a timeout, such as `2h 30m`, or `never` for 0.
 pub fn timeout(seconds: u64) -> String {
     match seconds {
         0 => "never".into(),
@@ -80,7 +81,8 @@ pub fn timeout(seconds: u64) -> String {
     }
 }
 
-/// Returns `in 3 min` for a time to come, in Unix milliseconds.
+/// Formats the time remaining until a Unix timestamp in milliseconds, such as `in 3 min`. Returns
+/// `now` if it has passed.
 pub fn until(unix_ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     match Duration::from_millis(unix_ms).checked_sub(now) {
@@ -89,7 +91,7 @@ pub fn until(unix_ms: u64) -> String {
     }
 }
 
-/// Returns `3 min`: the largest unit that fits.
+/// Formats a duration in its largest whole unit, such as `3 min`.
 pub fn duration(duration: Duration) -> String {
     match duration.as_secs() {
         s @ 0..60 => format!("{s} s"),
@@ -104,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_ages() {
+    fn formats_sizes_and_durations() {
         let cases = [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (2 << 30, "2 GiB")];
         for (size, text) in cases {
             assert_eq!(bytes(size), text);
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_lines_up_and_shows_no_control_characters() {
+    fn table_aligns_columns_and_replaces_control_characters() {
         let rows = [vec!["A".into(), "B".into()], vec!["long\x1b[0m".into(), "x".into()]];
         assert_eq!(table(&rows), ["A         B", "long\u{fffd}[0m  x"]);
     }

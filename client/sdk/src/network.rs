@@ -1,7 +1,8 @@
-//! Waiting for a network that is away. The kernel tells when this machine gets an address or a route
-//! (rtnetlink(7)), and whoever waits tries again at once. So they do when one of them has got through.
+//! Reconnect delays that end early when the network comes back.
 //!
-//! That only makes waits shorter: where nothing is told, they end by their time.
+//! A delay ends as soon as rtnetlink(7) reports an address or route change, or any task in this
+//! process connects to a node. This is only an optimisation: without notifications, each delay runs
+//! to its end.
 
 use std::os::fd::OwnedFd;
 use std::sync::Once;
@@ -14,47 +15,51 @@ use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
+use towline_proto::backoff::Backoff;
 
-/// An address and its routes come one after the other.
-const TOGETHER: Duration = Duration::from_millis(20);
-/// Attempts of one caller, however often the network changes.
+/// Debounce interval: an address and its routes are announced in separate messages.
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of attempts that one call of [`race_on_change`] starts.
 const ATTEMPTS_MAX: usize = 4;
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 static CHANGED: Notify = Notify::const_new();
-static LINKED: Notify = Notify::const_new();
+static CONNECTED: Notify = Notify::const_new();
 
-/// Returns when this machine's addresses or routes have changed.
+/// Waits for the next change of this machine's addresses or routes.
 pub async fn changed() {
     static LISTENING: Once = Once::new();
     LISTENING.call_once(|| {
         let thread = std::thread::Builder::new().name("network".into());
         if let Err(error) = subscribe().and_then(|socket| thread.spawn(move || listen(&socket))) {
-            tracing::debug!(%error, "changes of the network are not heard of");
+            tracing::debug!(%error, "could not subscribe to network changes");
         }
     });
     CHANGED.notified().await;
 }
 
-/// A link to a node was made: that ends all pauses of this process.
-pub fn linked() {
-    LINKED.notify_waiters();
+/// Ends every pending [`pause`] in this process. Called after connecting to a node.
+pub fn notify_connected() {
+    CONNECTED.notify_waiters();
 }
 
-/// Waits so long from now, or until the network has changed or a link was made.
-pub fn pause(most: Duration) -> impl Future<Output = ()> {
-    let waiting = timeout(most, async {
+/// Sleeps for `max`, or until the network changes or a node is connected. The timer starts when
+/// this function is called, not when the future is first polled.
+pub fn pause(max: Duration) -> impl Future<Output = ()> {
+    let waiting = timeout(max, async {
         tokio::select! {
             () = changed() => {}
-            () = LINKED.notified() => {}
+            () = CONNECTED.notified() => {}
         }
     });
     async { waiting.await.unwrap_or_default() }
 }
 
-/// Makes an attempt, and another one beside it when the network has changed: the first may have sent into the
-/// void, and wait for seconds. Fails when all have.
-pub async fn insist<T, E, F>(attempt: impl Fn() -> F) -> Result<T, E>
+/// Runs `attempt`, and starts another one concurrently each time the network changes.
+///
+/// An attempt made before the change may have lost its packets and take seconds to time out.
+/// Returns the first success, or the last error once all started attempts have failed.
+pub async fn race_on_change<T, E, F>(attempt: impl Fn() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {
@@ -75,35 +80,40 @@ where
     }
 }
 
-/// The pauses between attempts: each twice as long as the one before, up to a bound.
+/// Exponential backoff between connection attempts, starting at 50 ms.
 #[derive(Debug)]
 pub struct ReconnectBackoff {
-    next: Duration,
-    longest: Duration,
+    backoff: Backoff,
+    max: Duration,
 }
 
 impl ReconnectBackoff {
-    pub fn up_to(longest: Duration) -> Self {
-        Self { next: FIRST_PAUSE, longest }
+    /// Creates a backoff whose delay is capped at `max`.
+    pub fn up_to(max: Duration) -> Self {
+        Self { backoff: Backoff::new(INITIAL_BACKOFF, max), max }
     }
 
-    /// Something has worked.
+    /// Restarts at the initial delay. Call this after a success.
     pub fn reset(&mut self) {
-        self.next = FIRST_PAUSE;
+        self.backoff.reset();
     }
 
-    /// Waits after an attempt that `began` then. Who has waited for its answer need not wait again.
+    /// Waits before the next attempt. The time since `began`, the start of the failed attempt,
+    /// counts towards the delay.
     pub async fn after(&mut self, began: Instant) {
-        pause(self.after_one_of(began.elapsed())).await;
+        pause(self.next_delay(began.elapsed())).await;
     }
 
-    /// Attempts that meet silence are no reason for long pauses afterwards: the first answer after an outage
-    /// may be that a node is not ready yet.
-    fn after_one_of(&mut self, took: Duration) -> Duration {
-        let left = self.next.saturating_sub(took);
-        self.next =
-            if took >= self.longest { FIRST_PAUSE } else { (self.next * 2).min(self.longest) };
-        left.max(FIRST_PAUSE)
+    /// Returns the delay after an attempt that lasted `took`.
+    ///
+    /// An attempt that lasted as long as the cap resets the backoff. The first response after an
+    /// outage may be that the node is not ready yet, and that should be retried quickly.
+    fn next_delay(&mut self, took: Duration) -> Duration {
+        let left = self.backoff.next_delay().saturating_sub(took);
+        if took >= self.max {
+            self.backoff.reset();
+        }
+        left.max(INITIAL_BACKOFF)
     }
 }
 
@@ -118,15 +128,16 @@ fn subscribe() -> std::io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// What has changed does not matter, nor that more has than the kernel kept.
+/// Signals each burst of netlink messages. Their contents are ignored, so an overflow of the
+/// socket's buffer (`ENOBUFS`) counts as an ordinary change.
 fn listen(socket: &OwnedFd) {
-    let hears = |flags| {
-        let heard = rustix::net::recv(socket, &mut [0u8; 16], flags);
-        matches!(heard, Ok(_) | Err(Errno::INTR | Errno::NOBUFS))
+    let receive = |flags| {
+        let received = rustix::net::recv(socket, &mut [0u8; 16], flags);
+        matches!(received, Ok(_) | Err(Errno::INTR | Errno::NOBUFS))
     };
-    while hears(RecvFlags::empty()) {
-        std::thread::sleep(TOGETHER);
-        while hears(RecvFlags::DONTWAIT) {}
+    while receive(RecvFlags::empty()) {
+        std::thread::sleep(DEBOUNCE_INTERVAL);
+        while receive(RecvFlags::DONTWAIT) {}
         CHANGED.notify_waiters();
     }
 }
@@ -141,35 +152,35 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_attempt_that_hears_nothing_gets_another_one_beside_it() {
+    async fn a_network_change_starts_a_concurrent_attempt() {
         let made = Cell::new(0);
-        let mut insisting = Box::pin(insist(|| async {
+        let mut racing = Box::pin(race_on_change(|| async {
             match made.replace(made.get() + 1) {
                 0 => std::future::pending().await,
                 1 => Err("there is no route yet"),
                 _ => Ok(()),
             }
         }));
-        while (&mut insisting).now_or_never().map(Result::unwrap).is_none() {
+        while (&mut racing).now_or_never().map(Result::unwrap).is_none() {
             CHANGED.notify_waiters();
         }
         assert_eq!(made.get(), 3);
-        assert_eq!(insist(|| async { Err::<(), _>("refused") }).await, Err("refused"));
+        assert_eq!(race_on_change(|| async { Err::<(), _>("refused") }).await, Err("refused"));
     }
 
     #[test]
-    fn pauses_grow_with_refusals_and_begin_anew_after_a_silence() {
-        let mut pauses = ReconnectBackoff::up_to(Duration::from_millis(200));
+    fn backoff_grows_with_fast_failures_and_resets_after_a_timeout() {
+        let mut backoff = ReconnectBackoff::up_to(Duration::from_millis(200));
         let took_ms = [0, 0, 0, 0, 5000, 0, 0];
-        let waits = took_ms.map(|ms| pauses.after_one_of(Duration::from_millis(ms)).as_millis());
+        let waits = took_ms.map(|ms| backoff.next_delay(Duration::from_millis(ms)).as_millis());
         assert_eq!(waits, [50, 100, 200, 200, 50, 50, 100]);
     }
 
     #[tokio::test]
-    async fn whoever_gets_through_ends_the_pauses_of_the_others() {
+    async fn a_new_connection_ends_pending_pauses() {
         let mut waiting = Box::pin(pause(Duration::from_secs(3600)));
         assert!((&mut waiting).now_or_never().is_none());
-        linked();
+        notify_connected();
         assert!(waiting.now_or_never().is_some());
     }
 
@@ -177,20 +188,20 @@ mod tests {
     #[expect(
         unsafe_code,
         clippy::print_stderr,
-        reason = "a network of its own, or why there is none"
+        reason = "unshares the network namespace, or prints why the test is skipped"
     )]
     async fn a_new_address_ends_a_pause() {
-        // SAFETY: only the table of descriptors is unsafe to leave.
+        // SAFETY: only unsharing the descriptor table is unsafe, and `NEWNET` does not do that.
         if let Err(error) = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) } {
             return eprintln!("SKIPPED: no network namespace: {error}");
         }
-        // Another test of this process may have begun to listen outside.
+        // Another test may have subscribed already, in the original namespace.
         let socket = subscribe().unwrap();
         std::thread::spawn(move || listen(&socket));
         let mut waiting = Box::pin(pause(Duration::from_secs(3600)));
         assert!((&mut waiting).now_or_never().is_none());
         let add = ["address", "add", "192.0.2.1/24", "dev", "lo"];
         assert!(std::process::Command::new("ip").args(add).status().unwrap().success());
-        timeout(Duration::from_secs(60), waiting).await.expect("the pause goes on");
+        timeout(Duration::from_secs(60), waiting).await.expect("the pause did not end");
     }
 }

@@ -1,18 +1,21 @@
-//! Talking to one cluster's control plane: which context, who we are there, a connection that
-//! mends itself, and calls that are tried again where that is safe.
+//! An authenticated session with the control plane of one cluster.
 //!
-//! Used by `tow` directly and by the daemon. Every mutation carries an idempotency key made once by
-//! [`new_key`], so trying again never does anything twice. Certificates are renewed at half their
-//! life by whoever notices first; the key stays, because tickets are bound to it.
+//! A [`Session`] loads the credentials of a context, reconnects and fails over between members as
+//! needed, and retries calls. Retries are safe because every mutation carries an idempotency key,
+//! generated once with [`new_key`].
+//!
+//! The client certificate is renewed at half its lifetime, by the first process that notices. The
+//! private key does not change, because tickets are bound to it.
 
+mod cache;
 mod members;
 mod renewal;
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::{FlockOperation, flock};
 use tonic::transport::Channel;
@@ -30,66 +33,69 @@ use towline_rpc::tls::{self, ALPN_H2, CertStore, TlsError, Trust};
 use crate::BoxError;
 use crate::config::{self, Config, ConfigError, Context};
 use members::Channels;
-use renewal::come_back;
+use renewal::renew_expired;
 
+pub use cache::Sessions;
 pub use renewal::RenewalError;
 
-/// How long one member is asked to renew a certificate that is over.
-const COME_BACK_MAX: Duration = Duration::from_secs(10);
+/// Timeout, per member, for renewing an expired certificate.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client of the control plane.
+/// The generated gRPC client of the control plane.
 pub type RpcClient = ControlPlaneClient<Channel>;
 
-/// Says why there is no session.
+/// An error in opening a session or renewing its certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// The configuration cannot be used.
+    /// The configuration is unusable.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A file of the context could not be used.
+    /// A file of the context could not be accessed.
     #[error("could not {what} `{path}` of context `{context}`")]
     File {
-        /// `read`, `write` or `lock`.
+        /// The failed operation: `read`, `write` or `lock`.
         what: &'static str,
-        /// The context.
+        /// The name of the context.
         context: String,
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A certificate or key is bad.
+    /// A certificate or the private key is invalid.
     #[error("the certificates of context `{context}` cannot be used: {source}")]
     Tls {
-        /// The context.
+        /// The name of the context.
         context: String,
-        /// Why.
+        /// The underlying error.
         source: TlsError,
     },
-    /// It is over by this machine's clock.
-    #[error("our certificate for context `{context}` has expired by the clock of this machine")]
+    /// The client certificate has expired, according to the local clock.
+    #[error(
+        "the client certificate for context `{context}` has expired, according to the local clock"
+    )]
     Expired {
-        /// The context.
+        /// The name of the context.
         context: String,
     },
-    /// The same, and it was not renewed.
+    /// The client certificate has expired and could not be renewed.
     #[error(transparent)]
     NotTakenBack(#[from] RenewalError),
-    /// The endpoint is not one.
+    /// The context's endpoint is invalid.
     #[error(transparent)]
     Transport(#[from] RpcTransportError),
-    /// Renewal failed.
-    #[error("could not renew our certificate for context `{context}`: {source}")]
+    /// Renewal of the client certificate failed.
+    #[error("could not renew the client certificate for context `{context}`: {source}")]
     Renew {
-        /// The context.
+        /// The name of the context.
         context: String,
-        /// Why.
+        /// The underlying error.
         source: EnrollError,
     },
 }
 
-/// One cluster, and us in it.
+/// The credentials for one cluster, and the connections to its control plane.
 #[derive(Debug)]
 pub struct Session {
     name: String,
@@ -101,32 +107,31 @@ pub struct Session {
 }
 
 impl Session {
-    /// Opens the context that is selected: `wanted`, else `TOWLINE_CONTEXT`, else the current one.
-    /// `None` when nothing is configured.
+    /// Opens the context chosen by [`Config::selected`]. Returns `None` if no context is selected.
     pub async fn selected(wanted: Option<&str>) -> Result<Option<Self>, SessionError> {
         let config = Config::load()?;
         let Some((name, context)) = config.selected(wanted)? else { return Ok(None) };
         Self::open(&name, context).await.map(Some)
     }
 
-    /// Opens a context. Nothing is dialled before the first call, unless the certificate is due
-    /// for renewal.
+    /// Opens a context. The connection is made on the first call, unless the certificate is due for
+    /// renewal.
     pub async fn open(name: &str, context: &Context) -> Result<Self, SessionError> {
         let session = Self::load_renewed(name, context).await?;
         if let Err(error) = session.renew_if_due().await {
-            // There is half a life left to succeed in.
+            // The certificate is still valid, so a later attempt can renew it.
             tracing::warn!(%error, context = name, "certificate not renewed");
         }
         Ok(session)
     }
 
-    /// As [`Self::load`]; a certificate that is over is renewed before.
+    /// Like [`Self::load`], but first renews the certificate if it has expired.
     async fn load_renewed(name: &str, context: &Context) -> Result<Self, SessionError> {
         match Self::load(name, context) {
             Err(SessionError::Expired { .. }) => {
-                let (certificate, _) = come_back(name, context, COME_BACK_MAX).await?;
+                let (certificate, _) = renew_expired(name, context, RENEWAL_TIMEOUT).await?;
                 config::write_private(&context.cert_file, certificate.as_bytes())
-                    .map_err(|source| cannot("write", name, &context.cert_file, source))?;
+                    .map_err(|source| file_error("write", name, &context.cert_file, source))?;
                 Self::load(name, context)
             }
             loaded => loaded,
@@ -159,28 +164,28 @@ impl Session {
         })
     }
 
-    /// The context's name.
+    /// Returns the name of the context.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The context.
+    /// Returns the context.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// Our certificate and key.
+    /// Returns the client certificate and key.
     pub fn store(&self) -> &CertStore {
         &self.store
     }
 
-    /// The cluster's CA.
+    /// Returns the cluster's CA certificate.
     pub fn ca(&self) -> &CaCertificate {
         &self.ca
     }
 
-    /// Makes a call once; where the member is to blame for its failure, the next call goes to
-    /// another.
+    /// Makes a call without retrying. If the failure is specific to the member, the next call goes
+    /// to another member.
     pub async fn call_once<T, F, Fut>(&self, call: F) -> Result<T, RpcError>
     where
         F: FnOnce(RpcClient) -> Fut,
@@ -204,7 +209,7 @@ impl Session {
         answer.inspect_err(|error| self.channels.failed(&endpoint, error))
     }
 
-    /// A sandbox as it is and each change of it, until the stream is cut.
+    /// Streams the current state of a sandbox and every later change. Does not reconnect.
     pub async fn watch(
         &self,
         which: v1::GetSandboxRequest,
@@ -216,7 +221,7 @@ impl Session {
         self.stream(begin).await
     }
 
-    /// All that is mine and each change after a revision, until the stream is cut.
+    /// Streams the caller's resources and every change after revision `after`. Does not reconnect.
     pub async fn watch_all(&self, after: u64) -> Result<Streaming<v1::WatchEvent>, RpcError> {
         let begin = |mut client: RpcClient| async move {
             client.watch(v1::WatchRequest { after_revision: after }).await
@@ -224,8 +229,8 @@ impl Session {
         self.stream(begin).await
     }
 
-    /// Begins a stream, which only the member that leads gives. The one that answered last may follow; it
-    /// says who leads.
+    /// Starts a streaming call. Only the leader serves streams, so one redirect from a follower is
+    /// followed.
     async fn stream<T, F, Fut>(&self, mut begin: F) -> Result<Streaming<T>, RpcError>
     where
         F: FnMut(RpcClient) -> Fut,
@@ -237,7 +242,7 @@ impl Session {
         }
     }
 
-    /// Makes a call, again where that may help, for as long as the default policy says.
+    /// Makes a call, retrying transient failures with the default [`RetryPolicy`].
     pub async fn call<T, F, Fut>(&self, call: F) -> Result<T, RpcError>
     where
         F: FnMut(RpcClient) -> Fut,
@@ -246,7 +251,7 @@ impl Session {
         self.call_within(RetryPolicy::default(), call).await
     }
 
-    /// As [`Self::call`], with a policy.
+    /// Like [`Self::call`], but with the given retry policy.
     pub async fn call_within<T, F, Fut>(
         &self,
         policy: RetryPolicy,
@@ -259,8 +264,10 @@ impl Session {
         retry(policy, &self.budget, || self.finish(self.begin(&mut call))).await
     }
 
-    /// Renews the certificate when half of its life is over. Another process that is at it, or was
-    /// faster, is made use of.
+    /// Renews the certificate if half of its lifetime has passed.
+    ///
+    /// Returns at once if another process is renewing it, and reloads it from disk if another
+    /// process has renewed it already.
     pub async fn renew_if_due(&self) -> Result<(), SessionError> {
         if !self.store.wants_renewal(SystemTime::now()) {
             return Ok(());
@@ -272,7 +279,7 @@ impl Session {
             .open(&lock_path)
             .map_err(|e| self.file("lock", &lock_path, e))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            return Ok(()); // somebody is at it; ours is good for the other half of its life
+            return Ok(()); // another process is renewing it
         }
         self.reload()?;
         if !self.store.wants_renewal(SystemTime::now()) {
@@ -281,7 +288,7 @@ impl Session {
         let key = read(&self.name, &self.context.key_file)?;
         let renew = |source| SessionError::Renew { context: self.name.clone(), source };
         let (certificate, members) = if self.store.info().not_after <= SystemTime::now() {
-            come_back(&self.name, &self.context, COME_BACK_MAX).await?
+            renew_expired(&self.name, &self.context, RENEWAL_TIMEOUT).await?
         } else {
             let (_, channel) = self.channels.current()?;
             enroll::renew(channel, &key).await.map_err(renew)?
@@ -292,20 +299,20 @@ impl Session {
         config::write_private(path, certificate.as_bytes())
             .map_err(|e| self.file("write", path, e))?;
         tracing::info!(context = self.name, "certificate renewed");
-        self.keep_members(members)
+        self.store_members(members)
     }
 
-    /// Asks where the members are now: those that joined since are known when this one dies.
-    async fn learn_members(&self) -> Result<(), BoxError> {
+    /// Refreshes the member list, so that failover can use members that joined recently.
+    async fn refresh_members(&self) -> Result<(), BoxError> {
         let ask = |mut client: RpcClient| async move {
             client.list_members(v1::ListMembersRequest {}).await
         };
         let members = self.call(ask).await?.members.into_iter().filter_map(|member| member.record);
-        self.keep_members(members.map(|record| record.address).collect())?;
+        self.store_members(members.map(|record| record.address).collect())?;
         Ok(())
     }
 
-    fn keep_members(&self, members: Vec<String>) -> Result<(), SessionError> {
+    fn store_members(&self, members: Vec<String>) -> Result<(), SessionError> {
         let path = self.context.members_file();
         config::write_private(&path, members.join("\n").as_bytes())
             .map_err(|e| self.file("write", &path, e))?;
@@ -313,7 +320,7 @@ impl Session {
         Ok(())
     }
 
-    /// Takes a certificate that another process has written since.
+    /// Reloads the certificate if another process has written a newer one.
     fn reload(&self) -> Result<(), SessionError> {
         let tls = |source| SessionError::Tls { context: self.name.clone(), source };
         let certificate = read(&self.name, &self.context.cert_file)?;
@@ -328,143 +335,16 @@ impl Session {
     fn file(&self, what: &'static str, path: &Path, source: io::Error) -> SessionError {
         SessionError::File { what, context: self.name.clone(), path: path.into(), source }
     }
-}
 
-fn read(context: &str, path: &Path) -> Result<String, SessionError> {
-    crate::small_file::read_config(path).map_err(|source| cannot("read", context, path, source))
-}
-
-fn cannot(what: &'static str, context: &str, path: &Path, source: io::Error) -> SessionError {
-    SessionError::File { what, context: context.into(), path: path.into(), source }
-}
-
-/// A new idempotency key, exec id and the like: 16 random bytes.
-pub fn new_key() -> Vec<u8> {
-    crate::ids::random::<16>().to_vec()
-}
-
-/// Writes what enrolment gave into `dir` (`ca.pem`, `cert.pem`, `key.pem`, `members`, 0600) and
-/// returns the context for it; the caller stores that in the configuration.
-pub fn store_enrolled(dir: &Path, endpoint: &str, enrolled: &Enrolled) -> io::Result<Context> {
-    let context = Context {
-        endpoint: endpoint.into(),
-        ca_file: dir.join("ca.pem"),
-        cert_file: dir.join("cert.pem"),
-        key_file: dir.join("key.pem"),
-        cluster_id: enrolled.identity.cluster().into(),
-    };
-    config::write_private(&context.key_file, enrolled.key_pem.as_bytes())?;
-    config::write_private(&context.ca_file, enrolled.ca_pem.as_bytes())?;
-    config::write_private(&context.members_file(), enrolled.members.join("\n").as_bytes())?;
-    config::write_private(&context.cert_file, enrolled.certificate_pem.as_bytes())?;
-    Ok(context)
-}
-
-/// Sessions by context, for a process that lives long: opened once, and again when the files of
-/// the context are other ones. Who waits for a control plane holds up nobody who wants another.
-#[derive(Debug, Default)]
-pub struct Sessions {
-    places: Mutex<Vec<Arc<Place>>>,
-}
-
-/// Contexts that are kept open at once; the oldest goes first.
-const OPEN_MAX: usize = 32;
-
-/// One context of one configuration file. Who has its lock may wait for its control plane.
-#[derive(Debug)]
-struct Place {
-    config: PathBuf,
-    name: String,
-    kept: tokio::sync::Mutex<Kept>,
-}
-
-#[derive(Debug, Default)]
-struct Kept {
-    open: Option<Open>,
-    failed: Option<Failed>,
-}
-
-#[derive(Debug)]
-struct Open {
-    stamp: Vec<Option<Stamp>>,
-    session: Arc<Session>,
-}
-
-/// The last renewal that came to nothing.
-#[derive(Debug)]
-struct Failed {
-    at: Instant,
-    stamp: Vec<Option<Stamp>>,
-    why: RenewalError,
-}
-
-/// Enough of a file's metadata to see that it was replaced.
-type Stamp = (u64, u64, i64, i64);
-
-impl Sessions {
-    /// The session of context `name` (empty: the current one) in the configuration file `config`.
-    pub async fn get(&self, config: &Path, name: &str) -> Result<Arc<Session>, SessionError> {
-        let asked = Instant::now();
-        let place = self.place(config, name);
-        let mut kept = place.kept.lock().await;
-        if let Some(open) = &kept.open
-            && open.stamp == stamps(config, open.session.context())
-        {
-            open.session.refresh_in_background();
-            return Ok(Arc::clone(&open.session));
-        }
-        let (context_name, context) = find(config, name)?;
-        let stamp = stamps(config, &context);
-        // What failed while we waited for our turn would fail again, and keep the next one waiting.
-        if let Some(failed) = &kept.failed
-            && failed.at > asked
-            && failed.stamp == stamp
-        {
-            return Err(failed.why.clone().into());
-        }
-        let fresh = Session::load_renewed(&context_name, &context).await;
-        if let Err(SessionError::NotTakenBack(why)) = &fresh {
-            let (at, why) = (Instant::now(), why.clone());
-            kept.failed = Some(Failed { at, stamp: stamp.clone(), why });
-        }
-        let fresh = fresh?;
-        let session = match &kept.open {
-            Some(open) if open.session.is_same(&fresh) => {
-                open.session.reload()?;
-                Arc::clone(&open.session)
-            }
-            _ => Arc::new(fresh),
-        };
-        session.refresh_in_background();
-        kept.open = Some(Open { stamp, session: Arc::clone(&session) });
-        Ok(session)
-    }
-
-    fn place(&self, config: &Path, name: &str) -> Arc<Place> {
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = places.iter().find(|p| p.config == config && p.name == name) {
-            return Arc::clone(place);
-        }
-        if places.len() == OPEN_MAX {
-            places.remove(0);
-        }
-        let kept = tokio::sync::Mutex::default();
-        let place = Arc::new(Place { config: config.into(), name: name.into(), kept });
-        places.push(Arc::clone(&place));
-        place
-    }
-}
-
-impl Session {
-    /// Whether the other one differs in its certificate at most.
-    fn is_same(&self, other: &Self) -> bool {
+    /// Returns whether the two sessions differ at most in their certificates.
+    fn has_same_identity(&self, other: &Self) -> bool {
         self.name == other.name
             && self.context == other.context
             && self.ca == other.ca
             && self.store.info().spki_sha256 == other.store.info().spki_sha256
     }
 
-    /// Starts renewing the certificate if that is due. Callers never wait for the control plane.
+    /// Starts renewing the certificate in the background, if renewal is due.
     pub(crate) fn renew_in_background(self: &Arc<Self>) {
         if self.store.wants_renewal(SystemTime::now()) {
             let session = Arc::clone(self);
@@ -479,10 +359,10 @@ impl Session {
     /// Starts renewing the certificate and refreshing the member list, if either is due.
     fn refresh_in_background(self: &Arc<Self>) {
         self.renew_in_background();
-        if self.channels.wants_to_learn() {
+        if self.channels.claim_refresh() {
             let session = Arc::clone(self);
             tokio::spawn(async move {
-                if let Err(error) = session.learn_members().await {
+                if let Err(error) = session.refresh_members().await {
                     tracing::debug!(%error, context = session.name, "member list not refreshed");
                 }
             });
@@ -490,36 +370,36 @@ impl Session {
     }
 }
 
-fn find(config: &Path, name: &str) -> Result<(String, Context), SessionError> {
-    let invalid = |message: String| ConfigError::Invalid { path: config.into(), message };
-    let text = crate::small_file::read_config(config).map_err(|source| ConfigError::Io {
-        what: "read",
-        path: config.into(),
-        source,
-    })?;
-    let mut parsed: Config =
-        toml::from_str(&text).map_err(|e| invalid(crate::suggest::explain_toml(&e)))?;
-    let name = match name {
-        "" => parsed.current.take().ok_or_else(|| invalid("it has no current context".into()))?,
-        name => name.to_owned(),
-    };
-    match parsed.context.remove(&name) {
-        Some(context) => Ok((name, context)),
-        None => {
-            Err(invalid(format!("it has no context `{}`", crate::human::excerpt(&name))).into())
-        }
-    }
+fn read(context: &str, path: &Path) -> Result<String, SessionError> {
+    crate::small_file::read_config(path).map_err(|source| file_error("read", context, path, source))
 }
 
-fn stamps(config: &Path, context: &Context) -> Vec<Option<Stamp>> {
-    use std::os::unix::fs::MetadataExt;
-    [config, &context.ca_file, &context.cert_file, &context.key_file]
-        .iter()
-        .map(|path| {
-            let meta = fs::metadata(path).ok()?;
-            Some((meta.ino(), meta.size(), meta.mtime(), meta.mtime_nsec()))
-        })
-        .collect()
+fn file_error(what: &'static str, context: &str, path: &Path, source: io::Error) -> SessionError {
+    SessionError::File { what, context: context.into(), path: path.into(), source }
+}
+
+/// Returns a new idempotency key of 16 random bytes.
+pub fn new_key() -> Vec<u8> {
+    crate::ids::random::<16>().to_vec()
+}
+
+/// Writes the credentials from an enrolment to `dir` and returns a context that refers to them.
+///
+/// The files are `ca.pem`, `cert.pem`, `key.pem` and `members`, each with mode 0600. The caller
+/// adds the context to the configuration.
+pub fn store_enrolled(dir: &Path, endpoint: &str, enrolled: &Enrolled) -> io::Result<Context> {
+    let context = Context {
+        endpoint: endpoint.into(),
+        ca_file: dir.join("ca.pem"),
+        cert_file: dir.join("cert.pem"),
+        key_file: dir.join("key.pem"),
+        cluster_id: enrolled.identity.cluster().into(),
+    };
+    config::write_private(&context.key_file, enrolled.key_pem.as_bytes())?;
+    config::write_private(&context.ca_file, enrolled.ca_pem.as_bytes())?;
+    config::write_private(&context.members_file(), enrolled.members.join("\n").as_bytes())?;
+    config::write_private(&context.cert_file, enrolled.certificate_pem.as_bytes())?;
+    Ok(context)
 }
 
 #[cfg(test)]

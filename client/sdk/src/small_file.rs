@@ -1,7 +1,7 @@
-//! Reads a configuration file whole, within limits of size and time.
+//! Reads small files into memory, with limits on size and time.
 //!
-//! The path may be a pipe (`--env-file <(command)`), a FIFO or a device, so the size is counted while
-//! reading, and no open or read blocks.
+//! The path may name a pipe (`--env-file <(command)`), a FIFO or a device. The size is therefore
+//! checked while reading, and the file is opened in non-blocking mode.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,20 +14,23 @@ use rustix::io::Errno;
 
 use crate::human;
 
-/// Bytes of `towline.toml`, `config.toml` and the files of a context.
+/// Maximum size in bytes of `towline.toml`, `config.toml` and the files of a context.
 pub const CONFIG_MAX: u64 = 1 << 20;
-/// How long a FIFO may have no writer.
+/// Timeout for a writer to open a FIFO.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a writer may take: a password manager may ask its user first.
+/// Timeout for the whole read. The writer may be a password manager that prompts the user.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads a text file of at most [`CONFIG_MAX`] bytes.
+/// Reads a UTF-8 file of at most [`CONFIG_MAX`] bytes.
 pub fn read_config(path: &Path) -> io::Result<String> {
     let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
     String::from_utf8(read(path, CONFIG_MAX)?).map_err(not_text)
 }
 
 /// Reads a file of at most `max` bytes.
+///
+/// Fails with [`io::ErrorKind::FileTooLarge`] if the file is larger, and with
+/// [`io::ErrorKind::TimedOut`] if a pipe has no writer or is not closed in time.
 pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
     let file = File::options().read(true).custom_flags(flags).open(path)?;
@@ -57,7 +60,7 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits until a read would not block; false once the deadline has passed.
+/// Waits until a read would not block. Returns `false` if the deadline passes first.
 fn is_readable(file: &File, deadline: Instant) -> io::Result<bool> {
     while let Some(left) = deadline.checked_duration_since(Instant::now()) {
         let left = Timespec::try_from(left).map_err(io::Error::other)?;

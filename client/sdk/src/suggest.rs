@@ -1,13 +1,12 @@
-//! "Did you mean": the nearest known word to an unknown one, for errors about configuration.
-//!
-//! Pure text; nothing here decides anything.
+//! "Did you mean" suggestions for errors in configuration files.
 
 use crate::human;
 
-/// Bytes of a parser's report that quotes the faulty line; a longer one is reduced to its position.
+/// Maximum length in bytes of a parser error that quotes the faulty line. A longer error is reduced
+/// to its position and message.
 const REPORT_MAX: usize = 600;
 
-/// Explains a TOML error in a few short lines; an unknown key names the nearest known one.
+/// Formats a TOML error concisely. For an unknown key, suggests the closest known key.
 pub fn explain_toml(error: &toml::de::Error) -> String {
     let message = error.message();
     if let Some((got, known)) = unknown_field(message) {
@@ -25,7 +24,8 @@ pub fn explain_toml(error: &toml::de::Error) -> String {
     format!("{}: {}", human::excerpt(position), human::excerpt(message))
 }
 
-/// Takes serde's "unknown field `x`, expected one of `a`, `b`" apart.
+/// Parses serde's "unknown field `x`, expected one of `a`, `b`" into the field and the
+/// alternatives.
 fn unknown_field(message: &str) -> Option<(&str, Vec<&str>)> {
     let rest = message.strip_prefix("unknown field `")?;
     let (got, rest) = rest.split_once('`')?;
@@ -33,7 +33,8 @@ fn unknown_field(message: &str) -> Option<(&str, Vec<&str>)> {
     Some((got, known))
 }
 
-/// Returns the known word that is at most a third of its letters away, if any.
+/// Returns the known word with the smallest edit distance to `got`, if that distance is at most a
+/// third of the word's length. A distance of 1 is always accepted.
 pub fn nearest<'a>(got: &str, known: &[&'a str]) -> Option<&'a str> {
     let (distance, word) =
         known.iter().map(|word| (strsim::levenshtein(got, word), *word)).min_by_key(|(d, _)| *d)?;

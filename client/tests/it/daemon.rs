@@ -235,7 +235,7 @@ async fn a_node_that_was_restarted_elsewhere_is_found_again() {
     // The old stream ends when the daemon finds out, long before QUIC would (30 s).
     stream.writer.send(&stdin(b"anybody there?")).await.unwrap();
     assert!(broke(&mut stream).await);
-    assert!(setup.daemon.log().contains("link given up"), "{}", setup.daemon.log());
+    assert!(setup.daemon.log().contains("stale link"), "{}", setup.daemon.log());
     let mut stream = setup.open().await.unwrap();
     echo(&mut stream, b"after").await;
     assert_eq!(setup.cluster.world.links.load(Ordering::Relaxed), 2);

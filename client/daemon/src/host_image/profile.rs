@@ -1,8 +1,10 @@
-//! The access profile: which blocks of this machine's system the nodes of one cluster have asked for, in that
-//! order. The next node is told, and need not spend a round trip on each file.
+//! The access profile: the blocks of the host image that one cluster's nodes have requested, in
+//! order of first use.
 //!
-//! It is a cache. What is damaged counts as empty, and of two that add to it in the same moment one may lose.
-//! Left to the node: what is fetched when (`towline_images::local::Ahead`).
+//! The profile is sent with each new stream, so that the node can prefetch instead of spending a
+//! round trip on each file. The node decides when to fetch each block.
+//!
+//! The file is only a cache. A corrupt file counts as empty, and concurrent updates may be lost.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,10 +22,10 @@ use towline_proto::limits::PROFILE_BLOCKS_MAX;
 use towline_proto::v1::{AccessProfile, AccessedBlock, LocalContentWanted};
 use towline_sdk::config::write_private;
 
-/// Between two writes of the file.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Minimum interval between writes of the file.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// That of one cluster, by the places of one manifest.
+/// The access profile of one cluster, resolved against one manifest.
 #[derive(Debug, Clone)]
 pub(super) struct Profile {
     file: PathBuf,
@@ -31,47 +33,50 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// No cluster learns what was read in another.
+    /// Returns the profile of a context. Profiles are separate so that no cluster learns which
+    /// files another has read.
     pub(super) fn of(cache: &Path, context: &str, server: Arc<Server>) -> Self {
         Self { file: cache.join("profiles").join(Digest::of(context.as_bytes()).hex()), server }
     }
 
-    /// Its blocks, as far as the manifest has them.
+    /// Returns the profile's blocks, omitting files that are not in the manifest.
     pub(super) async fn blocks(&self) -> Vec<LocalContentWanted> {
         let profile = self.clone();
         spawn_blocking(move || profile.read()).await.unwrap_or_default()
     }
 
-    /// Adds what is asked for, until nobody can ask any more.
-    pub(super) async fn record(self, mut asked: mpsc::Receiver<LocalContentWanted>) {
+    /// Appends requested blocks to the profile until the channel closes.
+    pub(super) async fn record(self, mut requests: mpsc::Receiver<LocalContentWanted>) {
         let mut blocks = Vec::new();
-        while asked.recv_many(&mut blocks, PROFILE_BLOCKS_MAX).await > 0 {
+        while requests.recv_many(&mut blocks, PROFILE_BLOCKS_MAX).await > 0 {
             let (profile, blocks) = (self.clone(), std::mem::take(&mut blocks));
             if let Ok(Err(error)) = spawn_blocking(move || profile.add(&blocks)).await {
-                tracing::warn!(%error, file = %self.file.display(), "access profile not kept");
+                tracing::warn!(%error, file = %self.file.display(), "access profile not saved");
             }
-            if !asked.is_closed() {
-                tokio::time::sleep(PAUSE).await;
+            if !requests.is_closed() {
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
         }
     }
 
     fn read(&self) -> Vec<LocalContentWanted> {
         let bytes = fs::read(&self.file).unwrap_or_default();
-        let placed = |AccessedBlock { path, block }| {
+        let resolve = |AccessedBlock { path, block }| {
             Some(LocalContentWanted { entry: self.server.manifest().find(&path)?, block })
         };
         let blocks = AccessProfile::decode(&*bytes).unwrap_or_default().blocks;
-        blocks.into_iter().filter_map(placed).take(PROFILE_BLOCKS_MAX).collect()
+        blocks.into_iter().filter_map(resolve).take(PROFILE_BLOCKS_MAX).collect()
     }
 
-    /// What is known keeps its place; the oldest make room.
-    fn add(&self, asked: &[LocalContentWanted]) -> io::Result<()> {
+    /// Appends new blocks. Known blocks keep their position, and the oldest are evicted at the
+    /// limit.
+    fn add(&self, requests: &[LocalContentWanted]) -> io::Result<()> {
         let mut all = self.read();
         let before = all.len();
         let mut known: BTreeSet<_> = all.iter().map(|it| (it.entry, it.block)).collect();
-        // A node may ask for anything, and entry 0 stands for the manifest.
-        let of_files = asked.iter().filter(|it| it.entry != 0 && self.server.block_len(**it) > 0);
+        // Requests are untrusted, and entry 0 is the manifest itself.
+        let of_files =
+            requests.iter().filter(|it| it.entry != 0 && self.server.block_len(**it) > 0);
         all.extend(of_files.filter(|it| known.insert((it.entry, it.block))));
         if all.len() == before {
             return Ok(());
@@ -111,16 +116,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_asked_for_is_told_to_the_same_cluster_by_the_next_manifest() {
+    async fn the_profile_is_per_cluster_and_survives_a_new_manifest() {
         let cache = tempfile::tempdir().unwrap();
         let cache = cache.path();
         let first = system(cache, &["opt/c", "opt/d", "opt/e"]);
-        let (ask, asked) = mpsc::channel(16);
-        let nonsense = [0, u32::MAX].map(|entry| LocalContentWanted { entry, block: 0 });
+        let (sender, requests) = mpsc::channel(16);
+        let invalid = [0, u32::MAX].map(|entry| LocalContentWanted { entry, block: 0 });
         let read = blocks(&first, &["opt/e", "opt/d", "opt/c", "opt/e"]);
-        nonsense.into_iter().chain(read).for_each(|wanted| ask.try_send(wanted).unwrap());
-        drop(ask);
-        Profile::of(cache, "firm", first).record(asked).await;
+        invalid.into_iter().chain(read).for_each(|wanted| sender.try_send(wanted).unwrap());
+        drop(sender);
+        Profile::of(cache, "firm", first).record(requests).await;
 
         let next = system(cache, &["opt/a", "opt/b", "opt/c", "opt/e"]);
         let profile = Profile::of(cache, "firm", Arc::clone(&next));

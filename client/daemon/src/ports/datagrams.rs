@@ -1,8 +1,9 @@
-//! A published UDP port: each address that datagrams come from is a flow, with a stream of its own
-//! to the sandbox, for as long as something passes.
+//! Forwards a published UDP port. Each source address is a flow with its own stream to the sandbox,
+//! and expires when idle.
 //!
-//! What cannot be carried is lost, as on any way, the oldest first: nobody who sends is held up. A
-//! flow whose link broke goes on over the next one. That nothing listens in the sandbox is not told.
+//! Senders are never blocked: if the stream cannot keep up, the oldest datagrams are dropped. A
+//! flow whose stream breaks continues on a new one. A closed port in the sandbox is not reported to
+//! the sender.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -25,39 +26,55 @@ use towline_sdk::transport::TransportError;
 use towline_streams::{FrameReader, FrameWriter};
 
 use super::Scope;
-use super::dial::{self, Way};
+use super::dial::{self, Forwarder};
 use crate::clusters::Clusters;
 use crate::tcp::Stream;
 
-/// Flows of one port. Beyond them the one that was silent longest ends: a resolver asks each
-/// question from another port.
+/// Maximum number of flows per port. The least recently used is evicted, because a DNS resolver
+/// sends each query from a new port.
 const FLOWS_MAX: usize = 256;
-/// Datagrams of a flow that wait for the link, and their bytes.
-const WAITING_MAX: usize = 128;
-const WAITING_BYTES_MAX: usize = 128 << 10;
-/// Silence after which a flow is forgotten, as NATs do. The guest agent waits longer.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Longest pause before another stream is opened for a flow.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Before a socket that failed is read again.
-const READ_AGAIN: Duration = Duration::from_millis(50);
-/// How long a sandbox is asked whether it takes datagrams.
-const CHECK_MAX: Duration = Duration::from_secs(5);
+/// Maximum number and total size of the queued datagrams of a flow.
+const QUEUED_DATAGRAMS_MAX: usize = 128;
+const QUEUED_BYTES_MAX: usize = 128 << 10;
+/// Idle time after which a flow expires, as in a NAT. The guest agent's timeout is longer.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum delay before reopening a flow's stream.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Delay after a failed receive.
+const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for checking that a sandbox supports UDP forwarding.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Refuses a sandbox whose node or guest agent is too old. One that cannot be asked now is not.
+/// The reason why a flow's stream failed.
+#[derive(Debug, thiserror::Error)]
+enum FlowError {
+    #[error(transparent)]
+    Open(#[from] TransportError),
+    #[error("{}", .0.message)]
+    Refused(StreamError),
+    #[error("unexpected frame of kind {0} from the guest")]
+    UnexpectedFrame(u8),
+    #[error("the stream ended")]
+    Closed,
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+}
+
+/// Fails if the sandbox's node agent or guest agent is too old to forward UDP. An unreachable
+/// sandbox passes the check.
 pub(super) async fn check(
     clusters: &Clusters,
     scope: &Scope,
     port: u16,
 ) -> Result<(), TransportError> {
-    let asking = async {
+    let probe = async {
         let open = Kind::Udp(UdpOpen { port: port.into() });
-        // With a new ticket: a kept one may be of before the sandbox was started last.
+        // Use a new ticket: a cached one may predate the sandbox's last start.
         let mut stream = Box::pin(dial::stream(clusters, scope, open, true)).await.ok()?;
         let frame = stream.reader.next().await.ok()??;
         frame.decode::<StreamError>().ok().filter(|_| frame.is(FrameKind::Error))
     };
-    match timeout(CHECK_MAX, asking).await {
+    match timeout(CHECK_TIMEOUT, probe).await {
         Ok(Some(error)) if error.code() == StreamErrorCode::Unsupported => {
             let text = "UDP ports need a newer node agent, and a sandbox that was started since";
             let text = format!("{text}: {}", error.message);
@@ -67,18 +84,18 @@ pub(super) async fn check(
     }
 }
 
-/// Takes datagrams and sends each its way. Dropping it ends all flows of the port.
-pub(super) async fn serve(socket: UdpSocket, way: Way, slots: Arc<Semaphore>) {
+/// Receives datagrams and dispatches each to its flow. Dropping the future ends all flows.
+pub(super) async fn serve(socket: UdpSocket, forwarder: Forwarder, slots: Arc<Semaphore>) {
     let socket = Arc::new(socket);
     let (by_peer, tasks) = (BTreeMap::new(), JoinSet::new());
-    let mut flows = Flows { socket: Arc::clone(&socket), way, slots, by_peer, tasks };
+    let mut flows = Flows { socket: Arc::clone(&socket), forwarder, slots, by_peer, tasks };
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         match socket.recv_from(&mut buffer).await {
-            Ok((len, peer)) => flows.take(peer, Bytes::copy_from_slice(&buffer[..len])),
+            Ok((len, peer)) => flows.dispatch(peer, Bytes::copy_from_slice(&buffer[..len])),
             Err(error) => {
-                tracing::warn!(%error, "no datagram received");
-                sleep(READ_AGAIN).await;
+                tracing::warn!(%error, "could not receive a datagram");
+                sleep(RECEIVE_RETRY_DELAY).await;
             }
         }
     }
@@ -87,185 +104,184 @@ pub(super) async fn serve(socket: UdpSocket, way: Way, slots: Arc<Semaphore>) {
 /// The flows of one port.
 struct Flows {
     socket: Arc<UdpSocket>,
-    way: Way,
+    forwarder: Forwarder,
     slots: Arc<Semaphore>,
-    by_peer: BTreeMap<SocketAddr, (Arc<Waiting>, AbortHandle)>,
+    by_peer: BTreeMap<SocketAddr, (Arc<Queue>, AbortHandle)>,
     tasks: JoinSet<()>,
 }
 
 impl Flows {
-    fn take(&mut self, peer: SocketAddr, datagram: Bytes) {
+    fn dispatch(&mut self, peer: SocketAddr, datagram: Bytes) {
         while self.tasks.try_join_next().is_some() {}
         let known = self.by_peer.get(&peer).filter(|(_, task)| !task.is_finished());
-        let waiting = known.map(|(waiting, _)| Arc::clone(waiting));
-        if let Some(waiting) = waiting.or_else(|| self.begin(peer)) {
-            waiting.put(datagram);
+        let queue = known.map(|(queue, _)| Arc::clone(queue));
+        if let Some(queue) = queue.or_else(|| self.start_flow(peer)) {
+            queue.push(datagram);
         }
     }
 
-    /// Begins a flow, if as many as the daemon may have are not there already.
-    fn begin(&mut self, peer: SocketAddr) -> Option<Arc<Waiting>> {
+    /// Starts a flow. Returns `None` if the daemon's connection limit is reached.
+    fn start_flow(&mut self, peer: SocketAddr) -> Option<Arc<Queue>> {
         self.by_peer.retain(|_, (_, task)| !task.is_finished());
         if self.by_peer.len() >= FLOWS_MAX {
-            let oldest = self.by_peer.iter().min_by_key(|(_, (waiting, _))| waiting.lock().used);
+            let oldest = self.by_peer.iter().min_by_key(|(_, (queue, _))| queue.lock().last_used);
             let oldest = oldest.map(|(peer, _)| *peer);
             if let Some((_, task)) = oldest.and_then(|peer| self.by_peer.remove(&peer)) {
                 task.abort();
             }
         }
         let slot = Arc::clone(&self.slots).try_acquire_owned().ok()?;
-        let waiting = Arc::new(Waiting::new());
+        let queue = Arc::new(Queue::new());
         let flow = Flow {
             socket: Arc::clone(&self.socket),
             peer,
-            way: self.way.clone(),
-            waiting: Arc::clone(&waiting),
+            forwarder: self.forwarder.clone(),
+            queue: Arc::clone(&queue),
             _slot: slot,
         };
         let task = self.tasks.spawn(flow.serve());
-        self.by_peer.insert(peer, (Arc::clone(&waiting), task));
-        Some(waiting)
+        self.by_peer.insert(peer, (Arc::clone(&queue), task));
+        Some(queue)
     }
 }
 
-/// What one peer says and hears.
+/// The datagrams exchanged with one peer.
 struct Flow {
     socket: Arc<UdpSocket>,
     peer: SocketAddr,
-    way: Way,
-    waiting: Arc<Waiting>,
+    forwarder: Forwarder,
+    queue: Arc<Queue>,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Flow {
     async fn serve(self) {
-        let _count = self.way.count();
+        let _count = self.forwarder.count();
         tokio::select! {
-            () = self.waiting.silence() => {}
-            never = self.carry() => match never {},
+            () = self.queue.idle() => {}
+            never = self.forward() => match never {},
         }
     }
 
-    /// Carries datagrams over one stream after another; none is opened without need.
-    async fn carry(&self) -> Infallible {
-        let mut pauses = ReconnectBackoff::up_to(PAUSE_MAX);
+    /// Forwards datagrams, opening a new stream on demand after each one ends.
+    async fn forward(&self) -> Infallible {
+        let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
         loop {
-            let first = self.waiting.next().await;
+            let first = self.queue.next().await;
             let began = Instant::now();
-            let mut ended = self.carry_over_one(first.clone(), false).await;
+            let mut ended = self.forward_on_stream(first.clone(), false).await;
             if ended.is_err() {
-                // Maybe it was for the ticket.
-                ended = self.carry_over_one(first, true).await;
+                // The ticket may have been rejected, so retry with a new one.
+                ended = self.forward_on_stream(first, true).await;
             }
             match ended {
-                Ok(()) => pauses.reset(),
+                Ok(()) => backoff.reset(),
                 Err(reason) => {
-                    let Way { port, scope, .. } = &self.way;
-                    tracing::debug!(port, sandbox = %scope.sandbox, reason, "datagrams lost");
+                    let Forwarder { port, scope, .. } = &self.forwarder;
+                    tracing::debug!(port, sandbox = %scope.sandbox, %reason, "datagrams dropped");
                 }
             }
-            pauses.after(began).await;
+            backoff.after(began).await;
         }
     }
 
-    /// Carries them until the stream ends. An error says why there was none; `anew` is then of use.
-    async fn carry_over_one(&self, first: Bytes, anew: bool) -> Result<(), String> {
-        let open = Kind::Udp(UdpOpen { port: self.way.port.into() });
-        let stream = dial::stream(&self.way.clusters, &self.way.scope, open, anew);
-        let stream = Box::pin(stream).await.map_err(|failure| failure.message)?;
+    /// Forwards datagrams over one stream until it ends. If `refresh` is set, a new ticket is
+    /// fetched.
+    async fn forward_on_stream(&self, first: Bytes, refresh: bool) -> Result<(), FlowError> {
+        let open = Kind::Udp(UdpOpen { port: self.forwarder.port.into() });
+        let stream = dial::stream(&self.forwarder.clusters, &self.forwarder.scope, open, refresh);
+        let stream = Box::pin(stream).await?;
         let Stream { mut reader, mut writer, held: _held } = stream;
         tokio::select! {
-            ended = self.hear(&mut reader) => ended,
-            never = self.say(first, &mut writer) => match never {},
+            ended = self.receive(&mut reader) => ended,
+            never = self.send(first, &mut writer) => match never {},
         }
     }
 
-    async fn say(&self, first: Bytes, writer: &mut FrameWriter<LinkSend>) -> Infallible {
+    async fn send(&self, first: Bytes, writer: &mut FrameWriter<LinkSend>) -> Infallible {
         let mut datagram = first;
         while writer.send(&Frame::raw(FrameKind::EgressDatagram, datagram)).await.is_ok() {
-            datagram = self.waiting.next().await;
+            datagram = self.queue.next().await;
         }
-        // Why it broke is heard.
+        // The receiving half reports the error.
         std::future::pending().await
     }
 
-    async fn hear(&self, reader: &mut FrameReader<LinkRecv>) -> Result<(), String> {
+    async fn receive(&self, reader: &mut FrameReader<LinkRecv>) -> Result<(), FlowError> {
         let mut is_open = false;
         loop {
             match reader.next().await {
                 Ok(Some(frame)) if frame.is(FrameKind::EgressDatagram) => {
-                    self.waiting.lock().used = Instant::now();
-                    // What is too long for the way is lost.
+                    self.queue.lock().last_used = Instant::now();
+                    // A datagram that is too large to send is dropped.
                     let _ = self.socket.send_to(&frame.body, self.peer).await;
                 }
                 Ok(Some(frame)) if frame.is(FrameKind::EgressOpened) => is_open = true,
                 Ok(Some(frame)) if frame.is(FrameKind::Error) => {
-                    return Err(frame.decode::<StreamError>().unwrap_or_default().message);
+                    return Err(FlowError::Refused(frame.decode().unwrap_or_default()));
                 }
-                Ok(Some(frame)) => {
-                    return Err(format!("the guest answered with kind {}", frame.kind));
-                }
+                Ok(Some(frame)) => return Err(FlowError::UnexpectedFrame(frame.kind)),
                 Ok(None) | Err(_) if is_open => return Ok(()),
-                Ok(None) => return Err("the stream ended".to_owned()),
-                Err(error) => return Err(error.to_string()),
+                Ok(None) => return Err(FlowError::Closed),
+                Err(error) => return Err(error.into()),
             }
         }
     }
 }
 
-/// What a flow has for the sandbox.
-struct Waiting {
+/// A bounded queue of datagrams for the sandbox.
+struct Queue {
     state: Mutex<State>,
-    more: Notify,
+    not_empty: Notify,
 }
 
 struct State {
     datagrams: VecDeque<Bytes>,
-    /// When something passed last, either way.
-    used: Instant,
+    /// The time of the last datagram in either direction.
+    last_used: Instant,
 }
 
-impl Waiting {
+impl Queue {
     fn new() -> Self {
-        let state = State { datagrams: VecDeque::new(), used: Instant::now() };
-        Self { state: Mutex::new(state), more: Notify::new() }
+        let state = State { datagrams: VecDeque::new(), last_used: Instant::now() };
+        Self { state: Mutex::new(state), not_empty: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds one; the oldest are lost where there are too many.
-    fn put(&self, datagram: Bytes) {
+    /// Appends a datagram, dropping the oldest ones if the queue is full.
+    fn push(&self, datagram: Bytes) {
         let mut state = self.lock();
-        state.used = Instant::now();
+        state.last_used = Instant::now();
         state.datagrams.push_back(datagram);
-        let is_too_much = |waiting: &VecDeque<Bytes>| {
-            waiting.len() > WAITING_MAX
-                || waiting.iter().map(Bytes::len).sum::<usize>() > WAITING_BYTES_MAX
+        let is_over_limit = |queue: &VecDeque<Bytes>| {
+            queue.len() > QUEUED_DATAGRAMS_MAX
+                || queue.iter().map(Bytes::len).sum::<usize>() > QUEUED_BYTES_MAX
         };
-        while is_too_much(&state.datagrams) {
+        while is_over_limit(&state.datagrams) {
             state.datagrams.pop_front();
         }
         drop(state);
-        self.more.notify_one();
+        self.not_empty.notify_one();
     }
 
-    /// Waits for the next one. Cancel-safe.
+    /// Waits for the next datagram. Cancel-safe.
     async fn next(&self) -> Bytes {
         loop {
             let next = self.lock().datagrams.pop_front();
             match next {
                 Some(datagram) => return datagram,
-                None => self.more.notified().await,
+                None => self.not_empty.notified().await,
             }
         }
     }
 
-    /// Waits until nothing has passed for long enough.
-    async fn silence(&self) {
+    /// Waits until the flow has been idle for [`IDLE_TIMEOUT`].
+    async fn idle(&self) {
         loop {
-            let until = self.lock().used + IDLE_MAX;
+            let until = self.lock().last_used + IDLE_TIMEOUT;
             if until <= Instant::now() {
                 return;
             }
@@ -279,16 +295,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_oldest_datagrams_are_lost_where_too_many_wait() {
-        let waiting = Waiting::new();
-        for number in 0..=WAITING_MAX {
-            waiting.put(number.to_le_bytes().to_vec().into());
+    async fn a_full_queue_drops_the_oldest_datagrams() {
+        let queue = Queue::new();
+        for number in 0..=QUEUED_DATAGRAMS_MAX {
+            queue.push(number.to_le_bytes().to_vec().into());
         }
-        assert_eq!(waiting.next().await[..], 1usize.to_le_bytes());
+        assert_eq!(queue.next().await[..], 1usize.to_le_bytes());
         for number in 0..3u8 {
-            waiting.put(vec![number; 65_507].into());
+            queue.push(vec![number; 65_507].into());
         }
-        let all = [waiting.next().await[0], waiting.next().await[0]];
-        assert_eq!((all, waiting.lock().datagrams.len()), ([1, 2], 0));
+        let all = [queue.next().await[0], queue.next().await[0]];
+        assert_eq!((all, queue.lock().datagrams.len()), ([1, 2], 0));
     }
 }

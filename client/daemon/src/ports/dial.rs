@@ -1,5 +1,4 @@
-//! The way of one published port: from an accepted connection, or a flow of datagrams, to a stream
-//! over the node's link.
+//! Opens the streams that carry the connections and UDP flows of a published port.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,25 +9,25 @@ use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{StreamOpen, TcpOpen};
 use towline_sdk::ids;
 use towline_sdk::transport::TransportError;
-use towline_streams::Memory;
+use towline_streams::MemoryBudget;
 
 use super::Scope;
 use crate::clusters::Clusters;
 use crate::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
 
-/// Where the connections of a port go.
+/// Forwards the traffic of one published port to its sandbox.
 #[derive(Debug, Clone)]
-pub(super) struct Way {
+pub(super) struct Forwarder {
     pub(super) clusters: Arc<Clusters>,
     pub(super) scope: Scope,
     pub(super) port: u16,
-    pub(super) memory: Arc<Memory>,
+    pub(super) memory: Arc<MemoryBudget>,
     pub(super) connections: Arc<AtomicU32>,
 }
 
-impl Way {
-    /// Carries one connection to its end.
-    pub(super) async fn carry(&self, stream: TcpStream) {
+impl Forwarder {
+    /// Forwards one TCP connection until it ends.
+    pub(super) async fn forward(&self, stream: TcpStream) {
         let _ = stream.set_nodelay(true);
         let id = ids::random();
         let _count = self.count();
@@ -44,47 +43,47 @@ impl Way {
         }
     }
 
-    /// Counts one more, until what is returned is dropped.
-    pub(super) fn count(&self) -> Count<'_> {
+    /// Increments the port's connection count until the guard is dropped.
+    pub(super) fn count(&self) -> CountGuard<'_> {
         self.connections.fetch_add(1, Ordering::Relaxed);
-        Count(&self.connections)
+        CountGuard(&self.connections)
     }
 }
 
-/// Counts a connection or flow until it ends, however it ends.
+/// A guard that decrements the connection count when dropped.
 #[derive(Debug)]
-pub(super) struct Count<'a>(&'a AtomicU32);
+pub(super) struct CountGuard<'a>(&'a AtomicU32);
 
-impl Drop for Count<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Dialer for Way {
+impl Dialer for Forwarder {
     type Reader = LinkRecv;
     type Writer = LinkSend;
 
     async fn dial(
         &self,
         open: TcpOpen,
-        anew: bool,
+        refresh: bool,
     ) -> Result<Stream<LinkRecv, LinkSend>, NoStream> {
-        let stream = stream(&self.clusters, &self.scope, Kind::Tcp(open), anew);
+        let stream = stream(&self.clusters, &self.scope, Kind::Tcp(open), refresh);
         Box::pin(stream).await.map_err(no_stream)
     }
 }
 
-/// Opens a stream to a sandbox; `anew` after the ticket was refused.
+/// Opens a stream to a sandbox. If `refresh` is set, a new ticket is fetched.
 pub(super) async fn stream(
     clusters: &Clusters,
     scope: &Scope,
     kind: Kind,
-    anew: bool,
+    refresh: bool,
 ) -> Result<Stream<LinkRecv, LinkSend>, TransportError> {
     let open = StreamOpen { kind: Some(kind), ..Default::default() };
     let cluster = clusters.get(&scope.config, &scope.context).await?;
-    let (stream, lease) = cluster.open_raw(scope.sandbox, &open, anew).await?;
+    let (stream, lease) = cluster.open_raw(scope.sandbox, &open, refresh).await?;
     Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(Box::new(lease)) })
 }
 

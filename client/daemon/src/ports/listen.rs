@@ -1,8 +1,7 @@
-//! Takes addresses on the laptop and accepts the connections that come there. Datagrams are
-//! `datagrams.rs`'s.
+//! Binds the host side of a published port and accepts its TCP connections.
 //!
-//! Without an address that is named, only the loopbacks are taken: both under one port number, or
-//! none. A port that is taken is replaced by a free one, and that is said.
+//! A mapping without an address binds both loopback addresses, on the same port. If the requested
+//! port is unavailable, a free one is used and the reason is reported.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,19 +14,19 @@ use tokio::task::JoinSet;
 use towline_proto::v1::StreamErrorCode;
 use towline_sdk::transport::TransportError;
 
-use super::dial::Way;
+use super::dial::Forwarder;
 use super::{Mapping, datagrams};
 
-/// Connections that the kernel keeps for us until they are accepted.
+/// The listen backlog.
 const BACKLOG: u32 = 1024;
-/// Ports after the one that is taken which are tried, before any.
-const NEIGHBOURS: u16 = 20;
-/// Tries to find one number that is free on both loopbacks.
-const ANY_TRIES: usize = 16;
-/// Before the next try when the system has no descriptor left.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Number of ports after the requested one to try before falling back to an ephemeral port.
+const ADJACENT_PORTS: u16 = 20;
+/// Number of attempts to find an ephemeral port that is free on both loopback addresses.
+const EPHEMERAL_ATTEMPTS: usize = 16;
+/// Delay after a failed accept, which usually means that descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Sockets that listen, and are not accepted from yet.
+/// Bound sockets that are not being served yet.
 #[derive(Debug)]
 pub(super) struct Bound {
     listeners: Vec<Listener>,
@@ -50,28 +49,29 @@ impl Listener {
     }
 }
 
-/// A port that is served; dropping it ends that, with its flows, but not its connections.
+/// A port that is being served. Dropping it closes the listeners and UDP flows, but not established
+/// TCP connections.
 #[derive(Debug)]
 pub(super) struct Listening {
     pub(super) port: u16,
     pub(super) addresses: Vec<SocketAddr>,
-    /// Why it is not where it was asked for.
+    /// The reason why the port differs from the requested one, or an empty string.
     pub(super) problem: String,
     _accepting: JoinSet<()>,
 }
 
-/// Takes the addresses of a mapping, preferably with this port.
-pub(super) fn bind(asked: Mapping, preferred: u16) -> Result<Bound, TransportError> {
+/// Binds the addresses of a mapping, on port `preferred` if possible.
+pub(super) fn bind(requested: Mapping, preferred: u16) -> Result<Bound, TransportError> {
     let mut problem = String::new();
     for port in candidates(preferred) {
-        match take(asked, port) {
+        match bind_port(requested, port) {
             Ok((listeners, port)) => {
-                if asked.host_port != 0 && port != asked.host_port && problem.is_empty() {
-                    problem = format!("port {} was in use on this machine", asked.host_port);
+                if requested.host_port != 0 && port != requested.host_port && problem.is_empty() {
+                    problem = format!("port {} was in use on this machine", requested.host_port);
                 }
                 return Ok(Bound { listeners, port, problem });
             }
-            Err(error) => match (error.kind(), asked.host) {
+            Err(error) => match (error.kind(), requested.host) {
                 (io::ErrorKind::AddrNotAvailable, Some(host)) => {
                     let text = format!("{host} is not an address of this machine");
                     return Err(TransportError::invalid(text));
@@ -90,87 +90,92 @@ pub(super) fn bind(asked: Mapping, preferred: u16) -> Result<Bound, TransportErr
             },
         }
     }
-    let text = format!("no port of this machine is free for port {} of the sandbox", asked.port);
+    let text =
+        format!("no port of this machine is free for port {} of the sandbox", requested.port);
     Err(TransportError::new(StreamErrorCode::Limit, text))
 }
 
 fn candidates(preferred: u16) -> impl Iterator<Item = u16> {
-    let near = (preferred..=preferred.saturating_add(NEIGHBOURS)).filter(|&port| port != 0);
+    let near = (preferred..=preferred.saturating_add(ADJACENT_PORTS)).filter(|&port| port != 0);
     let near = near.filter(move |&port| port == preferred || port >= 1024);
     let near = (preferred != 0).then_some(near).into_iter().flatten();
-    near.chain(std::iter::repeat_n(0, ANY_TRIES))
+    near.chain(std::iter::repeat_n(0, EPHEMERAL_ATTEMPTS))
 }
 
-/// Listens on the address, or on both loopbacks with one port.
-fn take(asked: Mapping, port: u16) -> io::Result<(Vec<Listener>, u16)> {
-    if let Some(host) = asked.host {
-        let listener = listen(SocketAddr::new(host, port), asked.udp)?;
+/// Binds `port` on the mapping's address, or on both loopback addresses.
+fn bind_port(requested: Mapping, port: u16) -> io::Result<(Vec<Listener>, u16)> {
+    if let Some(host) = requested.host {
+        let listener = listen(SocketAddr::new(host, port), requested.udp)?;
         let port = listener.local_addr()?.port();
         return Ok((vec![listener], port));
     }
-    let first = listen(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port), asked.udp)?;
+    let first = listen(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port), requested.udp)?;
     let port = first.local_addr()?.port();
-    match listen(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port), asked.udp) {
+    match listen(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port), requested.udp) {
         Ok(second) => Ok((vec![first, second], port)),
-        // A machine without IPv6 has one loopback.
-        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable || no_family(&error) => {
+        // A machine without IPv6 has only one loopback address.
+        Err(error)
+            if error.kind() == io::ErrorKind::AddrNotAvailable || is_family_unsupported(&error) =>
+        {
             Ok((vec![first], port))
         }
         Err(error) => Err(error),
     }
 }
 
-fn no_family(error: &io::Error) -> bool {
+fn is_family_unsupported(error: &io::Error) -> bool {
     rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::AFNOSUPPORT)
 }
 
 fn listen(address: SocketAddr, udp: bool) -> io::Result<Listener> {
     if udp {
-        // Not with the option below: another socket could then take what comes.
+        // No `SO_REUSEADDR` for UDP: it would let another socket intercept the datagrams.
         let socket = std::net::UdpSocket::bind(address)?;
         socket.set_nonblocking(true)?;
         return UdpSocket::from_std(socket).map(Listener::Udp);
     }
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // A port that we have just left is ours again at once.
+    // Allow rebinding a port whose old connections are in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG).map(Listener::Tcp)
 }
 
 impl Listening {
-    /// Accepts connections and sends each its way.
-    pub(super) fn start(bound: Bound, way: &Way, slots: &Arc<Semaphore>) -> Self {
+    /// Starts serving the sockets and forwarding their traffic.
+    pub(super) fn start(bound: Bound, forwarder: &Forwarder, slots: &Arc<Semaphore>) -> Self {
         let Bound { listeners, port, problem } = bound;
         let addresses = listeners.iter().filter_map(|l| l.local_addr().ok()).collect();
         let mut accepting = JoinSet::new();
         for listener in listeners {
-            let (way, slots) = (way.clone(), Arc::clone(slots));
+            let (forwarder, slots) = (forwarder.clone(), Arc::clone(slots));
             match listener {
-                Listener::Tcp(listener) => accepting.spawn(accept(listener, way, slots)),
-                Listener::Udp(socket) => accepting.spawn(datagrams::serve(socket, way, slots)),
+                Listener::Tcp(listener) => accepting.spawn(accept(listener, forwarder, slots)),
+                Listener::Udp(socket) => {
+                    accepting.spawn(datagrams::serve(socket, forwarder, slots))
+                }
             };
         }
         Self { port, addresses, problem, _accepting: accepting }
     }
 }
 
-async fn accept(listener: TcpListener, way: Way, slots: Arc<Semaphore>) {
+async fn accept(listener: TcpListener, forwarder: Forwarder, slots: Arc<Semaphore>) {
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "accept failed");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         // The semaphore is never closed.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
-        let way = way.clone();
-        // Of its own: it goes on when the port is unpublished.
+        let forwarder = forwarder.clone();
+        // A detached task, so that the connection survives unpublishing the port.
         tokio::spawn(async move {
-            way.carry(stream).await;
+            forwarder.forward(stream).await;
             drop(slot);
         });
     }
@@ -181,13 +186,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_taken_port_is_replaced_and_that_is_said() {
-        // Either loopback being taken is reason enough.
+    async fn a_port_in_use_is_replaced_and_reported() {
+        // A conflict on either loopback address is enough.
         for holder in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(holder) = std::net::TcpListener::bind(holder) else { continue };
             let port = holder.local_addr().unwrap().port();
-            let asked = Mapping { host: None, host_port: port, port: 80, udp: false };
-            let bound = bind(asked, port).unwrap();
+            let requested = Mapping { host: None, host_port: port, port: 80, udp: false };
+            let bound = bind(requested, port).unwrap();
             assert_ne!(bound.port, port);
             assert_eq!(bound.problem, format!("port {port} is in use on this machine"));
             let numbers = bound.listeners.iter().map(|l| l.local_addr().unwrap().port());
@@ -196,23 +201,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_udp_port_is_another_one_than_tcps_and_is_not_shared() {
+    async fn udp_ports_are_independent_of_tcp_and_exclusive() {
         let any = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let is_free = |tcp: &std::net::TcpListener| {
             std::net::UdpSocket::bind(tcp.local_addr().unwrap()).is_ok()
         };
         let tcp = std::iter::repeat_with(any).find(is_free).unwrap();
         let (host, port) = (Ipv4Addr::LOCALHOST.into(), tcp.local_addr().unwrap().port());
-        let asked = Mapping { host: Some(host), host_port: port, port, udp: true };
-        let first = bind(asked, port).unwrap();
+        let requested = Mapping { host: Some(host), host_port: port, port, udp: true };
+        let first = bind(requested, port).unwrap();
         assert_eq!((first.port, first.problem.as_str()), (port, ""));
-        let second = bind(asked, port).unwrap();
+        let second = bind(requested, port).unwrap();
         assert_ne!(second.port, port);
         assert_eq!(second.problem, format!("port {port} is in use on this machine"));
     }
 
     #[tokio::test]
-    async fn only_loopbacks_are_taken_unless_an_address_is_named() {
+    async fn only_loopback_is_bound_by_default() {
         let bound = bind(Mapping { host: None, host_port: 0, port: 80, udp: false }, 0).unwrap();
         assert!(bound.problem.is_empty());
         for listener in &bound.listeners {
@@ -226,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_tried_before_any() {
+    fn adjacent_ports_are_tried_before_ephemeral_ones() {
         let all: Vec<u16> = candidates(80).collect();
         assert_eq!(all[..2], [80, 0]);
         let all: Vec<u16> = candidates(8080).collect();
         assert_eq!(all[..3], [8080, 8081, 8082]);
-        assert_eq!(candidates(0).count(), ANY_TRIES);
+        assert_eq!(candidates(0).count(), EPHEMERAL_ATTEMPTS);
         assert_eq!(candidates(65_535).next(), Some(65_535));
     }
 }

@@ -1,5 +1,5 @@
-//! The file of kept ports: replaced as a whole, readable by its owner only. A daemon that was killed
-//! is taken up from it.
+//! The file of persistent ports, from which a new daemon restores them. It is replaced atomically
+//! and has mode 0600.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,30 +11,30 @@ use towline_sdk::config::write_private;
 
 use super::{Mapping, Scope};
 
-/// What the file is, and its version.
+/// The name and version of the file format.
 const SCHEMA: &str = "towline.daemon-ports/1";
 
-/// One port.
+/// A persistent port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) scope: Scope,
     pub(super) name: String,
-    pub(super) asked: Mapping,
-    /// Where it was.
+    pub(super) requested: Mapping,
+    /// The host port that was actually bound.
     pub(super) host_port: u16,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct File {
     schema: String,
-    ports: Vec<Line>,
-    /// Apart, as an older daemon would take them for TCP ports.
+    ports: Vec<StoredPort>,
+    /// A separate list, because an older daemon would treat these as TCP ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    udp_ports: Vec<Line>,
+    udp_ports: Vec<StoredPort>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Line {
+struct StoredPort {
     config: PathBuf,
     context: String,
     sandbox: String,
@@ -45,7 +45,7 @@ struct Line {
     port: u16,
 }
 
-/// Reads the file; a missing one holds nothing.
+/// Reads the file. A missing file yields no records.
 pub(super) fn load(path: &Path) -> io::Result<Vec<Record>> {
     let text = match std::fs::read(path) {
         Ok(text) => text,
@@ -63,17 +63,17 @@ pub(super) fn load(path: &Path) -> io::Result<Vec<Record>> {
     Ok(tcp.chain(udp).collect())
 }
 
-fn record(line: Line, udp: bool) -> Option<Record> {
+fn record(line: StoredPort, udp: bool) -> Option<Record> {
     let sandbox: SandboxId = line.sandbox.parse().ok()?;
     Some(Record {
         scope: Scope { config: line.config, context: line.context, sandbox },
         name: line.name,
-        asked: Mapping { host: line.host, host_port: line.asked_port, port: line.port, udp },
+        requested: Mapping { host: line.host, host_port: line.asked_port, port: line.port, udp },
         host_port: line.host_port,
     })
 }
 
-/// Replaces the file; nothing to keep means no file.
+/// Replaces the file, or removes it if there are no records.
 pub(super) fn store(path: &Path, records: Vec<Record>) -> io::Result<()> {
     if records.is_empty() {
         return match std::fs::remove_file(path) {
@@ -81,17 +81,17 @@ pub(super) fn store(path: &Path, records: Vec<Record>) -> io::Result<()> {
             _ => Ok(()),
         };
     }
-    let line = |record: Record| Line {
+    let line = |record: Record| StoredPort {
         config: record.scope.config,
         context: record.scope.context,
         sandbox: record.scope.sandbox.to_string(),
         name: record.name,
-        host: record.asked.host,
-        asked_port: record.asked.host_port,
+        host: record.requested.host,
+        asked_port: record.requested.host_port,
         host_port: record.host_port,
-        port: record.asked.port,
+        port: record.requested.port,
     };
-    let (udp, tcp): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.asked.udp);
+    let (udp, tcp): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.requested.udp);
     let ports = tcp.into_iter().map(line).collect();
     let udp_ports = udp.into_iter().map(line).collect();
     let file = File { schema: SCHEMA.into(), ports, udp_ports };
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_loaded_and_nothing_leaves_no_file() {
+    fn records_round_trip_and_an_empty_list_removes_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ports.json");
         assert!(load(&path).unwrap().is_empty());
@@ -114,15 +114,15 @@ mod tests {
                 sandbox: SandboxId::from_bytes([7; 16]),
             },
             name: "web".into(),
-            asked: Mapping { host: None, host_port: 80, port: 8080, udp: false },
+            requested: Mapping { host: None, host_port: 80, port: 8080, udp: false },
             host_port: 8081,
         };
-        let udp = Record { asked: Mapping { udp: true, ..record.asked }, ..record.clone() };
+        let udp = Record { requested: Mapping { udp: true, ..record.requested }, ..record.clone() };
         store(&path, vec![udp.clone(), record.clone()]).unwrap();
         assert_eq!(load(&path).unwrap(), [record, udp]);
         store(&path, Vec::new()).unwrap();
         assert!(!path.exists());
         std::fs::write(&path, "{").unwrap();
-        assert!(load(&path).is_err(), "a damaged file is said, not taken for none");
+        assert!(load(&path).is_err(), "a corrupt file is an error");
     }
 }

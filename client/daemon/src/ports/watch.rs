@@ -1,5 +1,7 @@
-//! Follows a sandbox with published ports: whether it runs (then the daemon stays), and when it is
-//! removed (then its ports are free). A control plane that is away for a while means neither.
+//! Watches a sandbox that has published ports.
+//!
+//! A running sandbox keeps the daemon alive, and a removed one has task_scope ports unpublished. A
+//! temporary outage of the control plane changes neither.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -8,20 +10,21 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
+use towline_proto::backoff::Backoff;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_rpc::status::RpcError;
 
 use super::{Ports, Scope};
 use crate::clusters::Clusters;
 
-/// Bound on the beginning of a watch; its messages come when something changes.
-const BEGIN_MAX: Duration = Duration::from_secs(10);
-/// First and longest pause after a watch that was cut.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// Cuts in a row after which a sandbox is no reason to stay any more.
-const CUTS_MAX: u32 = 10;
+/// Timeout for starting a watch. Later messages arrive only on changes and have no timeout.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delays before restarting an interrupted watch.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// Number of consecutive failed watches after which the sandbox no longer keeps the daemon alive.
+const FAILURES_MAX: u32 = 10;
 
-/// A sandbox that is followed for as long as this is kept.
+/// A background watch of one sandbox. Dropping it stops the watch.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) scope: Scope,
@@ -29,20 +32,20 @@ pub(super) struct Watch {
     _task: JoinSet<()>,
 }
 
-/// Why a watch ended.
+/// The reason why a watch ended.
 enum Ended {
-    /// There is no such sandbox any more.
+    /// The sandbox no longer exists.
     Gone,
-    Cut,
+    Interrupted,
 }
 
 impl Watch {
     pub(super) fn start(ports: Weak<Ports>, clusters: Arc<Clusters>, scope: Scope) -> Self {
-        // It is published for what runs, or will soon.
+        // Assume that the sandbox is running or about to start.
         let running = Arc::new(AtomicBool::new(true));
         let mut task = JoinSet::new();
-        let (its, said) = (scope.clone(), Arc::clone(&running));
-        task.spawn(async move { follow(ports, &clusters, its, &said).await });
+        let (task_scope, task_running) = (scope.clone(), Arc::clone(&running));
+        task.spawn(async move { follow(ports, &clusters, task_scope, &task_running).await });
         Self { scope, running, _task: task }
     }
 
@@ -52,22 +55,26 @@ impl Watch {
 }
 
 async fn follow(ports: Weak<Ports>, clusters: &Clusters, scope: Scope, running: &AtomicBool) {
-    let (mut pause, mut cuts) = (PAUSES.0, 0);
+    let (mut backoff, mut failures) = (RESTART_BACKOFF, 0);
     loop {
-        let mut heard = false;
-        if let Ended::Gone = watch(clusters, &scope, running, &mut heard).await {
+        let mut received = false;
+        if let Ended::Gone = watch(clusters, &scope, running, &mut received).await {
             if let Some(ports) = ports.upgrade() {
-                // Of its own: it ends this one.
+                // A separate task, because removing the ports aborts this one.
                 tokio::spawn(async move { ports.forget(&scope).await });
             }
             return;
         }
-        (pause, cuts) = if heard { (PAUSES.0, 0) } else { (pause, cuts + 1) };
-        if cuts >= CUTS_MAX {
+        if received {
+            backoff.reset();
+            failures = 0;
+        } else {
+            failures += 1;
+        }
+        if failures >= FAILURES_MAX {
             running.store(false, Ordering::Relaxed);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSES.1);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -75,21 +82,23 @@ async fn watch(
     clusters: &Clusters,
     scope: &Scope,
     running: &AtomicBool,
-    heard: &mut bool,
+    received: &mut bool,
 ) -> Ended {
-    let Ok(cluster) = clusters.get(&scope.config, &scope.context).await else { return Ended::Cut };
+    let Ok(cluster) = clusters.get(&scope.config, &scope.context).await else {
+        return Ended::Interrupted;
+    };
     let which = v1::get_sandbox_request::Which::Id(scope.sandbox.to_vec());
     let request = v1::GetSandboxRequest { which: Some(which) };
-    let mut changes = match timeout(BEGIN_MAX, cluster.session().watch(request)).await {
+    let mut changes = match timeout(START_TIMEOUT, cluster.session().watch(request)).await {
         Ok(Ok(changes)) => changes,
         Ok(Err(RpcError::NotFound(_))) => return Ended::Gone,
-        Ok(Err(_)) | Err(_) => return Ended::Cut,
+        Ok(Err(_)) | Err(_) => return Ended::Interrupted,
     };
     let mut deleted = false;
     loop {
         match changes.next().await.map(|next| next.map_err(RpcError::from)) {
             Some(Ok(now)) => {
-                *heard = true;
+                *received = true;
                 let phase = now.observed.as_ref().map_or(Phase::Placed, v1::Observed::phase);
                 deleted = now.desired() == Desired::Deleted;
                 if phase == Phase::Gone {
@@ -100,7 +109,7 @@ async fn watch(
             }
             Some(Err(RpcError::NotFound(_))) => return Ended::Gone,
             None if deleted => return Ended::Gone,
-            Some(Err(_)) | None => return Ended::Cut,
+            Some(Err(_)) | None => return Ended::Interrupted,
         }
     }
 }

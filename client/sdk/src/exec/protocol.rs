@@ -1,107 +1,109 @@
-//! The laptop's end of a durable exec as a state machine: frames in, frames out, no IO.
+//! The client side of the resumable exec protocol, as a state machine without I/O.
 //!
 //! ```text
 //! Opening --STARTED--> Live --EXIT--> Ended
 //!    ^                   |
-//!    +----- broken ------+      (opened again with ExecResume; offsets say where to go on)
+//!    +----- broken ------+      (reopened with ExecResume, which carries the offsets)
 //! ```
-//! Invariant: `acked <= sent <= end` of the input, and output offsets only grow. At most
-//! [`UNACKED_MAX`] bytes are held in each direction.
+//! Invariants: `acked <= sent <= end` for the input, and output offsets only grow. At most
+//! [`UNACKED_MAX`] bytes are buffered in each direction.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use towline_proto::durable::Outbound;
 use towline_proto::frame::{Frame, FrameError, FrameKind};
 use towline_proto::limits::{DATA_CHUNK_MAX, OUTPUT_ACK_STEP, UNACKED_MAX};
 use towline_proto::v1;
 
-/// Consumed output is acknowledged in steps of this size.
+/// Number of consumed output bytes that triggers an acknowledgement.
 const ACK_STEP: u64 = OUTPUT_ACK_STEP as u64;
-/// What a guest may have in flight beyond its window before it is called hostile.
+/// Number of bytes by which a guest may exceed its window before that is a protocol error.
 const WINDOW_SLACK: u64 = DATA_CHUNK_MAX as u64;
-/// Signals waiting to be sent; further ones are dropped, as a kernel merges pending ones.
+/// Maximum number of queued signals. Further ones are dropped, much as the kernel merges pending
+/// signals.
 const SIGNALS_MAX: usize = 64;
 
-/// ExecMode the exec is entered.
+/// Whether to start a command or attach to an existing one.
 #[derive(Debug, Clone)]
 pub enum ExecMode {
-    /// Start it. Repeating this is harmless: the id makes it idempotent.
+    /// Starts a command. The exec id makes this idempotent.
     Start(v1::ExecStart),
-    /// Take up one that runs, or the newest main one.
+    /// Attaches to a running command, or to the newest main command.
     Attach(v1::ExecResume),
 }
 
-/// Which output.
+/// An output stream of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stream {
-    /// Standard output; with a terminal, everything.
+    /// Standard output. With a terminal, it carries all output.
     Stdout,
     /// Standard error.
     Stderr,
 }
 
-/// What a frame meant.
+/// The result of processing a frame from the guest.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// It runs, or we are back.
+    /// The command has started, or the stream has resumed.
     Started(v1::ExecStarted),
-    /// New output, each byte once.
+    /// New output. Each byte is delivered exactly once.
     Output(Stream, Bytes),
-    /// The command ended; all output came before.
+    /// The command has exited, and all of its output has been delivered.
     Exited(v1::ExecExit),
-    /// The guest, the node or somebody between refused or gave up.
+    /// The guest, the node or an intermediary reported an error.
     Refused(v1::StreamError),
-    /// Nothing that anybody needs to know.
+    /// The frame requires no action from the caller.
     Nothing,
 }
 
-/// What is to be sent next.
+/// A message to send to the guest.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outgoing {
-    /// A small message.
+    /// A control frame.
     Frame(Frame),
-    /// Input; not copied.
+    /// The offset and bytes of standard input, left unframed to avoid a copy.
     Stdin(u64, Bytes),
 }
 
-/// Says how the other end broke the protocol.
+/// A protocol violation by the guest.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// Not even a frame of ours.
+    /// A frame is malformed.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// Output that begins after what came before it.
+    /// The output skipped some bytes.
     #[error("output went from byte {expected} to byte {got}: {} bytes are missing", got - expected)]
     Gap {
-        /// Where it should have gone on.
+        /// The expected offset.
         expected: u64,
-        /// Where it went on.
+        /// The received offset.
         got: u64,
     },
-    /// More than was allowed without an acknowledgement.
+    /// The guest exceeded its flow control window.
     #[error("the guest sent more output than its window allows")]
     Window,
-    /// An offset of the input that we never reached, or have forgotten.
-    #[error("the guest wants input from byte {wanted}, but {from} to {to} is what there is")]
+    /// The guest requested input that was never read or has already been discarded.
+    #[error("the guest requested input from byte {wanted}, but only {from} to {to} is buffered")]
     Stdin {
-        /// What it asked for.
+        /// The requested offset.
         wanted: u64,
-        /// The first byte still held.
+        /// The offset of the first buffered byte.
         from: u64,
-        /// The end of what was read.
+        /// The offset after the last buffered byte.
         to: u64,
     },
-    /// The end came before all output did.
+    /// The exit status arrived before all of the output.
     #[error("the command ended after {announced} bytes of output, but {received} arrived")]
     Truncated {
-        /// What the guest says it sent.
+        /// The number of bytes that the guest reports having sent.
         announced: u64,
-        /// What came.
+        /// The number of bytes received.
         received: u64,
     },
 }
 
-/// One output as we receive it.
+/// The offsets of one output stream.
 #[derive(Debug, Default)]
 struct Incoming {
     received: u64,
@@ -110,7 +112,7 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// Takes bytes at `offset`, cutting off what was received before.
+    /// Accepts bytes at `offset` and returns the part that was not received before.
     fn take(&mut self, offset: u64, bytes: Bytes) -> Result<Option<Bytes>, ProtocolError> {
         if offset > self.received {
             return Err(ProtocolError::Gap { expected: self.received, got: offset });
@@ -119,7 +121,7 @@ impl Incoming {
         if known >= bytes.len() {
             return Ok(None);
         }
-        // A copy: pieces of a few bytes would each keep all that came with them.
+        // Copy, because a small slice would pin the whole receive buffer.
         let fresh = Bytes::copy_from_slice(&bytes[known..]);
         self.received += fresh.len() as u64;
         if self.received - self.consumed > UNACKED_MAX as u64 + WINDOW_SLACK {
@@ -138,77 +140,54 @@ impl Incoming {
     }
 }
 
-/// Our input, from the first byte not yet acknowledged.
+/// The command's standard input.
 #[derive(Debug, Default)]
 struct Input {
-    chunks: VecDeque<Bytes>,
-    /// Offset of the first byte that is ours; those before are of a client before us.
+    buffer: Outbound,
+    /// The offset of this client's first byte. Earlier bytes came from previous clients.
     begin: u64,
-    /// Offset of the first held byte.
-    acked: u64,
-    /// Up to here the command has taken it.
-    taken: u64,
-    sent: u64,
-    end: u64,
-    eof: bool,
-    eof_sent: bool,
-    /// It had ended before we came: what is typed goes nowhere, and is read all the same, as keys leave.
-    swallows: bool,
+    /// The offset up to which the command has consumed the input.
+    consumed: u64,
+    /// Whether the input was closed before this client attached. New input is then discarded,
+    /// but the caller must still read it to detect the detach keys.
+    discards: bool,
 }
 
 impl Input {
-    /// Others have sent what comes before `offset`, perhaps all there will be.
+    /// Continues after the `offset` bytes of previous clients, which may have closed the input.
     fn begin_at(&mut self, offset: u64, ended: bool) {
         if ended {
-            (self.end, self.eof, self.swallows) = (0, true, true);
-            self.chunks.clear();
+            self.buffer = Outbound::default();
+            self.buffer.finish();
+            self.discards = true;
         }
-        (self.begin, self.acked) = (offset, offset);
-        self.end += offset;
+        self.begin = offset;
+        self.buffer.begin_at(offset);
     }
 
-    fn forget_until(&mut self, offset: u64) {
-        let mut drop = offset.saturating_sub(self.acked);
-        while let Some(front) = self.chunks.front_mut() {
-            let len = front.len() as u64;
-            if drop < len {
-                *front = front.slice(usize::try_from(drop).unwrap_or(0)..);
-                break;
-            }
-            drop -= len;
-            self.chunks.pop_front();
-        }
-        self.acked = self.acked.max(offset);
+    /// Rewinds to `offset`, up to which the command has consumed the input.
+    fn resume_at(&mut self, offset: u64) -> Result<(), ProtocolError> {
+        let (wanted, to) = (offset.max(self.begin), self.buffer.end());
+        let from = to - self.buffer.held() as u64;
+        self.buffer.resume_at(wanted).map_err(|_| ProtocolError::Stdin { wanted, from, to })?;
+        self.consumed = self.consumed.max(offset);
+        Ok(())
     }
 
-    fn check(&self, wanted: u64) -> Result<(), ProtocolError> {
-        match (self.acked..=self.end).contains(&wanted) {
-            true => Ok(()),
-            false => Err(ProtocolError::Stdin { wanted, from: self.acked, to: self.end }),
-        }
-    }
-
-    fn next(&mut self) -> Option<(u64, Bytes)> {
-        let mut skip = self.sent - self.acked;
-        for chunk in &self.chunks {
-            let len = chunk.len() as u64;
-            if skip < len {
-                let rest = chunk.slice(usize::try_from(skip).ok()?..);
-                let piece = rest.slice(..rest.len().min(DATA_CHUNK_MAX));
-                let offset = self.sent;
-                self.sent += piece.len() as u64;
-                return Some((offset, piece));
-            }
-            skip -= len;
-        }
-        None
+    fn acknowledge(&mut self, offset: u64) {
+        self.buffer.acknowledge(offset);
+        self.consumed = self.consumed.max(offset.min(self.buffer.sent()));
     }
 }
 
-/// The state machine.
+/// The client's state for one command, which outlives the streams that carry it.
+///
+/// Open a stream with the message from [`Self::open`], pass each received frame to
+/// [`Self::on_frame`], and send everything that [`Self::next_outgoing`] returns. If the stream
+/// fails, call [`Self::broken`] and open a new one.
 #[derive(Debug)]
 pub struct ExecClient {
-    /// By which the guest knows us again.
+    /// The id by which the guest recognises this client when it resumes.
     id: u64,
     exec_id: Vec<u8>,
     how: ExecMode,
@@ -221,12 +200,13 @@ pub struct ExecClient {
     size: Option<(u32, u32)>,
     exit: Option<v1::ExecExit>,
     final_ack_due: bool,
-    /// The acknowledgement before may have been lost with its stream.
+    /// Whether to repeat the last acknowledgement, which may have been lost with its stream.
     ack_now: bool,
 }
 
 impl ExecClient {
-    /// A new exec; `exec_id` may be empty when the newest main one is meant.
+    /// Creates the state for a command. `exec_id` may be empty when attaching to the newest main
+    /// command.
     pub fn new(exec_id: Vec<u8>, how: ExecMode) -> Self {
         let mut new = Self {
             id: 0,
@@ -250,13 +230,13 @@ impl ExecClient {
         new
     }
 
-    /// Gives this client a random number: with it, coming back takes the command from nobody who
-    /// has attached meanwhile.
+    /// Sets a random client id, so that resuming does not displace a client that attached in the
+    /// meantime.
     pub fn identify(&mut self, id: u64) {
         self.id = id;
     }
 
-    /// Returns the message that opens (or opens again) the stream.
+    /// Returns the message that opens or reopens the stream.
     pub fn open(&self) -> v1::ExecOpen {
         use v1::exec_open::How as Wire;
         let how = match (&self.how, self.started) {
@@ -284,32 +264,34 @@ impl ExecClient {
         v1::ExecOpen { exec_id: self.exec_id.clone(), how: Some(how) }
     }
 
-    /// Its id: empty while the newest main one is meant and did not answer yet.
+    /// Returns the exec id. When attaching to the newest main command, it is empty until the guest
+    /// responds.
     pub fn exec_id(&self) -> &[u8] {
         &self.exec_id
     }
 
-    /// Whether the guest has said STARTED at least once.
+    /// Returns whether the guest has sent STARTED at least once.
     pub fn started(&self) -> bool {
         self.started
     }
 
-    /// Returns how it ended, once it has.
+    /// Returns the exit status, once the command has exited.
     pub fn exit(&self) -> Option<&v1::ExecExit> {
         self.exit.as_ref()
     }
 
-    /// Whether the end of the stream, without EXIT, is an answer (`logs` without follow).
+    /// Returns whether the stream may end normally without EXIT, as for `tow logs` without
+    /// `--follow`.
     pub fn ends_without_exit(&self) -> bool {
         self.live && matches!(&self.how, ExecMode::Attach(resume) if resume.no_follow)
     }
 
-    /// The stream broke: nothing is sent until the next STARTED.
+    /// Records that the stream failed. Nothing is sent until the next STARTED.
     pub fn broken(&mut self) {
         self.live = false;
     }
 
-    /// Takes a frame of the guest.
+    /// Processes a frame from the guest.
     pub fn on_frame(&mut self, frame: &Frame) -> Result<Event, ProtocolError> {
         const OUTPUTS: [(FrameKind, Stream); 2] =
             [(FrameKind::Stdout, Stream::Stdout), (FrameKind::Stderr, Stream::Stderr)];
@@ -325,9 +307,7 @@ impl ExecClient {
         }
         if frame.is(FrameKind::Ack) {
             let ack: v1::ExecAck = frame.decode()?;
-            let acked = ack.stdin_offset.clamp(self.input.acked, self.input.sent);
-            self.input.forget_until(acked);
-            self.input.taken = self.input.taken.max(ack.stdin_offset.min(self.input.sent));
+            self.input.acknowledge(ack.stdin_offset);
             return Ok(Event::Nothing);
         }
         if frame.is(FrameKind::Exit) {
@@ -336,28 +316,23 @@ impl ExecClient {
         if frame.is(FrameKind::Error) {
             return Ok(Event::Refused(frame.decode()?));
         }
-        // A newer guest may say more than we understand.
+        // Ignore unknown frames from a newer guest.
         Ok(Event::Nothing)
     }
 
     fn on_started(&mut self, started: v1::ExecStarted) -> Result<Event, ProtocolError> {
         if !self.started && matches!(self.how, ExecMode::Attach(_)) {
-            // An older guest says only how much was taken.
+            // An older guest reports only the consumed offset.
             let begin = started.stdin_received.max(started.stdin_offset);
             self.input.begin_at(begin, started.stdin_ended);
         }
-        let wanted = started.stdin_offset.max(self.input.begin);
-        self.input.check(wanted)?;
-        self.input.forget_until(wanted);
-        self.input.taken = self.input.taken.max(started.stdin_offset);
-        self.input.sent = wanted;
-        self.input.eof_sent = false;
+        self.input.resume_at(started.stdin_offset)?;
         if self.exec_id.is_empty() {
             self.exec_id.clone_from(&started.exec_id);
         }
         self.stdout.begin_at(started.stdout_offset);
         self.stderr.begin_at(started.stderr_offset);
-        // That we have received something says where to go on, and not that it may be forgotten.
+        // The resume offsets do not acknowledge any output, so send an explicit acknowledgement.
         self.ack_now = self.started;
         self.started = true;
         self.live = true;
@@ -377,65 +352,63 @@ impl ExecClient {
         Ok(Event::Exited(exit))
     }
 
-    /// Output was written where it belongs.
+    /// Records that the caller has consumed `bytes` bytes of output, which can then be
+    /// acknowledged.
     pub fn consumed(&mut self, stream: Stream, bytes: usize) {
         self.incoming(stream).consumed += bytes as u64;
     }
 
-    /// Whether output was received that is not written yet.
+    /// Returns whether any received output has not been consumed yet.
     pub fn output_pending(&self) -> bool {
         let pending = |incoming: &Incoming| incoming.consumed < incoming.received;
         pending(&self.stdout) || pending(&self.stderr)
     }
 
-    /// ExecMode many bytes of input may be read now.
+    /// Returns the number of input bytes that the caller may pass to [`Self::on_input`].
     pub fn input_room(&self) -> usize {
-        if self.input.swallows {
+        if self.input.discards {
             return UNACKED_MAX;
         }
-        let held = usize::try_from(self.input.end - self.input.taken).unwrap_or(usize::MAX);
-        if self.input.eof { 0 } else { UNACKED_MAX.saturating_sub(held) }
+        let Input { buffer, consumed, .. } = &self.input;
+        let held = usize::try_from(buffer.end() - consumed).unwrap_or(usize::MAX);
+        if buffer.is_finished() { 0 } else { UNACKED_MAX.saturating_sub(held) }
     }
 
-    /// Input was read. It goes nowhere where there was an end to it already.
+    /// Queues input for the command. Input after EOF is discarded.
     pub fn on_input(&mut self, bytes: Bytes) {
-        if self.input.eof {
-            return;
-        }
-        self.input.end += bytes.len() as u64;
-        if !bytes.is_empty() {
-            self.input.chunks.push_back(bytes);
+        if !self.input.buffer.is_finished() {
+            self.input.buffer.push(bytes);
         }
     }
 
-    /// There is no input from here on.
+    /// Closes the command's input after the queued bytes.
     pub fn on_input_end(&mut self) {
-        self.input.eof = true;
+        self.input.buffer.finish();
     }
 
-    /// A signal for the command.
+    /// Queues a signal for the command.
     pub fn signal(&mut self, signal: i32) {
         if self.signals.len() < SIGNALS_MAX {
             self.signals.push_back(signal);
         }
     }
 
-    /// The terminal has this size now.
+    /// Queues a change of the terminal size.
     pub fn resize(&mut self, rows: u32, columns: u32) {
         self.size = Some((rows, columns));
     }
 
-    /// Whether [`Self::next_outgoing`] has something.
+    /// Returns whether [`Self::next_outgoing`] would return a message.
     pub fn wants_to_send(&self) -> bool {
         self.live
             && (!self.signals.is_empty()
                 || self.size.is_some()
                 || self.ack_due()
-                || self.input.sent < self.input.end
-                || (self.input.eof && !self.input.eof_sent))
+                || self.input.buffer.wants_to_send(u64::MAX))
     }
 
-    /// Returns what to send next: small things first, so that a signal never waits behind input.
+    /// Returns the next message to send. Control frames come first, so a signal never waits behind
+    /// input.
     pub fn next_outgoing(&mut self) -> Option<Outgoing> {
         if !self.live {
             return None;
@@ -451,14 +424,11 @@ impl ExecClient {
         if self.ack_due() {
             return Some(Outgoing::Frame(self.ack()));
         }
-        if let Some((offset, bytes)) = self.input.next() {
+        if let Some((offset, bytes)) = self.input.buffer.next(u64::MAX, DATA_CHUNK_MAX) {
             return Some(Outgoing::Stdin(offset, bytes));
         }
-        if self.input.eof && !self.input.eof_sent {
-            self.input.eof_sent = true;
-            return Some(Outgoing::Frame(Frame::data(FrameKind::StdinEof, self.input.end, &[])));
-        }
-        None
+        let end = self.input.buffer.next_end()?;
+        Some(Outgoing::Frame(Frame::data(FrameKind::StdinEof, end, &[])))
     }
 
     fn ack_due(&self) -> bool {

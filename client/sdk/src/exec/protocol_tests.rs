@@ -1,19 +1,18 @@
-//! The state machine against a model of the guest, with the link cut anywhere.
+//! Tests of the state machine against a model guest, with disconnects at arbitrary points.
 
 use super::*;
 use bytes::BytesMut;
 use proptest::prelude::*;
 use v1::exec_open::How as Wire;
 
-/// A guest whose command is `cat`: what it consumed of stdin is its stdout. It is held back by what
-/// nobody has acknowledged.
+/// A guest that runs `cat`. It stalls when its unacknowledged output fills the window.
 #[derive(Default)]
 struct Guest {
     accepted: Vec<u8>,
     consumed: usize,
     eof: bool,
     sent: usize,
-    /// What may be sent counts from here on.
+    /// The offset at which the send window starts.
     from: usize,
     acked: usize,
 }
@@ -24,7 +23,7 @@ impl Guest {
             Wire::Start(_) => 0,
             Wire::Resume(resume) => usize::try_from(resume.stdout_offset).unwrap(),
         };
-        // What the client has not passed on still counts.
+        // Output that the client has not consumed still counts against the window.
         let consumed = match open.how.as_ref().unwrap() {
             Wire::Start(_) => 0,
             Wire::Resume(resume) => usize::try_from(resume.stdout_consumed.unwrap()).unwrap(),
@@ -58,11 +57,11 @@ impl Guest {
         self.consumed = self.accepted.len().min(self.acked + UNACKED_MAX);
     }
 
-    fn give(&mut self, most: usize) -> Option<Frame> {
+    fn next_frame(&mut self, max: usize) -> Option<Frame> {
         self.consumed = self.accepted.len().min(self.acked + UNACKED_MAX);
         let window = (self.from + UNACKED_MAX).min(self.consumed);
         if self.sent < window {
-            let end = window.min(self.sent + most);
+            let end = window.min(self.sent + max);
             let frame =
                 Frame::data(FrameKind::Stdout, self.sent as u64, &self.accepted[self.sent..end]);
             self.sent = end;
@@ -74,7 +73,7 @@ impl Guest {
         })
     }
 
-    /// What is told beside output.
+    /// Returns the acknowledgement of the consumed input.
     fn ack(&self) -> Frame {
         let ack = v1::ExecAck { stdin_offset: self.consumed as u64, ..Default::default() };
         Frame::message(FrameKind::Ack, &ack)
@@ -95,7 +94,7 @@ fn started() -> ExecClient {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn every_byte_passes_once_however_often_the_link_is_cut(
+    fn every_byte_is_delivered_once_across_disconnects(
         input in prop::collection::vec(1usize..1_000_000, 0..20),
         steps in prop::collection::vec((0u8..6, 1usize..400_000), 0..400),
     ) {
@@ -106,9 +105,9 @@ proptest! {
         let (mut input, mut read) = (VecDeque::from(input), 0);
         let mut got = BytesMut::new();
         let mut cut = true;
-        // Random steps, then as many plain ones as it takes.
+        // Run the random steps, then fault-free steps until the command exits.
         let plain = (0..4000u16).map(|n| ((n % 4) as u8, 400_000));
-        for (what, most) in steps.into_iter().chain(plain) {
+        for (what, max) in steps.into_iter().chain(plain) {
             if cut {
                 let frame = guest.open(&client.open());
                 client.on_frame(&frame).unwrap();
@@ -124,19 +123,19 @@ proptest! {
                     None => client.on_input_end(),
                 },
                 1 => {
-                    // Until it would block, as a driver does.
+                    // Drain the queue, as a real driver does.
                     while let Some(out) = client.next_outgoing() { guest.take(out) }
                     client.on_frame(&guest.ack()).unwrap();
                 }
-                2 | 3 => if let Some(frame) = guest.give(most)
+                2 | 3 => if let Some(frame) = guest.next_frame(max)
                     && let Event::Output(stream, bytes) = client.on_frame(&frame).unwrap()
                 {
                     client.consumed(stream, bytes.len());
                     got.extend_from_slice(&bytes);
                 },
-                // What is on its way is lost, in either direction.
+                // Disconnect, losing the frames in flight in one direction.
                 4 => { while client.next_outgoing().is_some() {} client.broken(); cut = true; }
-                _ => { guest.give(most); client.broken(); cut = true; }
+                _ => { guest.next_frame(max); client.broken(); cut = true; }
             }
             if client.exit().is_some() {
                 break;
@@ -148,9 +147,9 @@ proptest! {
     }
 }
 
-/// The guest is held back by what it may not forget, and has nothing more to send.
+/// Otherwise a guest whose window is full would stall forever.
 #[test]
-fn what_was_acknowledged_on_a_stream_that_broke_is_acknowledged_again() {
+fn the_last_ack_is_repeated_after_a_resume() {
     let mut client = started();
     let chunk = vec![0; DATA_CHUNK_MAX];
     for offset in (0..UNACKED_MAX).step_by(DATA_CHUNK_MAX) {
@@ -171,7 +170,7 @@ fn what_was_acknowledged_on_a_stream_that_broke_is_acknowledged_again() {
 }
 
 #[test]
-fn input_is_held_until_acknowledged_and_no_more_than_the_window() {
+fn unacknowledged_input_is_limited_to_the_window() {
     let mut client = started();
     client.on_input(vec![7; UNACKED_MAX].into());
     assert_eq!(client.input_room(), 0);
@@ -192,7 +191,7 @@ fn a_signal_does_not_wait_behind_input() {
 }
 
 #[test]
-fn a_guest_that_breaks_the_protocol_is_refused() {
+fn protocol_violations_are_errors() {
     type Expected = fn(&ProtocolError) -> bool;
     let cases: [(Frame, Expected); 4] = [
         (Frame::data(FrameKind::Stdout, 1, b"x"), |e| matches!(e, ProtocolError::Gap { .. })),
@@ -225,7 +224,7 @@ fn a_guest_that_breaks_the_protocol_is_refused() {
 }
 
 #[test]
-fn a_resume_names_what_was_received_and_takes_stdin_back() {
+fn a_resume_carries_the_received_offset_and_reclaims_stdin() {
     let mut client = started();
     client.on_frame(&Frame::data(FrameKind::Stdout, 0, b"hello")).unwrap();
     client.broken();
@@ -234,21 +233,21 @@ fn a_resume_names_what_was_received_and_takes_stdin_back() {
 }
 
 #[test]
-fn only_the_first_attach_may_take_the_command_from_others() {
+fn only_the_first_attach_displaces_other_clients() {
     let mut client = ExecClient::new(vec![1; 16], ExecMode::Attach(v1::ExecResume::default()));
     client.identify(7);
-    let asks = |client: &ExecClient| {
+    let resume_fields = |client: &ExecClient| {
         let Some(Wire::Resume(resume)) = client.open().how else { panic!("a resume") };
         (resume.client, resume.goes_on)
     };
-    assert_eq!(asks(&client), (7, false));
+    assert_eq!(resume_fields(&client), (7, false));
     client.on_frame(&Frame::message(FrameKind::Started, &v1::ExecStarted::default())).unwrap();
     client.broken();
-    assert_eq!(asks(&client), (7, true));
+    assert_eq!(resume_fields(&client), (7, true));
 }
 
 #[test]
-fn the_end_is_acknowledged_after_the_last_byte_was_written() {
+fn exit_is_acknowledged_after_all_output_is_consumed() {
     let mut client = started();
     client.on_frame(&Frame::data(FrameKind::Stdout, 0, b"hi")).unwrap();
     let exit = v1::ExecExit { stdout_bytes: 2, ..Default::default() };
@@ -261,7 +260,7 @@ fn the_end_is_acknowledged_after_the_last_byte_was_written() {
 }
 
 #[test]
-fn what_is_typed_after_an_attach_comes_behind_what_was_typed_before() {
+fn input_after_an_attach_follows_earlier_input() {
     let mut client = ExecClient::new(vec![1; 16], ExecMode::Attach(v1::ExecResume::default()));
     let started = |stdin_offset, stdin_received| {
         let started = v1::ExecStarted { stdin_offset, stdin_received, ..Default::default() };
@@ -277,7 +276,7 @@ fn what_is_typed_after_an_attach_comes_behind_what_was_typed_before() {
     client.on_input("hi".into());
     client.on_frame(&started(3, 10)).unwrap();
     is_sent(&mut client, 10);
-    assert_eq!(client.input_room(), UNACKED_MAX - 9, "what others sent takes up room as well");
+    assert_eq!(client.input_room(), UNACKED_MAX - 9, "earlier clients' input counts too");
     client.broken();
     client.on_frame(&started(4, 12)).unwrap();
     is_sent(&mut client, 10);
@@ -287,7 +286,7 @@ fn what_is_typed_after_an_attach_comes_behind_what_was_typed_before() {
 }
 
 #[test]
-fn where_the_input_has_ended_keys_are_read_and_go_nowhere() {
+fn input_is_discarded_if_stdin_was_closed_before_the_attach() {
     let mut client = ExecClient::new(vec![1; 16], ExecMode::Attach(v1::ExecResume::default()));
     client.on_input("hi".into());
     let started =

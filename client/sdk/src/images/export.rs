@@ -1,7 +1,7 @@
-//! Takes an image out of a node's image store: to an archive, to a folder, to standard output.
+//! Exports an image from a node's image store to an archive, a directory or standard output.
 //!
-//! What is written is checked here as well, whatever becomes of it: the archive's names, and each
-//! blob against its digest. A file or folder has its name only when it is whole.
+//! For every destination, the client validates the entry names and the digest of each blob. A file
+//! or directory is written under a temporary name and renamed once it is complete.
 
 use std::io::{self, IsTerminal as _, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,22 +18,26 @@ use crate::{Error, ErrorKind, Progress, Result};
 
 mod layout;
 
-/// How long the node may say nothing at all: it may wait for other exports.
-const SILENCE_MAX: Duration = Duration::from_secs(600);
+/// Timeout between frames from the node, which may queue this export behind others.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Where an image goes.
+/// The destination of an export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Destination {
-    /// An archive on standard output.
+    /// A tar archive on standard output.
     Stdout,
-    /// An archive; a file that is there is replaced.
+    /// A tar archive. An existing file is replaced.
     Archive(PathBuf),
-    /// A folder with an OCI image layout, made for it.
+    /// An OCI image layout in a new or empty directory.
     Layout(PathBuf),
 }
 
 impl Destination {
-    /// Looks at what was named, before anything is asked for.
+    /// Chooses the destination for a path: standard output for `-`, an archive for a name ending in
+    /// `.tar`, and an image layout otherwise.
+    ///
+    /// Fails if the archive would go to a terminal, or if the layout's path exists and is not an
+    /// empty directory.
     pub fn at(path: &Path) -> Result<Self> {
         if path == Path::new("-") {
             if io::stdout().is_terminal() {
@@ -45,7 +49,7 @@ impl Destination {
         if path.extension().is_some_and(|extension| extension == "tar") {
             return Ok(Self::Archive(path.to_owned()));
         }
-        let taken = |what: &str| {
+        let exists = |what: &str| {
             let message = format!(
                 "`{}` already exists and {what}: name a new folder or a .tar file",
                 path.display()
@@ -53,49 +57,49 @@ impl Destination {
             Error::new(ErrorKind::Io, message)
         };
         match std::fs::read_dir(path).map(|mut entries| entries.next().is_some()) {
-            Ok(true) => Err(taken("is not empty")),
+            Ok(true) => Err(exists("is not empty")),
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-                Err(taken("is not a folder"))
+                Err(exists("is not a folder"))
             }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(cannot(path, error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(write_error(path, error)),
             Ok(false) | Err(_) => Ok(Self::Layout(path.to_owned())),
         }
     }
 
-    /// Takes the archive in; `digest` is what must be in it. Blocks.
-    fn take(&self, archive: &mut ArchiveReader, digest: &str) -> Result<u64> {
+    /// Validates and writes the archive, which must contain the image `digest`. Blocks the thread.
+    fn write(&self, archive: &mut ArchiveReader, digest: &str) -> Result<u64> {
         match self {
             Self::Stdout => {
-                let mut out = Copying { from: archive, to: io::stdout().lock(), bytes: 0 };
+                let mut out = Tee { from: archive, to: io::stdout().lock(), bytes: 0 };
                 layout::check(&mut out, digest, None)?;
                 out.finish()
             }
             Self::Archive(path) => {
-                let made = beside(path, |builder, folder| builder.tempfile_in(folder))?;
-                let mut out = Copying { from: archive, to: made.as_file(), bytes: 0 };
+                let temp = create_temp(path, |builder, folder| builder.tempfile_in(folder))?;
+                let mut out = Tee { from: archive, to: temp.as_file(), bytes: 0 };
                 layout::check(&mut out, digest, None)?;
                 let bytes = out.finish()?;
-                made.as_file().sync_all().map_err(|e| cannot(path, e))?;
-                made.persist(path).map_err(|e| cannot(path, e.error))?;
+                temp.as_file().sync_all().map_err(|e| write_error(path, e))?;
+                temp.persist(path).map_err(|e| write_error(path, e.error))?;
                 Ok(bytes)
             }
             Self::Layout(path) => {
-                let made = beside(path, |builder, folder| builder.tempdir_in(folder))?;
-                let mut out = Copying { from: archive, to: io::sink(), bytes: 0 };
-                layout::check(&mut out, digest, Some(made.path()))?;
+                let temp = create_temp(path, |builder, folder| builder.tempdir_in(folder))?;
+                let mut out = Tee { from: archive, to: io::sink(), bytes: 0 };
+                layout::check(&mut out, digest, Some(temp.path()))?;
                 let bytes = out.finish()?;
-                // Replaces an empty folder and nothing else.
-                std::fs::rename(made.path(), path).map_err(|e| cannot(path, e))?;
-                // Its name is gone: there is nothing left to remove.
-                let _ = made.keep();
+                // `rename` can replace only an empty directory.
+                std::fs::rename(temp.path(), path).map_err(|e| write_error(path, e))?;
+                // The temporary path no longer exists, so disable its cleanup.
+                let _ = temp.keep();
                 Ok(bytes)
             }
         }
     }
 }
 
-/// Makes what is to be renamed: in the same folder, with the rights that the user's umask leaves.
-fn beside<T>(
+/// Creates a temporary file or directory next to `path`, with the default mode for the umask.
+fn create_temp<T>(
     path: &Path,
     make: impl FnOnce(&tempfile::Builder<'_, '_>, &Path) -> io::Result<T>,
 ) -> Result<T> {
@@ -107,21 +111,21 @@ fn beside<T>(
     let is_archive = path.extension().is_some_and(|extension| extension == "tar");
     let mode = if is_archive { 0o666 } else { 0o777 };
     builder.prefix(".tow-export-").permissions(std::fs::Permissions::from_mode(mode));
-    make(&builder, folder).map_err(|error| cannot(path, error))
+    make(&builder, folder).map_err(|error| write_error(path, error))
 }
 
-fn cannot(path: &Path, error: io::Error) -> Error {
+fn write_error(path: &Path, error: io::Error) -> Error {
     Error::io(format!("could not write `{}`", path.display()), error)
 }
 
-/// Writes on what is read.
-struct Copying<'a, W> {
+/// A reader that copies everything it reads to a writer.
+struct Tee<'a, W> {
     from: &'a mut ArchiveReader,
     to: W,
     bytes: u64,
 }
 
-impl<W: Write> Read for Copying<'_, W> {
+impl<W: Write> Read for Tee<'_, W> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let n = self.from.read(buffer)?;
         self.to.write_all(&buffer[..n])?;
@@ -130,8 +134,8 @@ impl<W: Write> Read for Copying<'_, W> {
     }
 }
 
-impl<W: Write> Copying<'_, W> {
-    /// Reads to the archive's end, beyond its last entry.
+impl<W: Write> Tee<'_, W> {
+    /// Copies the padding after the last entry and returns the total number of bytes.
     fn finish(mut self) -> Result<u64> {
         let copied = io::copy(&mut self, &mut io::sink()).and_then(|_| self.to.flush());
         copied.map_err(|error| Error::io("could not copy the archive", error))?;
@@ -139,7 +143,7 @@ impl<W: Write> Copying<'_, W> {
     }
 }
 
-/// Exports an image, called `name` in what is written; returns the archive's bytes.
+/// Exports the image `digest` under the name `name`. Returns the size of the archive in bytes.
 pub async fn run(
     store: &impl Transport,
     digest: &str,
@@ -149,13 +153,13 @@ pub async fn run(
 ) -> Result<u64> {
     let open = v1::ImageExportOpen { digest: digest.to_owned(), name: name.to_owned() };
     let opened = store.open_stream(Kind::ImageExport(open)).await?;
-    // The writer stays open to the end: the node ends the export when it closes.
+    // Keep the writer open: the node cancels the export when it closes.
     let (mut reader, _writer) = (opened.reader, opened.writer);
-    let (pieces, mut archive) = archive_reader();
+    let (chunks, mut archive) = archive_reader();
     let (to, digest) = (to.clone(), digest.to_owned());
-    let taking = spawn_blocking(move || to.take(&mut archive, &digest));
+    let writing = spawn_blocking(move || to.write(&mut archive, &digest));
     let ended = loop {
-        let frame = match receive_within(&mut reader, "export", SILENCE_MAX).await {
+        let frame = match receive_within(&mut reader, "export", IDLE_TIMEOUT).await {
             Ok(frame) => frame,
             Err(error) => break Err(error),
         };
@@ -163,22 +167,24 @@ pub async fn run(
             progress.image(&frame.decode()?);
         } else if frame.is(FrameKind::ExportData) {
             let last = frame.body.is_empty();
-            // Who takes no more says why below.
-            if pieces.send(frame.body).await.is_err() || last {
+            // If the writing task has failed, its error is returned below.
+            if chunks.send(frame.body).await.is_err() || last {
                 break Ok(());
             }
         }
     };
-    drop(pieces);
-    let taken =
-        taking.await.map_err(|error| Error::io("could not write the image", error.into()))?;
-    // The node's reason is the cause of whatever the archive lacks.
+    drop(chunks);
+    let result =
+        writing.await.map_err(|error| Error::io("could not write the image", error.into()))?;
+    // Prefer the stream's error, since it explains a truncated archive.
     ended?;
-    taken
+    result
 }
 
-/// Whether the node has the whole image. Starts an export and ends it at the first answer: a node checks that
-/// it has every blob before it sends anything.
+/// Returns whether the node has the complete image.
+///
+/// Starts an export and cancels it after the first frame. A node checks that it has every blob
+/// before it sends anything.
 pub async fn probe(store: &impl Transport, digest: &str) -> Result<bool> {
     let open = v1::ImageExportOpen { digest: digest.to_owned(), name: String::new() };
     let mut opened = store.open_stream(Kind::ImageExport(open)).await?;
@@ -194,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_named_says_what_is_written() {
+    fn the_path_selects_the_destination() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| Destination::at(&folder.path().join(name));
         assert!(matches!(at("x.tar").unwrap(), Destination::Archive(_)));

@@ -1,7 +1,7 @@
-//! Sends an OCI image layout to a node's image store, as a tar archive.
+//! Imports an OCI image layout into a node's image store.
 //!
-//! The node checks all of it; here it is only read. A folder is packed on the way, with what it
-//! holds by name and nothing through links.
+//! The layout is sent as a tar archive and validated by the node. A directory is archived on the
+//! fly; only `oci-layout`, `index.json` and the blobs are included, as regular files.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -15,24 +15,24 @@ use towline_proto::v1::{self, stream_open::Kind};
 use crate::transport::{Transport, receive};
 use crate::{Error, ErrorKind, Progress, Result};
 
-/// Bytes in one frame.
-const PIECE: usize = 256 << 10;
-/// Pieces that wait for the link.
-const QUEUE: usize = 8;
+/// Maximum number of archive bytes per frame.
+const CHUNK_SIZE: usize = 256 << 10;
+/// Maximum number of chunks queued for sending.
+const QUEUE_CAPACITY: usize = 8;
 
-/// Where the layout comes from.
+/// The source of an import.
 #[derive(Debug)]
 pub enum Source {
-    /// A folder with `oci-layout`, `index.json` and `blobs`.
+    /// A directory that contains `oci-layout`, `index.json` and `blobs`.
     Folder(PathBuf),
-    /// A tar archive of one.
+    /// A tar archive of such a directory.
     Archive(File),
-    /// The same on standard input.
+    /// A tar archive on standard input.
     Stdin,
 }
 
 impl Source {
-    /// Looks at what was named.
+    /// Opens a directory or an archive. The path `-` means standard input.
     pub fn open(path: &Path) -> Result<Self> {
         if path == Path::new("-") {
             return Ok(Self::Stdin);
@@ -53,7 +53,7 @@ impl Source {
     }
 
     fn read_into(self, queue: mpsc::Sender<Bytes>) -> io::Result<()> {
-        let mut out = Pieces { queue, piece: Vec::with_capacity(PIECE) };
+        let mut out = ChunkWriter { queue, chunk: Vec::with_capacity(CHUNK_SIZE) };
         match self {
             Self::Folder(path) => pack(&path, &mut out)?,
             Self::Archive(mut file) => copy(&mut file, &mut out)?,
@@ -63,8 +63,8 @@ impl Source {
     }
 }
 
-fn copy(from: &mut impl io::Read, out: &mut Pieces) -> io::Result<()> {
-    let mut buffer = vec![0; PIECE];
+fn copy(from: &mut impl io::Read, out: &mut ChunkWriter) -> io::Result<()> {
+    let mut buffer = vec![0; CHUNK_SIZE];
     loop {
         match from.read(&mut buffer)? {
             0 => return Ok(()),
@@ -73,7 +73,7 @@ fn copy(from: &mut impl io::Read, out: &mut Pieces) -> io::Result<()> {
     }
 }
 
-fn pack(path: &Path, out: &mut Pieces) -> io::Result<()> {
+fn pack(path: &Path, out: &mut ChunkWriter) -> io::Result<()> {
     let mut tar = tar::Builder::new(out);
     for name in ["oci-layout", "index.json"] {
         append(&mut tar, &path.join(name), Path::new(name))?;
@@ -89,7 +89,7 @@ fn pack(path: &Path, out: &mut Pieces) -> io::Result<()> {
     tar.finish()
 }
 
-fn append(tar: &mut tar::Builder<&mut Pieces>, path: &Path, name: &Path) -> io::Result<()> {
+fn append(tar: &mut tar::Builder<&mut ChunkWriter>, path: &Path, name: &Path) -> io::Result<()> {
     let named =
         |error: io::Error| io::Error::new(error.kind(), format!("`{}`: {error}", path.display()));
     let file = File::open(path).map_err(named)?;
@@ -98,36 +98,36 @@ fn append(tar: &mut tar::Builder<&mut Pieces>, path: &Path, name: &Path) -> io::
     header.set_size(size);
     header.set_mode(0o644);
     header.set_entry_type(tar::EntryType::Regular);
-    // A file that grows or shrinks while it is read gives a clear error on the other side.
+    // If the file's size changes during the read, the node rejects the archive.
     tar.append_data(&mut header, name, file.take(size)).map_err(named)
 }
 
-/// Cuts what is written into pieces for the link.
-struct Pieces {
+/// A writer that splits its input into chunks and queues them for sending.
+struct ChunkWriter {
     queue: mpsc::Sender<Bytes>,
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let len = bytes.len().min(PIECE - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..len]);
-        if self.piece.len() == PIECE {
+        let len = bytes.len().min(CHUNK_SIZE - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..len]);
+        if self.chunk.len() == CHUNK_SIZE {
             self.flush()?;
         }
         Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() {
+        if self.chunk.is_empty() {
             return Ok(());
         }
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE));
-        self.queue.blocking_send(piece.into()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_SIZE));
+        self.queue.blocking_send(chunk.into()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
-/// Sends the layout; returns what the node made of it.
+/// Imports the layout under the name `name` and returns the node's description of the image.
 pub async fn run(
     store: &impl Transport,
     name: &str,
@@ -137,13 +137,13 @@ pub async fn run(
     let open = Kind::ImageImport(v1::ImageImportOpen { name: name.to_owned() });
     let opened = store.open_stream(open).await?;
     let (mut reader, mut writer) = (opened.reader, opened.writer);
-    let (queue, mut pieces) = mpsc::channel(QUEUE);
+    let (queue, mut chunks) = mpsc::channel(QUEUE_CAPACITY);
     let reading = tokio::task::spawn_blocking(move || source.read_into(queue));
     let sending = async {
-        while let Some(piece) = pieces.recv().await {
-            writer.send(&Frame::raw(FrameKind::ImportData, piece)).await?;
+        while let Some(chunk) = chunks.recv().await {
+            writer.send(&Frame::raw(FrameKind::ImportData, chunk)).await?;
         }
-        // Only a layout that was read to its end may look complete.
+        // Send the end marker only if the whole layout was read.
         reading.await.map_err(io::Error::other)??;
         writer.send(&Frame::raw(FrameKind::ImportData, Bytes::new())).await?;
         io::Result::Ok(())

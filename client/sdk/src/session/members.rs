@@ -1,4 +1,4 @@
-//! One connection to each member of the control plane that was asked.
+//! Lazy connections to the members of a control plane, with failover.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,49 +10,51 @@ use towline_rpc::members::Members;
 use towline_rpc::status::RpcError;
 use towline_rpc::tls::ClientConfig;
 
-/// The members of one control plane, and connections to them.
+/// The known members of one control plane, and a channel to each member used so far.
 #[derive(Debug)]
 pub(super) struct Channels {
     tls: Arc<ClientConfig>,
-    known: Mutex<Known>,
-    /// When it was last asked who the members are.
-    asked: Mutex<Option<Instant>>,
+    known: Mutex<State>,
+    /// The time of the last refresh of the member list.
+    refreshed_at: Mutex<Option<Instant>>,
 }
 
-/// How often that is asked by who lives long.
-const ASK_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval at which long-running processes refresh the member list.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-struct Known {
+struct State {
     members: Members,
     channels: BTreeMap<String, Channel>,
 }
 
 impl Channels {
-    /// Dials nobody yet.
+    /// Creates the set without connecting. Fails if the first endpoint is invalid.
     pub(super) fn new(members: Members, tls: Arc<ClientConfig>) -> Result<Self, RpcTransportError> {
-        let known = Mutex::new(Known { members, channels: BTreeMap::new() });
-        let channels = Self { tls, known, asked: Mutex::default() };
+        let known = Mutex::new(State { members, channels: BTreeMap::new() });
+        let channels = Self { tls, known, refreshed_at: Mutex::default() };
         channels.current()?;
         Ok(channels)
     }
 
-    /// Whether to ask who the members are; whoever is told so asks.
-    pub(super) fn wants_to_learn(&self) -> bool {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = asked.is_none_or(|at| at.elapsed() >= ASK_INTERVAL);
+    /// Returns whether the member list is due for a refresh, which the caller must then start.
+    /// Returns `true` at most once per [`REFRESH_INTERVAL`].
+    pub(super) fn claim_refresh(&self) -> bool {
+        let mut refreshed_at = self.refreshed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let due = refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         if due {
-            *asked = Some(Instant::now());
+            *refreshed_at = Some(Instant::now());
         }
         due
     }
 
-    /// Keeps more members in mind.
+    /// Adds endpoints to the known members.
     pub(super) fn learn(&self, endpoints: Vec<String>) {
         self.lock().members.learn(endpoints);
     }
 
-    /// The member to ask, and a connection to it that mends itself.
+    /// Returns the endpoint of the current member and a channel to it that reconnects
+    /// automatically.
     pub(super) fn current(&self) -> Result<(String, Channel), RpcTransportError> {
         let mut known = self.lock();
         let endpoint = known.members.current().to_owned();
@@ -64,7 +66,7 @@ impl Channels {
         Ok((endpoint, channel))
     }
 
-    /// A call to a member failed. Those whose calls failed at the same time move on once.
+    /// Records a failed call. Concurrent failures on the same member cause only one failover.
     pub(super) fn failed(&self, endpoint: &str, error: &RpcError) {
         let mut known = self.lock();
         if known.members.current() == endpoint {
@@ -72,7 +74,7 @@ impl Channels {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,7 +1,5 @@
-//! The way back for a machine that was off, or asleep, for longer than a certificate lives: a
-//! member of the control plane renews it, or it is said why none did and what to type next.
-//!
-//! Leaves keeping the new one to `session.rs`.
+//! Renewal of a client certificate that has already expired, typically because the machine was off
+//! or suspended. The caller stores the new certificate.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -14,34 +12,36 @@ use towline_rpc::status::RpcError;
 use super::{SessionError, read};
 use crate::config::{Context, EMBEDDED};
 
-/// Says why a certificate that is over was not renewed.
+/// The reason why an expired certificate was not renewed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RenewalError {
-    /// A member said no.
-    #[error("our certificate for context `{context}` has expired and is not renewed: {reason}")]
+    /// The control plane refused the renewal.
+    #[error(
+        "the client certificate for context `{context}` has expired and renewal was refused: {reason}"
+    )]
     Refused {
-        /// The context.
+        /// The name of the context.
         context: String,
-        /// `host:port` of its control plane.
+        /// `host:port` of the context's control plane.
         endpoint: String,
-        /// What the member said.
+        /// The reason that the member gave.
         reason: String,
     },
-    /// No member could renew it now.
+    /// No member was reachable and able to renew the certificate.
     #[error(
-        "our certificate for context `{context}` has expired, and its control plane cannot be \
-         reached to renew it: {reasons}"
+        "the client certificate for context `{context}` has expired, and its control plane cannot \
+         be reached to renew it: {reasons}"
     )]
     Unreached {
-        /// The context.
+        /// The name of the context.
         context: String,
-        /// What came of asking each member.
+        /// The error from each member, separated by semicolons.
         reasons: String,
     },
 }
 
 impl RenewalError {
-    /// Whether the same may go well later.
+    /// Returns whether a later attempt may succeed.
     pub fn may_retry(&self) -> bool {
         match self {
             Self::Refused { .. } => false,
@@ -49,7 +49,7 @@ impl RenewalError {
         }
     }
 
-    /// What to type next.
+    /// Returns the next step to suggest to the user.
     pub fn hint(&self) -> String {
         match self {
             Self::Refused { context, .. } if context == EMBEDDED => {
@@ -58,28 +58,28 @@ impl RenewalError {
             Self::Refused { context, endpoint, .. } => {
                 format!("`tow login {endpoint} --name {context}` joins again with a new token")
             }
-            Self::Unreached { .. } => "`tow status` says whether it can be reached by now".into(),
+            Self::Unreached { .. } => "`tow status` shows whether it is reachable".into(),
         }
     }
 }
 
-/// Has a certificate renewed that is over, by the first member that does it; each is waited for as
-/// long as `max`. Also returns where the members are now.
-pub(super) async fn come_back(
+/// Tries each known member in turn, for at most `timeout`, until one renews the expired
+/// certificate. Returns the new certificate and the current member list.
+pub(super) async fn renew_expired(
     name: &str,
     context: &Context,
-    max: Duration,
+    timeout: Duration,
 ) -> Result<(String, Vec<String>), SessionError> {
     let ca = CaCertificate::from_pem(&read(name, &context.ca_file)?)
         .map_err(|source| SessionError::Tls { context: name.into(), source: source.into() })?;
-    let (key, former) = (read(name, &context.key_file)?, read(name, &context.cert_file)?);
+    let (key, expired) = (read(name, &context.key_file)?, read(name, &context.cert_file)?);
     let others = read(name, &context.members_file()).unwrap_or_default();
     let mut members = vec![context.endpoint.as_str()];
     members.extend(others.lines().filter(|other| *other != context.endpoint));
     let mut reasons = Vec::new();
     for endpoint in members {
-        let work = enroll::renew_expired(endpoint, &ca, &key, &former);
-        reasons.push(match tokio::time::timeout(max, work).await {
+        let work = enroll::renew_expired(endpoint, &ca, &key, &expired);
+        reasons.push(match tokio::time::timeout(timeout, work).await {
             Ok(Ok(renewed)) => return Ok(renewed),
             Ok(Err(EnrollError::Refused(error))) if is_final(&error) => {
                 let (context, endpoint) = (name.into(), context.endpoint.clone());
@@ -88,20 +88,20 @@ pub(super) async fn come_back(
             }
             Ok(Err(EnrollError::Refused(error))) => format!("`{endpoint}`: {error}"),
             Ok(Err(EnrollError::Transport(error))) => with_cause(&error),
-            // Our own files are bad: no other member changes that.
+            // The local files are invalid, so another member would not help.
             Ok(Err(source)) => return Err(SessionError::Renew { context: name.into(), source }),
-            Err(_) => format!("`{endpoint}` does not answer"),
+            Err(_) => format!("`{endpoint}` timed out"),
         });
     }
     Err(RenewalError::Unreached { context: name.into(), reasons: reasons.join("; ") }.into())
 }
 
-/// Whether other members would say the same. A fault of one is no refusal.
+/// Returns whether every member would refuse in the same way. An internal error is not final.
 fn is_final(error: &RpcError) -> bool {
     !error.may_retry() && !matches!(error, RpcError::Internal(_))
 }
 
-/// The error and the innermost of its causes: those between say nothing more.
+/// Formats an error with its root cause. The intermediate causes add no information.
 fn with_cause(error: &RpcTransportError) -> String {
     match std::iter::successors(error.source(), |&cause| cause.source()).last() {
         Some(cause) => format!("{error}: {cause}"),

@@ -1,23 +1,24 @@
-//! Contexts whose certificate is over, and a member that takes connections and never answers.
+//! Tests of expired certificates against a member that accepts connections but never responds.
 
 use futures_util::FutureExt as _;
 use tokio::net::TcpListener;
 use towline_rpc::authority::CertificateAuthority;
 use towline_rpc::identity::{Identity, LeafKey};
 
+use super::cache::find_context;
 use super::*;
 use crate::transport::TransportError;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A member that says nothing, and where it is.
-async fn silent() -> (TcpListener, String) {
+/// Returns a listener that never responds, and its endpoint.
+async fn unresponsive_member() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     (listener, endpoint)
 }
 
-/// Writes a configuration with these contexts: name, endpoint, and how long the certificate lives.
+/// Writes a configuration with the given contexts: name, endpoint and certificate lifetime.
 fn configure(dir: &Path, contexts: &[(&str, &str, Duration)]) -> PathBuf {
     let ca = CertificateAuthority::create("cluster_test", SystemTime::now()).unwrap();
     let identity = Identity::new("cluster_test", Role::User, "ada").unwrap();
@@ -42,26 +43,26 @@ fn configure(dir: &Path, contexts: &[(&str, &str, Duration)]) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_cluster_that_does_not_answer_holds_up_no_other() {
-    let (member, endpoint) = silent().await;
+async fn an_unresponsive_cluster_does_not_block_other_contexts() {
+    let (member, endpoint) = unresponsive_member().await;
     let dir = tempfile::tempdir().unwrap();
     let contexts = [("dead", endpoint.as_str(), Duration::ZERO), ("live", "127.0.0.1:1", DAY)];
     let config = configure(dir.path(), &contexts);
     let sessions = Sessions::default();
     let other = async {
-        let asked = member.accept().await.unwrap();
-        (sessions.get(&config, "live").await.unwrap(), asked)
+        let connection = member.accept().await.unwrap();
+        (sessions.get(&config, "live").await.unwrap(), connection)
     };
     tokio::select! {
         biased;
-        ended = sessions.get(&config, "dead") => panic!("the other one waited for it: {ended:?}"),
-        (live, _asked) = other => assert_eq!(live.name(), "live"),
+        ended = sessions.get(&config, "dead") => panic!("the live context was blocked: {ended:?}"),
+        (live, _connection) = other => assert_eq!(live.name(), "live"),
     }
 }
 
 #[tokio::test]
-async fn all_who_want_a_context_wait_for_one_renewal() {
-    let (member, endpoint) = silent().await;
+async fn concurrent_requests_share_one_renewal() {
+    let (member, endpoint) = unresponsive_member().await;
     let dir = tempfile::tempdir().unwrap();
     let config = configure(dir.path(), &[("dead", endpoint.as_str(), Duration::ZERO)]);
     let sessions = Sessions::default();
@@ -69,18 +70,18 @@ async fn all_who_want_a_context_wait_for_one_renewal() {
     let hang_up = async { drop(member.accept().await.unwrap()) };
     let (first, second, ()) = tokio::join!(get(), get(), hang_up);
     assert_eq!(first.unwrap_err().to_string(), second.unwrap_err().to_string());
-    assert!(member.accept().now_or_never().is_none(), "it was asked twice");
+    assert!(member.accept().now_or_never().is_none(), "renewal was attempted twice");
 }
 
 #[tokio::test]
-async fn who_reaches_no_member_is_not_told_to_join_again() {
-    let (_member, endpoint) = silent().await;
+async fn an_unreachable_control_plane_is_a_retryable_renewal_error() {
+    let (_member, endpoint) = unresponsive_member().await;
     let dir = tempfile::tempdir().unwrap();
     let config = configure(dir.path(), &[("dead", endpoint.as_str(), Duration::ZERO)]);
-    let (name, context) = find(&config, "dead").unwrap();
-    let error = come_back(&name, &context, Duration::ZERO).await.unwrap_err();
+    let (name, context) = find_context(&config, "dead").unwrap();
+    let error = renew_expired(&name, &context, Duration::ZERO).await.unwrap_err();
     let failure = TransportError::from(error);
-    let silence = format!("cannot be reached to renew it: `{endpoint}` does not answer");
-    assert!(failure.message.ends_with(&silence), "{failure}");
+    let expected = format!("cannot be reached to renew it: `{endpoint}` timed out");
+    assert!(failure.message.ends_with(&expected), "{failure}");
     assert!(failure.retry && failure.hint.contains("`tow status`"), "{failure:?}");
 }

@@ -1,9 +1,9 @@
-//! One stream, from a client's request to its end: who is meant, a ticket, a link, OPEN, and then
-//! bytes both ways.
+//! Opens a stream to a node and forwards it: resolves the target, obtains a ticket, connects, sends
+//! OPEN and copies bytes in both directions.
 //!
-//! A ticket that the node refuses is got anew, without the client noticing: until the node's first
-//! frame, or [`EARLY_MAX`] bytes, what the client said is kept to be said again. OPEN may be sent
-//! more than once therefore; everything that it opens is idempotent by its ids.
+//! A rejected ticket is replaced transparently. The client's bytes are buffered for replay until
+//! the node's first frame arrives, up to [`REPLAY_BYTES_MAX`]. OPEN may therefore be sent more than
+//! once; the ids in it make every operation idempotent.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,29 +23,29 @@ use towline_proto::v1::{
 };
 use towline_telemetry::trace;
 
-use super::copy::{copy_both, is_gone};
+use super::copy::{copy_both, is_disconnected};
 use super::error::TransportError;
 use super::links::{LinkLease, Links};
 use super::tickets::{INTERACTIVE_RETRIES, Target, Ticket, Tickets};
 use crate::network;
 use crate::session::Session;
 
-/// Bytes of a client that are kept until the node's first frame.
-const EARLY_MAX: usize = 64 << 10;
-/// Before each attempt with another ticket: the first refusal means that ours is of an older epoch,
-/// the next ones that the node is starting and has not been told yet who signs tickets.
-const TICKET_PAUSES: [Duration; 4] = [
+/// Maximum number of client bytes buffered for replay.
+const REPLAY_BYTES_MAX: usize = 64 << 10;
+/// Delays before each retry with a new ticket. The first rejection usually means that the ticket
+/// has an old epoch. Later ones mean that the node is starting and lacks the ticket signing keys.
+const TICKET_RETRY_DELAYS: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(100),
     Duration::from_millis(400),
     Duration::from_millis(1000),
 ];
-/// Bound on opening a stream of a link that is up.
-const OPEN_MAX: Duration = Duration::from_secs(5);
-/// How long the control plane has to say where a node is, before that is also dialled where it was.
-const HEAD_START: Duration = Duration::from_millis(250);
+/// Timeout for opening a stream on an established connection.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait for the control plane before also dialling the node's last known address.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// Opens streams to the nodes of one connector, caching connections and tickets.
+/// Opens streams to the nodes of one cluster, caching connections and tickets.
 #[derive(Debug)]
 pub struct Connector {
     session: Arc<Session>,
@@ -115,7 +115,9 @@ impl Connector {
     /// that were already read from `client`.
     pub async fn forward(&self, pending: PendingStream, client: &mut UnixStream, early: BytesMut) {
         let PendingStream { target, open, dialled } = pending;
-        if let Err(failure) = Box::pin(carry(self, client, target, &open, dialled, early)).await {
+        if let Err(failure) =
+            Box::pin(forward_stream(self, client, target, &open, dialled, early)).await
+        {
             tracing::debug!(error = %failure, ?target, "stream broke");
             // After a transient failure the client only sees the stream end, and reopens it.
             if !failure.retry {
@@ -126,8 +128,8 @@ impl Connector {
         }
     }
 
-    /// Opens a raw QUIC stream to a sandbox, with a new ticket if `refresh` is set. The lease keeps the
-    /// connection open and must live as long as the stream.
+    /// Opens a raw QUIC stream to a sandbox, with a new ticket if `refresh` is set. The lease keeps
+    /// the connection open and must live as long as the stream.
     pub async fn open_raw(
         &self,
         sandbox: SandboxId,
@@ -143,8 +145,8 @@ impl Connector {
     }
 }
 
-/// Carries the stream from OPEN to its end.
-async fn carry(
+/// Forwards the stream until it ends, retrying if the node rejects the ticket.
+async fn forward_stream(
     connector: &Connector,
     client: &mut UnixStream,
     target: Target,
@@ -156,30 +158,30 @@ async fn carry(
         write(&mut dialled, &early).await?;
     }
     let mut finished = false;
-    let mut pauses = TICKET_PAUSES.iter();
+    let mut delays = TICKET_RETRY_DELAYS.iter();
     let first = loop {
         match first_frame(client, &mut dialled, &mut early, &mut finished).await {
-            First::Frame(frame) if is_refusal(&frame, StreamErrorCode::Ticket) => {
-                let Some(pause) = pauses.next() else { break Some(frame) };
+            FirstResponse::Frame(frame) if is_refusal(&frame, StreamErrorCode::Ticket) => {
+                let Some(delay) = delays.next() else { break Some(frame) };
                 tracing::debug!(?target, "ticket refused, trying a new one");
-                tokio::time::sleep(*pause).await;
+                tokio::time::sleep(*delay).await;
                 connector.tickets.forget(target);
                 dialled = dial(connector, target, open, true).await?;
                 write(&mut dialled, &early).await?;
                 if finished {
-                    dialled.stream.writer.finish().await.map_err(link_broke)?;
+                    dialled.stream.writer.finish().await.map_err(connection_lost)?;
                 }
             }
-            First::Frame(frame) => {
+            FirstResponse::Frame(frame) => {
                 if is_refusal(&frame, StreamErrorCode::NotRunning) {
-                    // It may have gone to another node: whoever tries again is told where it is.
+                    // The sandbox may have moved to another node. Make the next attempt look it up.
                     connector.tickets.forget(target);
                 }
                 break Some(frame);
             }
-            First::Undecided => break None,
-            First::Ended => return Ok(()),
-            First::ClientGone => {
+            FirstResponse::BufferFull => break None,
+            FirstResponse::Ended => return Ok(()),
+            FirstResponse::ClientGone => {
                 dialled.stream.reset(RESET_CANCELLED);
                 return Ok(());
             }
@@ -189,12 +191,12 @@ async fn carry(
     let (receive, rest, send) = dialled.stream.into_io();
     let mut head = first.map(|frame| BytesMut::from(&frame.to_bytes()[..])).unwrap_or_default();
     head.extend_from_slice(&rest);
-    client.write_all(&head).await.map_err(link_broke)?;
-    // From here on errors are the stream's own: both ends see it break and take it up again.
-    copy_both(client, receive, send).await.map_err(link_broke)
+    client.write_all(&head).await.map_err(connection_lost)?;
+    // No replay from this point: both ends see a broken stream and resume it themselves.
+    copy_both(client, receive, send).await.map_err(connection_lost)
 }
 
-/// Finds out who is meant.
+/// Resolves the sandbox or image store that a request addresses.
 async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Target, TransportError> {
     let kind = open.open.as_ref().and_then(|open| open.kind.as_ref());
     if !open.sandbox_id.is_empty() {
@@ -203,7 +205,7 @@ async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Targe
         return Ok(Target::Sandbox(id));
     }
     if !open.sandbox_name.is_empty() {
-        return named(connector, &open.sandbox_name).await.map(Target::Sandbox);
+        return sandbox_by_name(connector, &open.sandbox_name).await.map(Target::Sandbox);
     }
     if !open.node_id.is_empty() {
         let id = NodeId::try_from(open.node_id.as_slice())
@@ -218,7 +220,7 @@ async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Targe
     }
 }
 
-async fn named(connector: &Connector, name: &str) -> Result<SandboxId, TransportError> {
+async fn sandbox_by_name(connector: &Connector, name: &str) -> Result<SandboxId, TransportError> {
     let which = Some(get_sandbox_request::Which::Name(name.to_owned()));
     let request = GetSandboxRequest { which };
     let sandbox = connector
@@ -245,7 +247,7 @@ async fn any_node(connector: &Connector) -> Result<NodeId, TransportError> {
         .nodes;
     let ready = nodes.iter().find(|node| node.state() == NodeState::Ready);
     let node = ready.ok_or_else(|| {
-        TransportError::passing(format!("none of the cluster's {} nodes is ready", nodes.len()))
+        TransportError::transient(format!("none of the cluster's {} nodes is ready", nodes.len()))
             .hint("tow node ls")
     })?;
     NodeId::try_from(node.id.as_slice())
@@ -256,126 +258,129 @@ fn control_plane(connector: &Connector, error: towline_rpc::status::RpcError) ->
     TransportError::from_control_plane(&connector.session.context().endpoint, error)
 }
 
-/// Opens the stream and says OPEN. A kept ticket is used at once only over a link that is up already.
+/// Opens a stream and sends OPEN. A cached ticket skips the control plane only if the connection to
+/// its node is already established.
 async fn dial(
     connector: &Connector,
     target: Target,
     open: &StreamOpen,
-    anew: bool,
+    refresh: bool,
 ) -> Result<Dialled, TransportError> {
-    let kept = if anew { None } else { connector.tickets.kept(target) };
-    if let Some(ticket) = &kept
+    let cached = if refresh { None } else { connector.tickets.cached(target) };
+    if let Some(ticket) = &cached
         && let Some(lease) = connector.links.existing(ticket.node, &ticket.endpoint).await
     {
-        match say_open(lease, ticket, open).await {
+        match send_open(lease, ticket, open).await {
             Ok(dialled) => return Ok(dialled),
-            Err(error) => tracing::debug!(%error, ?target, "kept link is of no use"),
+            Err(error) => tracing::debug!(%error, ?target, "cached connection is unusable"),
         }
     }
-    let (lease, ticket) = Box::pin(find_way(connector, target, kept)).await?;
-    say_open(lease, &ticket, open).await
+    let (lease, ticket) = Box::pin(connect(connector, target, cached)).await?;
+    send_open(lease, &ticket, open).await
 }
 
-/// A link to where the control plane says now that the target is. While that says nothing, the node is dialled
-/// where it was: its answer is the first sign of a network that is back.
-async fn find_way(
+/// Fetches a ticket and connects to the node that it names.
+///
+/// If the control plane is slow, the node's last known address is dialled concurrently. After an
+/// outage, the node's response may be the first sign that the network is back.
+async fn connect(
     connector: &Connector,
     target: Target,
-    kept: Option<Ticket>,
+    cached: Option<Ticket>,
 ) -> Result<(LinkLease, Ticket), TransportError> {
     let link = |ticket: Ticket| async move {
         let lease = connector.links.get(ticket.node, &ticket.endpoint, &ticket.name).await?;
         Ok::<_, TransportError>((lease, ticket))
     };
-    let ask = || network::insist(move || connector.tickets.fetch(target));
-    let Some(last) = connector.tickets.last(target) else { return link(ask().await?).await };
-    let mut asking = pin!(ask());
-    let mut as_before = Box::pin(async {
-        network::pause(HEAD_START).await;
+    let fetch = || network::race_on_change(move || connector.tickets.fetch(target));
+    let Some(last) = connector.tickets.last(target) else { return link(fetch().await?).await };
+    let mut fetching = pin!(fetch());
+    let mut fallback = Box::pin(async {
+        network::pause(HEDGE_DELAY).await;
         let (lease, _) = link(last).await?;
-        match kept {
-            // Without a control plane a ticket is good as long as it says.
-            Some(kept) => Ok((lease, kept)),
-            None => link(ask().await?).await,
+        match cached {
+            // The cached ticket is valid until it expires, even without a control plane.
+            Some(cached) => Ok((lease, cached)),
+            None => link(fetch().await?).await,
         }
     });
     let ticket = tokio::select! {
-        asked = &mut asking => match asked {
-            Err(failure) if failure.retry => return as_before.await,
-            asked => asked?,
+        fetched = &mut fetching => match fetched {
+            Err(failure) if failure.retry => return fallback.await,
+            fetched => fetched?,
         },
-        found = &mut as_before => match found {
+        found = &mut fallback => match found {
             Ok(found) => return Ok(found),
-            Err(_) => asking.await?,
+            Err(_) => fetching.await?,
         },
     };
-    // It has the turn to dial that node.
-    drop(as_before);
+    // Release the connection slot's lock, which this future may hold.
+    drop(fallback);
     link(ticket).await
 }
 
-async fn say_open(
+async fn send_open(
     lease: LinkLease,
     ticket: &Ticket,
     open: &StreamOpen,
 ) -> Result<Dialled, TransportError> {
     let priority = Priority::of(open.kind.as_ref());
-    let stream = timeout(OPEN_MAX, lease.connection.open(priority))
-        .await
-        .map_err(|_| TransportError::passing("the link has as many streams as the node allows"))?;
-    let mut stream = stream.map_err(link_broke)?;
-    // A client that brings a ticket of its own wants that one used: ours is of another kind.
+    let stream = timeout(OPEN_TIMEOUT, lease.connection.open(priority)).await.map_err(|_| {
+        TransportError::transient("the node's limit of streams per connection is reached")
+    })?;
+    let mut stream = stream.map_err(connection_lost)?;
+    // A ticket supplied by the client takes precedence: it is of a different kind.
     let signed = if open.ticket.is_empty() { &ticket.signed } else { &open.ticket };
     let traceparent = trace::traceparent();
     let open = StreamOpen { ticket: signed.clone(), traceparent, ..open.clone() };
-    stream.writer.send_message(FrameKind::Open, &open).await.map_err(link_broke)?;
+    stream.writer.send_message(FrameKind::Open, &open).await.map_err(connection_lost)?;
     Ok(Dialled { stream, lease })
 }
 
 async fn write(dialled: &mut Dialled, bytes: &[u8]) -> Result<(), TransportError> {
-    dialled.stream.writer.get_mut().write_all(bytes).await.map_err(link_broke)
+    dialled.stream.writer.get_mut().write_all(bytes).await.map_err(connection_lost)
 }
 
-enum First {
+enum FirstResponse {
     /// The node's first frame.
     Frame(Frame),
-    /// The client has said so much that it cannot be said again.
-    Undecided,
+    /// The replay buffer filled up before the node responded.
+    BufferFull,
     /// The stream ended or broke without a frame.
     Ended,
-    /// The client does not wait any more.
+    /// The client disconnected.
     ClientGone,
 }
 
-/// Waits for the node's first frame and passes on what the client says meanwhile.
+/// Waits for the node's first frame while forwarding and buffering the client's bytes.
 async fn first_frame(
     client: &mut UnixStream,
     dialled: &mut Dialled,
     early: &mut BytesMut,
     finished: &mut bool,
-) -> First {
+) -> FirstResponse {
     let LinkStream { reader, writer } = &mut dialled.stream;
     loop {
         let before = early.len();
-        if before >= EARLY_MAX {
-            return First::Undecided;
+        if before >= REPLAY_BYTES_MAX {
+            return FirstResponse::BufferFull;
         }
-        early.reserve(EARLY_MAX / 4);
+        early.reserve(REPLAY_BYTES_MAX / 4);
         // Both branches are cancel-safe.
         tokio::select! {
             frame = reader.next() => return match frame {
-                Ok(Some(frame)) => First::Frame(frame),
-                Ok(None) | Err(_) => First::Ended,
+                Ok(Some(frame)) => FirstResponse::Frame(frame),
+                Ok(None) | Err(_) => FirstResponse::Ended,
             },
             read = client.read_buf(early), if !*finished => match read {
-                Ok(0) if is_gone(client) => return First::ClientGone,
+                Ok(0) if is_disconnected(client) => return FirstResponse::ClientGone,
                 Ok(0) => {
                     *finished = true;
                     let _ = writer.finish().await;
                 }
-                // A node that stopped listening has said why: the reader will tell.
+                // If the node stopped reading, its error frame arrives on the reader.
                 Ok(_) => { let _ = writer.get_mut().write_all(&early[before..]).await; }
-                Err(_) => return First::ClientGone,
+                Err(_) => return FirstResponse::ClientGone,
             },
         }
     }
@@ -386,6 +391,6 @@ fn is_refusal(frame: &Frame, code: StreamErrorCode) -> bool {
         && frame.decode::<StreamError>().is_ok_and(|error| error.code() == code)
 }
 
-fn link_broke(error: std::io::Error) -> TransportError {
-    TransportError::passing(format!("the link to the node broke: {error}"))
+fn connection_lost(error: std::io::Error) -> TransportError {
+    TransportError::transient(format!("lost the connection to the node: {error}"))
 }

@@ -1,7 +1,7 @@
-//! Bytes both ways between a client's socket and a link's stream, each way until its own end.
+//! Bidirectional copy between a client's socket and a QUIC stream, with half-close.
 //!
-//! Nothing is kept beyond one piece per way: a slow reader slows the writer down. A client that is
-//! gone ends both ways; one that only has nothing more to say ends its own.
+//! Each direction buffers a single read, so a slow reader applies backpressure to the writer. A
+//! client that disconnects ends both directions; one that only shuts down writing ends its own.
 
 use std::io::{self, IoSlice};
 
@@ -12,20 +12,20 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
 use towline_link::stream::{LinkRecv, LinkSend, RESET_CANCELLED};
 
-/// Bytes read at once from the client.
-const PIECE: usize = 64 << 10;
-/// Packets taken at once from the link.
-const CHUNKS: usize = 64;
+/// Size of the buffer for reads from the client.
+const READ_BUFFER_SIZE: usize = 64 << 10;
+/// Maximum number of chunks per read from the QUIC stream.
+const CHUNKS_PER_READ: usize = 64;
 
-/// How the client's way ended.
-enum Up {
-    /// It has nothing more to say, and listens.
-    Finished,
-    /// It went away.
-    Gone,
+/// The way in which the client-to-node direction ended.
+enum ClientEof {
+    /// The client shut down writing and is still reading.
+    HalfClosed,
+    /// The client disconnected.
+    Disconnected,
 }
 
-/// Copies until both ways have ended, the client is gone, or the link's stream breaks.
+/// Copies until both directions have ended, the client disconnects, or the QUIC stream fails.
 pub(super) async fn copy_both(
     client: &mut UnixStream,
     mut receive: LinkRecv,
@@ -37,16 +37,16 @@ pub(super) async fn copy_both(
         let mut down = std::pin::pin!(copy_down(&mut receive, &mut write));
         tokio::select! {
             ended = &mut up => match ended {
-                Ok(Up::Gone) => true,
-                // The node may have stopped listening with an answer still on its way.
-                Ok(Up::Finished) | Err(_) => {
+                Ok(ClientEof::Disconnected) => true,
+                // The node may have stopped reading while its response is still in flight.
+                Ok(ClientEof::HalfClosed) | Err(_) => {
                     down.await?;
                     false
                 }
             },
             ended = &mut down => {
                 ended?;
-                // The node has said all. What the client still says goes on, if anybody listens.
+                // The node has finished sending. Forward the rest of the client's data.
                 let _ = up.await;
                 false
             }
@@ -58,21 +58,25 @@ pub(super) async fn copy_both(
     Ok(())
 }
 
-async fn copy_up(read: &mut ReadHalf<'_>, send: &mut LinkSend) -> io::Result<Up> {
+async fn copy_up(read: &mut ReadHalf<'_>, send: &mut LinkSend) -> io::Result<ClientEof> {
     let mut buffer = BytesMut::new();
     loop {
-        buffer.reserve(PIECE);
-        // A client that left with something unread gives an error instead of an end.
+        buffer.reserve(READ_BUFFER_SIZE);
+        // A client that closes with unread data causes an error instead of EOF.
         if read.read_buf(&mut buffer).await.unwrap_or(0) == 0 {
             send.shutdown().await?;
-            return Ok(if is_gone(read.as_ref()) { Up::Gone } else { Up::Finished });
+            return Ok(if is_disconnected(read.as_ref()) {
+                ClientEof::Disconnected
+            } else {
+                ClientEof::HalfClosed
+            });
         }
         send.write_chunk(buffer.split().freeze()).await?;
     }
 }
 
 async fn copy_down(receive: &mut LinkRecv, write: &mut WriteHalf<'_>) -> io::Result<()> {
-    let mut chunks: Vec<Bytes> = vec![Bytes::new(); CHUNKS];
+    let mut chunks: Vec<Bytes> = vec![Bytes::new(); CHUNKS_PER_READ];
     while let Some(count) = receive.read_chunks(&mut chunks).await? {
         write_all(write, &mut chunks[..count]).await?;
     }
@@ -99,8 +103,8 @@ async fn write_all(write: &mut WriteHalf<'_>, chunks: &mut [Bytes]) -> io::Resul
     Ok(())
 }
 
-/// Whether the other end of the socket is closed both ways, not only for writing.
-pub(super) fn is_gone(client: &UnixStream) -> bool {
+/// Returns whether the peer has closed the socket, as opposed to shutting down writing.
+pub(super) fn is_disconnected(client: &UnixStream) -> bool {
     let mut fds = [PollFd::new(client, PollFlags::empty())];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::HUP)

@@ -1,5 +1,4 @@
-//! Why the daemon did not open a stream, as `tow` is told: what happened, what to type next, and
-//! whether trying again may help.
+//! The error type for opening streams. The daemon sends it to `tow` as a [`DaemonError`].
 
 use towline_link::endpoint::LinkError;
 use towline_proto::v1::{DaemonError, StreamErrorCode};
@@ -7,56 +6,58 @@ use towline_rpc::status::RpcError;
 
 use crate::session::SessionError;
 
-/// A refusal or failure, on both sides of the daemon's socket.
+/// A failure to open or forward a stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct TransportError {
-    /// What happened.
+    /// A description of the failure.
     pub message: String,
-    /// What to type next; may be empty.
+    /// The next step to suggest to the user, or an empty string.
     pub hint: String,
-    /// Trying again may help.
+    /// Whether a retry may succeed.
     pub retry: bool,
-    /// What a program goes by.
+    /// The machine-readable category.
     pub code: StreamErrorCode,
 }
 
 impl TransportError {
-    /// Something that trying again does not mend.
+    /// Creates a permanent error.
     pub fn new(code: StreamErrorCode, message: impl Into<String>) -> Self {
         Self { message: message.into(), hint: String::new(), retry: false, code }
     }
 
+    /// Creates a permanent error for an invalid request.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StreamErrorCode::Invalid, message)
     }
 
-    /// Something that may pass.
-    pub fn passing(message: impl Into<String>) -> Self {
+    /// Creates a retryable error.
+    pub fn transient(message: impl Into<String>) -> Self {
         Self { retry: true, ..Self::new(StreamErrorCode::Internal, message) }
     }
 
+    /// Sets the next step to suggest to the user.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = hint.into();
         self
     }
 
-    /// The control plane could not be asked, or said no.
+    /// Converts a failed call to the control plane at `endpoint`.
     pub fn from_control_plane(endpoint: &str, error: RpcError) -> Self {
         match error {
-            RpcError::Unreachable(reason) => {
-                Self::passing(format!("the control plane at {endpoint} does not answer: {reason}"))
-                    .hint("tow status")
-            }
+            RpcError::Unreachable(reason) => Self::transient(format!(
+                "the control plane at {endpoint} does not answer: {reason}"
+            ))
+            .hint("tow status"),
             RpcError::Busy { reason, .. } | RpcError::Elsewhere { reason, .. } => {
-                Self::passing(reason).hint("tow status")
+                Self::transient(reason).hint("tow status")
             }
             RpcError::NotFound(reason) => Self::invalid(reason).hint("tow ls"),
             RpcError::Refused { reason } => Self::new(StreamErrorCode::NotRunning, reason),
             RpcError::Invalid(reason) => Self::invalid(reason),
             RpcError::Unauthenticated(reason) => Self::new(
                 StreamErrorCode::Ticket,
-                format!("the control plane refuses us: {reason}"),
+                format!("the control plane rejected the credentials: {reason}"),
             ),
             RpcError::Internal(reason) => {
                 Self::new(StreamErrorCode::Internal, format!("the control plane failed: {reason}"))
@@ -68,7 +69,7 @@ impl TransportError {
 impl From<LinkError> for TransportError {
     fn from(error: LinkError) -> Self {
         let source = std::error::Error::source(&error).map(|e| format!(": {e}"));
-        Self::passing(format!("{error}{}", source.unwrap_or_default())).hint("tow status")
+        Self::transient(format!("{error}{}", source.unwrap_or_default())).hint("tow status")
     }
 }
 

@@ -1,10 +1,11 @@
-//! Links to the nodes of one cluster: one connection per node and address, made when it is first
-//! needed, kept warm for a while, and given up early when the node has gone elsewhere.
+//! The pool of QUIC connections (links) to the nodes of one cluster.
 //!
-//! QUIC notices a dead peer after 30 s. A node agent that was restarted has a new port or has
-//! forgotten us, and execs wait for the answer: so a link that sends and hears nothing is checked
-//! each second against what the control plane knows and by dialling anew. Where that gives no
-//! answer either, the network is to blame and the link is left to come back.
+//! There is one link per node and address. It is created on first use and closed when idle.
+//!
+//! QUIC takes 30 s to detect a dead peer, which is too long for a waiting exec. A restarted node
+//! agent has a new port or has lost the connection's state. So a link that sends without receiving
+//! is checked every second, against the address known to the control plane and by dialling again.
+//! If neither responds, the network is assumed to be down and the link stays open.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,21 +20,21 @@ use towline_proto::v1::ListNodesRequest;
 use crate::network;
 use crate::session::{RpcClient, Session};
 
-/// A person waits for this.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// A link without streams is closed after this.
-const LINGER: Duration = Duration::from_secs(300);
-/// How often a link in use is looked at.
-const TICK: Duration = Duration::from_secs(1);
-/// Looks without an answer before it is suspected.
-const SILENT_TICKS: u32 = 2;
+/// Timeout for connecting to a node. It is short because a user is waiting.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a link without streams is closed.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(300);
+/// Interval between liveness checks of a link.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of consecutive checks without a received packet after which a link is suspect.
+const MISSED_CHECKS_MAX: u32 = 2;
 
-/// How long the peer of a probed link has to acknowledge, once it is known to answer others.
-const SECOND_CHANCE: Duration = Duration::from_secs(2);
+/// Time that a suspect link has to receive a packet once its node has accepted a new connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Key = (NodeId, String);
 
-/// All links of one cluster.
+/// The links to the nodes of one cluster.
 #[derive(Debug)]
 pub(super) struct Links {
     session: Arc<Session>,
@@ -43,14 +44,14 @@ pub(super) struct Links {
 
 type Slot = tokio::sync::Mutex<Option<Link>>;
 
-/// One link. While a [`LinkLease`] of it lives it is in use.
+/// A connection and the number of its live [`LinkLease`]s.
 #[derive(Debug, Clone)]
 struct Link {
     connection: LinkConnection,
     uses: Arc<AtomicU32>,
 }
 
-/// A use of a link.
+/// A guard that prevents a connection to a node from being closed as idle.
 #[derive(Debug)]
 pub struct LinkLease {
     pub(super) connection: LinkConnection,
@@ -90,14 +91,15 @@ impl Links {
         Ok(Self { session, client, slots: std::sync::Mutex::default() })
     }
 
-    /// The link to a node that is there already.
+    /// Returns the open link to a node, without connecting.
     pub(super) async fn existing(&self, node: NodeId, endpoint: &str) -> Option<LinkLease> {
         let slot = self.slot(node, endpoint);
         let current = slot.lock().await;
         current.as_ref().filter(|link| !link.connection.is_closed()).map(Link::lease)
     }
 
-    /// The link to a node, made if it is not there; callers at the same time share one attempt.
+    /// Returns the link to a node, connecting if necessary. Concurrent callers share the
+    /// connection.
     pub(super) async fn get(
         self: &Arc<Self>,
         node: NodeId,
@@ -109,38 +111,38 @@ impl Links {
         if let Some(link) = current.as_ref().filter(|link| !link.connection.is_closed()) {
             return Ok(link.lease());
         }
-        let connection = network::insist(|| self.connect(endpoint, name)).await?;
+        let connection = network::race_on_change(|| self.connect(endpoint, name)).await?;
         let link = Link { connection, uses: Arc::default() };
         let lease = link.lease();
-        tokio::spawn(follow_network(link.connection.clone()));
-        tokio::spawn(watch(Arc::downgrade(self), (node, endpoint.to_owned()), link.clone()));
+        tokio::spawn(probe_on_network_change(link.connection.clone()));
+        tokio::spawn(monitor(Arc::downgrade(self), (node, endpoint.to_owned()), link.clone()));
         *current = Some(link);
-        network::linked();
+        network::notify_connected();
         Ok(lease)
     }
 
-    /// How many links there are.
+    /// Returns the number of links.
     pub(super) fn count(&self) -> usize {
         self.lock().len()
     }
 
-    /// Says good-bye to all nodes.
+    /// Closes all links gracefully.
     pub(super) async fn close(&self) {
         self.client.close().await;
     }
 
     async fn connect(&self, endpoint: &str, name: &str) -> Result<LinkConnection, LinkError> {
         let name = Some(name).filter(|name| !name.is_empty());
-        match timeout(CONNECT_MAX, self.client.connect(endpoint, name)).await {
+        match timeout(CONNECT_TIMEOUT, self.client.connect(endpoint, name)).await {
             Ok(connected) => connected,
             Err(_) => Err(LinkError::Connection {
                 address: endpoint.into(),
-                reason: format!("the node did not answer within {} s", CONNECT_MAX.as_secs()),
+                reason: format!("the node did not answer within {} s", CONNECT_TIMEOUT.as_secs()),
             }),
         }
     }
 
-    /// Where the control plane says that the node is.
+    /// Looks up the node's current address in the control plane.
     async fn endpoint_of(&self, node: NodeId) -> Option<String> {
         let ask =
             |mut client: RpcClient| async move { client.list_nodes(ListNodesRequest {}).await };
@@ -162,8 +164,9 @@ impl Links {
     }
 }
 
-/// Says something whenever this machine may have another address: the node sends to the old one until then.
-async fn follow_network(connection: LinkConnection) {
+/// Sends a probe after each network change. The node uses the client's old address until it
+/// receives a packet from the new one.
+async fn probe_on_network_change(connection: LinkConnection) {
     loop {
         tokio::select! {
             _ = connection.closed() => return,
@@ -172,13 +175,13 @@ async fn follow_network(connection: LinkConnection) {
     }
 }
 
-/// Looks after one link until it ends.
-async fn watch(links: std::sync::Weak<Links>, key: Key, link: Link) {
-    let (mut heard, mut sent) = (0, 0);
-    let mut silent = 0;
+/// Monitors a link until it closes, and closes it when it is idle or stale.
+async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
+    let (mut received, mut sent) = (0, 0);
+    let mut missed = 0;
     let mut last_used = Instant::now();
     loop {
-        if timeout(TICK, link.connection.closed()).await.is_ok() {
+        if timeout(CHECK_INTERVAL, link.connection.closed()).await.is_ok() {
             break;
         }
         let Some(links) = links.upgrade() else {
@@ -187,24 +190,25 @@ async fn watch(links: std::sync::Weak<Links>, key: Key, link: Link) {
         };
         if link.uses.load(Ordering::Relaxed) > 0 {
             last_used = Instant::now();
-        } else if last_used.elapsed() > LINGER {
+        } else if last_used.elapsed() > UNUSED_TIMEOUT {
             link.connection.close(CLOSE_DONE, "idle");
             continue;
         }
         let stats = link.connection.stats();
-        let (heard_now, sent_now) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
-        // Sending without hearing is suspicious; sending nothing is only quiet.
-        match (heard_now == heard, sent_now == sent) {
-            (false, _) => silent = 0,
-            (true, false) => silent += 1,
-            (true, true) => silent += u32::from(silent > 0),
+        let (received_now, sent_now) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
+        // Only sending without receiving is suspect. A link that sends nothing is merely idle.
+        match (received_now == received, sent_now == sent) {
+            (false, _) => missed = 0,
+            (true, false) => missed += 1,
+            (true, true) => missed += u32::from(missed > 0),
         }
-        (heard, sent) = (heard_now, sent_now);
-        if silent > 0 {
+        (received, sent) = (received_now, sent_now);
+        if missed > 0 {
             link.connection.probe();
         }
-        if silent >= SILENT_TICKS && is_elsewhere(&links, &key, &link, heard).await {
-            tracing::info!(node = %key.0, endpoint = key.1, "link given up: the node was restarted");
+        if missed >= MISSED_CHECKS_MAX && is_stale(&links, &key, &link, received).await {
+            // The node was restarted.
+            tracing::info!(node = %key.0, endpoint = key.1, "closing stale link");
             link.connection.close(CLOSE_GOING_AWAY, "no answer");
         }
     }
@@ -213,15 +217,15 @@ async fn watch(links: std::sync::Weak<Links>, key: Key, link: Link) {
     }
 }
 
-/// Whether the node answers others, or elsewhere, but not this link.
-async fn is_elsewhere(links: &Links, key: &Key, link: &Link, heard: u64) -> bool {
+/// Returns whether the node has moved, or accepts new connections but ignores this link.
+async fn is_stale(links: &Links, key: &Key, link: &Link, received: u64) -> bool {
     if links.endpoint_of(key.0).await.is_some_and(|endpoint| endpoint != key.1) {
         return true;
     }
     let Ok(fresh) = links.connect(&key.1, "").await else { return false };
-    fresh.close(CLOSE_DONE, "only looking");
-    // The network may just have come back: this link gets its chance too.
+    fresh.close(CLOSE_DONE, "probe");
+    // The network may have just recovered, so give the link time to recover too.
     link.connection.probe();
-    tokio::time::sleep(SECOND_CHANCE).await;
-    link.connection.stats().udp_rx.datagrams == heard
+    tokio::time::sleep(PROBE_TIMEOUT).await;
+    link.connection.stats().udp_rx.datagrams == received
 }

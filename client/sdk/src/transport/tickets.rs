@@ -1,4 +1,4 @@
-//! Tickets of one cluster, kept until shortly before they end and renewed before that.
+//! The ticket cache of one cluster. Tickets in use are renewed before they expire.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,20 +11,20 @@ use towline_rpc::retry::RetryPolicy;
 use super::error::TransportError;
 use crate::session::Session;
 
-/// A ticket with less life than this is not used: the node's clock may be ahead.
-const LIFE_MIN_S: u64 = 10;
-/// A ticket with less life than this is renewed behind the scenes.
-const RENEW_S: u64 = 60;
-/// More than anybody has sandboxes; beyond it all are forgotten, which only costs a call each.
+/// Minimum remaining lifetime of a usable ticket, in seconds. The node's clock may be ahead.
+const MIN_REMAINING_S: u64 = 10;
+/// Remaining lifetime, in seconds, below which a ticket is renewed in the background.
+const RENEW_BEFORE_S: u64 = 60;
+/// Capacity of the cache. A full cache is cleared, which costs one call per ticket.
 const TICKETS_MAX: usize = 1024;
-/// A person waits for this.
+/// The retry policy for calls that a user is waiting for.
 pub const INTERACTIVE_RETRIES: RetryPolicy = RetryPolicy {
     first: Duration::from_millis(20),
     longest: Duration::from_millis(500),
     deadline: Duration::from_secs(4),
 };
 
-/// What a stream goes to.
+/// The destination of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Target {
     /// A sandbox.
@@ -33,40 +33,42 @@ pub(super) enum Target {
     Images(NodeId),
 }
 
-/// A ticket, and where it is good.
+/// A signed ticket and the node that accepts it.
 #[derive(Debug, Clone)]
 pub(super) struct Ticket {
     pub(super) signed: Vec<u8>,
     pub(super) node: NodeId,
     pub(super) endpoint: String,
-    /// The node's own, for its certificate; empty where an older control plane did not say it.
+    /// The node's name, for verifying its certificate. Empty if the control plane is too old to
+    /// send it.
     pub(super) name: String,
     expires_unix_s: u64,
 }
 
 impl Ticket {
-    fn life_s(&self) -> u64 {
+    fn remaining_s(&self) -> u64 {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.expires_unix_s.saturating_sub(now.as_secs())
     }
 }
 
-/// The tickets.
+/// The most recent ticket for each target.
 #[derive(Debug)]
 pub(super) struct Tickets {
     session: Arc<Session>,
-    kept: Mutex<HashMap<Target, Ticket>>,
+    cached: Mutex<HashMap<Target, Ticket>>,
 }
 
 impl Tickets {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        Self { session, kept: Mutex::default() }
+        Self { session, cached: Mutex::default() }
     }
 
-    /// A ticket that was got before and is still good.
-    pub(super) fn kept(self: &Arc<Self>, target: Target) -> Option<Ticket> {
-        let ticket = self.lock().get(&target).filter(|t| t.life_s() > LIFE_MIN_S).cloned()?;
-        if ticket.life_s() < RENEW_S {
+    /// Returns the cached ticket if it is still usable, and renews it if it expires soon.
+    pub(super) fn cached(self: &Arc<Self>, target: Target) -> Option<Ticket> {
+        let ticket =
+            self.lock().get(&target).filter(|t| t.remaining_s() > MIN_REMAINING_S).cloned()?;
+        if ticket.remaining_s() < RENEW_BEFORE_S {
             let tickets = Arc::clone(self);
             tokio::spawn(async move {
                 if let Err(error) = tickets.fetch(target).await {
@@ -77,12 +79,12 @@ impl Tickets {
         Some(ticket)
     }
 
-    /// The last one, good or not: it says where the target was.
+    /// Returns the cached ticket even if it has expired, for the target's last known address.
     pub(super) fn last(&self, target: Target) -> Option<Ticket> {
         self.lock().get(&target).cloned()
     }
 
-    /// Asks for a new one.
+    /// Fetches a new ticket from the control plane and caches it.
     pub(super) async fn fetch(&self, target: Target) -> Result<Ticket, TransportError> {
         let request = match target {
             Target::Sandbox(id) => {
@@ -113,7 +115,9 @@ impl Tickets {
             TransportError::new(StreamErrorCode::Internal, format!("the ticket names no node: {e}"))
         })?;
         if answer.link_endpoint.is_empty() {
-            return Err(TransportError::passing(format!("{node} has not said where it is yet")));
+            return Err(TransportError::transient(format!(
+                "{node} has not reported its address yet"
+            )));
         }
         let ticket = Ticket {
             signed: answer.ticket,
@@ -122,11 +126,11 @@ impl Tickets {
             name: answer.node_name,
             expires_unix_s: answer.expires_unix_s,
         };
-        let mut kept = self.lock();
-        if kept.len() >= TICKETS_MAX {
-            kept.clear();
+        let mut cached = self.lock();
+        if cached.len() >= TICKETS_MAX {
+            cached.clear();
         }
-        kept.insert(target, ticket.clone());
+        cached.insert(target, ticket.clone());
         Ok(ticket)
     }
 
@@ -135,6 +139,6 @@ impl Tickets {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Target, Ticket>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

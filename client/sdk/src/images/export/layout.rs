@@ -1,7 +1,7 @@
-//! Reads the archive of an exported image, and unpacks it where a folder is wanted.
+//! Validates the archive of an exported image and optionally unpacks it.
 //!
-//! Only the names of a layout are accepted, each once and as a plain file; a blob must have the
-//! digest that its name says. Nothing is looked up through a name that came.
+//! Only the file names of an OCI image layout are accepted, each once and as a regular file. Each
+//! blob must match the digest in its name. No other name from the archive reaches the filesystem.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,18 +22,18 @@ macro_rules! ensure {
     };
 }
 
-/// Bytes of a document.
+/// Maximum size in bytes of a JSON document.
 const DOCUMENT_MAX: u64 = 4 << 20;
-/// Files in one archive: an image has at most 128 layers.
+/// Maximum number of files in an archive. An image has at most 128 layers.
 const FILES_MAX: usize = 256;
 
-/// A file of the archive, by its name.
+/// The kind of an archive entry, as determined by its name.
 enum Name<'n> {
-    /// Of the layout itself.
+    /// `oci-layout` or `index.json`.
     Document(&'n str),
-    /// What only docker reads, beside the layout.
+    /// Docker's `manifest.json`, which is not part of the layout.
     Docker,
-    /// Content, by the hexadecimal digits of its digest.
+    /// A blob, with the hexadecimal digits of its digest.
     Blob(&'n str),
 }
 
@@ -49,8 +49,8 @@ fn name(path: &str) -> Option<Name<'_>> {
     }
 }
 
-/// Reads a whole archive, writes the layout into `folder` if there is one, and fails unless the image
-/// `digest` is in it with all of its parts.
+/// Reads an archive and unpacks it into `folder`, if given. Fails unless the archive contains the
+/// image `digest` with its configuration and all of its layers.
 pub(super) fn check(archive: impl Read, digest: &str, folder: Option<&Path>) -> Result<()> {
     if let Some(folder) = folder {
         fs::create_dir_all(folder.join("blobs/sha256"))
@@ -137,7 +137,8 @@ struct Descriptor {
     size: u64,
 }
 
-/// Reads a file's content on to its own file; returns its bytes, if they are kept, and its digest.
+/// Hashes an entry and writes it to `to`, if given. Returns its contents (empty unless `keep` is
+/// set) and its digest.
 fn copy(from: &mut impl Read, to: Option<&Path>, keep: bool) -> Result<(Vec<u8>, String)> {
     let mut file = match to {
         Some(path) => Some(File::create_new(path).map_err(|error| write_error(path, error))?),
@@ -174,7 +175,7 @@ mod tests {
         digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// An image of one layer, as path and content.
+    /// Returns the files and the digest of an image with one layer.
     fn image() -> (Vec<(String, Vec<u8>)>, String) {
         let layer = b"layer".to_vec();
         let config = b"{}".to_vec();
@@ -196,11 +197,11 @@ mod tests {
         (files, digest)
     }
 
-    fn packed(files: &[(String, Vec<u8>)]) -> Vec<u8> {
+    fn archive(files: &[(String, Vec<u8>)]) -> Vec<u8> {
         let mut tar = tar::Builder::new(Vec::new());
         for (path, bytes) in files {
             let mut header = tar::Header::new_ustar();
-            // Written past the crate's own checks: a stranger has none.
+            // Bypass the `tar` crate's path validation, as a malicious node would.
             header.as_mut_bytes()[..path.len()].copy_from_slice(path.as_bytes());
             header.set_size(bytes.len() as u64);
             header.set_mode(0o644);
@@ -212,25 +213,25 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_image_is_unpacked() {
+    fn a_complete_image_is_unpacked() {
         let (files, digest) = image();
         let folder = tempfile::tempdir().unwrap();
-        check(&packed(&files)[..], &digest, Some(folder.path())).unwrap();
+        check(&archive(&files)[..], &digest, Some(folder.path())).unwrap();
         for (path, bytes) in &files {
             let found = fs::read(folder.path().join(path)).ok();
             assert_eq!(found.as_ref(), Some(bytes).filter(|_| path != "manifest.json"), "{path}");
         }
-        check(&packed(&files)[..], &digest, None).unwrap();
+        check(&archive(&files)[..], &digest, None).unwrap();
     }
 
     #[test]
-    fn what_is_no_part_of_an_image_is_refused() {
+    fn invalid_archives_are_rejected() {
         let (files, digest) = image();
         let refused = |files: &[(String, Vec<u8>)]| {
             let folder = tempfile::tempdir().unwrap();
             let inner = folder.path().join("inner");
-            let error = check(&packed(files)[..], &digest, Some(&inner)).unwrap_err();
-            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing beside it");
+            let error = check(&archive(files)[..], &digest, Some(&inner)).unwrap_err();
+            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no file escapes");
             format!("{error:#}")
         };
         let long = format!("blobs/sha256/../{}", "a".repeat(61));
@@ -255,14 +256,14 @@ mod tests {
                 assert!(refused(&changed).contains("digest mismatch"), "{path}");
             }
         }
-        let other = check(&packed(&files)[..], &format!("sha256:{}", "a".repeat(64)), None);
+        let other = check(&archive(&files)[..], &format!("sha256:{}", "a".repeat(64)), None);
         assert!(other.unwrap_err().to_string().contains("does not name"));
     }
 
     #[test]
-    fn an_archive_that_is_cut_is_an_error() {
+    fn a_truncated_archive_is_an_error() {
         let (files, digest) = image();
-        let whole = packed(&files);
+        let whole = archive(&files);
         for cut in [0, 100, 600, whole.len() / 2] {
             assert!(check(&whole[..cut], &digest, None).is_err(), "{cut}");
         }
