@@ -13,7 +13,7 @@ use super::value;
 /// The rule for assignments in files that have no path rule.
 pub(super) const RULE: Rule = Rule {
     id: "secret-assignment",
-    finds: "A password, token or key that is assigned a value, by the name it is given.",
+    finds: "A value assigned to a name that suggests a password, token or key.",
 };
 
 /// Keywords that suggest a secret. They match in any case and within longer names.

@@ -67,7 +67,7 @@ const fn settings(id: &'static str, finds: &'static str, paths: &'static [Path])
 pub(super) const ALL: &[Named] = &[
     whole(
         "shell-history",
-        "What was typed into a shell, an interpreter or a database client.",
+        "The history of a shell, interpreter or database client.",
         &[
             Name(".bash_history"),
             Name(".zsh_history"),
@@ -99,7 +99,7 @@ pub(super) const ALL: &[Named] = &[
     ),
     whole(
         "key-store",
-        "A file of keys behind a password: PKCS#12, Java, KeePass, Kerberos, GnuPG.",
+        "A key store: PKCS#12, Java, KeePass, Kerberos or GnuPG.",
         &[
             Ends(".p12"),
             Ends(".pfx"),
@@ -117,7 +117,7 @@ pub(super) const ALL: &[Named] = &[
     ),
     whole(
         "cloud-credentials",
-        "What a cloud's command line keeps after a login.",
+        "Credentials stored by a cloud CLI.",
         &[
             At("/.aws/credentials"),
             In("/.aws/sso/cache/"),
@@ -140,7 +140,7 @@ pub(super) const ALL: &[Named] = &[
     ),
     whole(
         "login-session",
-        "What a tool keeps after a login: code hosts, password managers, Vault, Terraform.",
+        "A stored session of a code host, password manager, Vault or Terraform.",
         &[
             Name(".git-credentials"),
             At("/.config/git/credentials"),
@@ -159,17 +159,17 @@ pub(super) const ALL: &[Named] = &[
     ),
     whole(
         "database-password-file",
-        "Passwords for database servers, as their clients read them.",
+        "A database client's password file.",
         &[Name(".pgpass"), Name(".mylogin.cnf"), Name(".dbeaver-credentials")],
     ),
     whole(
         "rails-master-key",
-        "The key to a Rails application's encrypted credentials.",
+        "A Rails master key.",
         &[Name("master.key"), At("/credentials/production.key"), At("/credentials/staging.key")],
     ),
     whole(
         "browser-store",
-        "Passwords and sessions that a browser keeps.",
+        "A browser's saved passwords or sessions.",
         &[
             Name("logins.json"),
             Name("key4.db"),
@@ -181,12 +181,12 @@ pub(super) const ALL: &[Named] = &[
     ),
     settings(
         ENVIRONMENT,
-        "A `.env` file that gives a value to a name which says password, token or key.",
+        "A password, token or key in a `.env` file.",
         &[Name(".env"), Begins(".env."), Ends(".env"), Name(".envrc"), Name(".flaskenv")],
     ),
     settings(
         "terraform-secret",
-        "A secret in Terraform's state or variables.",
+        "A secret in Terraform state or variables.",
         &[
             Ends(".tfstate"),
             Ends(".tfstate.backup"),
@@ -197,7 +197,7 @@ pub(super) const ALL: &[Named] = &[
     ),
     settings(
         "package-registry-password",
-        "A password or token for a package registry, in the settings of pip, npm, Cargo and others.",
+        "A registry password or token in the configuration of pip, npm, Cargo or others.",
         &[
             Name(".pypirc"),
             Name("pip.conf"),
@@ -218,7 +218,7 @@ pub(super) const ALL: &[Named] = &[
     ),
     settings(
         "credentials-file",
-        "A secret in the settings of a tool that reads one from there.",
+        "A secret in a tool's credentials file.",
         &[
             Name(".netrc"),
             Name("_netrc"),

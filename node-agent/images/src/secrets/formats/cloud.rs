@@ -7,66 +7,66 @@ use crate::secrets::value;
 pub(super) const ALL: &[Format] = &[
     token(
         "aws-access-key",
-        "The id of an AWS access key.",
+        "An AWS access key id.",
         &["AKIA", "ASIA", "ABIA", "ACCA"],
         r"(?:AKIA|ASIA|ABIA|ACCA)[A-Z2-7]{16}\b",
     ),
     token(
         "aws-secret-key",
-        "The secret of an AWS access key, by the name before it.",
+        "An AWS secret access key, recognised by its variable name.",
         &["secret_access_key", "secretaccesskey", "aws_secret_key", "secret access key"],
         r#"(?i:(?:secret[_ ]?access[_ ]?|aws_secret_)key)["'`]{0,2}\s{0,4}(?:=>|:=|=|:|>|,)\s{0,4}["'`]?([A-Za-z0-9/+]{40})(?:[^A-Za-z0-9/+=]|\z)"#,
     )
     .anywhere(),
     token(
         "aws-session-token",
-        "The token of a temporary AWS login.",
+        "An AWS session token.",
         &["session_token", "sessiontoken"],
         r#"(?i:session_?token)["'`]{0,2}\s{0,4}(?:=>|:=|=|:|>)\s{0,4}["'`]?([A-Za-z0-9/+]{100,}={0,2})"#,
     )
     .anywhere(),
     token(
         "gcp-api-key",
-        "An API key of Google Cloud, Maps or Firebase.",
+        "A Google Cloud, Maps or Firebase API key.",
         &["AIza"],
         r"AIza[A-Za-z0-9_-]{35}(?:[^A-Za-z0-9_-]|\z)",
     ),
     token(
         "gcp-service-account",
-        "The key file of a Google Cloud service account.",
+        "A Google Cloud service account key file.",
         &[r#""private_key_id""#],
         r#""private_key_id"\s*:\s*"([0-9a-f]{40})""#,
     )
     .anywhere(),
     token(
         "gcp-oauth-secret",
-        "The secret of a Google OAuth client.",
+        "A Google OAuth client secret.",
         &["GOCSPX-"],
         r"GOCSPX-[A-Za-z0-9_-]{28}(?:[^A-Za-z0-9_-]|\z)",
     ),
     token(
         "gcp-oauth-token",
-        "An access or refresh token of a Google login.",
+        "A Google OAuth access or refresh token.",
         &["ya29.", "1//0"],
         r"(?:ya29\.[A-Za-z0-9_-]{50,}|1//0[A-Za-z0-9_-]{60,})",
     ),
     token(
         "azure-storage-key",
-        "An account key in a connection string of Azure.",
+        "An account key in an Azure connection string.",
         &["AccountKey=", "SharedAccessKey="],
         r"(?i:AccountKey|SharedAccessKey)=([A-Za-z0-9+/]{43}=|[A-Za-z0-9+/]{86}==)",
     )
     .anywhere(),
     token(
         "azure-client-secret",
-        "The client secret of an Azure application.",
+        "An Azure application client secret.",
         &["Q~"],
         r"[A-Za-z0-9_~.-]{3}[0-9]Q~[A-Za-z0-9_~.-]{31,34}(?:[^A-Za-z0-9_~.-]|\z)",
     )
     .back(4),
     token(
         "azure-sas",
-        "A signed URL of Azure.",
+        "An Azure shared access signature URL.",
         &["sig="],
         r"sig=([A-Za-z0-9+/%]{43,60}(?:=|%3[dD]))",
     )
@@ -74,20 +74,20 @@ pub(super) const ALL: &[Format] = &[
     .check(is_in_signed_url),
     token(
         "azure-devops-token",
-        "A personal access token of Azure DevOps.",
+        "An Azure DevOps personal access token.",
         &["AZDO"],
         r"[A-Za-z0-9]{76}AZDO[A-Za-z0-9]{4}\b",
     )
     .back(76),
     token(
         "digitalocean-token",
-        "A token of DigitalOcean.",
+        "A DigitalOcean token.",
         &["dop_v1_", "doo_v1_", "dor_v1_"],
         r"do[opr]_v1_[0-9a-f]{64}\b",
     ),
     token(
         "cloudflare-token",
-        "A token or key of Cloudflare.",
+        "A Cloudflare token or key.",
         &["cloudflare", "CF_API_", "v1.0-"],
         r#"(?:(?i:cloudflare|cf_api_)[\w .-]{0,30}["'`]{0,2}\s{0,4}(?:=>|:=|=|:)\s{0,4}["'`]?([A-Za-z0-9_-]{40}|[0-9a-f]{37})(?:[^A-Za-z0-9_-]|\z)|v1\.0-[0-9a-f]{24}-[0-9a-f]{146}\b)"#,
     )
@@ -95,58 +95,58 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| is_token(hit) && has_digit(hit)),
     token(
         "heroku-key",
-        "An API key of Heroku.",
+        "A Heroku API key.",
         &["heroku", "HRKU-"],
         r#"(?:HRKU-[A-Za-z0-9_-]{36,}|(?i:heroku)[\w .-]{0,30}["'`]{0,2}\s{0,4}(?:=>|:=|=|:)\s{0,4}["'`]?[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}\b)"#,
     )
     .anywhere(),
     token(
         "alibaba-access-key",
-        "The id of an Alibaba Cloud access key.",
+        "An Alibaba Cloud access key id.",
         &["LTAI"],
         r"LTAI[A-Za-z0-9]{17,21}\b",
     )
     .check(|hit| is_token(hit) && has_digit(hit)),
     token(
         "tencent-secret-id",
-        "The id of a Tencent Cloud key.",
+        "A Tencent Cloud secret id.",
         &["AKID"],
         r"AKID[A-Za-z0-9]{32}\b",
     )
     .check(|hit| is_token(hit) && has_digit(hit)),
     token(
         "flyio-token",
-        "A token of Fly.io.",
+        "A Fly.io token.",
         &["fo1_", "fm1a_", "fm1r_", "fm2_"],
         r"(?:fo1_[A-Za-z0-9_-]{43}|fm(?:1[ar]|2)_[A-Za-z0-9+/]{100,}={0,3})",
     ),
     token(
         "netlify-token",
-        "A token of Netlify.",
+        "A Netlify token.",
         &["nfp_"],
         r"nfp_[A-Za-z0-9]{36,40}\b",
     ),
     token(
         "planetscale-token",
-        "A token or password of PlanetScale.",
+        "A PlanetScale token or password.",
         &["pscale_"],
         r"pscale_(?:tkn|pw|oauth)_[A-Za-z0-9_=.-]{32,64}",
     ),
     token(
         "supabase-key",
-        "A secret key or access token of Supabase.",
+        "A Supabase secret key or access token.",
         &["sbp_", "sb_secret_"],
         r"(?:sbp_(?:oauth_)?[0-9a-f]{40}\b|sb_secret_[A-Za-z0-9_-]{31,})",
     ),
     token(
         "tailscale-key",
-        "A key of Tailscale.",
+        "A Tailscale key.",
         &["tskey-"],
         r"tskey-[a-z]+-[A-Za-z0-9]+-[A-Za-z0-9]{20,}\b",
     ),
     token(
         "vault-token",
-        "A token of HashiCorp Vault.",
+        "A HashiCorp Vault token.",
         &["hvs.", "hvb.", "hvr.", "vault"],
         r#"(?:hv[sbr]\.[A-Za-z0-9_-]{24,}|(?i:vault)[\w .-]{0,30}["'`]{0,2}\s{0,4}(?:=>|:=|=|:)\s{0,4}["'`]?[sbr]\.[A-Za-z0-9]{24}\b)"#,
     )
@@ -154,38 +154,38 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| is_token(hit) && has_digit(hit)),
     token(
         "terraform-cloud-token",
-        "A token of Terraform Cloud.",
+        "A Terraform Cloud token.",
         &[".atlasv1."],
         r"[A-Za-z0-9]{14}\.atlasv1\.[A-Za-z0-9_=-]{60,70}",
     )
     .back(14),
     token(
         "pulumi-token",
-        "A token of Pulumi.",
+        "A Pulumi token.",
         &["pul-"],
         r"pul-[0-9a-f]{40}\b",
     ),
     token(
         "doppler-token",
-        "A token of Doppler.",
+        "A Doppler token.",
         &["dp.pt.", "dp.st.", "dp.ct.", "dp.sa.", "dp.scim.", "dp.audit."],
         r"dp\.(?:pt|ct|sa|scim|audit|st\.(?:[a-z0-9_-]{2,35}\.)?)\.?[A-Za-z0-9]{40,44}\b",
     ),
     token(
         "onepassword-token",
-        "A service account token or secret key of 1Password.",
+        "A 1Password service account token or secret key.",
         &["ops_eyJ", "A3-"],
         r"(?:ops_eyJ[A-Za-z0-9+/_-]{200,}={0,3}|A3-[A-Z0-9]{6}-(?:[A-Z0-9]{11}|[A-Z0-9]{6}-[A-Z0-9]{5})-[A-Z0-9]{5}-[A-Z0-9]{5}-[A-Z0-9]{5}\b)",
     ),
     token(
         "databricks-token",
-        "A token of Databricks.",
+        "A Databricks token.",
         &["dapi"],
         r"dapi[0-9a-f]{32}(?:-[0-9])?\b",
     ),
     token(
         "confluent-secret",
-        "An API secret of Confluent Cloud.",
+        "A Confluent Cloud API secret.",
         &["cflt"],
         r"cflt[A-Za-z0-9+/]{60}(?:[^A-Za-z0-9+/=]|\z)",
     ),

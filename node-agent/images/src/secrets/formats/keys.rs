@@ -13,7 +13,7 @@ pub(super) const ALL: &[Format] = &[
     // indented.
     token(
         "private-key",
-        "A private key in PEM or OpenPGP armor: RSA, EC, DSA, OpenSSH, PGP, encrypted or not.",
+        "A PEM or OpenPGP private key: RSA, EC, DSA, OpenSSH or PGP, encrypted or not.",
         &["-----BEGIN "],
         r#"-----BEGIN (?:[A-Z0-9]+ ){0,3}PRIVATE KEY(?: BLOCK)?-----(?:\\+[rn]|\n[-<>|]|[\s"'+,#*/])+(?:[A-Za-z-]+:(?: [^\n\\]*)?(?:\\+[rn]|\s)+)*(?:[A-Za-z0-9+/=](?:\\+[rn]|\n[-<>|]|[\s"'+,#*])*){60}"#,
     )
@@ -21,26 +21,26 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| !value::contains(hit.text, b"...")),
     token(
         "ssh2-private-key",
-        "A private key in SSH2 form.",
+        "An SSH2 private key.",
         &["---- BEGIN SSH2 ENCRYPTED PRIVATE KEY ----"],
         r"[ -~]{42}\r?\n(?:[A-Za-z-]+: [^\n]*\n)*[A-Za-z0-9+/=]{20,}",
     )
     .anywhere(),
     token(
         "putty-private-key",
-        "A private key as PuTTY keeps it.",
+        "A PuTTY private key.",
         &["Private-Lines: "],
         r"Private-Lines: [0-9]+\r?\n[A-Za-z0-9+/=]{20,}",
     ),
     token(
         "age-secret-key",
-        "A secret key of age.",
+        "An age secret key.",
         &["AGE-SECRET-KEY-"],
         r"AGE-SECRET-KEY-(?:PQ-)?1([AC-HJ-NP-Z02-9]{58,})",
     ),
     token(
         "jwk-private-key",
-        "A private or symmetric key as a JSON Web Key.",
+        "A private or symmetric JSON Web Key.",
         &[r#""d""#, r#""k""#],
         r#""[dk]"\s*:\s*"([A-Za-z0-9_-]{22,})""#,
     )
@@ -48,13 +48,13 @@ pub(super) const ALL: &[Format] = &[
     .check(is_in_jwk),
     token(
         "wireguard-private-key",
-        "A private or preshared key of WireGuard.",
+        "A WireGuard private or preshared key.",
         &["PrivateKey", "PresharedKey"],
         r"(?i:PrivateKey|PresharedKey)\s*=\s*([A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=)",
     ),
     token(
         "tor-secret-key",
-        "The secret key of an onion service.",
+        "A Tor onion service secret key.",
         &["== ed25519v1-secret: type0 =="],
         r"== ed25519v1-secret: type0 ==\x00{3}",
     )
@@ -62,19 +62,19 @@ pub(super) const ALL: &[Format] = &[
     .check(|_| true),
     token(
         "dnssec-private-key",
-        "A private key of DNSSEC, as BIND keeps it.",
+        "A DNSSEC private key in BIND format.",
         &["Private-key-format: v1"],
         r"Private-key-format: v1\.[0-9]\s+Algorithm: [^\n]*\n(?:[A-Za-z0-9]+: *[^\n]*\n)*?(?:PrivateKey|PrivateExponent|Key): *[A-Za-z0-9+/=]{20,}",
     ),
     token(
         "tsig-key",
-        "A shared key of DNS servers.",
+        "A DNS TSIG key.",
         &["secret \""],
         r#"(?i:secret)\s+"([A-Za-z0-9+/]{22,}={0,2})"\s*;"#,
     ),
     token(
         "signify-secret-key",
-        "A secret key of signify or minisign.",
+        "A signify or minisign secret key.",
         &["untrusted comment: "],
         r"untrusted comment: (?:minisign encrypted |signify |rsign encrypted )?secret key[^\n]*\n([A-Za-z0-9+/=]{80,})",
     ),

@@ -24,7 +24,7 @@ pub(super) const ALL: &[Format] = &[
     .check(is_jwt),
     token(
         "database-url",
-        "A URL of a database or message queue with a password in it.",
+        "A database or message queue URL with a password.",
         &["://"],
         r#"://[!-~&&[^:/@"'<>`{}]]{0,100}:([!-~&&[^:/@"'<>`{}]]{3,200})@[A-Za-z0-9\[_$-]"#,
     )
@@ -32,7 +32,7 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| is_database_url(hit) && is_url_password(hit)),
     token(
         "url-password",
-        "Any other URL with a password or token in it.",
+        "Any other URL with a password or token.",
         &["://"],
         r#"://(?:[!-~&&[^:/@"'<>`{}]]{0,100}:([!-~&&[^:/@"'<>`{}]]{3,200})|([A-Za-z0-9_-]{24,200}))@[A-Za-z0-9\[_$-]"#,
     )
@@ -40,28 +40,28 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| !is_database_url(hit) && is_url_password(hit)),
     token(
         "authorization-header",
-        "A login in a header of HTTP: Basic, Bearer or token.",
+        "Credentials in an HTTP header: Basic, Bearer or token.",
         &["authorization"],
         r#"(?i:authorization)\\?["'`]{0,2}\s{0,4}(?:[=:,]|=>)\s{0,4}\\?["'`]?(?i:basic|bearer|token|apikey|bot)\s+([A-Za-z0-9._~+/=-]{16,})"#,
     )
     .check(is_authorization),
     token(
         "curl-user",
-        "A login on the command line of curl.",
+        "Credentials on a curl command line.",
         &["curl "],
         r#"curl\s[^\n|;&]{0,200}?\s?(?:-u|--user|--proxy-user|-U)[ =]?["']?[!-~&&[^:"'$]]{1,64}:([!-~&&[^"'$]]{4,100})"#,
     )
     .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "sshpass-password",
-        "A password on the command line of sshpass.",
+        "A password on an sshpass command line.",
         &["sshpass "],
         r#"sshpass\s+-p\s?["']?([!-~&&[^"'$]]{4,100})"#,
     )
     .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "password-hash",
-        "A password's hash, as /etc/shadow and .htpasswd hold them.",
+        "A password hash, as in /etc/shadow or .htpasswd.",
         &[
             ":$1$", ":$5$", ":$6$", ":$7$", ":$y$", ":$gy$", ":$2a$", ":$2b$", ":$2y$", ":$apr1$",
             ":$argon2", ":{SHA}", ":{SSHA}",
@@ -72,14 +72,14 @@ pub(super) const ALL: &[Format] = &[
     .check(|hit| is_username(hit.before) && value::entropy(hit.text) > 3.5),
     token(
         "netrc-password",
-        "A login in the form of .netrc.",
+        "Credentials in .netrc format.",
         &["machine "],
         r"machine\s+[\w.-]+\s+login\s+[!-~]{1,100}\s+password\s+([!-~]{4,200})",
     )
     .check(|hit| value::is_plausible_password(hit.value)),
     token(
         "docker-login",
-        "A login of a container registry, as Docker and Podman keep it.",
+        "Registry credentials stored by Docker or Podman.",
         &[r#""auth""#, r#""identitytoken""#],
         r#""(?:auth|identitytoken)"\s*:\s*"([A-Za-z0-9+/._=-]{8,})""#,
     )
@@ -87,7 +87,7 @@ pub(super) const ALL: &[Format] = &[
     .check(is_docker_login),
     token(
         "kubeconfig-key",
-        "A client's key, token or password for a Kubernetes cluster.",
+        "A Kubernetes client key, token or password.",
         &["client-key-data", "user:"],
         r#"(?:client-key-data["']?\s*:\s*["']?[A-Za-z0-9+/]{40,}|user:\s*\n(?:[ \t]+[^\n]*\n){0,6}?[ \t]+(?:token|password):\s*["']?[!-~&&[^"']]{8,})"#,
     )
