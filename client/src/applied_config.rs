@@ -1,6 +1,7 @@
-//! The `towline.toml` that a sandbox follows, so that a later edit is applied or refused.
+//! Records the `towline.toml` that was applied to a sandbox, so that a later edit is either applied
+//! or rejected.
 //!
-//! A copy of the settings is kept beside the sandbox's sync state, out of the sandbox's reach.
+//! The record is stored next to the sandbox's sync state, out of the sandbox's reach.
 //! `spec/edits.rs` decides which edits the sandbox does not satisfy.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -35,7 +36,7 @@ fn path(found: &v1::Sandbox) -> anyhow::Result<PathBuf> {
     Ok(towline_sync::state_directory(&found.id)?.join(FILE))
 }
 
-/// Records the settings that a sandbox follows.
+/// Records the settings that were applied to a sandbox.
 pub(crate) fn store(found: &v1::Sandbox, config: &FolderConfig) -> anyhow::Result<()> {
     let path = path(found)?;
     let text = toml::to_string(&Record { version: VERSION, config: config.clone() })?;
@@ -49,8 +50,9 @@ fn load(found: &v1::Sandbox) -> Option<FolderConfig> {
     (record.version == VERSION).then_some(record.config)
 }
 
-/// For a sandbox without a record, such as one of an older version: a file that has not changed
-/// since its creation was applied. In any other, each key counts as edited.
+/// Infers the applied settings of a sandbox without a record, such as one created by an older
+/// version. A file that has not changed since the sandbox's creation was applied; otherwise every
+/// key counts as edited.
 fn assume(found: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> FolderConfig {
     let changed_ms = std::fs::metadata(folder.path.join(folder::FILE))
         .ok()
@@ -61,8 +63,8 @@ fn assume(found: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> Fo
     }
 }
 
-/// Refuses edits that the sandbox does not satisfy, and unpublishes ports that were removed from
-/// the file. `run_flags`: those of `tow run`, which itself publishes the ports of the file.
+/// Rejects edits that the sandbox does not satisfy, and unpublishes ports that were removed from
+/// the file. `run_flags` is set for `tow run`, which publishes the file's ports itself.
 pub(crate) async fn check(
     daemon: &DaemonClient,
     found: &v1::Sandbox,
@@ -122,7 +124,7 @@ async fn update_ports(
 }
 
 fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
-    /// Mismatches that one error lists.
+    /// Maximum number of mismatches that one error lists.
     const LISTED_MAX: usize = 12;
     let mut text = format!("`{}` was edited, and sandbox {name} does not match it:", folder::FILE);
     for Mismatch { key, actual, wanted, .. } in mismatches.iter().take(LISTED_MAX) {
@@ -134,7 +136,7 @@ fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
         "timeout" => Some(format!("`tow ttl {name}`")),
         _ => None,
     };
-    let mut hint = "`tow run --new` makes a sandbox with these settings".to_owned();
+    let mut hint = "`tow run --new` creates a sandbox with these settings".to_owned();
     if let Some(mut commands) = mismatches.iter().map(in_place).collect::<Option<Vec<_>>>() {
         commands.dedup();
         hint.push_str(&format!("; {} can change this one", commands.join(" and ")));

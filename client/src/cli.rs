@@ -1,136 +1,152 @@
-//! What can be typed: the tree of verbs and the flags that all of them share.
+//! The command tree and the global options.
 //!
-//! Leaves each verb's own arguments to its file in `commands/`. A verb or flag of design §9 whose
-//! feature does not exist yet is absent here, and `not_yet` says so instead of "unknown".
+//! Each command's own arguments are in its file in `commands/`. Planned commands and flags are not
+//! in the tree; [`parse`] reports them as unavailable instead of unknown.
+
+mod examples;
+mod groups;
+#[cfg(test)]
+mod reference;
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Parser, Subcommand};
+use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands;
 
-/// Run commands in microVMs elsewhere as if they ran here
+/// Run commands in remote microVM sandboxes as if they were local
 #[derive(Debug, Parser)]
 #[command(name = "tow", version, propagate_version = true, disable_help_subcommand = true)]
 pub struct Cli {
-    /// Say more about what is being done
+    /// Show more detailed output
     #[arg(short, long, global = true)]
     pub verbose: bool,
-    /// Say nothing but the answer and errors
+    /// Print only results and errors
     #[arg(short, long, global = true)]
     pub quiet: bool,
     /// Use this context instead of the current one
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub verb: Verb,
 }
 
-/// The verbs.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Start the embedded cluster on this machine
+    #[command(after_help = examples::UP)]
     Up(commands::up::UpArgs),
-    /// Stop the embedded cluster and its sandboxes; their disks are kept
+    /// Stop the embedded cluster and its sandboxes, keeping their disks
     Down(commands::down::DownArgs),
-    /// Say how the cluster is
+    /// Show the health of the cluster
     Status(commands::status::StatusArgs),
     /// Run a command in this folder's sandbox
+    #[command(after_help = examples::RUN)]
     Run(Box<commands::run::RunArgs>),
-    /// Create a sandbox without running anything in it; prints its name
+    /// Create a sandbox and print its name
+    #[command(after_help = examples::CREATE)]
     Create(Box<commands::create::CreateArgs>),
     /// Run a command in a running sandbox
+    #[command(after_help = examples::EXEC)]
     Exec(Box<commands::exec::ExecArgs>),
     /// Open a shell in a sandbox
+    #[command(after_help = examples::SHELL)]
     Shell(Box<commands::shell::ShellArgs>),
-    /// Take up a command that runs in a sandbox
+    /// Attach to a running command
     Attach(commands::attach::AttachArgs),
     /// List sandboxes
     Ls(commands::ls::LsArgs),
-    /// Say everything known about sandboxes
+    /// Show detailed information about sandboxes
     Inspect(commands::inspect::InspectArgs),
     /// Show the output of a sandbox's main command
     Logs(commands::logs::LogsArgs),
     /// Copy files to and from a running sandbox
+    #[command(after_help = examples::CP)]
     Cp(commands::cp::CpArgs),
-    /// Show what a sandbox changed against its image
+    /// Show a sandbox's file changes relative to its image
     Diff(commands::diff::DiffArgs),
     /// Save a running sandbox as an image
+    #[command(after_help = examples::SAVE)]
     Save(Box<commands::save::SaveArgs>),
-    /// Show and publish a sandbox's ports
+    /// List, publish and unpublish a sandbox's ports
+    #[command(after_help = examples::PORTS)]
     Ports(commands::ports::PortsArgs),
-    /// Say what a sandbox is doing, what keeps it, and what its network policy blocked
+    /// Explain a sandbox's state and show blocked connections
     Why(commands::why::WhyArgs),
-    /// Say how many sandboxes there is room for
+    /// Show how many sandboxes the cluster has capacity for
     Offer(Box<commands::offer::OfferArgs>),
-    /// Show what happened to a sandbox
+    /// Show a sandbox's events
     Events(commands::events::EventsArgs),
-    /// See and steer how a folder and its sandbox are kept alike
+    /// Inspect and control file sync between a folder and its sandbox
+    #[command(after_help = examples::SYNC)]
     Sync(commands::sync::SyncArgs),
-    /// Halt sandboxes with all that they have in memory
+    /// Pause sandboxes, keeping their memory
     Pause(commands::pause::PauseArgs),
-    /// Let paused sandboxes go on where they were
+    /// Resume paused sandboxes
     Resume(commands::pause::PauseArgs),
-    /// Copy a running sandbox, with its memory and its disk
+    /// Clone a running sandbox, including its memory and disk
+    #[command(after_help = examples::FORK)]
     Fork(commands::fork::ForkArgs),
-    /// Stop sandboxes; their disks are kept
+    /// Stop sandboxes, keeping their disks
     Stop(commands::stop::StopArgs),
     /// Start stopped sandboxes
     Start(commands::start::StartArgs),
-    /// Give a stopped sandbox other CPUs or another memory
+    /// Change the CPUs or memory of a stopped sandbox
     Resize(commands::resize::ResizeArgs),
     /// Remove sandboxes and their disks
     Rm(commands::rm::RmArgs),
-    /// Remove stopped sandboxes and images that nobody uses
+    /// Remove stopped sandboxes and unused images
     Prune(commands::prune::PruneArgs),
-    /// Say or change when a sandbox is stopped by itself
+    /// Show or change when a sandbox stops automatically
     Ttl(commands::ttl::TtlArgs),
-    /// Check this machine, say what to do, mend what can be mended
+    /// Check this machine for problems and help to fix them
     Doctor(commands::doctor::DoctorArgs),
-    /// Print a shell's completion script
+    /// Print a shell completion script
     Completions(commands::completions::CompletionsArgs),
-    /// Print versions
+    /// Show version information
     Version(commands::version::VersionArgs),
-    /// Images to start sandboxes from
-    #[command(subcommand)]
+    /// Manage images
+    #[command(subcommand, after_help = examples::IMAGE)]
     Image(commands::image::ImageVerb),
-    /// Machines that run sandboxes
+    /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::NodeVerb),
-    /// Nodes that are kept for the sandboxes which ask for them
+    /// Manage node pools
     #[command(subcommand)]
     Pool(commands::pool::PoolVerb),
-    /// What the sandboxes of a project may have together
+    /// Manage project quotas
     #[command(subcommand)]
     Quota(commands::quota::QuotaVerb),
-    /// Members of the control plane
+    /// Manage control plane members
     #[command(subcommand)]
     Member(commands::member::MemberVerb),
-    /// Join tokens, for people and machines that are to be let in
+    /// Manage join tokens for users and machines
     #[command(subcommand)]
     Token(commands::token::TokenVerb),
-    /// Who may use the cluster, and how to shut somebody out
+    /// List and revoke access to the cluster
     #[command(subcommand)]
     Access(commands::access::AccessVerb),
-    /// Join a cluster with a token, as yourself
+    /// Log in to a cluster with a join token
+    #[command(after_help = examples::LOGIN)]
     Login(commands::login::LoginArgs),
-    /// Clusters that this machine knows
+    /// Manage contexts (the clusters known to this machine)
     #[command(subcommand)]
     Context(commands::context::ContextVerb),
-    /// What goes on after `tow` returned
+    /// Run the client's background daemon
     #[command(hide = true)]
     Daemon(commands::daemon::DaemonArgs),
 }
 
 impl Verb {
-    /// Whether the verb's exit code is a remote command's, so that Towline's own failure is 125.
+    /// Whether `tow` exits with a remote command's exit code, and so with 125 for its own failures.
     pub fn carries_a_command(&self) -> bool {
         matches!(self, Self::Run(_) | Self::Exec(_) | Self::Shell(_) | Self::Attach(_))
     }
 
-    /// Whether objects are wanted instead of text.
+    /// Whether `--json` was given.
     pub fn json(&self) -> bool {
         match self {
             Self::Status(args) => args.json,
@@ -169,15 +185,25 @@ impl Verb {
     }
 }
 
-/// Parses arguments; a word of the contract that this version lacks is refused as such.
-pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(args).map_err(|error| not_yet(&error).unwrap_or(error))
+/// Returns the command tree, with the grouped command list in its help.
+fn command() -> Command {
+    let root = Cli::command();
+    let template = groups::help_template(&root);
+    root.help_template(template)
 }
 
-const LATER_VERBS: &[&str] = &["checkpoint", "restore", "drain"];
-const LATER_FLAGS: &[(&str, &str)] = &[("--gpus", "GPUs")];
+/// Parses the command line.
+pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    let matches = command().try_get_matches_from(args);
+    let mut matches = matches.map_err(|error| unavailable(&error).unwrap_or(error))?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))
+}
 
-fn not_yet(error: &clap::Error) -> Option<clap::Error> {
+const PLANNED_COMMANDS: &[&str] = &["checkpoint", "restore", "drain"];
+const PLANNED_FLAGS: &[(&str, &str)] = &[("--gpus", "GPUs")];
+
+/// Returns a more specific error if `error` is about a planned command or flag.
+fn unavailable(error: &clap::Error) -> Option<clap::Error> {
     let named = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),
         _ => None,
@@ -186,13 +212,13 @@ fn not_yet(error: &clap::Error) -> Option<clap::Error> {
         ErrorKind::UnknownArgument => {
             let flag = named(ContextKind::InvalidArg)?;
             let name = flag.split(['=', ' ']).next().unwrap_or(&flag);
-            let (_, what) = LATER_FLAGS.iter().find(|(later, _)| *later == name)?;
-            format!("`{name}`: {what} are not in this version of tow\n")
+            let (_, feature) = PLANNED_FLAGS.iter().find(|(planned, _)| *planned == name)?;
+            format!("`{name}`: {feature} are not in this version of tow\n")
         }
         ErrorKind::InvalidSubcommand => {
             let verb = named(ContextKind::InvalidSubcommand)?;
-            LATER_VERBS.contains(&verb.as_str()).then(|| {
-                format!("`{verb}` is not in this version of tow; `tow --help` lists what is\n")
+            PLANNED_COMMANDS.contains(&verb.as_str()).then(|| {
+                format!("`{verb}` is not in this version of tow; `tow --help` lists the commands\n")
             })?
         }
         _ => return None,
@@ -203,45 +229,44 @@ fn not_yet(error: &clap::Error) -> Option<clap::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory as _;
 
-    fn refused(args: &[&str]) -> String {
+    fn parse_error(args: &[&str]) -> String {
         let args = ["tow"].iter().chain(args).map(OsString::from);
         parse(args).unwrap_err().to_string()
     }
 
     #[test]
-    fn the_tree_is_sound() {
-        Cli::command().debug_assert();
+    fn the_command_tree_is_valid() {
+        command().debug_assert();
     }
 
     #[test]
-    fn what_is_not_in_this_version_is_refused_as_such() {
+    fn planned_features_are_reported_as_unavailable() {
         let cases: [&[&str]; 3] = [
             &["run", "--gpus", "1", "--", "true"],
             &["run", "--gpus=1", "--", "true"],
             &["checkpoint", "a"],
         ];
         for case in cases {
-            let text = refused(case);
+            let text = parse_error(case);
             assert!(text.contains("not in this version"), "{case:?}: {text}");
         }
     }
 
     #[test]
-    fn a_typing_error_is_not_a_missing_feature() {
-        let text = refused(&["run", "--memori", "1g", "--", "true"]);
+    fn a_misspelled_flag_gets_a_suggestion() {
+        let text = parse_error(&["run", "--memori", "1g", "--", "true"]);
         assert!(text.contains("--memory"), "{text}");
     }
 
     #[test]
     fn help_is_as_reviewed() {
-        insta::assert_snapshot!(Cli::command().render_long_help().to_string());
+        insta::assert_snapshot!(command().render_long_help().to_string());
     }
 
     #[test]
     fn help_of_run_is_as_reviewed() {
-        let mut tree = Cli::command();
+        let mut tree = command();
         let run = tree.find_subcommand_mut("run").unwrap();
         insta::assert_snapshot!(run.render_help().to_string());
     }

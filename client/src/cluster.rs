@@ -1,8 +1,8 @@
-//! The cluster that a command talks to: which one, started where it is ours to start.
+//! Selects the cluster for a command, and starts it if it is the embedded one.
 //!
-//! Leaves connecting, renewal and leaders to `session.rs`. An embedded cluster whose supervisor
-//! died is started again by whoever needs it; one that was taken down by `tow down` is started
-//! only by verbs that create.
+//! The SDK's session handles connections, certificate renewal and leader changes. Any command
+//! restarts an embedded cluster whose supervisor died. After `tow down`, only commands that create
+//! something start it.
 
 use std::ops::Deref;
 
@@ -19,22 +19,23 @@ use crate::error::Failure;
 
 pub use towline_sdk::config::is_down;
 
-/// A cluster in reach.
+/// A client of the selected cluster.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     client: Client,
 }
 
-/// When an embedded cluster may be started.
+/// The condition under which a command starts the embedded cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Start {
-    /// Whenever it does not run: the verb makes something new.
+    /// Whenever it is not running. Used by commands that create something.
     Always,
-    /// Only when it should run: it was not taken down.
+    /// Only if it exists and was not stopped by `tow down`.
     UnlessDown,
 }
 
-/// Makes sure that the cluster that is meant can be asked, and returns its context's name.
+/// Starts the embedded cluster if it is selected and `start` allows it. Returns the name of the
+/// selected context.
 pub async fn ensure(env: &Env, start: Start) -> anyhow::Result<String> {
     let config = Config::load()?;
     let selected = config.selected(env.context.as_deref())?.map(|(name, _)| name);
@@ -49,8 +50,8 @@ pub async fn ensure(env: &Env, start: Start) -> anyhow::Result<String> {
 
 async fn ensure_embedded(env: &Env, start: Start, known: bool) -> anyhow::Result<()> {
     let layout = Layout::new()?;
-    // Whoever holds the lock restarts what fails: calls only have to be patient. Without a
-    // context it is still on its way up for the first time.
+    // A running supervisor restarts failed children, so calls only need to retry. Without a
+    // context, the cluster is still starting for the first time.
     if known && Holder::find(&layout.lock())?.is_some() {
         return Ok(());
     }
@@ -69,7 +70,7 @@ async fn ensure_embedded(env: &Env, start: Start, known: bool) -> anyhow::Result
     embedded::ensure_started(&layout, &env.printer).await.map(drop)
 }
 
-/// Whether the cluster that is meant is this machine's own and was taken down, with all that ran.
+/// Whether the selected cluster is the embedded one and was stopped by `tow down`.
 pub fn was_taken_down(env: &Env) -> bool {
     let Ok(config) = Config::load() else { return false };
     let selected = config.selected(env.context.as_deref());
@@ -77,7 +78,7 @@ pub fn was_taken_down(env: &Env) -> bool {
 }
 
 impl Cluster {
-    /// Opens the cluster that is meant, starting the embedded one where that is right.
+    /// Connects to the selected cluster, starting the embedded one if `start` allows it.
     pub async fn open(env: &Env, start: Start) -> anyhow::Result<Self> {
         let name = ensure(env, start).await?;
         Ok(Self { client: Client::open(Some(&name)).await? })
@@ -88,7 +89,7 @@ impl Cluster {
         self.client.context()
     }
 
-    /// Makes a call, again where that may help.
+    /// Makes an RPC, retrying transient failures.
     pub async fn call<T, F, Fut>(&self, call: F) -> anyhow::Result<T>
     where
         F: FnMut(RpcClient) -> Fut,
@@ -97,7 +98,7 @@ impl Cluster {
         Ok(self.client.call(call).await?)
     }
 
-    /// As [`Self::call`], with the error as it came.
+    /// Like [`Self::call`], but returns the unconverted RPC error.
     pub async fn try_call<T, F, Fut>(&self, call: F) -> Result<T, RpcError>
     where
         F: FnMut(RpcClient) -> Fut,
@@ -106,7 +107,7 @@ impl Cluster {
         self.session().call(call).await
     }
 
-    /// The sandbox as it is and each change of it, until the stream is cut.
+    /// Watches a sandbox: its current state, then each change until the stream ends.
     pub async fn watch(
         &self,
         which: v1::GetSandboxRequest,
@@ -114,12 +115,12 @@ impl Cluster {
         self.session().watch(which).await
     }
 
-    /// All sandboxes and each change after a revision, until the stream is cut.
+    /// Watches all sandboxes for changes after a revision, until the stream ends.
     pub async fn watch_all(&self, after: u64) -> Result<Streaming<v1::WatchEvent>, RpcError> {
         self.session().watch_all(after).await
     }
 
-    /// Turns a call's failure into ours, with the other side's own words.
+    /// Converts an RPC error into a user-facing error that keeps the server's message.
     pub fn explain(&self, error: RpcError) -> anyhow::Error {
         towline_sdk::Error::from_rpc(&self.session().context().endpoint, error, None).into()
     }

@@ -1,8 +1,8 @@
-//! From a failed command to what a person reads and what a script sees: an `error:` line, its
-//! causes, a hint that can be pasted, and an exit code.
+//! Error reporting: an `error:` line, its causes, a hint with the next command to run, and an exit
+//! code.
 //!
-//! Leaves the wording of each failure to whoever found it. The codes are those of design §9: of
-//! `run`, `exec`, `shell` and `attach` 125 is Towline's own failure; elsewhere it is 1.
+//! `run`, `exec`, `shell` and `attach` exit with 125 when Towline itself fails; other commands exit
+//! with 1.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -11,35 +11,35 @@ use towline_sdk::ErrorKind;
 
 use crate::hints;
 
-/// Exit code of arguments that cannot be parsed.
+/// Exit code for invalid arguments.
 pub const USAGE: u8 = 2;
-/// Exit code of `run`, `exec`, `shell`, `attach` when Towline itself failed.
+/// Exit code of `run`, `exec`, `shell` and `attach` when Towline itself failed.
 pub const TOWLINE_FAILED: u8 = 125;
 /// Exit code of a command that exists but cannot be executed.
 pub const CANNOT_EXECUTE: u8 = 126;
 /// Exit code of a command that does not exist.
 pub const NOT_FOUND: u8 = 127;
 
-/// What a command ends with when it did not fail: usually 0, or the remote command's code.
+/// The exit code of a command that did not fail: usually 0, or the remote command's code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit(pub u8);
 
 impl Exit {
-    /// All is well.
+    /// Success.
     pub const OK: Self = Self(0);
-    /// Asked and answered: no (a failed check, an unhealthy cluster).
+    /// A negative result, such as a failed check or an unhealthy cluster.
     pub const NO: Self = Self(1);
 
-    /// What a shell reports for a command that a signal ended.
+    /// Returns the code that a shell reports for a command that was killed by `signal`.
     pub fn of_signal(signal: i32) -> Self {
         Self(u8::try_from(128 + (signal & 0x7f)).unwrap_or(u8::MAX))
     }
 }
 
-/// What any command returns.
+/// The result of a command.
 pub type Outcome = anyhow::Result<Exit>;
 
-/// A failure with a hint, and where needed an exit code of its own.
+/// An error with an optional hint and an optional exit code.
 #[derive(Debug)]
 pub struct Failure {
     message: String,
@@ -49,23 +49,23 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Something went wrong.
+    /// Creates an error with the default exit code.
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), hint: None, code: None, source: None }
     }
 
-    /// What was typed, or is written in a file of the user, makes no sense.
+    /// Creates an error for an invalid argument or configuration file.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(message).code(USAGE)
     }
 
-    /// Adds what to type next.
+    /// Adds a hint, usually the next command to run.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Sets the exit code, whatever the verb.
+    /// Overrides the command's default exit code.
     pub fn code(mut self, code: u8) -> Self {
         self.code = Some(code);
         self
@@ -90,7 +90,7 @@ impl StdError for Failure {
     }
 }
 
-/// Returns the exit code that the failure itself asks for.
+/// Returns the exit code that the error specifies, if any.
 pub fn wanted_code(error: &anyhow::Error) -> Option<u8> {
     let is_usage = |error: &towline_sdk::Error| error.kind() == ErrorKind::InvalidInput;
     error.chain().find_map(|cause| match cause.downcast_ref::<Failure>() {
@@ -99,7 +99,8 @@ pub fn wanted_code(error: &anyhow::Error) -> Option<u8> {
     })
 }
 
-/// Whether whoever read our stdout went away: nothing to say, nobody to say it to.
+/// Whether the error is a broken pipe, as when the reader of stdout has exited. Such errors are not
+/// printed.
 pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         cause
@@ -108,13 +109,13 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Writes the failure as people read it.
+/// Formats the error with its causes and hint.
 pub fn render(error: &anyhow::Error) -> String {
     let mut text = String::from("error: ");
     let mut last = String::new();
     for (depth, cause) in error.chain().enumerate() {
         let line = cause.to_string();
-        // Libraries often repeat their cause in their own text: once is enough.
+        // Skip a cause that the previous message already includes.
         if depth > 0 && last.contains(&line) {
             continue;
         }
@@ -132,7 +133,7 @@ pub fn render(error: &anyhow::Error) -> String {
     text
 }
 
-/// Returns what to type next, if anybody on the way knew.
+/// Returns the first hint in the error's chain.
 pub fn hint(error: &anyhow::Error) -> Option<&str> {
     error.chain().find_map(|cause| cause.downcast_ref::<Failure>()?.hint.as_deref())
 }

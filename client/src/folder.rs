@@ -1,7 +1,7 @@
-//! The laptop's project folder: which one is meant, and what its `towline.toml` asks for.
+//! Finds the project folder and reads its `towline.toml`.
 //!
-//! Leaves what goes in and out of it to `tunnel/files.rs`. A folder is known by its real path,
-//! device and inode; `/`, the home and its ancestors are never one.
+//! A folder is identified by its canonical path, device and inode. `/`, the home directory and its
+//! ancestors are never project folders. File sync is in `sync.rs`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,24 +16,25 @@ use towline_sdk::{small_file, suggest};
 
 use crate::error::Failure;
 
-/// Name of the folder's file.
+/// Name of the folder's configuration file.
 pub const FILE: &str = "towline.toml";
 
-/// Bytes of a string in it, but for the values under `[env]`: errors repeat these strings.
+/// Maximum length of a string in the file, because errors repeat these strings. Values under
+/// `[env]` are exempt.
 const VALUE_MAX: usize = 1024;
 
 /// A project folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProjectFolder {
-    /// Its real path.
+    /// The canonical path.
     pub path: PathBuf,
-    /// Its device.
+    /// The device number.
     pub device: u64,
-    /// Its inode.
+    /// The inode number.
     pub inode: u64,
 }
 
-/// What `towline.toml` says.
+/// The contents of `towline.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FolderConfig {
@@ -44,21 +45,21 @@ pub struct FolderConfig {
     /// Size of new sandboxes.
     #[serde(default)]
     pub shape: ShapeConfig,
-    /// Stop the sandbox so long after each start, as `--timeout` takes it.
+    /// Time after each start at which the sandbox is stopped, as for `--timeout`.
     pub timeout: Option<String>,
-    /// What becomes of the sandbox when its node is lost, as `--on-node-loss` takes it.
+    /// Action if the sandbox's node is lost, as for `--on-node-loss`.
     pub on_node_loss: Option<String>,
-    /// Run new sandboxes on nodes of this pool.
+    /// Node pool for new sandboxes.
     pub pool: Option<String>,
-    /// Run new sandboxes on nodes with these labels, as `--node-label` takes them.
+    /// Node labels that new sandboxes require, as for `--node-label`.
     #[serde(default)]
     pub node_labels: Vec<String>,
-    /// Who gives way where there is no room for all, as `--priority` takes it.
+    /// Preemption priority, as for `--priority`.
     pub priority: Option<String>,
     /// Environment of every command.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
-    /// Ports that are published, as `-p` takes them.
+    /// Ports to publish, as for `-p`.
     #[serde(default)]
     pub ports: Vec<String>,
 }
@@ -102,52 +103,52 @@ impl FolderConfig {
     }
 }
 
-/// Size of a sandbox as a folder asks for it.
+/// The `[shape]` table: the size of new sandboxes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ShapeConfig {
     /// Virtual CPUs.
     pub cpus: Option<u32>,
-    /// Memory, as `--memory` takes it.
+    /// Memory size, as for `--memory`.
     pub memory: Option<String>,
-    /// Disk, as `--disk` takes it.
+    /// Disk size, as for `--disk`.
     pub disk: Option<String>,
 }
 
 impl ProjectFolder {
-    /// Returns the folder that a command typed in `cwd` is about.
+    /// Returns the project folder for a command that runs in `cwd`.
     pub fn find(cwd: &Path, home: Option<&Path>) -> anyhow::Result<Self> {
         let cwd = fs::canonicalize(cwd).map_err(|error| {
             Failure::new(format!("cannot resolve the working directory `{}`", cwd.display()))
                 .because(error)
         })?;
-        let path = choose(&cwd);
+        let path = find_root(&cwd);
         let home = home.and_then(|home| fs::canonicalize(home).ok());
-        refuse_wide(&path, home.as_deref())?;
+        reject_too_broad(&path, home.as_deref())?;
         Self::at(&path)
     }
 
-    /// Returns the folder of the working directory, if that can be a project folder.
+    /// Returns the project folder of the working directory, if it has a valid one.
     pub fn current() -> Option<Self> {
         Self::find(&std::env::current_dir().ok()?, crate::user::home().as_deref()).ok()
     }
 
     fn at(path: &Path) -> anyhow::Result<Self> {
         let meta = fs::metadata(path).map_err(|error| {
-            Failure::new(format!("cannot look at the folder `{}`", path.display())).because(error)
+            Failure::new(format!("cannot access the folder `{}`", path.display())).because(error)
         })?;
         Ok(Self { path: path.to_owned(), device: meta.dev(), inode: meta.ino() })
     }
 
-    /// Returns the folder of a sandbox if it is still the same one on this machine.
+    /// Returns a sandbox's folder if it still exists on this machine with the same identity.
     pub fn of_sandbox(spec: &v1::SandboxSpec) -> Option<Self> {
         let folder = spec.folder.as_ref()?;
         let path = Path::new(std::ffi::OsStr::from_bytes(&folder.path));
-        let here = Self::at(path).ok()?;
-        (here.to_proto() == *folder).then_some(here)
+        let local = Self::at(path).ok()?;
+        (local.to_proto() == *folder).then_some(local)
     }
 
-    /// Returns it as messages carry it.
+    /// Converts the folder to its wire representation.
     pub fn to_proto(&self) -> v1::Folder {
         v1::Folder {
             path: self.path.as_os_str().as_bytes().to_vec(),
@@ -156,28 +157,28 @@ impl ProjectFolder {
         }
     }
 
-    /// Returns where its git repository is, if that is outside of it: the folder is a worktree of another
-    /// one, or a submodule.
+    /// Returns the path of the folder's git repository if it is outside the folder, as for a linked
+    /// worktree or a submodule.
     pub fn repository_elsewhere(&self) -> Option<PathBuf> {
         let text = small_file::read_config(&self.path.join(".git")).ok()?;
-        let said = text.strip_prefix("gitdir:")?.trim();
-        let repository = fs::canonicalize(self.path.join(said)).ok()?;
+        let gitdir = text.strip_prefix("gitdir:")?.trim();
+        let repository = fs::canonicalize(self.path.join(gitdir)).ok()?;
         (!repository.starts_with(&self.path)).then_some(repository)
     }
 
-    /// Returns what to type to be in a folder that has its repository in it, where this one has it elsewhere:
-    /// the folder that both are in, or else a clone.
+    /// Returns a shell command that changes to a folder containing `repository`: the enclosing
+    /// checkout if there is one, otherwise a new clone.
     pub fn to_have_git(&self, repository: &Path) -> String {
         let dot_git = repository.ancestors().find(|above| above.ends_with(".git"));
         let main = dot_git.and_then(Path::parent).filter(|main| self.path.starts_with(main));
-        let here = self.path.display();
+        let local = self.path.display();
         match main {
             Some(main) => format!("cd '{}'", main.display()),
-            None => format!("git clone '{here}' '{here}.clone' && cd '{here}.clone'"),
+            None => format!("git clone '{local}' '{local}.clone' && cd '{local}.clone'"),
         }
     }
 
-    /// Reads its `towline.toml`; a missing one asks for nothing.
+    /// Reads the folder's `towline.toml`. A missing file yields the defaults.
     pub fn config(&self) -> anyhow::Result<FolderConfig> {
         let path = self.path.join(FILE);
         let text = match small_file::read_config(&path) {
@@ -200,24 +201,24 @@ impl ProjectFolder {
     }
 }
 
-/// The nearest ancestor with a `towline.toml`, else with `.git`, else `cwd` itself.
-fn choose(cwd: &Path) -> PathBuf {
+/// Returns the nearest ancestor with a `towline.toml`, else with `.git`, else `cwd` itself.
+fn find_root(cwd: &Path) -> PathBuf {
     let with = |name: &str| {
         cwd.ancestors().find(|dir| dir.join(name).symlink_metadata().is_ok()).map(Path::to_owned)
     };
     with(FILE).or_else(|| with(".git")).unwrap_or_else(|| cwd.to_owned())
 }
 
-fn refuse_wide(path: &Path, home: Option<&Path>) -> Result<(), Failure> {
+fn reject_too_broad(path: &Path, home: Option<&Path>) -> Result<(), Failure> {
     let what = match home {
         _ if path == Path::new("/") => "the root directory",
         Some(home) if path == home => "your home directory",
         Some(home) if home.starts_with(path) => "above your home directory",
         _ => return Ok(()),
     };
-    let text = format!("`{}` is {what}: too wide to be a project folder", path.display());
+    let text = format!("`{}` is {what}: too broad to be a project folder", path.display());
     Err(Failure::usage(text).hint(
-        "go to a project's folder, or use `--no-sync` to run without one (`-w DIR` says where)",
+        "change to a project folder, or use `--no-sync` to run without one (`-w DIR` sets the working directory)",
     ))
 }
 
@@ -265,14 +266,14 @@ mod tests {
         std::os::unix::fs::symlink(&home, &link).unwrap();
         for wide in [Path::new("/"), &home, &link, &root.path().join("home")] {
             let error = ProjectFolder::find(wide, Some(&home)).unwrap_err();
-            assert!(error.to_string().contains("too wide"), "{error}");
+            assert!(error.to_string().contains("too broad"), "{error}");
             assert_eq!(crate::error::wanted_code(&error), Some(2));
         }
         assert!(ProjectFolder::find(&home.join("project"), Some(&home)).is_ok());
     }
 
     #[test]
-    fn unknown_keys_name_the_nearest() {
+    fn unknown_keys_get_a_suggestion() {
         let root = tempfile::tempdir().unwrap();
         let folder = ProjectFolder::find(root.path(), None).unwrap();
         fs::write(root.path().join(FILE), "[shape]\nmemroy = '1g'\n").unwrap();
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_folder_is_not_the_sandboxs() {
+    fn a_replaced_folder_does_not_match_the_sandbox() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("p");
         fs::create_dir(&path).unwrap();

@@ -1,8 +1,8 @@
-//! What a command in the sandbox may use of the laptop's, for as long as this `tow` lives and no longer:
-//! its ssh agent with `--forward ssh-agent`, services on its loopback with `--reverse`.
+//! Reverse forwarding from a sandbox to the client, for the lifetime of this `tow` process: the SSH
+//! agent with `--forward ssh-agent`, and loopback services with `--reverse`.
 //!
-//! The guest is hostile: it can make connections to what was named and to nothing else, a bounded number
-//! at once. What is said on them is between it and the service, as with `ssh -A` and `ssh -R`.
+//! The guest is untrusted. It can connect only to the named services, with a bounded number of
+//! concurrent connections. The traffic is not inspected, as with `ssh -A` and `ssh -R`.
 
 mod datagrams;
 
@@ -28,66 +28,69 @@ use towline_sdk::network::ReconnectBackoff;
 use towline_sdk::{env_vars, human, ids};
 use towline_streams::{FrameReader, FrameWriter, Memory};
 
+#[doc(hidden)]
+pub use crate::compat::forward::*;
 use crate::error::Failure;
 use crate::output::Printer;
 use crate::tunnel::guest::{Guest, Opener, open_failed};
 use datagrams::Datagrams;
 
-/// The variable by which programs find the agent, here and in the sandbox.
-const VARIABLE: &str = "SSH_AUTH_SOCK";
-/// Connections at once to each service: more than most programs make.
+/// The variable that locates the SSH agent, on the client and in the sandbox.
+const SSH_AUTH_SOCK: &str = "SSH_AUTH_SOCK";
+/// Maximum number of concurrent connections to each service.
 const CONNECTIONS_MAX: usize = 256;
-/// Bytes of all connections in memory.
-const HELD_MAX: usize = 4 << 20;
-/// Bound on one attempt to open the listener, and on the agent's own answer.
-const OPEN_MAX: Duration = Duration::from_secs(30);
-/// Longest pause before a broken listener is taken up again.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of bytes buffered for all connections.
+const BUFFERED_MAX: usize = 4 << 20;
+/// Timeout for one attempt to open the listener or to connect to a local service.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum delay before a broken listener stream is reopened.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// `sun_path` has 108 bytes with the final NUL.
 const PATH_MAX: usize = 107;
 
-/// What can be forwarded.
+/// A local service that `--forward` can expose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum What {
-    /// The ssh agent that SSH_AUTH_SOCK names
+pub enum ForwardKind {
+    /// The SSH agent at SSH_AUTH_SOCK
     SshAgent,
 }
 
-/// Flags that forward something of the laptop's.
+/// Flags that expose local services to the sandbox.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ForwardArgs {
-    /// Let the command use something of this machine's while it runs
-    #[arg(long, value_name = "WHAT", value_enum)]
-    pub forward: Vec<What>,
-    /// Let the command use this machine's port HERE, at PORT of the sandbox's own localhost; PORT/udp for UDP
-    #[arg(long, value_name = "[HERE:]PORT", value_parser = parse_reverse)]
+    /// Forward a local service to the command while it runs
+    #[arg(long, value_name = "SERVICE", value_enum)]
+    pub forward: Vec<ForwardKind>,
+    /// Forward PORT on the sandbox's localhost to port LOCAL on this machine; append /udp for UDP
+    #[arg(long, value_name = "[LOCAL:]PORT", value_parser = parse_reverse)]
     pub reverse: Vec<Reverse>,
 }
 
-/// One `--reverse`.
+/// The value of one `--reverse`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reverse {
-    /// On the laptop's loopback.
-    here: u16,
-    /// On the sandbox's loopback.
-    there: u16,
+    /// The port on the client's loopback interface.
+    local: u16,
+    /// The port on the sandbox's loopback interface.
+    remote: u16,
     is_udp: bool,
 }
 
-/// Parses `PORT` or `HERE:PORT`, with `/udp` or `/tcp` if wanted: as with `-p`, this machine's comes first.
+/// Parses `PORT` or `LOCAL:PORT`, with an optional `/udp` or `/tcp`. As with `-p`, the local port
+/// comes first.
 fn parse_reverse(text: &str) -> Result<Reverse, String> {
     let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0);
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let (here, there) = ports.split_once(':').unwrap_or((ports, ports));
-    match (port(here), port(there), protocol) {
-        (Some(here), Some(there), "tcp" | "udp") => {
-            Ok(Reverse { here, there, is_udp: protocol == "udp" })
+    let (local, remote) = ports.split_once(':').unwrap_or((ports, ports));
+    match (port(local), port(remote), protocol) {
+        (Some(local), Some(remote), "tcp" | "udp") => {
+            Ok(Reverse { local, remote, is_udp: protocol == "udp" })
         }
-        _ => Err(format!("`{text}` is not a port: write for example 5432, 5432:15432 or 53/udp")),
+        _ => Err(format!("`{text}` is not a port: use for example 5432, 5432:15432 or 53/udp")),
     }
 }
 
-/// Something of the laptop's that connections from the sandbox go to.
+/// A local destination for connections from the sandbox.
 #[derive(Debug, Clone, Copy)]
 enum Service {
     SshAgent,
@@ -99,28 +102,28 @@ impl Service {
         match self {
             Self::SshAgent => Listener::SshAgent(SshAgentListener {}),
             Self::Port(port) if port.is_udp => {
-                Listener::UdpPort(PortListener { port: port.there.into() })
+                Listener::UdpPort(PortListener { port: port.remote.into() })
             }
-            Self::Port(port) => Listener::Port(PortListener { port: port.there.into() }),
+            Self::Port(port) => Listener::Port(PortListener { port: port.remote.into() }),
         }
     }
 
     fn name(self) -> String {
         match self {
             Self::SshAgent => "the ssh agent".to_owned(),
-            Self::Port(port) => format!("this machine's port {}", port.here),
+            Self::Port(port) => format!("this machine's port {}", port.local),
         }
     }
 }
 
-/// What is forwarded; dropping it ends that.
+/// A guard for active forwards. Dropping it ends them.
 #[derive(Debug)]
 pub struct Forwarding {
     _tasks: JoinSet<()>,
 }
 
 impl Forwarding {
-    /// Forwards for as long as this runs: what it leaves behind reaches nothing here.
+    /// Forwards until `command` completes. Processes that outlive the command lose access.
     pub async fn during<T>(self, command: impl Future<Output = T>) -> T {
         let ended = command.await;
         drop(self);
@@ -129,20 +132,22 @@ impl Forwarding {
 }
 
 impl ForwardArgs {
-    /// TCP ports of this machine that the command is given.
+    /// Returns the local TCP ports that are exposed to the command.
     pub fn ports_here(&self) -> BTreeSet<u32> {
-        self.reverse.iter().filter(|port| !port.is_udp).map(|port| port.here.into()).collect()
+        self.reverse.iter().filter(|port| !port.is_udp).map(|port| port.local.into()).collect()
     }
 
-    /// Refuses what cannot work before anything is started.
+    /// Checks that the SSH agent is reachable, if it is to be forwarded. Call this before starting
+    /// anything.
     pub async fn check(&self) -> anyhow::Result<()> {
-        if self.forward.contains(&What::SshAgent) {
+        if self.forward.contains(&ForwardKind::SshAgent) {
             agent().await?;
         }
         Ok(())
     }
 
-    /// Makes the listeners and tells the command where they are.
+    /// Creates the listeners in the sandbox and adds the agent's socket to the command's
+    /// environment.
     pub async fn start(
         &self,
         guest: &Guest<'_>,
@@ -150,24 +155,24 @@ impl ForwardArgs {
         printer: &Printer,
     ) -> anyhow::Result<Forwarding> {
         let mut tasks = JoinSet::new();
-        if self.forward.contains(&What::SshAgent) {
-            let path = begin(guest.opener(), Service::SshAgent, &mut tasks).await?;
-            start.env.push([VARIABLE.as_bytes(), b"=", &path].concat());
+        if self.forward.contains(&ForwardKind::SshAgent) {
+            let path = start_listener(guest.opener(), Service::SshAgent, &mut tasks).await?;
+            start.env.push([SSH_AUTH_SOCK.as_bytes(), b"=", &path].concat());
         }
         for port in &self.reverse {
-            begin(guest.opener(), Service::Port(*port), &mut tasks).await?;
-            // It may come later, and is asked for with each connection.
+            start_listener(guest.opener(), Service::Port(*port), &mut tasks).await?;
+            // Only a warning: the service may start later, and each connection dials it again.
             if !port.is_udp
-                && let Err(error) = service(port.here).await
+                && let Err(error) = service(port.local).await
             {
-                printer.warning(format!("port {} of this machine: {error}", port.here));
+                printer.warning(format!("port {} of this machine: {error}", port.local));
             }
         }
         Ok(Forwarding { _tasks: tasks })
     }
 }
 
-/// Connects to a port of the laptop's loopback, IPv4 first.
+/// Connects to a local loopback port, trying IPv4 first.
 async fn service(port: u16) -> std::io::Result<TcpStream> {
     let connecting = async {
         match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
@@ -175,68 +180,72 @@ async fn service(port: u16) -> std::io::Result<TcpStream> {
             Err(error) => TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await.map_err(|_| error),
         }
     };
-    let stream = timeout(OPEN_MAX, connecting).await??;
-    // Small answers must not wait for one another.
+    let stream = timeout(OPEN_TIMEOUT, connecting).await??;
+    // Disable Nagle's algorithm so that small writes are not delayed.
     let _ = stream.set_nodelay(true);
     Ok(stream)
 }
 
-/// Connects to the laptop's own agent.
+/// Connects to the local SSH agent.
 async fn agent() -> anyhow::Result<UnixStream> {
-    let Some(path) = env_vars::get(VARIABLE).map(PathBuf::from) else {
+    let Some(path) = env_vars::get(SSH_AUTH_SOCK).map(PathBuf::from) else {
         return Err(Failure::new("there is no ssh agent to forward: SSH_AUTH_SOCK is not set")
-            .hint("eval \"$(ssh-agent)\" starts one, `ssh-add` gives it your keys")
+            .hint("start one with `eval \"$(ssh-agent)\"` and add your keys with `ssh-add`")
             .into());
     };
-    let connected = timeout(OPEN_MAX, UnixStream::connect(&path)).await;
+    let connected = timeout(OPEN_TIMEOUT, UnixStream::connect(&path)).await;
     let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
     connected.map_err(late).and_then(|connected| connected).map_err(|error| {
-        Failure::new(format!("no ssh agent answers at `{}` (SSH_AUTH_SOCK)", path.display()))
-            .hint("eval \"$(ssh-agent)\" starts one, `ssh-add` gives it your keys")
-            .because(error)
-            .into()
+        Failure::new(format!(
+            "could not connect to the ssh agent at `{}` (SSH_AUTH_SOCK)",
+            path.display()
+        ))
+        .hint("start one with `eval \"$(ssh-agent)\"` and add your keys with `ssh-add`")
+        .because(error)
+        .into()
     })
 }
 
-/// Makes a listener in the sandbox, and serves it in a task. Returns its path, if it has one.
-async fn begin(
+/// Creates a listener in the sandbox and serves it in a task. Returns its socket path, if it has
+/// one.
+async fn start_listener(
     opener: Opener,
     service: Service,
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<Vec<u8>> {
     let (id, listener) = (ids::random::<16>().to_vec(), Some(service.listener()));
     let open = ForwardOpen { forward_id: id, listener };
-    let (link, path) = listen(&opener, &open, service).await?;
+    let (stream, path) = listen(&opener, &open, service).await?;
     match service {
         Service::Port(port) if port.is_udp => {
-            tasks.spawn(serve_datagrams(opener, open, port, link))
+            tasks.spawn(serve_datagrams(opener, open, port, stream))
         }
-        Service::Port(_) | Service::SshAgent => tasks.spawn(serve(opener, open, service, link)),
+        Service::Port(_) | Service::SshAgent => tasks.spawn(serve(opener, open, service, stream)),
     };
     Ok(path)
 }
 
-/// A stream that announces connections, or carries datagrams.
-struct Link {
+/// A stream that announces accepted connections or carries datagrams.
+struct ListenerStream {
     reader: FrameReader<OwnedReadHalf>,
     writer: FrameWriter<OwnedWriteHalf>,
 }
 
-/// Makes the listener in the sandbox, or takes it up; returns where it is.
+/// Creates the listener in the sandbox, or reattaches to it. Returns its stream and socket path.
 async fn listen(
     opener: &Opener,
     open: &ForwardOpen,
     service: Service,
-) -> anyhow::Result<(Link, Vec<u8>)> {
+) -> anyhow::Result<(ListenerStream, Vec<u8>)> {
     let opening = async {
         let stream = opener.open(Kind::Forward(open.clone())).await.map_err(open_failed)?;
         let (mut reader, writer) = (stream.reader, stream.writer);
         let first = reader.next().await?;
-        anyhow::Ok((first, Link { reader, writer }))
+        anyhow::Ok((first, ListenerStream { reader, writer }))
     };
     let failed = |what: &str| Failure::new(format!("{}: {what}", service.name()));
-    let late = |_| failed("the sandbox did not listen for it in time");
-    let (first, link) = timeout(OPEN_MAX, opening).await.map_err(late)??;
+    let late = |_| failed("timed out opening the listener in the sandbox");
+    let (first, stream) = timeout(OPEN_TIMEOUT, opening).await.map_err(late)??;
     match first {
         Some(frame) if frame.is(FrameKind::ForwardListening) => {
             let path = frame.decode::<v1::ForwardListening>()?.path;
@@ -248,29 +257,29 @@ async fn listen(
                 Service::Port(_) => path.is_empty(),
             };
             if !sane {
-                return Err(failed("the sandbox named a socket that cannot be one").into());
+                return Err(failed("the sandbox returned an invalid socket path").into());
             }
-            Ok((link, path))
+            Ok((stream, path))
         }
         Some(frame) if frame.is(FrameKind::Error) => {
             let error: v1::StreamError = frame.decode()?;
             Err(failed(&human::printable(&error.message)).into())
         }
-        _ => Err(failed("the sandbox does not listen for it").into()),
+        _ => Err(failed("the sandbox did not open the listener").into()),
     }
 }
 
-/// Takes connections until it is dropped; a broken stream is taken up again.
-async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut link: Link) {
+/// Serves connections until the task is dropped, reopening the stream when it breaks.
+async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut stream: ListenerStream) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let memory = Memory::new(HELD_MAX);
+    let memory = Memory::new(BUFFERED_MAX);
     let mut connections = JoinSet::new();
     loop {
-        while let Ok(Some(frame)) = link.reader.next().await {
+        while let Ok(Some(frame)) = stream.reader.next().await {
             while connections.try_join_next().is_some() {}
             let accepted = frame.is(FrameKind::ForwardAccepted);
             let accepted = accepted.then(|| frame.decode::<v1::ForwardAccepted>().ok()).flatten();
-            // Too many: it waits until another one has ended.
+            // At the limit, wait until another connection has ended.
             if let Some(accepted) = accepted
                 && let Ok(slot) = Arc::clone(&slots).acquire_owned().await
             {
@@ -281,27 +290,32 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut link: Li
                 });
             }
         }
-        link = listen_again(&opener, &open, service).await;
+        stream = reopen_listener(&opener, &open, service).await;
     }
 }
 
-/// The same for datagrams.
-async fn serve_datagrams(opener: Opener, open: ForwardOpen, port: Reverse, mut link: Link) {
-    let mut datagrams = Datagrams::new(port.here);
+/// Like [`serve`], for datagrams.
+async fn serve_datagrams(
+    opener: Opener,
+    open: ForwardOpen,
+    port: Reverse,
+    mut stream: ListenerStream,
+) {
+    let mut datagrams = Datagrams::new(port.local);
     loop {
-        datagrams.carry(&mut link.reader, &mut link.writer).await;
-        link = listen_again(&opener, &open, Service::Port(port)).await;
+        datagrams.carry(&mut stream.reader, &mut stream.writer).await;
+        stream = reopen_listener(&opener, &open, Service::Port(port)).await;
     }
 }
 
-async fn listen_again(opener: &Opener, open: &ForwardOpen, service: Service) -> Link {
-    let (mut pauses, mut began) = (ReconnectBackoff::up_to(PAUSE_MAX), Instant::now());
+async fn reopen_listener(opener: &Opener, open: &ForwardOpen, service: Service) -> ListenerStream {
+    let (mut backoff, mut began) = (ReconnectBackoff::up_to(MAX_BACKOFF), Instant::now());
     loop {
-        pauses.after(began).await;
+        backoff.after(began).await;
         began = Instant::now();
         match listen(opener, open, service).await {
             Ok((again, _)) => return again,
-            Err(error) => tracing::debug!(%error, "not listened for again"),
+            Err(error) => tracing::debug!(%error, "could not reopen the listener"),
         }
     }
 }
@@ -310,8 +324,8 @@ async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &
     let id = ids::random();
     let target = Target::Announced(connection);
     let refused = |error: &dyn std::fmt::Display| {
-        tracing::debug!(%error, service = service.name(), "does not answer here");
-        // Whoever connected in the sandbox must not wait: for it the connection ends at once.
+        tracing::debug!(%error, service = service.name(), "could not connect to the local service");
+        // Forward to a closed socket, so that the peer in the sandbox sees EOF instead of hanging.
         UnixStream::pair().map(|(ours, _)| ours)
     };
     let ended = match service {
@@ -319,7 +333,7 @@ async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &
             Ok(agent) => Box::pin(tcp::forward(opener, id, &target, agent, memory)).await,
             Err(_) => return,
         },
-        Service::Port(port) => match self::service(port.here).await {
+        Service::Port(port) => match self::service(port.local).await {
             Ok(stream) => Box::pin(tcp::forward(opener, id, &target, stream, memory)).await,
             Err(error) => match refused(&error) {
                 Ok(ended) => Box::pin(tcp::forward(opener, id, &target, ended, memory)).await,
@@ -329,7 +343,9 @@ async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &
     };
     match ended {
         Ended::Closed => {}
-        Ended::Refused(error) => tracing::debug!(reason = error.message, "not connected"),
+        Ended::Refused(error) => {
+            tracing::debug!(reason = error.message, "forwarded connection refused");
+        }
         Ended::Lost(reason) => tracing::debug!(reason, "forwarded connection lost"),
     }
 }
@@ -341,7 +357,7 @@ impl Dialer for Opener {
     async fn dial(
         &self,
         open: v1::TcpOpen,
-        _anew: bool,
+        _reconnect: bool,
     ) -> Result<Stream<OwnedReadHalf, OwnedWriteHalf>, NoStream> {
         match self.open(Kind::Tcp(open)).await {
             Ok(opened) => Ok(Stream { reader: opened.reader, writer: opened.writer, held: None }),
@@ -357,12 +373,13 @@ impl Dialer for Opener {
     }
 }
 
-/// Says that nothing is forwarded to a command that outlives this `tow`.
+/// Rejects forwarding for a detached command, which outlives this `tow` process.
 pub fn refuse_detached(args: &ForwardArgs, detach: bool) -> anyhow::Result<()> {
     let given = [("--forward", !args.forward.is_empty()), ("--reverse", !args.reverse.is_empty())];
     match given.iter().find(|(_, given)| detach && *given) {
         Some((flag, _)) => {
-            let text = format!("`{flag}` lasts as long as this `tow`: not with `-d`");
+            let text =
+                format!("`{flag}` cannot be used with `-d`: forwarding ends when `tow` exits");
             Err(Failure::usage(text).into())
         }
         None => Ok(()),
@@ -374,11 +391,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reverse_port_names_this_machine_first() {
-        assert_eq!(parse_reverse("5432"), Ok(Reverse { here: 5432, there: 5432, is_udp: false }));
+    fn reverse_syntax_has_the_local_port_first() {
+        assert_eq!(parse_reverse("5432"), Ok(Reverse { local: 5432, remote: 5432, is_udp: false }));
         assert_eq!(
             parse_reverse("1:65535/udp"),
-            Ok(Reverse { here: 1, there: 65535, is_udp: true })
+            Ok(Reverse { local: 1, remote: 65535, is_udp: true })
         );
         for wrong in ["", "0", "65536", "1:", ":1", "1:2:3", "localhost:1", "-1", "1/", "1/sctp"] {
             assert!(parse_reverse(wrong).unwrap_err().contains("is not a port"), "{wrong}");

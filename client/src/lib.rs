@@ -1,8 +1,10 @@
-//! tow: the laptop's side of Towline. It asks; what runs where is decided by the control plane.
+//! `tow`, Towline's command-line client. It sends requests; the control plane decides what runs
+//! where.
 //!
-//! Reading order: `cli.rs` (what can be typed), `commands/` (one file per verb), `sandbox.rs`
-//! (request, follow, result), `tunnel/` (bytes to and from a guest), `embedded.rs` (the cluster on
-//! this machine), `daemon/` (what goes on after `tow` returned).
+//! Reading order: `cli.rs` (the command tree), `commands/` (one file per command), `sandbox.rs`
+//! (sandbox operations with progress output), `tunnel/` (streams to a guest), `embedded.rs` (the
+//! cluster on this machine). API access is in `towline-sdk`, file sync in `towline-sync`, and the
+//! background process in `towline-daemon`.
 
 mod advice;
 mod applied_config;
@@ -48,7 +50,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match cli::parse(args) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are answers; the rest is clap's own text on stderr.
+            // clap prints help and version to stdout, and errors to stderr.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { error::USAGE } else { 0 });
         }
@@ -67,8 +69,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 fn run(cli: Cli, printer: Printer) -> Outcome {
-    // The daemon carries every stream of this user; a short-lived `tow` carries one, and threads
-    // that it does not use would only make it start later.
+    // The daemon carries all of the user's streams. Other commands carry one, and unused worker
+    // threads would only slow their startup.
     let mut builder = match cli.verb {
         Verb::Daemon(_) => {
             towline_sync::memory::tune_malloc();
@@ -80,30 +82,30 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
     let env = Env { printer, context: cli.context.clone() };
     let verbose = cli.verbose;
     let outcome = runtime.block_on(async {
-        let own = matches!(cli.verb, Verb::Daemon(_) | Verb::Up(_));
-        let level = if verbose || own { "info" } else { "off" };
+        let is_long_running = matches!(cli.verb, Verb::Daemon(_) | Verb::Up(_));
+        let level = if verbose || is_long_running { "info" } else { "off" };
         let telemetry = towline_telemetry::logging::init_at("tow", level);
-        // What goes on for long is no step of anything.
-        let step = if own { Span::default() } else { step_of(&cli.verb) };
-        let outcome = step.instrument(commands::run(cli, env)).await;
+        // Long-running commands (`daemon`, `up`) get no root span.
+        let span = if is_long_running { Span::default() } else { root_span(&cli.verb) };
+        let outcome = span.instrument(commands::run(cli, env)).await;
         if let Err(error) = &outcome {
-            step.set_error(error);
+            span.set_error(error);
         }
         (outcome, telemetry)
     });
-    // A thread that waits for standard input cannot be taken back; the process ends without it.
+    // A blocking read of standard input cannot be cancelled, so do not wait for its thread.
     runtime.shutdown_background();
     outcome.1.shutdown();
     outcome.0
 }
 
-/// The step of a trace that a command is, where traces are exported.
-fn step_of(verb: &Verb) -> Span {
+/// Returns the root span of a command, or a disabled span if traces are not exported.
+fn root_span(verb: &Verb) -> Span {
     if !trace::is_recorded() {
         return Span::default();
     }
-    let typed = format!("{verb:?}").to_lowercase();
-    let name = typed.split('(').next().unwrap_or_default();
-    let asker = towline_sdk::env_vars::get(towline_sdk::env_vars::TRACEPARENT).unwrap_or_default();
-    Span::with_remote_parent(&format!("tow {name}"), &asker.to_string_lossy())
+    let debug = format!("{verb:?}").to_lowercase();
+    let name = debug.split('(').next().unwrap_or_default();
+    let parent = towline_sdk::env_vars::get(towline_sdk::env_vars::TRACEPARENT).unwrap_or_default();
+    Span::with_remote_parent(&format!("tow {name}"), &parent.to_string_lossy())
 }

@@ -1,8 +1,8 @@
-//! This machine's own system as the image of sandboxes on other machines: what there is of it is
-//! written down when a sandbox is made, and the daemon lends it from then on.
+//! Exports this machine's system as the image of sandboxes on other machines. A manifest of its
+//! files is written when a sandbox is created, and the daemon then serves the files.
 //!
-//! Only its user can want that, by `--image local` when the sandbox is made. That is noted here:
-//! nothing that a cluster says has anything lent. A node on this machine reads the files itself.
+//! The user must opt in with `--image local` at creation. That consent is recorded locally, so no
+//! response from a cluster can trigger an export. A node on this machine reads the files directly.
 
 use std::ffi::OsString;
 use std::fs;
@@ -19,47 +19,48 @@ use towline_proto::v1::{self, image_ref::Source};
 use towline_sdk::config::{self, EMBEDDED};
 use towline_sdk::env_vars;
 use towline_sdk::session::RpcClient;
-use towline_sync;
 
 use crate::cluster::Cluster;
+#[doc(hidden)]
+pub use crate::compat::local_image::*;
 use crate::output::Printer;
 use crate::tunnel::guest::open_failed;
 use crate::user;
 
-/// There as well if its user has said that it may have this system.
-const ALLOWED: &str = "local.allowed";
+/// The marker in a sandbox's state directory that records the user's consent to the export.
+const CONSENT_MARKER: &str = "local.allowed";
 
-/// Whether its user says that a new sandbox may be lent this system.
-pub fn is_lent(spec: &v1::SandboxSpec) -> bool {
+/// Whether the spec of a new sandbox opts in to exporting this system.
+pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
     let image = spec.image.as_ref().and_then(|image| image.source.as_ref());
     matches!(image, Some(Source::Local(image)) if image.lent)
 }
 
-/// Notes that for sandboxes that were made so.
+/// Records the user's consent for newly created sandboxes, if `spec` opts in.
 pub fn allow(
     cluster: &Cluster,
     spec: &v1::SandboxSpec,
-    made: &[v1::Sandbox],
+    created: &[v1::Sandbox],
 ) -> anyhow::Result<()> {
-    if cluster.context() == EMBEDDED || !is_lent(spec) {
+    if cluster.context() == EMBEDDED || !is_exported(spec) {
         return Ok(());
     }
-    for sandbox in made {
+    for sandbox in created {
         let folder = towline_sync::state_directory(&sandbox.id)?;
         config::ensure_private_dir(&folder)
-            .and_then(|()| fs::write(folder.join(ALLOWED), b""))
-            .with_context(|| format!("could not write in `{}`", folder.display()))?;
+            .and_then(|()| fs::write(folder.join(CONSENT_MARKER), b""))
+            .with_context(|| format!("could not write to `{}`", folder.display()))?;
     }
     Ok(())
 }
 
-/// Has the daemon lend this system to those of the sandboxes whose image it is.
-pub async fn lend(
+/// Makes the daemon export this system to each of the sandboxes that uses it as its image.
+pub async fn export(
     cluster: &Cluster,
     sandboxes: &[v1::Sandbox],
     printer: &Printer,
 ) -> anyhow::Result<()> {
-    // That cluster's node is on this machine.
+    // The embedded cluster's node is on this machine.
     if cluster.context() == EMBEDDED {
         return Ok(());
     }
@@ -71,10 +72,11 @@ pub async fn lend(
         }
         let manifest = manifest_of(&sandbox.id)?;
         if !manifest.exists() {
-            let Some(from) = write_down(cluster, sandbox, &mut written, printer).await? else {
+            let Some(from) = prepare_manifest(cluster, sandbox, &mut written, printer).await?
+            else {
                 continue;
             };
-            keep(&from, &manifest)
+            persist(&from, &manifest)
                 .with_context(|| format!("could not write `{}`", manifest.display()))?;
         }
         let (sandbox_id, manifest) = (sandbox.id.clone(), manifest.into_os_string().into_vec());
@@ -88,9 +90,9 @@ fn manifest_of(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
     Ok(towline_sync::state_directory(sandbox_id)?.join(MANIFEST))
 }
 
-/// Returns the manifest for a sandbox that has none yet; `None` where it gets none of this machine.
-/// Those that are made together have the same: `written`, after the first.
-async fn write_down(
+/// Returns the manifest for a sandbox that has none yet, or `None` if this system is not exported
+/// to it. Sandboxes that are created together share one manifest, cached in `written`.
+async fn prepare_manifest(
     cluster: &Cluster,
     sandbox: &v1::Sandbox,
     written: &mut Option<PathBuf>,
@@ -99,10 +101,10 @@ async fn write_down(
     if let Some(origin) = &sandbox.forked_from {
         return Ok(Some(manifest_of(&origin.sandbox_id)?).filter(|source| source.exists()));
     }
-    // One that has an image already has another machine's, or is on this one.
+    // A sandbox that already has an image uses another machine's system, or runs on this machine.
     let observed = sandbox.observed.as_ref();
     let has_one = observed.is_some_and(|observed| !observed.image_digest.is_empty());
-    if has_one || !towline_sync::state_directory(&sandbox.id)?.join(ALLOWED).exists() {
+    if has_one || !towline_sync::state_directory(&sandbox.id)?.join(CONSENT_MARKER).exists() {
         return Ok(None);
     }
     if written.is_none() {
@@ -112,24 +114,24 @@ async fn write_down(
         if nodes.iter().any(|node| node.embedded && node.id == sandbox.node_id) {
             return Ok(None);
         }
-        let _progress = printer.progress("looking at this machine's own system");
+        let _progress = printer.progress("scanning this machine's system");
         let home = PathBuf::from(OsString::from_vec(user::current()?.home));
         let cache = env_vars::cache_dir()?;
         let build = move || local::build(&cache, Path::new("/"), &home, &mut |_| {});
         let built = tokio::task::spawn_blocking(build).await?;
-        *written = Some(built.context("could not look at this machine's own system")?.path);
+        *written = Some(built.context("could not scan this machine's system")?.path);
     }
     Ok(written.clone())
 }
 
-/// Gives a manifest another name: where it was written, it is forgotten after a while.
-fn keep(from: &Path, to: &Path) -> io::Result<()> {
+/// Links or copies a manifest out of the cache, from which it is eventually evicted.
+fn persist(from: &Path, to: &Path) -> io::Result<()> {
     if let Some(folder) = to.parent() {
         config::ensure_private_dir(folder)?;
     }
     match fs::hard_link(from, to) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        // Another file system.
+        // The cache is on another file system.
         Err(_) => config::write_private(to, &fs::read(from)?),
         Ok(()) => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! tow: runs the command that was typed and chooses the exit code.
+//! The `tow` binary.
 
 use std::process::ExitCode;
 

@@ -1,14 +1,14 @@
-//! Small values as people type them: sizes, environment, keys. Parse once, here.
+//! Parsers for command-line values: sizes, durations, environment variables and detach keys.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use towline_sdk::human;
 
-/// Parses a size as docker takes it (`512m`, `2g`, bytes without a unit; also `2GiB`) and returns
-/// mebibytes, rounded up.
+/// Parses a size in Docker's syntax (`512m`, `2g`, or bytes without a unit; also `2GiB`) and
+/// returns mebibytes, rounded up.
 pub fn size_mib(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a size: write for example 512m or 2g");
+    let wrong = || format!("`{text}` is not a size: use for example 512m or 2g");
     let lower = text.trim().to_ascii_lowercase();
     let digits = lower.len() - lower.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = lower.split_at(digits);
@@ -24,12 +24,14 @@ pub fn size_mib(text: &str) -> Result<u64, String> {
     let bytes = number.checked_mul(scale).ok_or_else(|| format!("`{text}` is too large"))?;
     match bytes.div_ceil(1 << 20) {
         0 => Err(wrong()),
-        _ if bytes < 1 << 20 => Err(format!("`{text}` is less than a mebibyte: say 512m or 2g")),
+        _ if bytes < 1 << 20 => {
+            Err(format!("`{text}` is less than 1 MiB: use for example 512m or 2g"))
+        }
         mib => Ok(mib),
     }
 }
 
-/// Parses a bound, of which `none` is the largest.
+/// Parses a count limit. `none` is `u64::MAX`.
 pub fn count_or_none(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(u64::MAX),
@@ -37,29 +39,29 @@ pub fn count_or_none(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses a bound in mebibytes, of which `none` is the largest.
+/// Parses a size limit and returns mebibytes. `none` is `u64::MAX`.
 pub fn size_or_none(text: &str) -> Result<u64, String> {
     if text == "none" { Ok(u64::MAX) } else { size_mib(text) }
 }
 
-/// Parses how long until a sandbox is stopped (`90s`, `30m`, `2h`, `1d12h`; `never`) and returns
-/// seconds, rounded up; 0 is never.
+/// Parses a sandbox timeout (`90s`, `30m`, `2h`, `1d12h` or `never`) and returns seconds, rounded
+/// up. `never` is 0.
 pub fn timeout_s(text: &str) -> Result<u64, String> {
     if text == "never" {
         return Ok(0);
     }
-    let wrong = || format!("`{text}` is not a duration: write for example 30m, 2h, 1d or never");
+    let wrong = || format!("`{text}` is not a duration: use for example 30m, 2h, 1d or never");
     let duration = humantime::parse_duration(text).map_err(|_| wrong())?;
     let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
     if seconds == 0 {
-        Err(format!("`{text}` is no time at all: say never for none"))
+        Err(format!("`{text}` is zero: use `never` to disable the timeout"))
     } else {
         Ok(seconds)
     }
 }
 
-/// Parses `NAME=value`, or `NAME` alone, which takes the value from `lookup` and is nothing when
-/// it has none, as with docker.
+/// Parses `NAME=value` or `NAME`. As in Docker, a bare name takes its value from `lookup` and
+/// yields `None` if it is unset.
 pub fn env(
     text: &OsStr,
     lookup: impl Fn(&OsStr) -> Option<OsString>,
@@ -71,7 +73,7 @@ pub fn env(
     }
     if bytes.contains(&0) {
         return Err(format!(
-            "`{}` holds a NUL byte",
+            "`{}` contains a NUL byte",
             human::excerpt(&String::from_utf8_lossy(name))
         ));
     }
@@ -81,13 +83,13 @@ pub fn env(
     Ok(lookup(text).map(|value| [name, b"=", value.as_bytes()].concat()))
 }
 
-/// Parses an env file: a variable per line, `#` comments, no quoting, as docker reads it.
+/// Parses an env file in Docker's format: one variable per line, `#` comments, no quoting.
 pub fn env_file(
     text: &[u8],
     lookup: impl Fn(&OsStr) -> Option<OsString>,
 ) -> Result<Vec<Vec<u8>>, String> {
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
-        return Err("it is UTF-16: save it as UTF-8".into());
+        return Err("the file is UTF-16: save it as UTF-8".into());
     }
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let mut all = Vec::new();
@@ -112,7 +114,7 @@ pub fn env_file(
     Ok(all)
 }
 
-/// Parses `ctrl-p,ctrl-q` or `ctrl-a,d`; empty text means that no key detaches.
+/// Parses `ctrl-p,ctrl-q` or `ctrl-a,d`. An empty string disables detaching.
 pub fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
     if text.is_empty() {
         return Ok(Vec::new());
@@ -121,7 +123,7 @@ pub fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
 }
 
 fn bad_key(key: &str) -> String {
-    format!("`{key}` is not a key: write a letter, or ctrl- and one of a-z @ [ \\ ] ^ _")
+    format!("`{key}` is not a key: use a letter, or ctrl- and one of a-z @ [ \\ ] ^ _")
 }
 
 fn detach_key(key: &str) -> Option<u8> {

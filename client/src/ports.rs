@@ -1,5 +1,5 @@
-//! Published ports as `tow` asks its daemon for them: what was typed, the answer as a person reads
-//! it, and the lease of a command in the foreground.
+//! Port publishing through the daemon: flag parsing, leases for foreground commands, automatic
+//! forwarding, and output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -20,6 +20,8 @@ use towline_proto::v1::{self, ListPorts, PortMapping, PublishPorts, PublishedPor
 use towline_sdk::human;
 use towline_sdk::transport::OpenedStream;
 
+#[doc(hidden)]
+pub use crate::compat::ports::*;
 use crate::env::Env;
 use crate::error::Failure;
 use crate::folder::{self, FolderConfig};
@@ -27,37 +29,38 @@ use crate::output::json as objects;
 use crate::sandbox;
 use crate::tunnel::guest::{Guest, open_failed};
 
-/// Ports of one range.
+/// Maximum number of ports in one range.
 const RANGE_MAX: usize = 128;
-/// Before a lease is asked for again of a new daemon.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Ports that are published although nobody asked: a sandbox shall not take all of this machine's, nor
-/// those below that only its owner gives away.
-const APPEAR_MAX: usize = 32;
-const APPEAR_FROM: u32 = 1024;
-/// Before a sandbox is asked at all: a command that ends at once costs nothing more.
-const ASK_AFTER: Duration = Duration::from_millis(250);
-/// Before the sandbox is asked again what listens there, and between two of its answers.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
-/// Ports of which one command's terminal is told.
-const TOLD_MAX: usize = 64;
+/// Delay before a lost lease is requested from a new daemon.
+const REPUBLISH_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of automatically published ports, so that a sandbox cannot take all local ports.
+const AUTO_PORTS_MAX: usize = 32;
+/// Lowest automatically published port. Privileged ports must be published explicitly.
+const AUTO_PORT_MIN: u32 = 1024;
+/// Delay before the first query for listening ports, so that short commands pay nothing for it.
+const FIRST_QUERY_DELAY: Duration = Duration::from_millis(250);
+/// Delay before the stream of listening ports is reopened.
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
+/// Minimum interval between two updates of the published ports.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of remapped ports that are reported during one command.
+const REPORTED_MAX: usize = 64;
 
-/// One `-p`: a port, or a range of them.
+/// The value of one `-p`: a port or a range of ports.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PortSpec(pub Vec<PortMapping>);
 
 /// Flags that publish ports.
 #[derive(Debug, Clone, Default, Args)]
 pub struct PortArgs {
-    /// Publish a port of the sandbox here: PORT, HOSTPORT:PORT or ADDRESS:HOSTPORT:PORT;
-    /// PORT/udp for datagrams
+    /// Publish a sandbox port on this machine: PORT, HOSTPORT:PORT or ADDRESS:HOSTPORT:PORT; append
+    /// /udp for UDP
     #[arg(short, long, value_name = "[HOST:]PORT", value_parser = parse)]
     pub publish: Vec<PortSpec>,
 }
 
 impl PortArgs {
-    /// Returns what is to be published: what was typed, and what the folder asks for.
+    /// Returns the ports to publish, from `towline.toml` and from the flags.
     pub fn wanted(&self, config: &FolderConfig) -> anyhow::Result<Vec<PortMapping>> {
         let mut all: Vec<PortMapping> = Vec::new();
         for text in &config.ports {
@@ -71,20 +74,20 @@ impl PortArgs {
     }
 }
 
-/// The flag against ports that appear by themselves.
+/// The flag that controls automatic port forwarding.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub struct AppearArgs {
-    /// Publish no port that was not asked for: else those that are listened on appear here meanwhile
+pub struct AutoPublishArgs {
+    /// Disable automatic port forwarding
     #[arg(long)]
     pub no_auto_publish: bool,
 }
 
-/// Parses `PORT`, `HOSTPORT:PORT`, `ADDRESS:PORT` or `ADDRESS:HOSTPORT:PORT`, with docker's ranges
-/// and `/udp`.
+/// Parses `PORT`, `HOSTPORT:PORT`, `ADDRESS:PORT` or `ADDRESS:HOSTPORT:PORT`, with Docker's syntax
+/// for ranges and `/udp`.
 pub fn parse(text: &str) -> Result<PortSpec, String> {
     let wrong = || {
         format!(
-            "`{text}` is not a port: write for example 8080, 3000:8080, 127.0.0.1:3000:8080 or \
+            "`{text}` is not a port: use for example 8080, 3000:8080, 127.0.0.1:3000:8080 or \
              5353:53/udp"
         )
     };
@@ -94,9 +97,9 @@ pub fn parse(text: &str) -> Result<PortSpec, String> {
         Some(_) => return Err(wrong()),
         None => (text, false),
     };
-    let (host, ports) = host_of(plain).ok_or_else(wrong)?;
+    let (host, ports) = split_host(plain).ok_or_else(wrong)?;
     let (host_ports, inside) = match ports.split_once(':') {
-        // `ADDRESS::PORT`, docker's "any free port".
+        // `ADDRESS::PORT` is Docker's syntax for any free port.
         Some(("", inside)) if host.is_some() => (None, range(inside).ok_or_else(wrong)?),
         Some((outside, inside)) => {
             (Some(range(outside).ok_or_else(wrong)?), range(inside).ok_or_else(wrong)?)
@@ -105,7 +108,7 @@ pub fn parse(text: &str) -> Result<PortSpec, String> {
     };
     let count = inside.len();
     if host_ports.as_ref().is_some_and(|outside| outside.len() != count) {
-        return Err(format!("`{text}`: both ranges must be of the same length"));
+        return Err(format!("`{text}`: both ranges must have the same length"));
     }
     if count > RANGE_MAX {
         return Err(format!("`{text}`: at most {RANGE_MAX} ports can be published at once"));
@@ -123,9 +126,10 @@ pub fn parse(text: &str) -> Result<PortSpec, String> {
     Ok(PortSpec(inside.map(mapping).collect()))
 }
 
-/// Splits the address off: `None` in it means both loopbacks, as with no address at all.
+/// Splits off the address. An inner `None` is `localhost`: both loopback addresses, as with no
+/// address.
 #[expect(clippy::option_option, reason = "no address, localhost, an address")]
-fn host_of(text: &str) -> Option<(Option<Option<IpAddr>>, &str)> {
+fn split_host(text: &str) -> Option<(Option<Option<IpAddr>>, &str)> {
     if let Some(rest) = text.strip_prefix('[') {
         let (address, rest) = rest.split_once("]:")?;
         return Some((Some(Some(address.parse().ok()?)), rest));
@@ -161,8 +165,9 @@ fn request(found: &v1::Sandbox, ports: Vec<PortMapping>, leased: bool) -> Publis
     PublishPorts { sandbox_id, sandbox_name, ports, leased }
 }
 
-/// Publishes ports until they are unpublished or the sandbox is removed; says where they are.
-pub async fn keep(
+/// Publishes ports until they are unpublished or the sandbox is removed, and prints their
+/// addresses.
+pub async fn publish(
     daemon: &DaemonClient,
     found: &v1::Sandbox,
     wanted: &[PortMapping],
@@ -173,16 +178,16 @@ pub async fn keep(
     }
     let answer = daemon.publish(request(found, wanted.to_vec(), false)).await;
     let (ports, _) = answer.map_err(open_failed)?;
-    let ports = understood(of(ports, wanted), wanted)?;
-    say(&ports, env);
+    let ports = check_udp_support(filter_requested(ports, wanted), wanted)?;
+    report(&ports, env);
     Ok(ports)
 }
 
-/// Ports that are published for as long as this lives; a daemon that dies is replaced.
+/// A guard that keeps ports published until it is dropped, even across daemon restarts.
 #[derive(Debug)]
 pub struct Leased(JoinSet<()>);
 
-/// Publishes ports for a command in the foreground; says where they are.
+/// Publishes ports for a foreground command and prints their addresses.
 pub async fn lease(
     daemon: &DaemonClient,
     found: &v1::Sandbox,
@@ -195,10 +200,10 @@ pub async fn lease(
     }
     let answer = daemon.publish(request(found, wanted.to_vec(), true)).await;
     let (ports, lease) = answer.map_err(open_failed)?;
-    let ports = understood(of(ports, wanted), wanted)?;
-    say(&ports, env);
-    // Where they really are is where they should be again.
-    let again: Vec<PortMapping> = ports.iter().filter_map(where_it_is).collect();
+    let ports = check_udp_support(filter_requested(ports, wanted), wanted)?;
+    report(&ports, env);
+    // After a daemon restart, request the host ports that were actually assigned.
+    let again: Vec<PortMapping> = ports.iter().filter_map(actual_mapping).collect();
     let (daemon, request) = (daemon.clone(), request(found, again, true));
     tasks.spawn(async move {
         let mut current = Some(lease);
@@ -206,11 +211,11 @@ pub async fn lease(
             if let Some(lease) = &mut current {
                 lease.lost().await;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(REPUBLISH_DELAY).await;
             current = match daemon.publish(request.clone()).await {
                 Ok((_, lease)) => Some(lease),
                 Err(error) => {
-                    tracing::debug!(%error, "ports not published again");
+                    tracing::debug!(%error, "could not republish ports");
                     None
                 }
             };
@@ -220,50 +225,52 @@ pub async fn lease(
 }
 
 impl Leased {
-    /// Whether there are any.
+    /// Whether no ports are leased.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Runs a command, and if `wanted` publishes meanwhile what is listened on in its sandbox, under
-/// the same numbers; none of `given`, which this machine's own services are expected at. Commands in
-/// one sandbox share what they publish: it stays until the last of them has ended.
-pub async fn appear_around<T>(
-    wanted: bool,
+/// Runs `command`. If `enabled`, publishes the sandbox's listening ports under the same numbers
+/// meanwhile, except for `reserved`, the ports of local services.
+///
+/// Commands in one sandbox share these ports, which stay published until the last command has
+/// ended.
+pub async fn with_auto_publish<T>(
+    enabled: bool,
     guest: &Guest<'_>,
     env: &Env,
-    given: BTreeSet<u32>,
+    reserved: BTreeSet<u32>,
     command: impl Future<Output = T>,
 ) -> T {
-    if !wanted {
+    if !enabled {
         return command.await;
     }
-    let appearing = Appearing { given, leased: BTreeMap::new(), told: BTreeSet::new() };
+    let publisher = AutoPublisher { reserved, leased: BTreeMap::new(), reported: BTreeSet::new() };
     tokio::select! {
         ended = command => ended,
-        never = appearing.keep(guest, env) => match never {},
+        never = publisher.run(guest, env) => match never {},
     }
 }
 
-/// Ports that are published although nobody asked.
-struct Appearing {
-    given: BTreeSet<u32>,
+/// The state of automatic port forwarding for one command.
+struct AutoPublisher {
+    reserved: BTreeSet<u32>,
     leased: BTreeMap<u32, Lease>,
-    /// Those of which it was said that they are elsewhere, and where.
-    told: BTreeSet<(u32, u32)>,
+    /// The remappings that were already reported, as sandbox port and host port.
+    reported: BTreeSet<(u32, u32)>,
 }
 
-impl Appearing {
-    async fn keep(mut self, guest: &Guest<'_>, env: &Env) -> Infallible {
-        tokio::time::sleep(ASK_AFTER).await;
+impl AutoPublisher {
+    async fn run(mut self, guest: &Guest<'_>, env: &Env) -> Infallible {
+        tokio::time::sleep(FIRST_QUERY_DELAY).await;
         loop {
-            // What is published stays meanwhile.
+            // Published ports stay published while the stream is down.
             if let Err(error) = self.follow(guest, env).await {
                 let error = format!("{error:#}");
-                tracing::debug!(error, "what listens in the sandbox is not known");
+                tracing::debug!(error, "could not list the sandbox's listening ports");
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(REOPEN_DELAY).await;
         }
     }
 
@@ -271,14 +278,14 @@ impl Appearing {
         let open = Kind::PortList(v1::PortListOpen { follow: true });
         let OpenedStream { sandbox_id, mut reader, writer: _held } =
             guest.open(open).await.map_err(open_failed)?;
-        let sandbox = sandbox_id.context("the daemon does not say whose ports these are")?;
+        let sandbox = sandbox_id.context("the daemon did not return a sandbox id")?;
         loop {
-            let frame = reader.next().await?.context("the list of ports ended")?;
-            anyhow::ensure!(frame.is(FrameKind::PortList), "that is no list of ports");
+            let frame = reader.next().await?.context("the port list stream ended")?;
+            anyhow::ensure!(frame.is(FrameKind::PortList), "expected a port list frame");
             let ports = frame.decode::<v1::PortList>()?.ports.into_iter().map(|port| port.port);
             self.publish(ports.collect(), guest, sandbox, env).await?;
-            // However often a sandbox says something else.
-            tokio::time::sleep(LOOK_AGAIN).await;
+            // Rate-limit updates, however often the guest sends them.
+            tokio::time::sleep(UPDATE_INTERVAL).await;
         }
     }
 
@@ -290,12 +297,12 @@ impl Appearing {
         env: &Env,
     ) -> anyhow::Result<()> {
         listening.retain(|port| {
-            (APPEAR_FROM..=u16::MAX.into()).contains(port) && !self.given.contains(port)
+            (AUTO_PORT_MIN..=u16::MAX.into()).contains(port) && !self.reserved.contains(port)
         });
         self.leased.retain(|port, _| listening.contains(port));
         let mut lost = Vec::new();
         for (port, lease) in &mut self.leased {
-            // Its daemon may have left.
+            // The lease is lost if its daemon has exited.
             if timeout(Duration::ZERO, lease.lost()).await.is_ok() {
                 lost.push(*port);
             }
@@ -305,16 +312,16 @@ impl Appearing {
         let published = guest.daemon().list_ports(request_all).await.map_err(open_failed)?;
         for port in listening {
             let mapping = PortMapping { host: Vec::new(), host_port: port, port, udp: false };
-            // Whoever asked for it elsewhere, has it there only.
+            // A port with an explicit mapping is published only at that mapping.
             let asked = published.iter().filter_map(|one| one.asked.as_ref());
             let is_elsewhere = asked
                 .filter(|asked| asked.port == port && !asked.udp)
                 .any(|asked| *asked != mapping);
-            let is_full = self.leased.len() >= APPEAR_MAX;
+            let is_full = self.leased.len() >= AUTO_PORTS_MAX;
             if is_elsewhere || is_full || self.leased.contains_key(&port) {
                 continue;
             }
-            // Whoever had it published before us was told where it is.
+            // If the port is already published, its address was reported then.
             let is_known = published.iter().any(|one| one.asked.as_ref() == Some(&mapping));
             let wanted = [mapping];
             let request = PublishPorts {
@@ -331,15 +338,17 @@ impl Appearing {
                 }
                 Err(error) => return Err(open_failed(error)),
             };
-            let ports = of(ports, &wanted);
-            if ports.iter().any(|port| self.given.contains(&port.host_port)) {
+            let ports = filter_requested(ports, &wanted);
+            if ports.iter().any(|port| self.reserved.contains(&port.host_port)) {
                 continue;
             }
             for found in ports.iter().filter(|found| !is_known && !found.problem.is_empty()) {
-                if self.told.len() < TOLD_MAX && self.told.insert((port, found.host_port)) {
+                if self.reported.len() < REPORTED_MAX
+                    && self.reported.insert((port, found.host_port))
+                {
                     match env.printer.hints() {
-                        true => env.printer.notice(moved(found)),
-                        false => env.printer.warning(moved(found)),
+                        true => env.printer.notice(describe_remapping(found)),
+                        false => env.printer.warning(describe_remapping(found)),
                     }
                 }
             }
@@ -349,66 +358,67 @@ impl Appearing {
     }
 }
 
-/// Says that a port is not where it was asked for.
-fn moved(port: &PublishedPort) -> String {
-    let inside = asked_inside(port);
+/// Describes a port that was published at a different host port than requested.
+fn describe_remapping(port: &PublishedPort) -> String {
+    let inside = sandbox_port(port);
     let at = port.addresses.join(" and ");
     format!("{}: port {inside} of the sandbox is at {at}", human::printable(&port.problem))
 }
 
-/// Those of all published ports that were asked for.
-fn of(ports: Vec<PublishedPort>, wanted: &[PortMapping]) -> Vec<PublishedPort> {
+/// Filters the published ports down to the requested ones.
+fn filter_requested(ports: Vec<PublishedPort>, wanted: &[PortMapping]) -> Vec<PublishedPort> {
     let is = |port: &PublishedPort| {
         let asked = |w: &PortMapping| {
-            port.asked.as_ref() == Some(w) || where_it_is(port).as_ref() == Some(w)
+            port.asked.as_ref() == Some(w) || actual_mapping(port).as_ref() == Some(w)
         };
         wanted.iter().any(asked)
     };
     ports.into_iter().filter(is).collect()
 }
 
-/// Refuses an answer without the UDP ports that were asked for.
-fn understood(
+/// Fails if UDP ports were requested and the response has none, as with an older daemon.
+fn check_udp_support(
     ports: Vec<PublishedPort>,
     wanted: &[PortMapping],
 ) -> anyhow::Result<Vec<PublishedPort>> {
     let has_udp = ports.iter().any(|port| port.asked.as_ref().is_some_and(|asked| asked.udp));
     if !has_udp && wanted.iter().any(|wanted| wanted.udp) {
-        let text = "the `tow daemon` that runs is older than this `tow` and knows no UDP ports";
-        let hint = "`pkill -u $USER -f 'tow daemon$'` ends it; then try again";
+        let text =
+            "the running `tow daemon` is older than this `tow` and does not support UDP ports";
+        let hint = "stop it with `pkill -u $USER -f 'tow daemon$'`, then try again";
         return Err(Failure::new(text).hint(hint).into());
     }
     Ok(ports)
 }
 
-/// Names the port of the sandbox that is published.
-pub fn asked_inside(port: &PublishedPort) -> String {
+/// Returns the sandbox side of a published port, such as `53/udp`.
+pub fn sandbox_port(port: &PublishedPort) -> String {
     port.asked.as_ref().map(|asked| inside(asked.port, asked.udp)).unwrap_or_default()
 }
 
-/// Names a port's protocol as programs read it.
+/// Returns the protocol name for JSON output.
 pub fn protocol(udp: bool) -> &'static str {
     if udp { "udp" } else { "tcp" }
 }
 
-fn where_it_is(port: &PublishedPort) -> Option<PortMapping> {
+fn actual_mapping(port: &PublishedPort) -> Option<PortMapping> {
     Some(PortMapping { host_port: port.host_port, ..port.asked.clone()? })
 }
 
-/// Says where ports are: aloud when that is not where they were asked for.
-pub fn say(ports: &[PublishedPort], env: &Env) {
+/// Prints the addresses of ports: as a hint, or as a warning if a port was remapped.
+pub fn report(ports: &[PublishedPort], env: &Env) {
     for port in ports {
         if port.problem.is_empty() {
-            let inside = asked_inside(port);
+            let inside = sandbox_port(port);
             let at = port.addresses.join(" and ");
             env.printer.hint(format!("port {inside} of the sandbox is at {at}"));
         } else {
-            env.printer.warning(moved(port));
+            env.printer.warning(describe_remapping(port));
         }
     }
 }
 
-/// Returns a published port as programs read it.
+/// Returns the JSON representation of a published port.
 pub fn object(port: &PublishedPort) -> Value {
     let asked = port.asked.clone().unwrap_or_default();
     json!({
@@ -435,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_mean_what_dockers_users_mean() {
+    fn port_syntax_matches_docker() {
         let none = Vec::new;
         assert_eq!(parsed("8080"), [(none(), 8080, 8080)]);
         assert_eq!(parsed("8080/tcp"), [(none(), 8080, 8080)]);
@@ -455,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_datagrams_says_so() {
+    fn udp_suffix_selects_udp() {
         let spec = parse("127.0.0.1:5353-5354:53-54/udp").unwrap();
         let mapping =
             |host_port, port| PortMapping { host: vec![127, 0, 0, 1], host_port, port, udp: true };
@@ -468,19 +478,19 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_takes_a_udp_port_for_another_one_is_said() {
+    fn a_daemon_without_udp_support_is_reported() {
         let wanted = parse("53/udp").unwrap().0;
         let published = |udp| {
             let asked = Some(PortMapping { udp, ..wanted[0].clone() });
-            of(vec![PublishedPort { asked, ..Default::default() }], &wanted)
+            filter_requested(vec![PublishedPort { asked, ..Default::default() }], &wanted)
         };
-        assert_eq!(understood(published(true), &wanted).unwrap().len(), 1);
-        let error = understood(published(false), &wanted).unwrap_err().to_string();
+        assert_eq!(check_udp_support(published(true), &wanted).unwrap().len(), 1);
+        let error = check_udp_support(published(false), &wanted).unwrap_err().to_string();
         assert!(error.contains("older than this `tow`"), "{error}");
     }
 
     #[test]
-    fn the_folders_ports_come_with_those_that_were_typed() {
+    fn folder_ports_are_merged_with_flags() {
         let config: FolderConfig = toml::from_str("ports = ['8080', '3000:80']").unwrap();
         let args = PortArgs { publish: vec![parse("9000").unwrap()] };
         let ports: Vec<u32> = args.wanted(&config).unwrap().iter().map(|m| m.port).collect();

@@ -1,9 +1,8 @@
-//! What this user is logged in to a registry with: docker's and podman's configuration, and
-//! docker's credential helpers.
+//! Looks up registry credentials in Docker's and Podman's configuration and in Docker's credential
+//! helpers.
 //!
-//! Read for one pull and passed on inside its stream; never printed, never kept. What of a
-//! configuration cannot be read is said as a warning, and the pull goes on without a login: most
-//! images need none.
+//! Credentials are read for one operation and sent inside its stream; they are never printed or
+//! stored. An unreadable configuration only causes a warning, because most images need no login.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -20,47 +19,48 @@ use towline_sdk::{env_vars, small_file};
 
 use crate::user;
 
-/// Bytes of a configuration file.
+/// Maximum size of a configuration file.
 const CONFIG_MAX: u64 = 4 << 20;
-/// Bytes of a helper's answer, and how long it may take: some ask the user to unlock something.
-const ANSWER_MAX: u64 = 64 << 10;
-const HELPER_MAX: Duration = Duration::from_secs(60);
-/// Bytes of a helper's name, which errors repeat.
+/// Maximum size of a helper's output.
+const HELPER_OUTPUT_MAX: u64 = 64 << 10;
+/// Timeout for a helper, which may prompt the user to unlock a keyring.
+const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum length of a helper's name, because errors repeat it.
 const HELPER_NAME_MAX: usize = 200;
-/// What Docker Hub is called in configurations since before it had a name of its own.
+/// Docker Hub's registry name, and its legacy key in configuration files.
 const HUB: &str = "docker.io";
 const HUB_KEY: &str = "https://index.docker.io/v1/";
-/// User name with which a helper says that its secret is an identity token.
+/// The user name by which a helper marks its secret as an identity token.
 const TOKEN_USER: &str = "<token>";
 
-/// Why a configuration or a helper is of no use.
+/// A failure to read credentials from a configuration file or a helper.
 #[derive(Debug, thiserror::Error)]
 pub enum LoginError {
     /// The file cannot be read.
     #[error("could not read `{path}`")]
     Read {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The IO error.
         #[source]
         source: std::io::Error,
     },
-    /// The file is not what docker and podman write.
+    /// The file is not a valid Docker or Podman configuration.
     #[error("{0} in the docker configuration")]
     Config(String),
     /// A helper failed.
-    #[error("`{program}` gave no credentials for {registry}: {why}")]
+    #[error("`{program}` returned no credentials for {registry}: {why}")]
     Helper {
-        /// What was run.
+        /// The helper's program name.
         program: String,
-        /// For which registry.
+        /// The registry that was looked up.
         registry: String,
-        /// What went wrong.
+        /// A description of the failure.
         why: String,
     },
 }
 
-/// Looks for the login of an image's registry. The second part is what to warn of.
+/// Looks up the credentials for an image's registry. Also returns errors to show as warnings.
 pub async fn find(
     registry: &str,
     repository: &str,
@@ -76,7 +76,8 @@ pub async fn find(
     (None, warnings)
 }
 
-/// Docker's file first, then those of podman, each in the order of its own documentation.
+/// Returns the configuration files in search order: Docker's, then Podman's in their documented
+/// order.
 fn config_files() -> Vec<PathBuf> {
     let home = user::home();
     let docker = match env_vars::get(env_vars::DOCKER_CONFIG) {
@@ -112,14 +113,14 @@ async fn in_file(
     };
     let config = Config::parse(&bytes)?;
     if let Some(helper) = config.helper(registry)
-        && let Some(found) = ask(&helper, registry).await?
+        && let Some(found) = run_helper(&helper, registry).await?
     {
         return Ok(Some(found));
     }
     config.stored(registry, repository)
 }
 
-/// docker's `config.json` and podman's `auth.json`, as far as logins go.
+/// The credential fields of Docker's `config.json` and Podman's `auth.json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Config {
@@ -150,41 +151,46 @@ impl fmt::Debug for Config {
 }
 
 impl Config {
-    /// Reads a file's content. The parser's own words could repeat a secret, so only the place of
-    /// the error is said.
+    /// Parses a configuration file. Errors contain only a position, because the parser's message
+    /// could include a secret.
     pub fn parse(bytes: &[u8]) -> Result<Self, LoginError> {
         serde_json::from_slice(bytes).map_err(|error| {
-            LoginError::Config(format!("line {}, column {} is wrong", error.line(), error.column()))
+            LoginError::Config(format!(
+                "invalid JSON at line {}, column {}",
+                error.line(),
+                error.column()
+            ))
         })
     }
 
-    /// Returns the helper that keeps a registry's login.
+    /// Returns the program name of the credential helper for a registry.
     pub fn helper(&self, registry: &str) -> Option<String> {
-        let own = self.cred_helpers.iter().find(|(key, _)| named(key, registry, "").is_some());
+        let own = self.cred_helpers.iter().find(|(key, _)| match_len(key, registry, "").is_some());
         let name = own.map_or(&self.creds_store, |(_, name)| name);
-        // Part of a program's name, which is looked up in PATH.
+        // The name becomes part of a program name that is looked up in `PATH`, so it must not be a
+        // path.
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         ((1..=HELPER_NAME_MAX).contains(&name.len()) && name.chars().all(plain))
             .then(|| format!("docker-credential-{name}"))
     }
 
-    /// Returns the login that the file itself holds; that of the longest name wins.
+    /// Returns the credentials stored in the file itself. The longest matching key wins.
     pub fn stored(
         &self,
         registry: &str,
         repository: &str,
     ) -> Result<Option<RegistryCredentials>, LoginError> {
-        let fitting = self.auths.iter().filter_map(|(key, entry)| {
-            let length = named(key, registry, repository)?;
+        let matching = self.auths.iter().filter_map(|(key, entry)| {
+            let length = match_len(key, registry, repository)?;
             (!entry.is_empty()).then_some((length, entry))
         });
-        let best = fitting.max_by_key(|(length, _)| *length);
+        let best = matching.max_by_key(|(length, _)| *length);
         best.map(|(_, entry)| entry.credentials(registry)).transpose()
     }
 }
 
 impl Entry {
-    /// With a helper docker leaves empty entries in the file.
+    /// Whether the entry is a placeholder, which Docker writes when it uses a helper.
     fn is_empty(&self) -> bool {
         [&self.auth, &self.username, &self.password, &self.identitytoken]
             .iter()
@@ -198,7 +204,7 @@ impl Entry {
             identity_token: self.identitytoken.clone(),
         };
         if !self.auth.is_empty() {
-            let bad = || LoginError::Config(format!("`auth` of {registry} is wrong"));
+            let bad = || LoginError::Config(format!("invalid `auth` for {registry}"));
             let text = self.auth.trim();
             let decoded = STANDARD.decode(text).or_else(|_| STANDARD_NO_PAD.decode(text));
             let decoded = String::from_utf8(decoded.map_err(|_| bad())?).map_err(|_| bad())?;
@@ -210,12 +216,12 @@ impl Entry {
     }
 }
 
-/// Whether a key of a configuration means this registry, or podman's narrower form of it, and how
-/// long it is.
-fn named(key: &str, registry: &str, repository: &str) -> Option<usize> {
+/// Returns the length of a configuration key if it matches the registry or, in Podman's form, a
+/// prefix of the repository.
+fn match_len(key: &str, registry: &str, repository: &str) -> Option<usize> {
     let without = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://"));
     let key = match without {
-        // A URL's path says only which version of the protocol: `/v1/`.
+        // A URL's path is only the protocol version, such as `/v1/`.
         Some(url) => url.split('/').next().unwrap_or(url),
         None => key.trim_end_matches('/'),
     };
@@ -232,7 +238,7 @@ fn named(key: &str, registry: &str, repository: &str) -> Option<usize> {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer {
+struct HelperResponse {
     #[serde(default)]
     username: String,
     #[serde(default)]
@@ -240,13 +246,16 @@ struct Answer {
 }
 
 /// Runs a helper's `get`.
-async fn ask(program: &str, registry: &str) -> Result<Option<RegistryCredentials>, LoginError> {
+async fn run_helper(
+    program: &str,
+    registry: &str,
+) -> Result<Option<RegistryCredentials>, LoginError> {
     let failed = |why: String| LoginError::Helper {
         program: program.to_owned(),
         registry: registry.to_owned(),
         why,
     };
-    let asking = async {
+    let running = async {
         let mut child = Command::new(program)
             .arg("get")
             .stdin(Stdio::piped())
@@ -256,33 +265,33 @@ async fn ask(program: &str, registry: &str) -> Result<Option<RegistryCredentials
             .spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
             let server = if registry == HUB { HUB_KEY } else { registry };
-            // One that reads nothing has its reasons: its end says which.
+            // Ignore write errors: if the helper reads nothing, its exit status gives the reason.
             let _ = stdin.write_all(server.as_bytes()).await;
         }
-        let mut said = Vec::new();
+        let mut output = Vec::new();
         if let Some(stdout) = child.stdout.take() {
-            stdout.take(ANSWER_MAX).read_to_end(&mut said).await?;
+            stdout.take(HELPER_OUTPUT_MAX).read_to_end(&mut output).await?;
         }
-        std::io::Result::Ok((child.wait().await?, said))
+        std::io::Result::Ok((child.wait().await?, output))
     };
-    let (status, said) = match tokio::time::timeout(HELPER_MAX, asking).await {
-        Ok(Ok(answer)) => answer,
+    let (status, output) = match tokio::time::timeout(HELPER_TIMEOUT, running).await {
+        Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(failed(error.to_string())),
-        Err(_) => return Err(failed(format!("no answer in {} s", HELPER_MAX.as_secs()))),
+        Err(_) => return Err(failed(format!("timed out after {} s", HELPER_TIMEOUT.as_secs()))),
     };
     if !status.success() {
-        // The one error of the protocol that is none.
-        let nothing = String::from_utf8_lossy(&said).contains("credentials not found");
-        return if nothing { Ok(None) } else { Err(failed(format!("it ended with {status}"))) };
+        // The protocol reports missing credentials as an error with this text.
+        let nothing = String::from_utf8_lossy(&output).contains("credentials not found");
+        return if nothing { Ok(None) } else { Err(failed(format!("it failed with {status}"))) };
     }
-    let answer: Answer = serde_json::from_slice(&said)
-        .map_err(|_| failed("its answer is not that of a credential helper".into()))?;
-    Ok(match answer {
-        Answer { secret, .. } if secret.is_empty() => None,
-        Answer { username, secret } if username == TOKEN_USER => {
+    let response: HelperResponse = serde_json::from_slice(&output)
+        .map_err(|_| failed("its output is not a valid credential helper response".into()))?;
+    Ok(match response {
+        HelperResponse { secret, .. } if secret.is_empty() => None,
+        HelperResponse { username, secret } if username == TOKEN_USER => {
             Some(RegistryCredentials { identity_token: secret, ..Default::default() })
         }
-        Answer { username, secret } => {
+        HelperResponse { username, secret } => {
             Some(RegistryCredentials { username, password: secret, ..Default::default() })
         }
     })
@@ -303,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_of_writing_a_registry_is_found() {
+    fn every_registry_key_format_matches() {
         // alice:s3cret, bob:x:y
         let config = r#"{"auths":{
             "https://index.docker.io/v1/":{"auth":"YWxpY2U6czNjcmV0"},
@@ -324,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn helpers_are_named_and_no_paths() {
+    fn helper_names_cannot_be_paths() {
         let helper =
             |text: &str, registry: &str| Config::parse(text.as_bytes()).unwrap().helper(registry);
         let config = r#"{"credsStore":"pass","credHelpers":{"gcr.io":"gcloud"}}"#;
@@ -335,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_repeat_no_secret() {
+    fn errors_do_not_leak_secrets() {
         let error = Config::parse(br#"{"auths":{"x":{"auth":5, "s3cret"}}}"#).unwrap_err();
         assert!(!error.to_string().contains("s3cret"), "{error}");
         let config = Config::parse(br#"{"auths":{"x":{"auth":"s3cret!"}}}"#).unwrap();

@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 #[doc(hidden)]
 pub use crate::compat::sandbox::*;
 use crate::error::Failure;
-use crate::local_image::{allow, lend};
+use crate::local_image::{allow, export};
 use crate::output::{Printer, json};
 
 /// Fails unless the sandbox is running. `action` is a past participle, such as `saved`.
@@ -73,7 +73,7 @@ pub async fn ensure_running(
         }
         Phase::Running if sandbox.desired() == Desired::Running => {
             // The daemon may have restarted since the sandbox started.
-            lend(cluster, from_ref(&sandbox), printer).await?;
+            export(cluster, from_ref(&sandbox), printer).await?;
             return Ok(sandbox);
         }
         Phase::Lost => return Err(lost(&sandbox).into()),
@@ -118,7 +118,7 @@ pub async fn wait_running(
     sandbox: &v1::Sandbox,
     printer: &Printer,
 ) -> anyhow::Result<v1::Sandbox> {
-    lend(cluster, from_ref(sandbox), printer).await?;
+    export(cluster, from_ref(sandbox), printer).await?;
     Ok(cluster.wait_running(sandbox, &printer.progress(describe(sandbox))).await?)
 }
 

@@ -24,7 +24,8 @@ fn actions() -> MutexGuard<'static, BTreeMap<i32, Actions>> {
     ACTIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the action of a signal, and installs `new`: one that this function returned for it.
+/// Returns the current action of a signal and installs `new`, which must be an action that this
+/// function returned for the same signal.
 fn sigaction(number: i32, new: Option<&libc::sigaction>) -> io::Result<libc::sigaction> {
     let new = new.map_or(ptr::null(), ptr::from_ref);
     // SAFETY: all zeros is a valid `sigaction`. Both pointers are valid during the call, and `new`
@@ -38,7 +39,7 @@ fn sigaction(number: i32, new: Option<&libc::sigaction>) -> io::Result<libc::sig
     }
 }
 
-/// Receives one signal for as long as it lives.
+/// A listener that receives one signal until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Listener {
     number: i32,
@@ -81,7 +82,7 @@ impl Drop for Listener {
     }
 }
 
-/// Receives the signals that ask a process to end: SIGINT, SIGTERM and SIGHUP.
+/// A listener for the termination signals SIGINT, SIGTERM and SIGHUP.
 #[derive(Debug)]
 pub(crate) struct Termination {
     interrupt: Listener,
@@ -98,12 +99,12 @@ impl Termination {
         })
     }
 
-    /// Whether a signal is one of the three.
+    /// Whether `number` is a termination signal.
     pub(crate) fn includes(number: i32) -> bool {
         [Signal::INT, Signal::TERM, Signal::HUP].iter().any(|signal| signal.as_raw() == number)
     }
 
-    /// Waits for the next one and returns its number. Cancel-safe.
+    /// Waits for the next signal and returns its number. Cancel-safe.
     pub(crate) async fn next(&mut self) -> i32 {
         tokio::select! {
             number = self.interrupt.recv() => number,
@@ -112,7 +113,7 @@ impl Termination {
         }
     }
 
-    /// Runs `work` to its end, or until a signal comes: then the error is its number.
+    /// Runs `work` to completion, or returns the number of the signal that interrupted it.
     pub(crate) async fn or<T>(&mut self, work: impl Future<Output = T>) -> Result<T, i32> {
         tokio::select! {
             done = work => Ok(done),

@@ -1,7 +1,8 @@
-//! What a new sandbox should be: flags over environment over the folder's `towline.toml`.
+//! Builds the spec of a new sandbox. Flags take precedence over environment variables, and those
+//! over the folder's `towline.toml`.
 //!
-//! Only turns what was typed into a checked [`v1::SandboxSpec`]; whether a cluster can give it is
-//! the control plane's to say.
+//! This module only validates input and produces a [`v1::SandboxSpec`]. The control plane decides
+//! whether the cluster can satisfy it.
 
 pub(crate) mod edits;
 
@@ -17,15 +18,15 @@ use crate::error::Failure;
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::{parse, user};
 
-/// Name that means the laptop's own system as the image.
+/// The image name that selects this machine's own system.
 pub const LOCAL: &str = "local";
-/// Bytes of an env file: as much as a command's arguments and environment may have together.
+/// Maximum size of an env file, equal to the limit on a command's arguments and environment.
 const ENV_FILE_MAX: u64 = towline_proto::limits::ARGV_ENV_MAX as u64;
-/// Where programs are in any Linux system.
+/// The standard program directories of a Linux system.
 const SYSTEM_PATH: &[&str] =
     &["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-/// Variables that only say where a toolchain is; they hold no secrets, and without them the tools
-/// of a local image would not find themselves.
+/// Variables that locate a toolchain. They hold no secrets, and the tools of a local image need
+/// them.
 const TOOLCHAIN_VARIABLES: &[&str] = &[
     "CARGO_HOME",
     "RUSTUP_HOME",
@@ -45,39 +46,39 @@ const TOOLCHAIN_VARIABLES: &[&str] = &[
 /// Flags that describe a sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub struct SpecArgs {
-    /// Image to start from, or `local` for this machine's own system; pulled if it is not here
+    /// Image to use, pulled if missing; `local` selects this machine's own system
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
     /// Name of the sandbox
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Virtual CPUs
+    /// Number of virtual CPUs
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub cpus: Option<u32>,
-    /// Memory, for example 512m or 2g
+    /// Memory size, for example 512m or 2g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub memory: Option<u64>,
-    /// Disk, for example 20g
+    /// Disk size, for example 20g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub disk: Option<u64>,
-    /// Stop it (never remove it) so long after each start, for example 30m or 2h
-    #[arg(long, value_name = "D", value_parser = parse::timeout_s)]
+    /// Stop (but do not remove) the sandbox this long after each start, for example 30m or 2h
+    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
-    /// Network policy: `public` (the default: the public internet) or `none`
+    /// Network policy: `public` (internet access, the default) or `none`
     #[arg(long, value_name = "NAME", value_parser = policy)]
     pub policy: Option<String>,
-    /// When its node is lost: `wait` for it, as it has the disk (the default), or `replace` the sandbox
-    /// by a new one of its image on another node
-    #[arg(long, value_name = "WHAT", value_parser = on_node_loss)]
+    /// Action if the node is lost: `wait` for the node and its disk (the default), or `replace` the
+    /// sandbox with a new one from its image on another node
+    #[arg(long, value_name = "ACTION", value_parser = on_node_loss)]
     pub on_node_loss: Option<v1::OnNodeLoss>,
-    /// Run it on a node of this pool; without one, on a node that is in none
+    /// Run on a node in this pool (default: a node in no pool)
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,
-    /// Run it on a node with this label, for example zone=a; with several, on one that has them all
+    /// Require a node label, for example zone=a (repeatable; all must match)
     #[arg(long, value_name = "KEY=VALUE", value_parser = node_label)]
     pub node_label: Vec<String>,
-    /// `low`: it is stopped, with its disk kept, where others need its room
-    #[arg(long, value_name = "WHICH", value_parser = priority)]
+    /// Priority: `normal`, or `low` to allow preemption (the sandbox is stopped and its disk kept)
+    #[arg(long, value_name = "LEVEL", value_parser = priority)]
     pub priority: Option<v1::Priority>,
     /// Isolation: `vm`, or `process` on nodes that allow it
     #[arg(long, value_name = "KIND", value_parser = isolation)]
@@ -115,12 +116,12 @@ fn isolation(text: &str) -> Result<v1::Isolation, String> {
     match text {
         "vm" => Ok(v1::Isolation::Vm),
         "process" => Ok(v1::Isolation::Process),
-        _ => Err(format!("isolation `{text}` is unknown; `vm` and `process` are")),
+        _ => Err(format!("unknown isolation `{text}`: expected `vm` or `process`")),
     }
 }
 
 impl SpecArgs {
-    /// Returns the spec for a new sandbox of this folder, or of none.
+    /// Returns the spec for a new sandbox, bound to `folder` if one is given.
     pub fn to_spec(
         &self,
         folder: Option<&ProjectFolder>,
@@ -153,13 +154,13 @@ impl SpecArgs {
         })
     }
 
-    /// Returns the image's name as it was asked for, if it was.
+    /// Returns the requested image name, if any.
     pub fn wanted_image(&self, config: &FolderConfig) -> Option<String> {
-        self.users_image().or_else(|| config.image.clone())
+        self.explicit_image().or_else(|| config.image.clone())
     }
 
-    /// What the user says of it, whatever the folder says.
-    fn users_image(&self) -> Option<String> {
+    /// Returns the image from `--image` or `TOWLINE_IMAGE`, ignoring the folder's configuration.
+    fn explicit_image(&self) -> Option<String> {
         let from_env =
             || Some(env_vars::get(env_vars::TOWLINE_IMAGE)?.to_string_lossy().into_owned());
         self.image.clone().or_else(from_env)
@@ -169,18 +170,20 @@ impl SpecArgs {
         use v1::image_ref::Source;
         let wanted = self.wanted_image(config).unwrap_or_else(|| LOCAL.to_owned());
         if wanted.is_empty() {
-            return Err(Failure::usage("the image has no name").into());
+            return Err(Failure::usage("the image name is empty").into());
         }
         if wanted != LOCAL {
             return Ok((v1::ImageRef { source: Some(Source::Oci(wanted)) }, None));
         }
         let user = user::current()?;
-        // To other machines only by its user's own word: no default and no folder's file will do.
+        // Only an explicit `--image local` exports this system to other machines. The default and
+        // `towline.toml` never do.
         let local = v1::LocalImage { home: user.home.clone(), lent: self.image.is_some() };
         Ok((v1::ImageRef { source: Some(Source::Local(local)) }, Some(user)))
     }
 
-    /// The flag, the folder's, or nothing: then the control plane says what is usual.
+    /// Returns the policy from the flag or the folder. An empty string selects the control plane's
+    /// default.
     fn policy(&self, config: &FolderConfig) -> anyhow::Result<String> {
         match (&self.policy, &config.policy) {
             (Some(name), _) => Ok(name.clone()),
@@ -237,15 +240,17 @@ impl SpecArgs {
         }
     }
 
-    /// Says which typed flag an existing sandbox does not fulfil.
+    /// Describes the first flag that an existing sandbox does not satisfy, as a phrase that follows
+    /// "has": `1 GiB of memory; 2 GiB requested`.
     pub fn contradicts(&self, spec: &v1::SandboxSpec) -> Option<String> {
         let shape = spec.shape.unwrap_or_default();
         let has = crate::output::json::image(spec);
         let differs = |what: &str, wanted: String, has: String| {
-            (wanted != has).then(|| format!("{what} {has}, not {wanted}"))
+            (wanted != has).then(|| format!("{what} {has}; {wanted} requested"))
         };
-        let number = |what, wanted: Option<u64>, has: u64| {
-            wanted.and_then(|wanted| differs(what, wanted.to_string(), has.to_string()))
+        let size = |what: &str, wanted: Option<u64>, has: u64| {
+            let wanted = exact_size(wanted.filter(|wanted| *wanted != has)?);
+            Some(format!("{} of {what}; {wanted} requested", exact_size(has)))
         };
         self.image
             .clone()
@@ -276,17 +281,25 @@ impl SpecArgs {
                 let missing = self.node_label.iter().find(|it| !spec.node_labels.contains(it))?;
                 Some(format!("no node label {missing}"))
             })
-            .or_else(|| number("cpus", self.cpus.map(u64::from), shape.cpus.into()))
-            .or_else(|| number("memory (MiB)", self.memory, shape.memory_mib))
-            .or_else(|| number("disk (MiB)", self.disk, shape.disk_mib))
+            .or_else(|| {
+                let wanted = self.cpus.filter(|wanted| *wanted != shape.cpus)?;
+                let unit = if shape.cpus == 1 { "CPU" } else { "CPUs" };
+                Some(format!("{} {unit}; {wanted} requested", shape.cpus))
+            })
+            .or_else(|| size("memory", self.memory, shape.memory_mib))
+            .or_else(|| size("disk", self.disk, shape.disk_mib))
             .or_else(|| {
                 differs("timeout", human::timeout(self.timeout?), human::timeout(spec.timeout_s))
             })
     }
 }
 
-/// The environment that makes a local image's tools work as they do here: where programs are, and
-/// nothing else of ours.
+/// Formats a size without rounding, so that different sizes never look equal.
+fn exact_size(mib: u64) -> String {
+    if mib.is_multiple_of(1024) { format!("{} GiB", mib / 1024) } else { format!("{mib} MiB") }
+}
+
+/// Returns the environment for a local image: `PATH` and the toolchain variables, nothing else.
 fn local_env() -> Vec<Vec<u8>> {
     let home = user::home();
     let path = local_path(std::env::var_os("PATH").as_deref(), home.as_deref());
@@ -299,7 +312,8 @@ fn local_env() -> Vec<Vec<u8>> {
     env
 }
 
-/// Our `PATH` without what a local image does not serve, and with what is always there.
+/// Returns the client's `PATH` without directories that a local image does not serve, followed by
+/// the standard directories.
 fn local_path(path: Option<&std::ffi::OsStr>, home: Option<&Path>) -> OsString {
     let mut dirs: Vec<PathBuf> = Vec::new();
     let mut add = |dir: PathBuf| {
@@ -318,23 +332,23 @@ fn local_path(path: Option<&std::ffi::OsStr>, home: Option<&Path>) -> OsString {
         }
     }
     SYSTEM_PATH.iter().map(PathBuf::from).for_each(&mut add);
-    // A colon in a name cannot be written in PATH: it was none of ours then.
+    // Joining fails if a directory name contains a colon, which `PATH` cannot represent.
     std::env::join_paths(&dirs).unwrap_or_else(|_| SYSTEM_PATH.join(":").into())
 }
 
 /// Flags that describe one command's environment.
 #[derive(Debug, Clone, Default, Args)]
 pub struct EnvArgs {
-    /// Set a variable for the command; NAME alone passes this machine's value
-    #[arg(short, long = "env", value_name = "K=V")]
+    /// Set an environment variable; NAME alone passes the local value
+    #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<OsString>,
-    /// Read variables from a file, one per line
-    #[arg(long, value_name = "F")]
+    /// Read environment variables from a file, one per line
+    #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
 }
 
 impl EnvArgs {
-    /// Returns the variables, files first, so that flags win.
+    /// Returns the variables. Those from files come first, so that `--env` overrides them.
     pub fn collect(&self) -> anyhow::Result<Vec<Vec<u8>>> {
         let lookup = |name: &std::ffi::OsStr| std::env::var_os(name);
         let mut all = Vec::new();
@@ -353,7 +367,7 @@ impl EnvArgs {
     }
 }
 
-/// Returns words as bytes, as messages carry them.
+/// Converts command arguments to their wire representation.
 pub fn argv(words: Vec<OsString>) -> Vec<Vec<u8>> {
     words.into_iter().map(OsString::into_vec).collect()
 }
@@ -364,7 +378,7 @@ mod tests {
     use crate::local_image;
 
     #[test]
-    fn path_keeps_what_is_served_in_order() {
+    fn local_path_keeps_served_directories_in_order() {
         let home = tempfile::tempdir().unwrap();
         let home = home.path();
         std::fs::create_dir_all(home.join(".cargo/bin")).unwrap();
@@ -382,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_the_folder_and_contradictions_are_said() {
+    fn flags_override_the_folder_and_mismatches_are_described() {
         let args =
             SpecArgs { image: Some("debian:12".into()), memory: Some(512), ..Default::default() };
         let config: FolderConfig = toml::from_str(
@@ -396,30 +410,30 @@ mod tests {
         assert_eq!((spec.env.as_slice(), spec.timeout_s), ([b"A=b".to_vec()].as_slice(), 7200));
         assert!(args.contradicts(&spec).is_none());
         let other = SpecArgs { isolation: Some(v1::Isolation::Process), ..Default::default() };
-        assert_eq!(other.contradicts(&spec).unwrap(), "isolation vm, not process");
+        assert_eq!(other.contradicts(&spec).unwrap(), "isolation vm; process requested");
         assert_eq!(other.to_spec(None, &config).unwrap().isolation(), v1::Isolation::Process);
         let other = SpecArgs { memory: Some(1024), ..Default::default() };
-        assert_eq!(other.contradicts(&spec).unwrap(), "memory (MiB) 512, not 1024");
+        assert_eq!(other.contradicts(&spec).unwrap(), "512 MiB of memory; 1 GiB requested");
         let other = SpecArgs { timeout: Some(0), ..Default::default() };
-        assert_eq!(other.contradicts(&spec).unwrap(), "timeout 2h, not never");
+        assert_eq!(other.contradicts(&spec).unwrap(), "timeout 2h; never requested");
         let replaced: FolderConfig = toml::from_str("on_node_loss = 'replace'").unwrap();
         let spec = SpecArgs::default().to_spec(None, &replaced).unwrap();
         assert_eq!(spec.on_node_loss(), v1::OnNodeLoss::Replace);
         let waiting = SpecArgs { on_node_loss: Some(v1::OnNodeLoss::Wait), ..Default::default() };
-        assert_eq!(waiting.contradicts(&spec).unwrap(), "on-node-loss replace, not wait");
+        assert_eq!(waiting.contradicts(&spec).unwrap(), "on-node-loss replace; wait requested");
         let closed: FolderConfig = toml::from_str("policy = 'none'").unwrap();
         let spec = SpecArgs::default().to_spec(None, &closed).unwrap();
         assert_eq!(spec.policy, "none");
         let open = SpecArgs { policy: Some("public".into()), ..Default::default() };
         assert_eq!(open.to_spec(None, &closed).unwrap().policy, "public");
-        assert_eq!(open.contradicts(&spec).unwrap(), "policy none, not public");
+        assert_eq!(open.contradicts(&spec).unwrap(), "policy none; public requested");
         let unknown: FolderConfig = toml::from_str("policy = 'web'").unwrap();
         let error = SpecArgs::default().to_spec(None, &unknown).unwrap_err().to_string();
         assert!(error.contains("`towline.toml`: policy: expected `public`"), "{error}");
     }
 
     #[test]
-    fn a_local_image_brings_the_user_and_not_the_environment() {
+    fn a_local_image_inherits_the_user_but_not_the_environment() {
         let spec = SpecArgs::default().to_spec(None, &FolderConfig::default()).unwrap();
         assert_eq!(crate::output::json::image(&spec), LOCAL);
         assert_eq!(spec.user.unwrap().uid, rustix::process::getuid().as_raw());
@@ -428,12 +442,12 @@ mod tests {
     }
 
     #[test]
-    fn only_its_user_lends_a_machines_system_to_others() {
+    fn only_an_explicit_flag_exports_the_local_image() {
         let folders: FolderConfig = toml::from_str("image = 'local'").unwrap();
         let typed = SpecArgs { image: Some(LOCAL.into()), ..Default::default() };
         for (args, lent) in [(SpecArgs::default(), false), (typed, true)] {
             let spec = args.to_spec(None, &folders).unwrap();
-            assert_eq!(local_image::is_lent(&spec), lent);
+            assert_eq!(local_image::is_exported(&spec), lent);
         }
     }
 }

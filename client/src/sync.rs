@@ -1,8 +1,8 @@
-//! The folder's barriers around a command, and what a person hears of them.
+//! The sync barriers before and after a command, and their output.
 //!
-//! Leaves all of the work to the daemon, which keeps the folder from the first one on. Before a
-//! command everything edited here is in the sandbox; after it, everything it made and that is not
-//! ignored is here. Forks are exempt: see [`fork`].
+//! The daemon does the work, and syncs continuously from the first barrier on. Before a command,
+//! all local edits are in the sandbox. After it, all of its changes that are not ignored are in the
+//! local folder. Forks are exempt: see [`fork`].
 
 pub mod fork;
 
@@ -18,25 +18,28 @@ use tokio::time::Instant;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_proto::v1;
 use towline_sdk::{config, env_vars, human};
-use towline_sync;
 
+#[doc(hidden)]
+pub use crate::compat::sync::*;
 use crate::env::Env;
 use crate::folder::ProjectFolder;
-use crate::tunnel::exec::{Dialer as _, Verdict, patience};
+use crate::tunnel::exec::{Dialer as _, Verdict, reconnect_timeout};
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::tunnel::terminal;
 
-/// How many daemons are tried.
+/// Number of attempts if the daemon dies during a request.
 const ATTEMPTS: u32 = 3;
 
-/// Before a daemon is asked to go on: a command that ends at once costs nothing more.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a retry, and before continuous sync is requested so that short commands pay nothing
+/// for it.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A barrier that takes so long is told to a log, and again each time after twice as long.
+/// Time after which a slow barrier is logged. It is logged again each time the elapsed time has
+/// doubled.
 const LOG_AFTER: Duration = Duration::from_secs(10);
 
-/// Returns the folder that `tow` was typed in, if a sandbox has been synchronised with it: a look
-/// at the file system only, so that `tow exec` elsewhere asks nobody.
+/// Returns the current project folder if it has ever been synced with a sandbox. Checks only the
+/// file system, so that `tow exec` in other directories makes no RPC.
 pub fn known_folder() -> Option<ProjectFolder> {
     let folder = ProjectFolder::current()?;
     mark(&folder.path).ok()?.exists().then_some(folder)
@@ -56,37 +59,37 @@ fn set_mark(folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A folder that is kept for as long as this lives: where its daemon dies, the next one goes on.
+/// A guard that keeps a folder syncing until it is dropped, even across daemon restarts.
 #[derive(Debug, Default)]
 pub struct Leased {
-    keeping: JoinSet<()>,
+    task: JoinSet<()>,
 }
 
 impl Leased {
     fn new(daemon: DaemonClient, request: v1::SyncFolder) -> Self {
-        let mut keeping = JoinSet::new();
-        keeping.spawn(async move {
+        let mut task = JoinSet::new();
+        task.spawn(async move {
             loop {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 if towline_sync::pause_mark(&request.sandbox_id).is_ok_and(|mark| mark.exists()) {
                     continue;
                 }
                 match daemon.sync(request.clone(), |_| {}).await {
                     Ok((_, mut lease)) => lease.lost().await,
-                    Err(error) => tracing::debug!(%error, "the folder is not kept"),
+                    Err(error) => tracing::debug!(%error, "could not resume continuous sync"),
                 }
             }
         });
-        Self { keeping }
+        Self { task }
     }
 
-    /// Whether no folder is kept: sync is paused, or the sandbox is a fork.
+    /// Whether nothing is being synced, because sync is paused or the sandbox is a fork.
     fn is_empty(&self) -> bool {
-        self.keeping.is_empty()
+        self.task.is_empty()
     }
 }
 
-/// Makes the sandbox see what is in the folder now, and what is edited while the lease lives.
+/// Runs the barrier before a command, then syncs continuously until the returned guard is dropped.
 pub async fn before(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
@@ -98,49 +101,48 @@ pub async fn before(
     }
     set_mark(&folder.path)?;
     if is_paused(found)? {
-        env.printer
-            .warning("this folder's sync is paused: `tow sync resume` makes both sides the same");
+        env.printer.warning("this folder's sync is paused: `tow sync resume` resumes it");
         return Ok(Leased::default());
     }
-    let synced = ask(guest, found, folder, env, v1::SyncFolder::default()).await?;
-    say(&synced, env);
+    let synced = sync_once(guest, found, folder, env, v1::SyncFolder::default()).await?;
+    report(&synced, env);
     let keep = request(found, folder, v1::SyncFolder { keep: true, ..Default::default() })?;
     Ok(Leased::new(guest.daemon().clone(), keep))
 }
 
-/// Builds a request to the daemon. Every sync but [`fork::merge`] passes here, so that no command
-/// syncs a fork by accident.
+/// Builds a request to the daemon. Every sync except [`fork::merge`] passes through this function,
+/// so that no command syncs a fork by accident.
 fn request(
     found: &v1::Sandbox,
     folder: &ProjectFolder,
-    wish: v1::SyncFolder,
+    options: v1::SyncFolder,
 ) -> anyhow::Result<v1::SyncFolder> {
     if fork::is_fork(found) {
         return Err(fork::refusal(found).into());
     }
-    address(found, folder, wish)
+    address(found, folder, options)
 }
 
 /// Fills in the sandbox and the paths.
 fn address(
     found: &v1::Sandbox,
     folder: &ProjectFolder,
-    wish: v1::SyncFolder,
+    options: v1::SyncFolder,
 ) -> anyhow::Result<v1::SyncFolder> {
     Ok(v1::SyncFolder {
         sandbox_id: found.id.clone(),
         folder: folder.path.as_os_str().as_bytes().to_vec(),
         state: towline_sync::state_directory(&found.id)?.into_os_string().into_vec(),
-        ..wish
+        ..options
     })
 }
 
-/// Whether the user has paused the folder of a sandbox.
+/// Whether the user has paused sync for a sandbox.
 pub fn is_paused(found: &v1::Sandbox) -> anyhow::Result<bool> {
     Ok(towline_sync::pause_mark(&found.id)?.exists())
 }
 
-/// Keeps the folder no longer, and has commands make no barrier.
+/// Stops continuous sync and disables the barriers around commands.
 pub async fn pause(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
@@ -155,7 +157,7 @@ pub async fn pause(
     Ok(())
 }
 
-/// Has the folder be kept again, from the next barrier on.
+/// Re-enables sync, starting with the next barrier.
 pub fn resume(found: &v1::Sandbox) -> anyhow::Result<()> {
     let mark = towline_sync::pause_mark(&found.id)?;
     match std::fs::remove_file(&mark) {
@@ -164,8 +166,8 @@ pub fn resume(found: &v1::Sandbox) -> anyhow::Result<()> {
     }
 }
 
-/// Brings back what the command changed; a sandbox that is away is waited for as long as a command
-/// in it. Returns whether all is here that should be.
+/// Runs the barrier after a command, waiting for an unreachable sandbox as long as an exec would.
+/// Returns whether all changes that should be synced have arrived.
 pub async fn after(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
@@ -179,8 +181,8 @@ pub async fn after(
     Ok(!synced.only_there)
 }
 
-/// As [`after`], but returns the result and leaves ignored paths to the caller. `None`: sync is
-/// paused, or the sandbox is a fork.
+/// Like [`after`], but returns the result and leaves ignored paths to the caller. Returns `None` if
+/// sync is paused or the sandbox is a fork.
 pub async fn final_barrier(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
@@ -191,61 +193,61 @@ pub async fn final_barrier(
         return Ok(None);
     }
     let after = request(found, folder, v1::SyncFolder { after: true, ..Default::default() })?;
-    let synced = send(patience(terminal::is_watched()), guest, after, env).await?;
-    say(&synced, env);
+    let synced = send(reconnect_timeout(terminal::is_interactive()), guest, after, env).await?;
+    report(&synced, env);
     Ok(Some(synced))
 }
 
-/// Whether nothing has failed, or is still being written.
-pub fn is_whole(synced: &v1::FolderSynced) -> bool {
+/// Whether no path failed to sync or is still being written.
+pub fn is_complete(synced: &v1::FolderSynced) -> bool {
     !synced.lines.iter().any(|line| line.starts_with("not synced"))
 }
 
-/// Makes both sides agree, and what else is wished: the sandbox and the paths are filled in.
-pub async fn ask(
+/// Syncs once with the given options. The sandbox and the paths are filled in.
+pub async fn sync_once(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
     folder: &ProjectFolder,
     env: &Env,
-    wish: v1::SyncFolder,
+    options: v1::SyncFolder,
 ) -> anyhow::Result<v1::FolderSynced> {
-    send(Duration::ZERO, guest, request(found, folder, wish)?, env).await
+    send(Duration::ZERO, guest, request(found, folder, options)?, env).await
 }
 
-/// Sends a request to the daemon, and retries for `patience` while the sandbox is unreachable.
+/// Sends a request to the daemon, and retries for `retry_for` while the sandbox is unreachable.
 async fn send(
-    patience: Duration,
+    retry_for: Duration,
     guest: &Guest<'_>,
     request: v1::SyncFolder,
     env: &Env,
 ) -> anyhow::Result<v1::FolderSynced> {
-    let what = if request.after { "bringing changes back" } else { "bringing the folder in" };
+    let what = if request.after { "syncing changes back" } else { "syncing the folder" };
     let shown = env.printer.progress(what);
     let (begin, log_at) = (Instant::now(), Cell::new(LOG_AFTER));
-    // The daemon says something every few seconds.
-    let tell = |doing: String| {
-        let doing = format!("{what}: {}", human::printable(&doing));
+    // The daemon reports progress every few seconds.
+    let on_progress = |status: String| {
+        let status = format!("{what}: {}", human::printable(&status));
         let waited = begin.elapsed();
         if !std::io::stderr().is_terminal() && is_due(&log_at, waited) {
             let waited = human::duration(waited);
-            env.printer.warning(format!("this takes long, {waited} by now: {doing}"));
+            env.printer.warning(format!("still syncing after {waited}: {status}"));
         }
-        shown.set(doing);
+        shown.set(status);
     };
     let mut attempt = 1;
     loop {
-        match guest.daemon().sync(request.clone(), &tell).await {
-            // A daemon that died is started anew.
+        match guest.daemon().sync(request.clone(), &on_progress).await {
+            // The next attempt starts a new daemon.
             Err(OpenError::Daemon(error)) if attempt < ATTEMPTS => {
-                tracing::debug!(%error, attempt, "the daemon left");
+                tracing::debug!(%error, attempt, "the daemon exited");
                 attempt += 1;
             }
-            Err(OpenError::Refused(failure)) if failure.retry && begin.elapsed() < patience => {
-                tell(format!("{failure}, trying again"));
+            Err(OpenError::Refused(failure)) if failure.retry && begin.elapsed() < retry_for => {
+                on_progress(format!("{failure}, trying again"));
                 if let Verdict::Gone(error) = Box::pin(guest.verdict()).await {
                     return Err(error);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 attempt = 1;
             }
             done => return done.map(|(synced, _)| synced).map_err(open_failed),
@@ -253,7 +255,7 @@ async fn send(
     }
 }
 
-/// Whether a log is to be told now.
+/// Returns whether a progress line is due, and if so schedules the next one.
 fn is_due(log_at: &Cell<Duration>, waited: Duration) -> bool {
     let is_due = waited >= log_at.get();
     if is_due {
@@ -262,8 +264,8 @@ fn is_due(log_at: &Cell<Duration>, waited: Duration) -> bool {
     is_due
 }
 
-/// What did not pass must not be missed.
-fn say(synced: &v1::FolderSynced, env: &Env) {
+/// Prints a warning for each path that was not synced.
+fn report(synced: &v1::FolderSynced, env: &Env) {
     synced.lines.iter().for_each(|line| env.printer.warning(human::printable(line)));
 }
 
@@ -272,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_told_of_what_takes_long_and_ever_less_often() {
+    fn slow_barriers_are_logged_at_doubling_intervals() {
         let log_at = Cell::new(LOG_AFTER);
         let told = (0..60).filter(|second| is_due(&log_at, Duration::from_secs(*second)));
         assert_eq!(told.collect::<Vec<_>>(), [10, 20, 40]);

@@ -1,7 +1,7 @@
-//! Bytes between this machine and a guest, by way of the daemon: commands, terminals and connections.
+//! Streams between the client and a guest, through the daemon: commands, terminals and connections.
 //!
-//! The daemon and the node only splice; the two ends of every protocol here are `tow` and the
-//! guest agent. What a guest sends is checked here before it touches anything.
+//! The daemon and the node only splice streams; the endpoints of each protocol are `tow` and the
+//! guest agent. Everything a guest sends is validated before use.
 
 pub(crate) mod blocked;
 pub mod exec;

@@ -1,4 +1,4 @@
-//! Who is at the laptop: name, ids, home and shell, as the system's user database knows them.
+//! The local user: name, ids, home and shell, from the system's user database.
 
 use std::ffi::OsString;
 use std::fs;
@@ -12,14 +12,14 @@ use towline_sdk::env_vars;
 
 use crate::error::Failure;
 
-/// Longest name that an identity may have (`towline_link::identity::NAME_MAX`).
+/// Maximum length of an identity's name.
 const NAME_MAX: usize = towline_rpc::identity::NAME_MAX;
 
 /// Returns the user that runs `tow`.
 pub fn current() -> anyhow::Result<v1::User> {
     let uid = getuid().as_raw();
     let record = from_file(uid).or_else(|| from_name_service(uid)).ok_or_else(|| {
-        Failure::new(format!("the user database does not know uid {uid}"))
+        Failure::new(format!("uid {uid} is not in the user database"))
             .hint("run `tow` as a user that `getent passwd` lists, or use an image with --image")
     })?;
     let home = home_of_environment().map(|home| home.into_os_string().into_vec());
@@ -35,9 +35,9 @@ fn home_of_environment() -> Option<PathBuf> {
     env_vars::get(env_vars::HOME).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-/// Reads `--user`: `root`, or `UID[:GID]`; the guest knows what belongs to a number.
+/// Parses `--user`: `root` or `UID[:GID]`. The guest looks up the remaining fields.
 pub fn parse_typed(text: &str) -> Result<v1::User, String> {
-    let wrong = || format!("`{text}` is not a user: write root, or a number as UID[:GID]");
+    let wrong = || format!("`{text}` is not a user: use root, or a number as UID[:GID]");
     let (uid, gid) = text.split_once(':').unwrap_or((text, ""));
     let uid: u32 = if uid == "root" { 0 } else { uid.parse().map_err(|_| wrong())? };
     let gid = if gid.is_empty() { uid } else { gid.parse().map_err(|_| wrong())? };
@@ -49,7 +49,7 @@ pub fn home() -> Option<PathBuf> {
     home_of_environment().or_else(|| Some(PathBuf::from(OsString::from_vec(current().ok()?.home))))
 }
 
-/// Returns our name as an identity may hold it.
+/// Returns the user's name, sanitized for use in a certificate identity.
 pub fn identity_name() -> String {
     let name = current().map(|user| user.name).unwrap_or_default();
     let clean: String = name
@@ -67,7 +67,7 @@ fn from_file(uid: u32) -> Option<v1::User> {
     parse(&fs::read("/etc/passwd").ok()?, uid)
 }
 
-/// Directories such as LDAP are asked through `getent`, which knows how.
+/// Looks up the user with `getent`, which supports directories such as LDAP.
 fn from_name_service(uid: u32) -> Option<v1::User> {
     let output = Command::new("getent")
         .args(["passwd", &uid.to_string()])
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn typed_users_are_root_or_numbers() {
+    fn user_flag_accepts_root_or_numeric_ids() {
         assert_eq!(parse_typed("root").map(|user| (user.uid, user.gid)), Ok((0, 0)));
         assert_eq!(parse_typed("1000:7").map(|user| (user.uid, user.gid)), Ok((1000, 7)));
         assert!(

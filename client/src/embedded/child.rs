@@ -1,7 +1,7 @@
-//! One child process, started again with back-off whenever it ends, until told to stop.
+//! Runs one child process and restarts it with backoff until it is stopped.
 //!
-//! A child dies with the thread that started it (PR_SET_PDEATHSIG), so it must be started from the
-//! supervisor's main thread: these futures are polled there and never spawned.
+//! A child dies with the thread that started it (`PR_SET_PDEATHSIG`), so it must be started from
+//! the supervisor's main thread. These futures are polled on that thread and never spawned.
 #![expect(unsafe_code, reason = "PR_SET_PDEATHSIG has to be set between fork and exec")]
 
 use std::fs::File;
@@ -17,62 +17,65 @@ use rustix::process::{
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use towline_proto::backoff::Backoff;
 
-/// First and longest pause before a child is started again.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
-/// A child that lived this long was healthy: the next pause is the first one again.
+/// Initial delay before a restart.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum delay before a restart.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Uptime after which the backoff is reset.
 const HEALTHY_AFTER: Duration = Duration::from_secs(30);
-/// How long a child may take to stop when asked.
-const STOP_MAX: Duration = Duration::from_secs(10);
-/// A log is started anew (one old one is kept) beyond this size.
+/// Time that a child has to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Size above which a log is rotated. One old log is kept.
 const LOG_MAX: u64 = 16 << 20;
 
-/// What to run.
+/// The description of a child process.
 #[derive(Debug)]
 pub(super) struct Spec {
     pub(super) name: &'static str,
     pub(super) program: PathBuf,
     pub(super) config: PathBuf,
     pub(super) log: PathBuf,
-    /// Its stderr is ours instead of the log.
+    /// Whether the child's output goes to the supervisor's stderr instead of the log.
     pub(super) inherit_output: bool,
 }
 
-/// Tells children to stop.
+/// A channel that becomes `true` when the child should stop.
 pub(super) type Stopping = watch::Receiver<bool>;
 
-/// Keeps the child running; returns after it was told to stop and has. `ends` counts its ends.
+/// Keeps the child running until `stopping` is set and the child has exited. `exits` counts its
+/// unexpected exits.
 pub(super) async fn keep_running(
     spec: &Spec,
     mut stopping: Stopping,
-    ends: &watch::Sender<u32>,
+    exits: &watch::Sender<u32>,
 ) -> anyhow::Result<()> {
-    let mut pause = PAUSES.0;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         let started = Instant::now();
         let mut child = spawn(spec)?;
         tracing::info!(child = spec.name, pid = child.id(), "started");
         tokio::select! {
-            status = child.wait() => say_end(spec, status, ends),
+            status = child.wait() => record_exit(spec, status, exits),
             _ = stopping.wait_for(|stop| *stop) => return stop(spec, &mut child).await,
         }
         if started.elapsed() >= HEALTHY_AFTER {
-            pause = PAUSES.0;
+            backoff.reset();
         }
         tokio::select! {
-            () = sleep(pause) => {}
+            () = sleep(backoff.next_delay()) => {}
             _ = stopping.wait_for(|stop| *stop) => return Ok(()),
         }
-        pause = (pause * 2).min(PAUSES.1);
     }
 }
 
-fn say_end(spec: &Spec, status: io::Result<ExitStatus>, ends: &watch::Sender<u32>) {
+fn record_exit(spec: &Spec, status: io::Result<ExitStatus>, exits: &watch::Sender<u32>) {
     match status {
-        Ok(status) => tracing::warn!(child = spec.name, %status, "ended; starting it again"),
-        Err(error) => tracing::warn!(child = spec.name, %error, "lost; starting it again"),
+        Ok(status) => tracing::warn!(child = spec.name, %status, "exited; restarting it"),
+        Err(error) => tracing::warn!(child = spec.name, %error, "wait failed; restarting it"),
     }
-    ends.send_modify(|count| *count = count.saturating_add(1));
+    exits.send_modify(|count| *count = count.saturating_add(1));
 }
 
 fn spawn(spec: &Spec) -> anyhow::Result<Child> {
@@ -82,7 +85,7 @@ fn spawn(spec: &Spec) -> anyhow::Result<Child> {
         true => command.stdout(io::stderr()).stderr(Stdio::inherit()),
         false => {
             let log = open_log(&spec.log)?;
-            command.stdout(log.try_clone().context("sharing the log")?).stderr(log)
+            command.stdout(log.try_clone().context("duplicating the log's descriptor")?).stderr(log)
         }
     };
     let parent = getpid();
@@ -98,7 +101,7 @@ fn die_with(parent: Pid) -> io::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     match getppid() == Some(parent) {
         true => Ok(()),
-        // It died before the call above: nobody would tell us.
+        // The parent died before the call above, so the signal would never arrive.
         false => Err(io::ErrorKind::BrokenPipe.into()),
     }
 }
@@ -106,17 +109,17 @@ fn die_with(parent: Pid) -> io::Result<()> {
 async fn stop(spec: &Spec, child: &mut Child) -> anyhow::Result<()> {
     let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
-        // Not reaped yet, so the pid is still its.
+        // The child has not been reaped, so its pid cannot have been reused.
         let _ = kill_process(pid, Signal::TERM);
     }
-    if timeout(STOP_MAX, child.wait()).await.is_err() {
-        tracing::warn!(child = spec.name, "did not stop when asked; killing it");
+    if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+        tracing::warn!(child = spec.name, "did not exit after SIGTERM; killing it");
         child.kill().await.with_context(|| format!("killing {}", spec.name))?;
     }
     Ok(())
 }
 
-/// Opens a log for appending; one that grew too large is put aside first.
+/// Opens a log for appending, after rotating it if it is too large.
 pub(super) fn open_log(path: &Path) -> anyhow::Result<File> {
     let open = || -> io::Result<File> {
         if let Some(dir) = path.parent() {
@@ -130,7 +133,7 @@ pub(super) fn open_log(path: &Path) -> anyhow::Result<File> {
     open().with_context(|| format!("could not open the log `{}`", path.display()))
 }
 
-/// Returns the last lines of a log, for an error.
+/// Returns the last lines of a log, for use in an error message.
 pub(super) fn tail(path: &Path, lines: usize) -> String {
     const READ_MAX: u64 = 8 << 10;
     let read = || -> io::Result<String> {

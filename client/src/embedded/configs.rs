@@ -1,5 +1,5 @@
-//! Writes the two servers' configuration files. The port is chosen once and kept, so that
-//! certificates, contexts and nodes need not change when the cluster starts again.
+//! Writes the configuration files of the two servers. The port is chosen once and reused, so that
+//! certificates, contexts and nodes stay valid across restarts.
 
 use std::fs;
 use std::io;
@@ -43,16 +43,16 @@ struct NodeConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     guest_agent: Option<PathBuf>,
     #[serde(flatten)]
-    offers: Offers,
-    // A table: after all else.
+    resources: Resources,
+    // TOML tables must follow all plain values.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     egress: toml::Table,
 }
 
-/// What of this machine sandboxes may have together, and the disks of each, and how many guests wait;
-/// left out: the node agent's own choice.
+/// The node's total capacity, per-sandbox disk limits and number of ready guests. Unset fields use
+/// the node agent's defaults.
 #[derive(Debug, Default, Clone, Copy, Serialize)]
-struct Offers {
+struct Resources {
     #[serde(skip_serializing_if = "Option::is_none")]
     cpus: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -67,7 +67,7 @@ struct Offers {
     ready_guests: Option<u32>,
 }
 
-/// The part of a node's configuration that its user writes where there is no other operator.
+/// The part of the node's configuration that the user can set.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct UserNodeConfig {
@@ -78,15 +78,15 @@ struct UserNodeConfig {
     disk_iops: Option<u32>,
     ready_guests: Option<u32>,
     guest_ping_s: Option<u64>,
-    /// As the node agent reads it, which also checks it.
+    /// Passed through unchanged; the node agent validates it.
     #[serde(default)]
     egress: toml::Table,
 }
 
-/// Writes both files and returns where the control plane will listen.
+/// Writes both files and returns the control plane's listen address.
 pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     let listen =
-        kept_port(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
+        previous_address(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
     let member = MemberConfig { data_dir: layout.member(), listen, member_name: MEMBER.to_owned() };
     let accel = env_vars::get(env_vars::TOWLINE_ACCEL);
     let isolation_process = match env_vars::get(env_vars::TOWLINE_ISOLATION_PROCESS) {
@@ -112,7 +112,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         isolation_process,
         guest_ping_s: user.guest_ping_s,
         guest_agent: env_vars::get(env_vars::TOWLINE_GUEST_AGENT).map(PathBuf::from),
-        offers: Offers {
+        resources: Resources {
             cpus: user.cpus,
             memory_mib: user.memory_mib,
             disk_mib: user.disk_mib,
@@ -144,13 +144,13 @@ fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {
 }
 
 fn store(path: PathBuf, config: &impl Serialize) -> anyhow::Result<()> {
-    let text = toml::to_string_pretty(config).context("writing a server's configuration")?;
+    let text = toml::to_string_pretty(config).context("serializing a server's configuration")?;
     let text = format!("# Written by `tow up`; changes are overwritten.\n{text}");
     write_private(&path, text.as_bytes())
         .with_context(|| format!("could not write `{}`", path.display()))
 }
 
-fn kept_port(layout: &Layout) -> Option<SocketAddr> {
+fn previous_address(layout: &Layout) -> Option<SocketAddr> {
     let text = fs::read_to_string(layout.member_config()).ok()?;
     Some(toml::from_str::<MemberConfig>(&text).ok()?.listen)
 }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_user_allows_is_passed_on_and_nothing_else_is() {
+    fn user_settings_are_passed_on_and_unknown_keys_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout {
             data: dir.path().join("data"),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_is_kept_unless_somebody_took_it() {
+    fn the_port_is_reused_unless_it_is_taken() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout {
             data: dir.path().join("data"),

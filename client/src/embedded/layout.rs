@@ -1,4 +1,4 @@
-//! Where the embedded cluster's files are. Names only; whoever writes makes the folders.
+//! The paths of the embedded cluster's files. This module creates no directories.
 
 use std::path::PathBuf;
 
@@ -10,14 +10,14 @@ use towline_sdk::env_vars;
 pub struct Layout {
     /// `$XDG_DATA_HOME/towline`.
     pub data: PathBuf,
-    /// `$XDG_CONFIG_HOME/towline/embedded`: our certificate and key there.
+    /// `$XDG_CONFIG_HOME/towline/embedded`, which holds the user's certificate and key.
     pub keys: PathBuf,
-    /// Guest kernels and image layers.
+    /// The cache of guest kernels and image layers.
     pub cache: PathBuf,
 }
 
 impl Layout {
-    /// Returns the paths that the environment says.
+    /// Derives the paths from the environment.
     pub fn new() -> anyhow::Result<Self> {
         Ok(Self {
             data: env_vars::data_dir()?,
@@ -26,62 +26,66 @@ impl Layout {
         })
     }
 
-    /// The control plane member's data.
+    /// Returns the control plane's data directory.
     pub fn member(&self) -> PathBuf {
         self.data.join("member")
     }
 
-    /// The node agent's data.
+    /// Returns the node agent's data directory.
     pub fn node(&self) -> PathBuf {
         self.data.join("node")
     }
 
-    /// The control plane's socket for the owner of its data.
+    /// Returns the path of the control plane's admin socket.
     pub fn admin_socket(&self) -> PathBuf {
         self.member().join("admin.sock")
     }
 
-    /// Configuration of the member.
+    /// Returns the path of the control plane's generated configuration.
     pub fn member_config(&self) -> PathBuf {
         self.data.join("control-plane.toml")
     }
 
-    /// Configuration of the node agent.
+    /// Returns the path of the node agent's generated configuration.
     pub fn node_config(&self) -> PathBuf {
         self.data.join("node-agent.toml")
     }
 
-    /// What the user wants of the node agent: `[[egress.allow]]`. Only read.
+    /// Returns the path of the user's node settings, such as `[[egress.allow]]`. `tow` never writes
+    /// it.
     pub fn user_node_config(&self) -> PathBuf {
         self.keys.with_file_name("node-agent.toml")
     }
 
-    /// The node agent's join token.
+    /// Returns the path of the node agent's join token.
     pub fn node_token(&self) -> PathBuf {
         self.data.join("node.token")
     }
 
-    /// Held by the supervisor.
+    /// Returns the path of the supervisor's lock file.
     pub fn lock(&self) -> PathBuf {
         self.data.join("supervisor.lock")
     }
 
-    /// Exists after `tow down`, until the next start.
+    /// Returns the path of the marker that exists from `tow down` until the next start.
     pub fn down_mark(&self) -> PathBuf {
         towline_sdk::config::down_marker(&self.data)
     }
 
-    /// A log: `supervisor`, `control-plane` or `node-agent`.
+    /// Returns the path of a log: `supervisor`, `control-plane` or `node-agent`.
     pub fn log(&self, name: &str) -> PathBuf {
         self.data.join("log").join(format!("{name}.log"))
     }
 
-    /// A sibling of the running `tow`.
+    /// Returns the path of a binary in the same directory as the running `tow`.
     pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
-        let tow = std::env::current_exe().context("finding where `tow` itself is")?;
+        let tow = std::env::current_exe().context("locating the `tow` executable")?;
         let path = tow.with_file_name(name);
         if !path.is_file() {
-            let text = format!("`{}` is missing: it belongs beside `tow`", path.display());
+            let text = format!(
+                "`{}` is missing: it must be in the same directory as `tow`",
+                path.display()
+            );
             return Err(crate::error::Failure::new(text)
                 .hint("install all of Towline's binaries in one folder (`make build`)")
                 .into());

@@ -1,7 +1,7 @@
-//! Who supervises: a lock on a file that holds the supervisor's pid.
+//! The supervisor's lock: a locked file that contains its pid.
 //!
-//! The kernel gives the lock back when its holder dies, however it dies. A pid is used only while
-//! the lock is held by somebody, through a pidfd taken before that was checked again.
+//! The kernel releases the lock when its holder dies. To guard against pid reuse, a pidfd is opened
+//! first and the lock is then checked again.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -17,10 +17,10 @@ use towline_sdk::config::ensure_private_dir;
 
 /// The lock, held until dropped.
 #[derive(Debug)]
-pub(super) struct Lock(#[expect(dead_code, reason = "closing it gives the lock back")] File);
+pub(super) struct Lock(#[expect(dead_code, reason = "closing it releases the lock")] File);
 
 impl Lock {
-    /// Takes the lock; `None` when somebody else has it.
+    /// Takes the lock, or returns `None` if it is already held.
     pub(super) fn try_take(path: &Path) -> io::Result<Option<Self>> {
         let mut file = open(path)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -34,16 +34,16 @@ impl Lock {
     }
 }
 
-/// The running supervisor of another process.
+/// The supervisor process that holds the lock.
 #[derive(Debug)]
 pub struct Holder {
-    /// Its pid.
+    /// The supervisor's pid.
     pub pid: u32,
     fd: OwnedFd,
 }
 
 impl Holder {
-    /// Returns whoever holds the lock.
+    /// Returns the holder of the lock, if any.
     pub fn find(path: &Path) -> io::Result<Option<Self>> {
         let Some(pid) = read_held(path)? else { return Ok(None) };
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
@@ -53,20 +53,20 @@ impl Holder {
             Err(rustix::io::Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // The pid may have been another process's by the time it was opened.
+        // The pid may have been reused before the pidfd was opened.
         Ok((read_held(path)? == Some(pid)).then_some(Self { pid, fd }))
     }
 
-    /// Asks it to stop.
+    /// Sends SIGTERM to the supervisor.
     pub fn terminate(&self) -> io::Result<()> {
         Ok(pidfd_send_signal(&self.fd, Signal::TERM)?)
     }
 
-    /// Waits until it is gone; false when the time is over.
-    pub fn wait(&self, bound: Duration) -> io::Result<bool> {
-        let bound = Timespec::try_from(bound).map_err(io::Error::other)?;
+    /// Waits for the supervisor to exit. Returns `false` on timeout.
+    pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
+        let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
         let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
-        Ok(poll(&mut fds, Some(&bound))? > 0)
+        Ok(poll(&mut fds, Some(&timeout))? > 0)
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_holds_it_and_others_see_who() {
+    fn the_lock_is_exclusive_and_its_holder_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         assert!(Holder::find(&path).unwrap().is_none(), "no file, no holder");
@@ -108,7 +108,7 @@ mod tests {
         assert!(Lock::try_take(&path).unwrap().is_none());
         assert_eq!(Holder::find(&path).unwrap().unwrap().pid, std::process::id());
         drop(held);
-        assert!(Holder::find(&path).unwrap().is_none(), "a pid without a lock is nobody");
+        assert!(Holder::find(&path).unwrap().is_none(), "an unlocked file has no holder");
         assert!(Lock::try_take(&path).unwrap().is_some());
     }
 }

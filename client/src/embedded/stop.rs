@@ -1,4 +1,4 @@
-//! Takes the embedded cluster down: its sandboxes first (disks kept), then its processes.
+//! Stops the embedded cluster: first its sandboxes, whose disks are kept, then its processes.
 
 use std::time::Duration;
 
@@ -7,28 +7,28 @@ use towline_proto::v1;
 use towline_rpc::status::RpcError;
 use towline_sdk::session::new_key;
 
-use super::enrol::{self, Admin};
+use super::enroll::{self, Admin};
 use super::layout::Layout;
 use super::lock::Holder;
 use crate::error::Failure;
 use crate::output::Printer;
 
-/// Bound on the sandboxes' stopping.
-const SANDBOXES_MAX: Duration = Duration::from_secs(60);
-/// Bound on the supervisor's: each child has 10 s, one after the other.
-const SUPERVISOR_MAX: Duration = Duration::from_secs(30);
-const ASK_EVERY: Duration = Duration::from_millis(100);
+/// Timeout for stopping all sandboxes.
+const SANDBOXES_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for stopping the supervisor, whose children have 10 s each, in sequence.
+const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What was found and done.
+/// The result of [`stop`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stopped {
-    /// Nothing ran.
+    /// The cluster was not running.
     WasDown,
-    /// It is down now; so many sandboxes were stopped.
+    /// The cluster was stopped, along with this many sandboxes.
     Now(usize),
 }
 
-/// Stops the cluster if it runs.
+/// Stops the cluster if it is running.
 pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped> {
     let Some(holder) = Holder::find(&layout.lock())? else {
         return Ok(Stopped::WasDown);
@@ -42,9 +42,9 @@ pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped>
         }
     };
     progress.set("stopping the embedded cluster");
-    std::fs::write(layout.down_mark(), b"").context("writing down that it is down")?;
-    holder.terminate().context("asking the supervisor to stop")?;
-    let gone = tokio::task::spawn_blocking(move || holder.wait(SUPERVISOR_MAX)).await??;
+    std::fs::write(layout.down_mark(), b"").context("marking the cluster as down")?;
+    holder.terminate().context("signalling the supervisor")?;
+    let gone = tokio::task::spawn_blocking(move || holder.wait(SUPERVISOR_TIMEOUT)).await??;
     match gone {
         true => Ok(Stopped::Now(stopped)),
         false => Err(Failure::new("the supervisor did not stop within 30 s")
@@ -55,7 +55,7 @@ pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped>
 
 async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
     let stop = async {
-        let mut admin = enrol::connect(layout).await?;
+        let mut admin = enroll::connect(layout).await?;
         let wanted = list(&mut admin).await?;
         let running: Vec<_> = wanted.iter().filter(|s| s.desired().is_up()).collect();
         for sandbox in &running {
@@ -68,11 +68,11 @@ async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
             admin.set_desired(request).await.map_err(RpcError::from)?;
         }
         while list(&mut admin).await?.iter().any(has_vm) {
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(running.len())
     };
-    tokio::time::timeout(SANDBOXES_MAX, stop).await.context("not all stopped within 60 s")?
+    tokio::time::timeout(SANDBOXES_TIMEOUT, stop).await.context("timed out after 60 s")?
 }
 
 fn has_vm(sandbox: &v1::Sandbox) -> bool {
@@ -94,11 +94,11 @@ async fn list(admin: &mut Admin) -> anyhow::Result<Vec<v1::Sandbox>> {
     let mut page = Vec::new();
     loop {
         let request = v1::ListSandboxesRequest { page, ..Default::default() };
-        let answer = admin.list_sandboxes(request).await.map_err(RpcError::from)?.into_inner();
-        all.extend(answer.sandboxes);
-        if answer.next_page.is_empty() {
+        let response = admin.list_sandboxes(request).await.map_err(RpcError::from)?.into_inner();
+        all.extend(response.sandboxes);
+        if response.next_page.is_empty() {
             return Ok(all);
         }
-        page = answer.next_page;
+        page = response.next_page;
     }
 }

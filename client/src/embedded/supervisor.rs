@@ -1,7 +1,7 @@
-//! The supervisor: brings the cluster up in order, keeps it up, takes it down.
+//! The supervisor, which starts the cluster's processes in order, restarts them and stops them.
 //!
-//! Order: member, our identity and context, node token, node agent, node READY. Everything runs
-//! on one thread (see `child.rs`); every wait is bounded and says what it waits for.
+//! The order is: control plane, user identity and context, node token, node agent, node ready.
+//! Everything runs on one thread (see `child.rs`), and every wait has a timeout.
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -13,49 +13,49 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::child::{self, Spec, Stopping};
-use super::enrol::{self, Admin};
+use super::enroll::{self, Admin};
 use super::layout::Layout;
 use super::lock::Lock;
-use super::{configs, ready};
+use super::{configs, health};
 use crate::error::Failure;
 
-/// Bound on the control plane's first answer.
-const MEMBER_MAX: Duration = Duration::from_secs(30);
-/// Bound on the node's registration: it may probe KVM and fetch the guest kernel first.
-const NODE_MAX: Duration = Duration::from_secs(180);
-/// A child that ended this often before it ever answered will not answer.
-const ENDS_MAX: u32 = 3;
-/// Pause between two questions while waiting.
-const ASK_EVERY: Duration = Duration::from_millis(50);
-/// How often our certificate's age is looked at.
-const RENEW_EVERY: Duration = Duration::from_secs(600);
+/// Timeout for the control plane's first response.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the node's registration. It may first probe KVM and download the guest kernel.
+const NODE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Number of exits before readiness after which startup fails.
+const EXITS_MAX: u32 = 3;
+/// Interval of readiness checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval of checks whether the user's certificate needs renewal.
+const RENEW_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Tells whoever started us how it goes.
+/// Reports startup progress to the parent process.
 #[derive(Debug)]
 pub struct Reporter {
-    /// One line per step on stdout, for the `tow` that waits; else nothing.
+    /// Whether to write one line per step to stdout, for a waiting `tow`.
     pub to_stdout: bool,
 }
 
 impl Reporter {
     fn line(&self, line: &str) {
         if self.to_stdout {
-            // Whoever started us may be gone: the cluster is wanted all the same.
+            // Ignore errors: the cluster keeps running if the parent has exited.
             let mut out = io::stdout().lock();
             let _ = writeln!(out, "{line}").and_then(|()| out.flush());
         }
     }
 
-    /// Another supervisor was faster.
+    /// Reports that another supervisor holds the lock.
     pub fn other(&self) {
         self.line("other");
     }
 
-    /// It came to nothing.
+    /// Reports that startup failed.
     pub fn failed(&self, error: &anyhow::Error) {
         let hint = crate::error::hint(error).unwrap_or_default();
-        let told = serde_json::json!({ "text": format!("{error:#}"), "hint": hint });
-        self.line(&format!("failed {told}"));
+        let reported = serde_json::json!({ "text": format!("{error:#}"), "hint": hint });
+        self.line(&format!("failed {reported}"));
     }
 
     fn step(&self, text: &str) {
@@ -64,8 +64,8 @@ impl Reporter {
     }
 }
 
-/// Runs the cluster until a signal. `verbose` shows the children's logs on our stderr. Returns
-/// false when another supervisor is at work already.
+/// Runs the cluster until a termination signal arrives. With `verbose`, the children log to stderr.
+/// Returns `false` if another supervisor is already running.
 pub async fn supervise(
     layout: &Layout,
     reporter: &Reporter,
@@ -82,23 +82,23 @@ pub async fn supervise(
     let node = spec(layout, "node-agent", "towline-node-agent", verbose)?;
     let (stop_node, node_stopping) = watch::channel(false);
     let (stop_member, member_stopping) = watch::channel(false);
-    let (member_ends, node_ends) = (watch::Sender::new(0), watch::Sender::new(0));
+    let (member_exits, node_exits) = (watch::Sender::new(0), watch::Sender::new(0));
 
-    let members = child::keep_running(&member, member_stopping, &member_ends);
-    let ends = (&member_ends, &node_ends);
+    let members = child::keep_running(&member, member_stopping, &member_exits);
+    let exits = (&member_exits, &node_exits);
     let work = async {
         let mut signals = Signals::listen()?;
-        let node = run_node(layout, reporter, &node, listen, node_stopping, on_ready, ends);
+        let node = run_node(layout, reporter, &node, listen, node_stopping, on_ready, exits);
         let mut node = std::pin::pin!(node);
         let done = tokio::select! {
             done = &mut node => done,
             () = signals.any() => {
                 let _ = stop_node.send(true);
-                // A second signal is somebody in a hurry.
+                // A second signal skips the node agent's graceful shutdown.
                 tokio::select! { done = node => done, () = signals.any() => Ok(()) }
             }
         };
-        // The member last: the node agent reports to it until it is gone.
+        // Stop the control plane last, because the node agent reports to it until it exits.
         let _ = stop_member.send(true);
         done
     };
@@ -112,40 +112,40 @@ async fn run_node(
     listen: SocketAddr,
     mut stopping: Stopping,
     on_ready: impl FnOnce(),
-    (member_ends, node_ends): (&watch::Sender<u32>, &watch::Sender<u32>),
+    (member_exits, node_exits): (&watch::Sender<u32>, &watch::Sender<u32>),
 ) -> anyhow::Result<()> {
     reporter.step("starting the control plane");
     let mut admin = tokio::select! {
-        admin = prepare(layout, listen, member_ends) => admin?,
+        admin = prepare(layout, listen, member_exits) => admin?,
         _ = stopping.wait_for(|stop| *stop) => return Ok(()),
     };
     reporter.step("starting the node agent");
     let watching = async {
-        wait_node(layout, &mut admin, node_ends, reporter).await?;
+        wait_node(layout, &mut admin, node_exits, reporter).await?;
         reporter.line("ready");
         on_ready();
         loop {
-            sleep(RENEW_EVERY).await;
-            if let Err(error) = enrol::ensure_user(&mut admin, layout, &listen.to_string()).await {
+            sleep(RENEW_INTERVAL).await;
+            if let Err(error) = enroll::ensure_user(&mut admin, layout, &listen.to_string()).await {
                 tracing::warn!(%error, "could not renew the user's certificate; trying again");
             }
         }
     };
     tokio::select! {
-        kept = child::keep_running(node, stopping, node_ends) => kept,
+        result = child::keep_running(node, stopping, node_exits) => result,
         failed = watching => failed,
     }
 }
 
-/// What the node agent needs before it can start.
+/// Waits for the control plane, enrolls the user and writes the node agent's join token.
 async fn prepare(
     layout: &Layout,
     listen: SocketAddr,
-    ends: &watch::Sender<u32>,
+    exits: &watch::Sender<u32>,
 ) -> anyhow::Result<Admin> {
-    let mut admin = wait_member(layout, ends).await?;
-    enrol::ensure_user(&mut admin, layout, &listen.to_string()).await?;
-    enrol::write_node_token(&mut admin, layout).await?;
+    let mut admin = wait_member(layout, exits).await?;
+    enroll::ensure_user(&mut admin, layout, &listen.to_string()).await?;
+    enroll::write_node_token(&mut admin, layout).await?;
     Ok(admin)
 }
 
@@ -163,59 +163,59 @@ fn spec(layout: &Layout, name: &'static str, program: &str, verbose: bool) -> an
     })
 }
 
-async fn wait_member(layout: &Layout, ends: &watch::Sender<u32>) -> anyhow::Result<Admin> {
-    let deadline = Instant::now() + MEMBER_MAX;
+async fn wait_member(layout: &Layout, exits: &watch::Sender<u32>) -> anyhow::Result<Admin> {
+    let deadline = Instant::now() + MEMBER_TIMEOUT;
     loop {
-        let error = match enrol::connect(layout).await {
-            Ok(mut admin) => match ready::ask(&mut admin).await {
+        let error = match enroll::connect(layout).await {
+            Ok(mut admin) => match health::query(&mut admin).await {
                 Ok(_) => return Ok(admin),
                 Err(error) => error,
             },
             Err(error) => error,
         };
-        give_up_after(deadline, ends, layout, "control-plane", error)?;
-        sleep(ASK_EVERY).await;
+        check_startup(deadline, exits, layout, "control-plane", error)?;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn wait_node(
     layout: &Layout,
     admin: &mut Admin,
-    ends: &watch::Sender<u32>,
+    exits: &watch::Sender<u32>,
     reporter: &Reporter,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
-    let mut told = false;
+    let mut reported = false;
     loop {
-        let error = match ready::ask(admin).await {
+        let error = match health::query(admin).await {
             Ok(health) if health.is_ready() => return Ok(()),
             Ok(_) => anyhow::anyhow!("the node has not registered yet"),
             Err(error) => error,
         };
-        give_up_after(began + NODE_MAX, ends, layout, "node-agent", error)?;
-        if !told && began.elapsed() > Duration::from_secs(3) {
-            reporter.step("waiting for the node (the first time it fetches the guest's kernel)");
-            told = true;
+        check_startup(began + NODE_TIMEOUT, exits, layout, "node-agent", error)?;
+        if !reported && began.elapsed() > Duration::from_secs(3) {
+            reporter.step("waiting for the node (it downloads the guest kernel on first use)");
+            reported = true;
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn give_up_after(
+fn check_startup(
     deadline: Instant,
-    ends: &watch::Sender<u32>,
+    exits: &watch::Sender<u32>,
     layout: &Layout,
     name: &str,
     error: anyhow::Error,
 ) -> anyhow::Result<()> {
-    let ended = *ends.borrow();
-    if ended < ENDS_MAX && Instant::now() < deadline {
+    let ended = *exits.borrow();
+    if ended < EXITS_MAX && Instant::now() < deadline {
         return Ok(());
     }
     let log = layout.log(name);
-    let what = match ended < ENDS_MAX {
+    let what = match ended < EXITS_MAX {
         true => "did not become ready in time",
-        false => "ends as soon as it is started",
+        false => "exits immediately after starting",
     };
     let tail = child::tail(&log, 3);
     let failure = Failure::new(format!("the embedded cluster's {name} {what}"))
@@ -227,12 +227,12 @@ fn give_up_after(
     .into())
 }
 
-/// What stops a supervisor.
+/// The signals that stop the supervisor.
 struct Signals([tokio::signal::unix::Signal; 3]);
 
 impl Signals {
     fn listen() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("listening to signals");
+        let listen = |kind| signal(kind).context("installing signal handlers");
         Ok(Self([
             listen(SignalKind::interrupt())?,
             listen(SignalKind::terminate())?,

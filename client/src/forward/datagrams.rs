@@ -1,8 +1,8 @@
-//! A UDP port of this machine's loopback for the sandbox: each sender there is a flow with a socket of its
-//! own here, so that what the service says finds its way back. Flows outlive a broken stream.
+//! Reverse forwarding of one UDP port. Each sender in the sandbox is a flow with its own local
+//! socket, so that replies reach the right sender. Flows survive a broken stream.
 //!
-//! The guest names its senders and nothing else: whatever it says goes to the one port. What cannot be
-//! carried is lost, as on any way.
+//! The guest only labels its senders; every datagram goes to the one configured port. Datagrams
+//! that cannot be delivered are dropped.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,23 +18,23 @@ use towline_proto::limits::DATAGRAM_MAX;
 use towline_proto::v1::ForwardDatagram;
 use towline_streams::{FrameReader, FrameWriter, Loopback};
 
-/// Flows of one port. Beyond them the one ends whose sender was silent longest.
+/// Maximum number of flows per port. At the limit, the least recently used flow is evicted.
 const FLOWS_MAX: usize = 256;
-/// Silence after which a flow is forgotten, as NATs do.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Answers of all flows that wait for the link; more wait in the sockets.
-const ANSWERS_MAX: usize = 16;
+/// Idle time after which a flow expires, as in a NAT.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Replies of all flows that are queued for the stream. Further replies wait in the socket buffers.
+const REPLY_QUEUE: usize = 16;
 
-/// One port.
+/// The forwarder of one UDP port.
 pub(super) struct Datagrams {
     flows: Flows,
-    answers: mpsc::Receiver<ForwardDatagram>,
+    replies: mpsc::Receiver<ForwardDatagram>,
 }
 
 struct Flows {
     port: u16,
     by_peer: BTreeMap<SocketAddr, Flow>,
-    answer: mpsc::Sender<ForwardDatagram>,
+    reply: mpsc::Sender<ForwardDatagram>,
     tasks: JoinSet<()>,
 }
 
@@ -46,58 +46,58 @@ struct Flow {
 
 impl Datagrams {
     pub(super) fn new(port: u16) -> Self {
-        let (answer, answers) = mpsc::channel(ANSWERS_MAX);
-        let flows = Flows { port, by_peer: BTreeMap::new(), answer, tasks: JoinSet::new() };
-        Self { flows, answers }
+        let (reply, replies) = mpsc::channel(REPLY_QUEUE);
+        let flows = Flows { port, by_peer: BTreeMap::new(), reply, tasks: JoinSet::new() };
+        Self { flows, replies }
     }
 
-    /// Carries datagrams until the stream ends.
+    /// Forwards datagrams until the stream ends.
     pub(super) async fn carry(
         &mut self,
         reader: &mut FrameReader<impl AsyncRead + Unpin>,
         writer: &mut FrameWriter<impl AsyncWrite + Unpin>,
     ) {
-        let hear = async {
+        let inbound = async {
             while let Ok(Some(frame)) = reader.next().await {
                 if frame.is(FrameKind::ForwardDatagram)
                     && let Ok(ForwardDatagram { peer, payload }) = frame.decode()
                     && let Ok(peer) = peer.parse()
                     && payload.len() <= DATAGRAM_MAX
                 {
-                    // A flow that has just ended loses it.
-                    let _ = self.flows.of(peer).send(payload.into()).await;
+                    // The datagram is dropped if its flow has just ended.
+                    let _ = self.flows.sender_for(peer).send(payload.into()).await;
                 }
             }
         };
-        let say = async {
-            while let Some(answer) = self.answers.recv().await
-                && writer.send_message(FrameKind::ForwardDatagram, &answer).await.is_ok()
+        let outbound = async {
+            while let Some(reply) = self.replies.recv().await
+                && writer.send_message(FrameKind::ForwardDatagram, &reply).await.is_ok()
             {
             }
         };
         tokio::select! {
-            () = hear => {}
-            () = say => {}
+            () = inbound => {}
+            () = outbound => {}
         }
     }
 }
 
 impl Flows {
-    /// Where a sender's datagrams go.
-    fn of(&mut self, peer: SocketAddr) -> &mpsc::Sender<Bytes> {
+    /// Returns the queue of a sender's flow, creating the flow if necessary.
+    fn sender_for(&mut self, peer: SocketAddr) -> &mpsc::Sender<Bytes> {
         if self.by_peer.get(&peer).is_none_or(|flow| flow.send.is_closed()) {
-            self.make_room();
+            self.evict();
         }
         let flow = self.by_peer.entry(peer).or_insert_with(|| {
             let (send, sent) = mpsc::channel(1);
-            let task = self.tasks.spawn(flow(self.port, peer, sent, self.answer.clone()));
+            let task = self.tasks.spawn(flow(self.port, peer, sent, self.reply.clone()));
             Flow { send, used: Instant::now(), task }
         });
         flow.used = Instant::now();
         &flow.send
     }
 
-    fn make_room(&mut self) {
+    fn evict(&mut self) {
         while self.tasks.try_join_next().is_some() {}
         self.by_peer.retain(|_, flow| !flow.send.is_closed());
         if self.by_peer.len() >= FLOWS_MAX
@@ -113,23 +113,26 @@ async fn flow(
     port: u16,
     peer: SocketAddr,
     mut sent: mpsc::Receiver<Bytes>,
-    answer: mpsc::Sender<ForwardDatagram>,
+    reply: mpsc::Sender<ForwardDatagram>,
 ) {
     let mut service = match Loopback::connect(port) {
         Ok(service) => service,
-        Err(error) => return tracing::debug!(%error, port, "datagrams lost"),
+        Err(error) => {
+            return tracing::debug!(%error, port, "could not open a socket; dropping datagrams");
+        }
     };
-    let mut heard = None;
+    let mut pending = None;
     loop {
-        // All branches are cancel-safe. An answer that waits for the link holds up nothing that comes.
+        // All branches are cancel-safe. A reply that waits for the stream does not block incoming
+        // datagrams.
         tokio::select! {
             Some(datagram) = sent.recv() => service.send(datagram),
-            payload = service.receive(), if heard.is_none() => heard = Some(payload),
-            Ok(room) = answer.reserve(), if heard.is_some() => {
-                let payload = heard.take().unwrap_or_default();
+            payload = service.receive(), if pending.is_none() => pending = Some(payload),
+            Ok(room) = reply.reserve(), if pending.is_some() => {
+                let payload = pending.take().unwrap_or_default();
                 room.send(ForwardDatagram { peer: peer.to_string(), payload });
             }
-            () = sleep(IDLE_MAX) => return,
+            () = sleep(IDLE_TIMEOUT) => return,
         }
     }
 }
@@ -141,20 +144,26 @@ mod tests {
 
     use super::*;
 
-    /// Has these senders ask a service over one stream; returns who each was to the service.
-    async fn ask(port: &mut Datagrams, service: &UdpSocket, peers: &[String]) -> Vec<SocketAddr> {
-        let [(mut reader, mut writer), (mut hears, mut says)] = <[_; 2]>::from(duplex(1 << 20))
-            .map(split)
-            .map(|(read, write)| (FrameReader::new(read), FrameWriter::new(write)));
+    /// Sends a datagram from each peer over one stream. Returns the source addresses that the
+    /// service saw.
+    async fn round_trip(
+        port: &mut Datagrams,
+        service: &UdpSocket,
+        peers: &[String],
+    ) -> Vec<SocketAddr> {
+        let [(mut reader, mut writer), (mut guest_reader, mut guest_writer)] =
+            <[_; 2]>::from(duplex(1 << 20))
+                .map(split)
+                .map(|(read, write)| (FrameReader::new(read), FrameWriter::new(write)));
         let guest = async move {
             let mut seen = Vec::new();
             for peer in peers {
                 let mut datagram = ForwardDatagram { peer: peer.clone(), payload: b"?".to_vec() };
-                says.send_message(FrameKind::ForwardDatagram, &datagram).await.unwrap();
+                guest_writer.send_message(FrameKind::ForwardDatagram, &datagram).await.unwrap();
                 let (_, from) = service.recv_from(&mut [0; 8]).await.unwrap();
                 datagram.payload = b"!".to_vec();
                 service.send_to(&datagram.payload, from).await.unwrap();
-                assert_eq!(hears.next().await.unwrap().unwrap().decode(), Ok(datagram));
+                assert_eq!(guest_reader.next().await.unwrap().unwrap().decode(), Ok(datagram));
                 seen.push(from);
             }
             seen
@@ -163,14 +172,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn senders_stay_who_they_are_over_streams_and_are_bounded() {
+    async fn flows_survive_a_new_stream_and_are_bounded() {
         let service = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut port = Datagrams::new(service.local_addr().unwrap().port());
-        // Whatever address the guest names, it is only a name.
+        // The peer address is only a label; nothing is sent to it.
         let peers: Vec<_> = (1..FLOWS_MAX * 2).map(|port| format!("192.0.2.1:{port}")).collect();
-        let seen = ask(&mut port, &service, &peers[..2]).await;
+        let seen = round_trip(&mut port, &service, &peers[..2]).await;
         assert_ne!(seen[0], seen[1]);
-        assert_eq!(ask(&mut port, &service, &peers).await[..2], seen);
+        assert_eq!(round_trip(&mut port, &service, &peers).await[..2], seen);
         assert_eq!(port.flows.by_peer.len(), FLOWS_MAX);
     }
 }

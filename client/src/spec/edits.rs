@@ -1,7 +1,7 @@
-//! Which edit of `towline.toml` an existing sandbox does not satisfy.
+//! Finds the edits of `towline.toml` that an existing sandbox does not satisfy.
 //!
-//! Pure. Only keys that differ from the file as it was applied count: a flag, `tow resize` or
-//! `tow ttl` may have given the sandbox other values than an unedited file has.
+//! Performs no IO. Only keys that differ from the last applied file count, because a flag, `tow
+//! resize` or `tow ttl` may have given the sandbox values that differ from an unedited file.
 
 use towline_proto::{limits, v1};
 use towline_sdk::human;
@@ -22,11 +22,11 @@ pub(crate) struct Mismatch {
     pub(crate) actual: String,
     /// The file's value; `None` if the key was removed.
     pub(crate) wanted: Option<String>,
-    /// A flag of this command takes precedence over the key.
+    /// Whether a flag of this command takes precedence over the key.
     pub(crate) is_overridden: bool,
 }
 
-/// One key that is fixed when a sandbox is created. Values are in the form that people read.
+/// A key that is fixed when a sandbox is created. Values are formatted for display.
 struct Key {
     name: &'static str,
     in_file: Option<String>,
@@ -99,7 +99,7 @@ fn keys(
     };
     Ok(vec![
         key("policy", policy.is_some(), flags.policy.is_some(), |it| or(&it.policy, "public")),
-        key("image", image.is_some(), flags.users_image().is_some(), |it| {
+        key("image", image.is_some(), flags.explicit_image().is_some(), |it| {
             or(&json::image(it), LOCAL)
         }),
         key("shape.cpus", cpus.is_some(), flags.cpus.is_some(), |it| shape(it).cpus.to_string()),
@@ -132,7 +132,7 @@ fn or(value: &str, default: &str) -> String {
     human::printable(if value.is_empty() { default } else { value })
 }
 
-/// The shape with defaults in place of zeros.
+/// Returns the shape with defaults in place of zeros.
 fn shape(spec: &v1::SandboxSpec) -> v1::Shape {
     let shape = spec.shape.unwrap_or_default();
     let or = |value, default| if value == 0 { default } else { value };
@@ -144,8 +144,8 @@ fn shape(spec: &v1::SandboxSpec) -> v1::Shape {
     }
 }
 
-/// Variables that the sandbox got from `[env]` at its creation and that the file no longer has. A
-/// command can override such a variable, but not unset it.
+/// Returns the variables that the sandbox got from `[env]` at its creation and that the file no
+/// longer has. A command can override such a variable, but not unset it.
 fn removed_variables(
     applied: &FolderConfig,
     now: &FolderConfig,
@@ -181,7 +181,7 @@ fn removed_variables(
 mod tests {
     use super::*;
 
-    /// For each key a line with a value that is not the default, and one with another value.
+    /// Each key with a non-default value and a second, different value.
     const LINES: [(&str, &str, &str); 10] = [
         ("policy", "'none'", "'public'"),
         ("image", "'a:1'", "'a:2'"),
@@ -195,7 +195,8 @@ mod tests {
         ("priority", "'low'", "'normal'"),
     ];
 
-    /// The keys that are refused if a sandbox is created with `flags`, and the file is then edited.
+    /// Returns the keys that are rejected if a sandbox is created with `flags` and the file is then
+    /// edited.
     fn refused(flags: &SpecArgs, before: &str, after: &str) -> Vec<String> {
         let [before, after] = [before, after].map(|text| toml::from_str(text).unwrap());
         let spec = flags.to_spec(None, &before).unwrap();

@@ -1,7 +1,8 @@
-//! A fork's folder: a private copy that syncs only on request, and then once.
+//! Sync for forks. A fork's folder is a private copy that syncs only on request, one time per
+//! request.
 //!
 //! The fork inherits its source's sync state, so that a later [`merge`] knows which side changed a
-//! file. A marker in its state directory tells the daemon to keep no session for it.
+//! file. A marker in its state directory prevents the daemon from keeping a session for it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +11,6 @@ use std::{fs, io};
 use anyhow::Context as _;
 use towline_proto::v1;
 use towline_sdk::config::write_private;
-use towline_sync;
 
 use crate::env::Env;
 use crate::error::Failure;
@@ -22,16 +22,16 @@ use crate::{applied_config, sandbox};
 const INHERITED: [&str; 2] = [SYNC_STATE, applied_config::FILE];
 const SYNC_STATE: &str = "state";
 
-/// An empty file in the state directory of a sandbox that `tow run --no-sync` made.
+/// An empty marker file in the state directory of a sandbox created by `tow run --no-sync`.
 const NO_SYNC_MARKER: &str = "no-sync";
 
-/// Whether a sandbox is a fork. The marker also covers one whose origin a recovery has lost.
+/// Whether a sandbox is a fork. The marker also covers a fork whose origin was lost in a recovery.
 pub fn is_fork(found: &v1::Sandbox) -> bool {
     found.forked_from.is_some()
         || towline_sync::state_directory(&found.id).is_ok_and(|state| towline_sync::is_fork(&state))
 }
 
-/// Notes that a sandbox was made without the folder's files, so that forking it uploads none.
+/// Records that a sandbox was created without the folder's files, so that forking it uploads none.
 pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> anyhow::Result<()> {
     write(&towline_sync::state_directory(&found.id)?.join(NO_SYNC_MARKER), b"")
 }
@@ -40,7 +40,7 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))
 }
 
-/// The error for an attempt to sync a fork in any other way than [`merge`].
+/// Returns the error for an attempt to sync a fork other than through [`merge`].
 pub(super) fn refusal(found: &v1::Sandbox) -> Failure {
     let name = sandbox::name(found);
     Failure::new(format!(
@@ -55,22 +55,22 @@ pub async fn merge(
     fork: &v1::Sandbox,
     folder: &ProjectFolder,
     env: &Env,
-    wish: v1::SyncFolder,
+    options: v1::SyncFolder,
 ) -> anyhow::Result<v1::FolderSynced> {
     towline_sync::mark_fork(&towline_sync::state_directory(&fork.id)?)?;
     // This also replaces a daemon of an older version, which would ignore the marker.
     let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
     super::send(Duration::ZERO, guest, super::address(fork, folder, end)?, env).await?;
-    super::send(Duration::ZERO, guest, super::address(fork, folder, wish)?, env).await
+    super::send(Duration::ZERO, guest, super::address(fork, folder, options)?, env).await
 }
 
-/// The state of a source sandbox, read before it is forked: a state that is older than the fork
-/// can cause a conflict, a newer one would undo edits.
+/// The sync state of a source sandbox, read before it is forked. State that is older than the fork
+/// can cause a conflict, but newer state would undo edits.
 #[derive(Debug)]
 pub struct Inheritance(Vec<(&'static str, Vec<u8>)>);
 
 impl Inheritance {
-    /// Brings the folder's latest edits into the source, then reads its state.
+    /// Syncs the folder's latest edits to the source, then reads its state.
     pub async fn after_sync(
         guest: &Guest<'_>,
         source: &v1::Sandbox,
@@ -84,10 +84,10 @@ impl Inheritance {
         }
         // The daemon saves the state when it ends a session.
         let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
-        super::ask(guest, source, folder, env, end).await?;
+        super::sync_once(guest, source, folder, env, end).await?;
         let inheritance = Self::read(source);
         let resume = v1::SyncFolder { keep: true, ..v1::SyncFolder::default() };
-        super::ask(guest, source, folder, env, resume).await?;
+        super::sync_once(guest, source, folder, env, resume).await?;
         inheritance
     }
 

@@ -1,18 +1,25 @@
-//! A command in a guest that outlives every hop between it and us.
+//! Resumable command execution: the command survives the failure of any hop between client and
+//! guest.
 //!
-//! `client.rs` decides (offsets, acknowledgements, resume; no IO), `away.rs` how long a link is waited
-//! for, `driver.rs` carries (streams, signals, time), `stdin.rs` and `output.rs` touch our own
-//! descriptors. Whatever breaks in between, each byte of input and output passes exactly once.
+//! The SDK's `ExecClient` tracks offsets and acknowledgements without IO. `driver.rs` runs it over
+//! streams, signals and timers, `outage.rs` holds the reconnection policy, and `stdin.rs` and
+//! `output.rs` do the local IO. Each byte of input and output is delivered exactly once.
 
-mod away;
 mod detach;
+mod dialer;
 mod driver;
+mod outage;
+mod outcome;
 mod output;
 mod signals;
 mod stdin;
 
-pub use away::patience;
-pub use driver::{DialError, Dialer, Ended, Fate, Io, Verdict, Wire, follow, run};
+pub use dialer::{DialError, Dialer, ExecStream, Verdict};
+pub use driver::{Io, follow, run};
+pub use outage::reconnect_timeout;
+pub use outcome::{CommandState, Ended};
 
 #[doc(hidden)]
 pub use crate::compat::exec::*;
+#[doc(hidden)]
+pub use crate::compat::exec_driver::*;

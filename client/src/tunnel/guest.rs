@@ -1,7 +1,7 @@
-//! Streams to one sandbox through the daemon, and what to make of it when they break.
+//! Opens streams to one sandbox through the daemon, and diagnoses their failures.
 //!
-//! Leaves tickets and links to the daemon. The control plane is asked only when something is
-//! wrong, so that a plain exec costs no call.
+//! The daemon handles tickets and links. This module queries the control plane only after a
+//! failure, so a successful exec makes no RPC.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -17,39 +17,39 @@ use towline_sdk::transport::{OpenedStream, TransportError};
 
 use towline_sdk::transport::Transport;
 
-use super::exec::{DialError, Dialer, Verdict, Wire};
+use super::exec::{DialError, Dialer, ExecStream, Verdict};
 use crate::cluster::{self, Cluster, Start};
 use crate::env::Env;
 use crate::error::Failure;
 use crate::output::json;
 use crate::sandbox;
 
-/// Bound on asking the control plane about a sandbox.
-const RECORD_MAX: Duration = Duration::from_secs(3);
-/// The same after a stream broke: where nobody answers, the link is not tried again meanwhile.
-const VERDICT_MAX: Duration = Duration::from_secs(1);
+/// Timeout for fetching a sandbox's record.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shorter timeout after a stream broke, because the query delays reconnection.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often, and how far apart, the record is looked at for what the node has just reported.
-const REPORT_LOOKS: u32 = 10;
-const REPORT_PAUSE: Duration = Duration::from_millis(150);
+/// Number and interval of polls for a state change that the node has just reported.
+const REPORT_POLLS: u32 = 10;
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Bound on asking for news after a command that failed: nobody waits for them.
-const NEWS_MAX: Duration = Duration::from_secs(1);
+/// Timeout for the optional query for a status reason after a command failed.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One sandbox, by what was typed or by its record.
+/// A handle for opening streams to one sandbox.
 #[derive(Debug)]
 pub struct Guest<'a> {
     env: &'a Env,
     daemon: DaemonClient,
     sandbox: v1::OpenSandboxStream,
-    /// Whom the name meant when a stream was first opened. Later ones need no control plane then, and never go
-    /// to another sandbox that has the name by now.
+    /// The id that the name resolved to for the first stream. Later streams need no lookup, and
+    /// never reach another sandbox that has since taken the name.
     found: OnceCell<SandboxId>,
     cluster: OnceCell<Cluster>,
 }
 
 impl<'a> Guest<'a> {
-    /// A sandbox by name or id as typed; starts the embedded cluster if it should run.
+    /// Creates a handle from a name or id. Starts the embedded cluster if it should be running.
     pub async fn named(env: &'a Env, text: &str) -> anyhow::Result<Self> {
         use v1::get_sandbox_request::Which;
         let sandbox = match towline_sdk::sandboxes::selector(text).which {
@@ -62,7 +62,7 @@ impl<'a> Guest<'a> {
         Self::new(env, &context, sandbox)
     }
 
-    /// A sandbox that was found already.
+    /// Creates a handle from a sandbox's record.
     pub fn of(env: &'a Env, cluster: Cluster, found: &v1::Sandbox) -> anyhow::Result<Self> {
         let (sandbox_id, sandbox_name) = (found.id.clone(), sandbox::name(found));
         let sandbox = v1::OpenSandboxStream { sandbox_id, sandbox_name, ..Default::default() };
@@ -70,12 +70,12 @@ impl<'a> Guest<'a> {
         Ok(Self { cluster: OnceCell::new_with(Some(cluster)), ..guest })
     }
 
-    /// A node's image store instead of a sandbox.
+    /// Creates a handle for the image store of any node instead of a sandbox.
     pub fn image_store(env: &'a Env, context: &str) -> anyhow::Result<Self> {
         Self::new(env, context, v1::OpenSandboxStream::default())
     }
 
-    /// The image store of one node.
+    /// Creates a handle for the image store of a specific node.
     pub fn image_store_of(env: &'a Env, context: &str, node_id: Vec<u8>) -> anyhow::Result<Self> {
         Self::new(env, context, v1::OpenSandboxStream { node_id, ..Default::default() })
     }
@@ -85,12 +85,12 @@ impl<'a> Guest<'a> {
         Ok(Self { env, daemon, sandbox, found: OnceCell::new(), cluster: OnceCell::new() })
     }
 
-    /// The daemon that carries the streams.
+    /// Returns the client of the daemon that carries the streams.
     pub fn daemon(&self) -> &DaemonClient {
         &self.daemon
     }
 
-    /// What the sandbox is called: its name, or the id by which it was asked for.
+    /// Returns the sandbox's name, or its id if it was selected by id.
     pub fn name(&self) -> String {
         match self.sandbox.sandbox_name.is_empty() {
             true => json::id_text::<SandboxId>(&self.sandbox.sandbox_id),
@@ -115,12 +115,12 @@ impl<'a> Guest<'a> {
         which
     }
 
-    /// What opens streams to the same sandbox for a task of its own.
+    /// Returns an owned handle to the same sandbox, for use in another task.
     pub fn opener(&self) -> Opener {
         Opener { daemon: self.daemon.clone(), sandbox: self.which() }
     }
 
-    /// Opens a stream to a node's image store with a ticket that was got for this one purpose.
+    /// Opens a stream to a node's image store with a ticket that was issued for this operation.
     pub async fn open_images(
         &self,
         node_id: Vec<u8>,
@@ -136,52 +136,53 @@ impl<'a> Guest<'a> {
         self.cluster.get_or_try_init(|| Cluster::open(self.env, Start::UnlessDown)).await
     }
 
-    /// Looks at the sandbox's record, where the control plane can be asked in time.
+    /// Fetches the sandbox's record from the control plane, with a timeout.
     pub async fn record(&self) -> anyhow::Result<Option<v1::Sandbox>> {
-        self.record_within(RECORD_MAX).await
+        self.record_within(RECORD_TIMEOUT).await
     }
 
-    async fn record_within(&self, bound: Duration) -> anyhow::Result<Option<v1::Sandbox>> {
-        // A supervisor that was killed is replaced here: nobody else would.
+    async fn record_within(&self, timeout: Duration) -> anyhow::Result<Option<v1::Sandbox>> {
+        // Restart the embedded cluster's supervisor if it was killed; nothing else would.
         cluster::ensure(self.env, Start::UnlessDown).await?;
         let cluster = self.cluster().await?;
-        let look = async {
+        let fetch = async {
             let which = self.which();
             match which.sandbox_id.is_empty() {
                 false => Ok(cluster.sandbox_by_id(&which.sandbox_id).await?),
                 true => sandbox::find(cluster, &which.sandbox_name).await.map(Some),
             }
         };
-        tokio::time::timeout(bound, look).await?
+        tokio::time::timeout(timeout, fetch).await?
     }
 
-    /// Why a sandbox does not run, as its record says it, else as its node did: the node knows first.
+    /// Explains why a sandbox is not running. Prefers the reason in its record, and falls back to
+    /// the node's error, since the node learns of the change first.
     async fn not_running(&self, refused: TransportError) -> anyhow::Error {
         let mut name = self.name();
-        for _ in 0..REPORT_LOOKS {
+        for _ in 0..REPORT_POLLS {
             match self.record().await {
-                Ok(Some(found)) => match judge(&found) {
+                Ok(Some(found)) => match verdict_of(&found) {
                     Verdict::Gone(error) => return error,
                     Verdict::MayComeBack => name = sandbox::name(&found),
                 },
                 Ok(None) => return Failure::new("the sandbox was removed").into(),
                 Err(_) => break,
             }
-            tokio::time::sleep(REPORT_PAUSE).await;
+            tokio::time::sleep(REPORT_POLL_INTERVAL).await;
         }
         Failure::new(human::printable(&refused.message))
-            .hint(format!("`tow inspect {name}` says how it is, `tow start {name}` starts it"))
+            .hint(format!("`tow inspect {name}` shows its state, `tow start {name}` starts it"))
             .into()
     }
 
-    /// What was said of the running sandbox since it was as in `before`, where the control plane
-    /// was reached already and answers at once.
-    pub async fn news(&self, before: &v1::Sandbox) -> Option<String> {
-        let look = self.cluster.get()?.sandbox_by_id(&before.id);
-        let now = tokio::time::timeout(NEWS_MAX, look).await.ok()?.ok()??;
-        let news = sandbox::reason(&now);
-        let told = news.is_empty() || news == sandbox::reason(before);
-        (!told && sandbox::phase(&now) == Phase::Running).then_some(news)
+    /// Returns the running sandbox's status reason if it has changed since `before`. Requires an
+    /// existing connection to the control plane and a prompt response.
+    pub async fn changed_reason(&self, before: &v1::Sandbox) -> Option<String> {
+        let fetch = self.cluster.get()?.sandbox_by_id(&before.id);
+        let now = tokio::time::timeout(REASON_TIMEOUT, fetch).await.ok()?.ok()??;
+        let reason = sandbox::reason(&now);
+        let is_unchanged = reason.is_empty() || reason == sandbox::reason(before);
+        (!is_unchanged && sandbox::phase(&now) == Phase::Running).then_some(reason)
     }
 }
 
@@ -215,9 +216,9 @@ impl Transport for Guest<'_> {
 }
 
 impl Dialer for Guest<'_> {
-    async fn dial(&self, open: v1::ExecOpen) -> Result<Wire, DialError> {
+    async fn dial(&self, open: v1::ExecOpen) -> Result<ExecStream, DialError> {
         match self.open(Kind::Exec(open)).await {
-            Ok(opened) => Ok(Wire { reader: opened.reader, writer: opened.writer }),
+            Ok(opened) => Ok(ExecStream { reader: opened.reader, writer: opened.writer }),
             Err(error) => {
                 let retry = error.may_retry();
                 let error = match error {
@@ -232,19 +233,19 @@ impl Dialer for Guest<'_> {
     }
 
     async fn verdict(&self) -> Verdict {
-        match self.record_within(VERDICT_MAX).await {
-            Ok(Some(found)) => judge(&found),
+        match self.record_within(VERDICT_TIMEOUT).await {
+            Ok(Some(found)) => verdict_of(&found),
             Ok(None) => Verdict::Gone(Failure::new("the sandbox was removed").into()),
             Err(error) if cluster::was_taken_down(self.env) => Verdict::Gone(error),
             Err(error) => {
-                tracing::debug!(%error, "cannot ask about the sandbox");
+                tracing::debug!(%error, "could not fetch the sandbox's record");
                 Verdict::MayComeBack
             }
         }
     }
 
     async fn probe(&self) -> bool {
-        // Guest agents of every version answer this, and it changes nothing.
+        // Every version of the guest agent supports this request, and it has no side effects.
         let open = Kind::PortList(v1::PortListOpen { follow: false });
         let Ok(mut opened) = self.open(open).await else { return false };
         matches!(opened.reader.next().await, Ok(Some(frame)) if frame.is(FrameKind::PortList))
@@ -265,7 +266,7 @@ impl Dialer for Guest<'_> {
     }
 }
 
-fn judge(found: &v1::Sandbox) -> Verdict {
+fn verdict_of(found: &v1::Sandbox) -> Verdict {
     let name = sandbox::name(found);
     let reason = found.observed.as_ref().map_or("", |observed| &observed.reason);
     let because = match reason {
@@ -279,7 +280,7 @@ fn judge(found: &v1::Sandbox) -> Verdict {
         }
         Phase::Paused => {
             let text = format!("sandbox {name} is paused");
-            let hint = format!("`tow resume {name}` lets it go on");
+            let hint = format!("`tow resume {name}` resumes it");
             Verdict::Gone(Failure::new(text).hint(hint).into())
         }
         Phase::Stopped => {
@@ -292,7 +293,7 @@ fn judge(found: &v1::Sandbox) -> Verdict {
         }
         Phase::Lost => Verdict::Gone(
             Failure::new(format!("sandbox {name} is lost with its node{because}"))
-                .hint(format!("`tow rm {name}` removes what is left"))
+                .hint(format!("`tow rm {name}` removes its record"))
                 .into(),
         ),
         _ => Verdict::MayComeBack,

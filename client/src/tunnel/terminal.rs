@@ -1,6 +1,6 @@
-//! Our own terminal: whether there is one, its size, and raw mode that is always given back.
+//! The client's terminal: detection, size and raw mode.
 //!
-//! The settings are restored when the guard is dropped and when `tow` panics.
+//! The original settings are restored when the guard is dropped and when `tow` panics.
 
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd;
@@ -8,20 +8,23 @@ use std::sync::{Mutex, Once, PoisonError};
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// Size when there is no terminal to ask.
+#[doc(hidden)]
+pub use crate::compat::terminal::*;
+
+/// Rows and columns assumed without a terminal.
 const DEFAULT_SIZE: (u32, u32) = (24, 80);
 
-/// Whether a command gets a terminal unless it was said.
-pub fn all_three() -> bool {
+/// Whether stdin, stdout and stderr are all terminals.
+pub fn is_stdio_terminal() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Whether somebody is there who reads what we say, or can press keys.
-pub fn is_watched() -> bool {
+/// Whether a user can read notices or press keys: stdin or stderr is a terminal.
+pub fn is_interactive() -> bool {
     io::stdin().is_terminal() || io::stderr().is_terminal()
 }
 
-/// Returns rows and columns of the first of our descriptors that is a terminal.
+/// Returns the rows and columns of the first terminal among stdout, stdin and stderr.
 pub fn size() -> (u32, u32) {
     fn of(fd: impl AsFd) -> Option<(u32, u32)> {
         let size = tcgetwinsize(fd).ok()?;
@@ -35,12 +38,12 @@ pub fn size() -> (u32, u32) {
 
 static SAVED: Mutex<Option<Termios>> = Mutex::new(None);
 
-/// Raw mode of standard input, until dropped.
+/// A guard that keeps standard input in raw mode until it is dropped.
 #[derive(Debug)]
 pub struct RawMode(());
 
 impl RawMode {
-    /// Enters raw mode; nothing happens when standard input is no terminal.
+    /// Enters raw mode. Returns `None` if standard input is not a terminal.
     pub fn enter() -> io::Result<Option<Self>> {
         let stdin = io::stdin();
         if !stdin.is_terminal() {
@@ -54,7 +57,7 @@ impl RawMode {
         Ok(Some(guard))
     }
 
-    /// Sets raw mode again, after somebody else had the terminal.
+    /// Reapplies raw mode after another program has used the terminal.
     pub fn again(&self) -> io::Result<()> {
         let stdin = io::stdin();
         let mut raw = tcgetattr(&stdin)?;
@@ -65,7 +68,7 @@ impl RawMode {
 
 #[cfg(test)]
 impl RawMode {
-    /// One that has changed nothing.
+    /// Returns a guard that has not changed the terminal.
     pub(crate) fn unchanged() -> Self {
         Self(())
     }
@@ -80,7 +83,7 @@ impl Drop for RawMode {
 fn restore() {
     let saved = SAVED.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(before) = saved {
-        // Nothing can be done for a terminal that is gone.
+        // Ignore errors: the terminal may be gone.
         let _ = tcsetattr(io::stdin(), OptionalActions::Drain, &before);
     }
 }

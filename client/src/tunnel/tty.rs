@@ -1,4 +1,4 @@
-//! The flags about terminals that `run`, `exec`, `shell` and `attach` share.
+//! The terminal flags shared by `run`, `exec`, `shell` and `attach`.
 
 use clap::Args;
 use towline_proto::v1;
@@ -8,20 +8,20 @@ use super::exec::Io;
 use super::terminal;
 use crate::parse;
 
-/// The flags.
+/// Flags that control the command's terminal.
 #[derive(Debug, Clone, Default, Args)]
 pub struct TtyArgs {
-    /// Give the command a terminal
+    /// Allocate a pseudo-terminal
     #[arg(short, long, overrides_with = "no_tty")]
     pub tty: bool,
-    /// Give the command no terminal
+    /// Do not allocate a pseudo-terminal
     #[arg(short = 'T', long)]
     pub no_tty: bool,
-    /// Accepted for habit's sake: standard input is attached anyway.
+    /// Accepted for compatibility with Docker; standard input is always attached.
     #[arg(short, long, hide = true)]
     pub interactive: bool,
-    /// Keys that leave without ending the command
-    #[arg(long, value_name = "K", default_value = "ctrl-p,ctrl-q", value_parser = keys)]
+    /// Key sequence that detaches and leaves the command running
+    #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q", value_parser = keys)]
     pub detach_keys: DetachKeys,
 }
 
@@ -34,12 +34,13 @@ fn keys(text: &str) -> Result<DetachKeys, String> {
 }
 
 impl TtyArgs {
-    /// Whether the command gets a terminal: as said, else when all of ours are ones.
+    /// Whether the command gets a terminal. Without a flag, it does if stdin, stdout and stderr are
+    /// all terminals.
     pub fn wanted(&self) -> bool {
-        !self.no_tty && (self.tty || terminal::all_three())
+        !self.no_tty && (self.tty || terminal::is_stdio_terminal())
     }
 
-    /// The terminal that the command gets.
+    /// Returns the terminal to allocate for the command, if any.
     pub fn terminal(&self) -> Option<v1::Terminal> {
         self.wanted().then(|| {
             let (rows, columns) = terminal::size();
@@ -48,7 +49,7 @@ impl TtyArgs {
         })
     }
 
-    /// Our side of a command that we wait for.
+    /// Returns the IO options for a foreground command.
     pub fn io(&self, terminal: bool) -> Io {
         Io {
             stdin: true,
@@ -60,7 +61,7 @@ impl TtyArgs {
     }
 }
 
-/// Our side of a command that we only start.
+/// Returns the IO options for a detached command.
 pub fn detached() -> Io {
     Io {
         stdin: false,

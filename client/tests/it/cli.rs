@@ -1,5 +1,5 @@
-//! The real `tow` where no cluster is: exit codes, streams and words. What needs a cluster is in
-//! `tests/end-to-end`.
+//! Tests of the `tow` binary without a cluster: exit codes, output streams and messages. Tests that
+//! need a cluster are in `tests/end-to-end`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -45,11 +45,11 @@ fn exit_codes_without_a_cluster() {
         (&["run", "--gpus", "1", "--", "true"], 2, "not in this version"),
         (&["run", "--memory", "lots", "--", "true"], 2, "not a size"),
         (&["run"], 2, "tow run -- CMD"),
-        (&["exec", "somebody"], 2, "CMD"),
-        (&["exec", "somebody", "--", "true"], 125, "tow up"),
-        (&["attach", "somebody"], 125, "tow up"),
+        (&["exec", "web"], 2, "CMD"),
+        (&["exec", "web", "--", "true"], 125, "tow up"),
+        (&["attach", "web"], 125, "tow up"),
         (&["ls"], 1, "tow up"),
-        (&["rm", "somebody"], 1, "tow up"),
+        (&["rm", "web"], 1, "tow up"),
         (&["--context", "work", "ls"], 1, "no context `work`"),
     ];
     for (args, code, words) in cases {
@@ -57,13 +57,13 @@ fn exit_codes_without_a_cluster() {
         let error = text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{args:?}: {error}");
         assert!(error.contains(words), "{args:?}: {error}");
-        assert!(output.stdout.is_empty(), "{args:?}: stdout is for answers");
+        assert!(output.stdout.is_empty(), "{args:?}: stdout is only for results");
         assert!(!error.contains('\x1b'), "no colour where there is no terminal");
     }
 }
 
 #[test]
-fn folders_that_cannot_be_meant_are_refused_before_anything_starts() {
+fn invalid_project_folders_are_rejected_before_anything_starts() {
     let home = Home::new();
     for folder in [Path::new("/").to_owned(), home.folder("home")] {
         let output = home.tow(&folder, &["run", "--", "true"]);
@@ -78,7 +78,7 @@ fn folders_that_cannot_be_meant_are_refused_before_anything_starts() {
 }
 
 #[test]
-fn answers_are_on_stdout_and_objects_name_their_schema() {
+fn results_go_to_stdout_and_json_names_its_schema() {
     let home = Home::new();
     let folder = home.folder("project");
     let version = home.tow(&folder, &["version", "--json"]);
@@ -100,7 +100,7 @@ fn answers_are_on_stdout_and_objects_name_their_schema() {
         let object: serde_json::Value = serde_json::from_str(line).unwrap();
         assert_eq!(object["schema"], "towline.check/1");
         let done = object["grade"] == "ok" || object["todo"].is_string();
-        assert!(done, "what is wrong comes with what to do: {line}");
+        assert!(done, "a failed check must suggest a fix: {line}");
     }
 }
 
@@ -118,7 +118,7 @@ fn oversized_and_junk_files_are_refused_in_a_few_lines() {
     let folder = home.folder("project");
     let (project, env_file) = (folder.join("towline.toml"), folder.join("variables"));
     let config = home.folder("XDG_CONFIG_HOME/towline").join("config.toml");
-    // Should a file be accepted, the unknown context ends the command.
+    // If a file is accepted, the unknown context ends the command.
     let run = ["--context", "none", "run", "--env-file", "variables", "--", "true"];
     let long = "x".repeat(200_000);
     let cases = [

@@ -1,5 +1,5 @@
-//! The daemon as a process of its own, between a client in this process and a fake cluster: it is
-//! started on demand, carries streams whole, mends what can be mended and says what cannot.
+//! Tests of a real daemon process between an in-process client and a fake cluster: start on demand,
+//! stream forwarding, recovery from failures, and error reporting.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -28,7 +28,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 struct Setup {
     cluster: Cluster,
     daemon: TestDaemon,
-    /// The control plane; dropping it is its death.
+    /// The control plane's tasks. Dropping them simulates a crash.
     control_plane: JoinSet<()>,
     _node: JoinSet<()>,
     _dir: tempfile::TempDir,
@@ -67,7 +67,7 @@ fn stdin(bytes: &[u8]) -> Frame {
     Frame::raw(FrameKind::Stdin, bytes.to_vec())
 }
 
-/// Sends a frame and gets it back.
+/// Sends a frame and checks that it is echoed.
 async fn echo(stream: &mut OpenedStream, bytes: &[u8]) {
     stream.writer.send(&stdin(bytes)).await.unwrap();
     assert_eq!(next(stream).await, Some(stdin(bytes)));
@@ -78,7 +78,7 @@ async fn next(stream: &mut OpenedStream) -> Option<Frame> {
     next.await.expect("a frame within a minute").unwrap()
 }
 
-/// Waits for the stream's end; true if it is not an orderly one of the far side.
+/// Waits for the next event and returns whether it is the end of the stream or an error.
 async fn broke(stream: &mut OpenedStream) -> bool {
     let next = tokio::time::timeout(Duration::from_secs(60), stream.reader.next());
     matches!(next.await.expect("an end within a minute"), Ok(None) | Err(_))
@@ -94,7 +94,10 @@ fn refused(result: Result<OpenedStream, OpenError>) -> TransportError {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_share_a_daemon_a_link_and_a_ticket_and_end_in_order() {
     let setup = setup().await;
-    assert!(setup.daemon.client.status().await.unwrap().is_none(), "asking starts none");
+    assert!(
+        setup.daemon.client.status().await.unwrap().is_none(),
+        "a status query must not start a daemon"
+    );
     let mut first = setup.open().await.unwrap();
     assert_eq!(first.sandbox_id, Some(SandboxId::from_bytes([5; 16])));
     let mut second = setup.open().await.unwrap();
@@ -112,7 +115,7 @@ async fn streams_share_a_daemon_a_link_and_a_ticket_and_end_in_order() {
     first.writer.finish().await.unwrap();
     assert_eq!(next(&mut first).await, Some(Frame::raw(FrameKind::Pong, &b"end"[..])));
     assert_eq!(next(&mut first).await, None);
-    // A stream that breaks on the far side ends, and the other lives.
+    // A stream that breaks remotely ends without affecting the other one.
     let mut third = setup.open().await.unwrap();
     third.writer.send(&Frame::raw(FrameKind::Signal, &b""[..])).await.unwrap();
     assert!(broke(&mut third).await);
@@ -122,7 +125,7 @@ async fn streams_share_a_daemon_a_link_and_a_ticket_and_end_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_passes_unharmed_both_ways_and_a_slow_reader_only_slows() {
+async fn bulk_data_arrives_intact_with_bounded_memory() {
     const PIECES: u32 = 1024;
     let setup = setup().await;
     let stream = setup.open().await.unwrap();
@@ -146,23 +149,23 @@ async fn bulk_passes_unharmed_both_ways_and_a_slow_reader_only_slows() {
     let peak = std::fs::read_to_string(format!("/proc/{}/status", status.pid)).unwrap();
     let peak = peak.lines().find(|l| l.starts_with("VmHWM")).unwrap().to_owned();
     let kib: u64 = peak.split_whitespace().nth(1).unwrap().parse().unwrap();
-    assert!(kib < 64 << 10, "the daemon kept too much: {peak}");
+    assert!(kib < 64 << 10, "the daemon buffered too much: {peak}");
     setup.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_ticket_is_renewed_unnoticed_but_not_for_ever() {
+async fn a_refused_ticket_is_renewed_a_bounded_number_of_times() {
     let setup = setup().await;
     let mut stream = setup.open().await.unwrap();
     echo(&mut stream, b"epoch 0").await;
-    // The sandbox moved on: the kept ticket is of an older epoch.
+    // Advance the epoch, so that the cached ticket is stale.
     let world = &setup.cluster.world;
     world.epoch.store(1, Ordering::Relaxed);
     world.node_epoch.store(1, Ordering::Relaxed);
     let mut stream = setup.open().await.unwrap();
     echo(&mut stream, b"epoch 1").await;
     assert_eq!(world.tickets_issued.load(Ordering::Relaxed), 2);
-    // The node knows better than the control plane: the refusal is the client's to see.
+    // The node's epoch is ahead of the control plane's, so the refusal reaches the client.
     world.node_epoch.store(2, Ordering::Relaxed);
     let mut stream = setup.open().await.unwrap();
     let error: towline_proto::v1::StreamError = next(&mut stream).await.unwrap().decode().unwrap();
@@ -173,10 +176,10 @@ async fn a_refused_ticket_is_renewed_unnoticed_but_not_for_ever() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sandbox_that_has_left_its_node_is_looked_for() {
+async fn a_sandbox_that_left_its_node_is_looked_up_again() {
     let setup = setup().await;
     echo(&mut setup.open().await.unwrap(), b"here").await;
-    // The node lives, and the ticket for it is good for minutes.
+    // The node is still up, and the cached ticket is valid for minutes.
     let world = &setup.cluster.world;
     world.gone.store(true, Ordering::Relaxed);
     let mut stream = setup.open().await.unwrap();
@@ -184,12 +187,16 @@ async fn a_sandbox_that_has_left_its_node_is_looked_for() {
     assert_eq!(error.code(), StreamErrorCode::NotRunning);
     assert_eq!(world.tickets_issued.load(Ordering::Relaxed), 1);
     setup.open().await.unwrap();
-    assert_eq!(world.tickets_issued.load(Ordering::Relaxed), 2, "it was asked where it is");
+    assert_eq!(
+        world.tickets_issued.load(Ordering::Relaxed),
+        2,
+        "the sandbox's node is looked up again"
+    );
     setup.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_say_what_and_what_next() {
+async fn refusals_carry_a_cause_and_a_hint() {
     let mut setup = setup().await;
     let failure = refused(setup.daemon.client.open(ping("nope")).await);
     assert_eq!(failure.message, "there is no sandbox `nope`");
@@ -203,7 +210,7 @@ async fn refusals_say_what_and_what_next() {
     let failure = refused(setup.daemon.client.open(OpenSandboxStream::default()).await);
     assert!(failure.message.contains("neither a sandbox nor a node"), "{failure}");
 
-    // An image import finds a node by itself.
+    // The daemon selects a node for an image import.
     let kind = Some(Kind::ImageImport(ImageImportOpen { name: "x".into() }));
     let open = Some(StreamOpen { kind, ..Default::default() });
     let mut stream =
@@ -211,7 +218,7 @@ async fn refusals_say_what_and_what_next() {
     assert_eq!(stream.sandbox_id, None);
     echo(&mut stream, &[7; 300_000]).await;
 
-    // Without a control plane what is known still works by id, and what is not says so.
+    // Without a control plane, a known sandbox is still reachable by id, but a name lookup fails.
     setup.open().await.unwrap();
     setup.control_plane.shutdown().await;
     let by_id =
@@ -232,7 +239,7 @@ async fn a_node_that_was_restarted_elsewhere_is_found_again() {
     echo(&mut stream, b"before").await;
     relay.shutdown().await;
     setup.cluster.relay(&mut relay).await;
-    // The old stream ends when the daemon finds out, long before QUIC would (30 s).
+    // The daemon detects the move and ends the old stream long before QUIC's 30 s idle timeout.
     stream.writer.send(&stdin(b"anybody there?")).await.unwrap();
     assert!(broke(&mut stream).await);
     assert!(setup.daemon.log().contains("stale link"), "{}", setup.daemon.log());
@@ -243,7 +250,7 @@ async fn a_node_that_was_restarted_elsewhere_is_found_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_comes_back_while_the_control_plane_says_nothing() {
+async fn a_link_reconnects_while_the_control_plane_is_unresponsive() {
     let setup = setup().await;
     let world = &setup.cluster.world;
     let mut stream = setup.open().await.unwrap();
@@ -257,14 +264,14 @@ async fn a_link_comes_back_while_the_control_plane_says_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_network_that_is_away_for_a_while_breaks_nothing() {
+async fn streams_survive_a_short_network_outage() {
     let setup = setup().await;
     let mut relay = JoinSet::new();
     setup.cluster.relay(&mut relay).await;
     let announced = setup.cluster.world.link_endpoint.lock().unwrap().clone();
     let mut stream = setup.open().await.unwrap();
     echo(&mut stream, b"before").await;
-    // Nobody carries packets, and the control plane knows nothing new.
+    // Packets are dropped, and the control plane still reports the same address.
     setup.cluster.world.drop_packets.store(true, Ordering::Relaxed);
     stream.writer.send(&stdin(b"late")).await.unwrap();
     let silence = tokio::time::timeout(Duration::from_secs(8), stream.reader.next()).await;
@@ -307,7 +314,7 @@ async fn another_version_is_replaced_while_its_streams_live_on() {
     let mut stream = setup.open().await.unwrap();
     echo(&mut stream, b"old").await;
     let old = setup.daemon.client.status().await.unwrap().unwrap().pid;
-    // A client of another version asks.
+    // Send a request as a client of another version.
     let socket = tokio::net::UnixStream::connect(setup.daemon.place.socket()).await.unwrap();
     let (read, write) = socket.into_split();
     let request = DaemonRequest {
@@ -329,7 +336,7 @@ async fn another_version_is_replaced_while_its_streams_live_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn spans_go_to_a_collector_where_there_is_one() {
+async fn spans_are_exported_to_a_configured_collector() {
     use tokio::io::AsyncReadExt;
     let setup = setup().await;
     let collector = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -338,8 +345,11 @@ async fn spans_go_to_a_collector_where_there_is_one() {
     let mut stream = client.open(ping("web")).await.unwrap();
     echo(&mut stream, b"traced").await;
     drop(stream);
-    let told = setup.cluster.world.opens.lock().unwrap()[0].traceparent.clone();
-    assert!(told.starts_with("00-") && told.len() == 55, "the node is told who asks: `{told}`");
+    let traceparent = setup.cluster.world.opens.lock().unwrap()[0].traceparent.clone();
+    assert!(
+        traceparent.starts_with("00-") && traceparent.len() == 55,
+        "the node receives the trace context: `{traceparent}`"
+    );
     let accept = tokio::time::timeout(Duration::from_secs(60), collector.accept());
     let (mut connection, _) = accept
         .await
@@ -348,12 +358,12 @@ async fn spans_go_to_a_collector_where_there_is_one() {
     let mut preface = [0; 14];
     connection.read_exact(&mut preface).await.unwrap();
     assert_eq!(&preface, b"PRI * HTTP/2.0");
-    // A collector that says nothing holds the daemon up for a bounded time only.
+    // An unresponsive collector delays the daemon's shutdown only for a bounded time.
     assert!(client.shutdown().await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_daemon_that_cannot_start_says_why() {
+async fn a_daemon_startup_failure_includes_its_output() {
     let setup = setup().await;
     let words = "no such thing as a daemon today";
     let program = ["sh".into(), "-c".into(), format!("echo {words} >&2")];
@@ -370,7 +380,8 @@ async fn a_certificate_is_renewed_at_half_its_life_with_the_same_key() {
     let mut tasks = JoinSet::new();
     let endpoint = cluster.control_plane(&mut tasks).await;
     let dir = tempfile::tempdir().unwrap();
-    // Issued five minutes back (for slow clocks), so a life of a minute is past its half.
+    // Certificates are backdated five minutes for clock skew, so a one-minute one is past half its
+    // lifetime.
     let config = cluster.context(dir.path(), &endpoint, Duration::from_secs(60));
     let config: towline_sdk::config::Config =
         toml::from_str(&std::fs::read_to_string(config).unwrap()).unwrap();
@@ -383,7 +394,7 @@ async fn a_certificate_is_renewed_at_half_its_life_with_the_same_key() {
     assert_eq!(spki(&before).unwrap(), spki(&after).unwrap());
     let left = session.store().info().not_after.duration_since(std::time::SystemTime::now());
     assert!(left.unwrap() > DAY / 2);
-    // A second one finds nothing to do, and one that comes too late says so.
+    // A second session does not renew again, and an expired certificate is reported.
     Session::open("c", context).await.unwrap();
     assert_eq!(std::fs::read_to_string(&context.cert_file).unwrap(), after);
     cluster.context(dir.path(), &endpoint, Duration::ZERO);
@@ -434,7 +445,7 @@ async fn measure_opening_and_bulk() {
     setup.end().await;
 }
 
-/// With a cluster that runs (`tow up`) and a sandbox in it: `TOWLINE_MEASURE_SANDBOX=name cargo test
+/// Requires a running cluster (`tow up`) with a sandbox: `TOWLINE_MEASURE_SANDBOX=name cargo test
 /// -p towline-client --test it -- --ignored --nocapture measure_pings`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement, not a check"]
@@ -466,7 +477,7 @@ async fn measure_pings() {
     }
 }
 
-/// A server in the sandbox that answers each line with the same; returns its port.
+/// Starts a TCP echo server that stands in for one in the sandbox. Returns its port.
 async fn echo_server(tasks: &mut JoinSet<()>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -482,17 +493,17 @@ async fn echo_server(tasks: &mut JoinSet<()>) -> u16 {
     port
 }
 
-async fn ask(port: u32, question: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn tcp_round_trip(port: u32, payload: &[u8]) -> std::io::Result<Vec<u8>> {
     let port = u16::try_from(port).unwrap();
-    let asking = async {
+    let pending = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-        stream.write_all(question).await?;
+        stream.write_all(payload).await?;
         stream.shutdown().await?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;
         Ok(answer)
     };
-    tokio::time::timeout(Duration::from_secs(60), asking).await.expect("an answer in time")
+    tokio::time::timeout(Duration::from_secs(60), pending).await.expect("an answer in time")
 }
 
 fn publish(port: u16, leased: bool) -> PublishPorts {
@@ -510,10 +521,13 @@ impl Setup {
         self.daemon.client.list_ports(all).await.unwrap()
     }
 
-    /// Its ports, once `wanted` holds of them.
-    async fn ports_once(&self, wanted: impl Fn(&[PublishedPort]) -> bool) -> Vec<PublishedPort> {
+    /// Waits until the published ports satisfy `wanted`, and returns them.
+    async fn wait_for_ports(
+        &self,
+        wanted: impl Fn(&[PublishedPort]) -> bool,
+    ) -> Vec<PublishedPort> {
         let mut seen = Vec::new();
-        let asking = async {
+        let pending = async {
             loop {
                 seen = self.ports().await;
                 if wanted(&seen) {
@@ -522,74 +536,74 @@ impl Setup {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let waited = tokio::time::timeout(Duration::from_secs(60), asking).await;
-        assert!(waited.is_ok(), "the ports as wanted, not {seen:?}");
+        let waited = tokio::time::timeout(Duration::from_secs(60), pending).await;
+        assert!(waited.is_ok(), "timed out waiting for the ports; last seen: {seen:?}");
         seen
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kept_port_serves_many_and_comes_back_where_it_was_after_a_kill() {
+async fn a_persistent_port_serves_many_clients_and_is_restored_after_a_kill() {
     let setup = setup().await;
     let mut servers = JoinSet::new();
     let inside = echo_server(&mut servers).await;
     let (ports, _) = setup.daemon.client.publish(publish(inside, false)).await.unwrap();
     let port = ports[0].host_port;
     assert!(ports[0].problem.is_empty() && !ports[0].leased, "{ports:?}");
-    let mut asking = JoinSet::new();
+    let mut pending = JoinSet::new();
     for number in 0..100u32 {
-        asking.spawn(async move {
-            let question = number.to_le_bytes().repeat(1000);
-            assert!(ask(port, &question).await.unwrap() == question);
+        pending.spawn(async move {
+            let payload = number.to_le_bytes().repeat(1000);
+            assert!(tcp_round_trip(port, &payload).await.unwrap() == payload);
         });
     }
-    while let Some(asked) = asking.join_next().await {
+    while let Some(asked) = pending.join_next().await {
         asked.unwrap();
     }
-    // The count is what is open now: each of the hundred leaves it, if not before its last byte is
-    // read here.
-    let idle = setup.ports_once(|ports| ports.iter().all(|port| port.connections == 0)).await;
+    // The count is of open connections. It drops to zero, though possibly after the last byte was
+    // read.
+    let idle = setup.wait_for_ports(|ports| ports.iter().all(|port| port.connections == 0)).await;
     assert_eq!(idle, ports);
-    // Again is harmless.
+    // Publishing is idempotent.
     let (again, _) = setup.daemon.client.publish(publish(inside, false)).await.unwrap();
     assert_eq!(again, ports);
 
     setup.daemon.kill().await;
-    assert!(ask(port, b"anybody?").await.is_err());
+    assert!(tcp_round_trip(port, b"anybody?").await.is_err());
     let back = setup.ports().await;
     assert_eq!((back.len(), back[0].host_port), (1, port));
-    assert_eq!(ask(port, b"still there").await.unwrap(), b"still there");
+    assert_eq!(tcp_round_trip(port, b"still there").await.unwrap(), b"still there");
 
     let unpublish = UnpublishPorts { sandbox_id: vec![5; 16], ports: Vec::new() };
     assert!(setup.daemon.client.unpublish(unpublish).await.unwrap().is_empty());
-    assert!(ask(port, b"gone?").await.is_err());
+    assert!(tcp_round_trip(port, b"gone?").await.is_err());
     setup.daemon.kill().await;
     assert!(setup.ports().await.is_empty());
     setup.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leased_port_ends_with_its_client_and_a_removed_sandboxs_by_itself() {
+async fn ports_close_when_the_lease_ends_or_the_sandbox_is_removed() {
     let setup = setup().await;
     let mut servers = JoinSet::new();
     let inside = echo_server(&mut servers).await;
     let (ports, lease) = setup.daemon.client.publish(publish(inside, true)).await.unwrap();
     let port = ports[0].host_port;
     assert!(ports[0].leased);
-    assert_eq!(ask(port, b"leased").await.unwrap(), b"leased");
+    assert_eq!(tcp_round_trip(port, b"leased").await.unwrap(), b"leased");
     drop(lease);
-    setup.ports_once(<[_]>::is_empty).await;
-    assert!(ask(port, b"gone?").await.is_err());
+    setup.wait_for_ports(<[_]>::is_empty).await;
+    assert!(tcp_round_trip(port, b"gone?").await.is_err());
 
     let (ports, _) = setup.daemon.client.publish(publish(inside, false)).await.unwrap();
-    assert_eq!(ask(ports[0].host_port, b"kept").await.unwrap(), b"kept");
+    assert_eq!(tcp_round_trip(ports[0].host_port, b"kept").await.unwrap(), b"kept");
     setup.cluster.world.sandboxes.lock().unwrap().clear();
-    setup.ports_once(<[_]>::is_empty).await;
-    assert!(ask(ports[0].host_port, b"gone?").await.is_err());
+    setup.wait_for_ports(<[_]>::is_empty).await;
+    assert!(tcp_round_trip(ports[0].host_port, b"gone?").await.is_err());
     setup.end().await;
 }
 
-/// A server in the sandbox that says back what it hears; returns its port.
+/// Starts a UDP echo server that stands in for one in the sandbox. Returns its port.
 async fn datagram_server(tasks: &mut JoinSet<()>) -> u16 {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -602,24 +616,24 @@ async fn datagram_server(tasks: &mut JoinSet<()>) -> u16 {
     port
 }
 
-/// Says something until it comes back, as whoever uses datagrams must.
-async fn ask_by_datagram(socket: &UdpSocket, port: u32, question: &[u8]) {
+/// Sends a datagram until it is echoed, since UDP may drop it.
+async fn udp_round_trip(socket: &UdpSocket, port: u32, payload: &[u8]) {
     let address = ("127.0.0.1", u16::try_from(port).unwrap());
     let mut buffer = vec![0; 65_507];
     for _ in 0..60 {
-        socket.send_to(question, address).await.unwrap();
+        socket.send_to(payload, address).await.unwrap();
         let answer = socket.recv_from(&mut buffer);
         if let Ok(answer) = tokio::time::timeout(Duration::from_secs(1), answer).await {
             let (len, _) = answer.unwrap();
-            assert!(&buffer[..len] == question, "{len} bytes of somebody else's answer");
+            assert!(&buffer[..len] == payload, "{len} bytes of another peer's reply");
             return;
         }
     }
-    panic!("nobody answers at port {port}");
+    panic!("no reply from port {port}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_udp_port_answers_each_peer_and_an_older_guest_agent_is_said() {
+async fn a_udp_port_serves_each_peer_and_an_old_guest_agent_is_reported() {
     let setup = setup().await;
     let mut servers = JoinSet::new();
     let mut request = publish(datagram_server(&mut servers).await, false);
@@ -635,15 +649,15 @@ async fn a_udp_port_answers_each_peer_and_an_older_guest_agent_is_said() {
     let mut peers = Vec::new();
     for number in 0..5u8 {
         let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        ask_by_datagram(&peer, port, &vec![number; 15_000 * usize::from(number)]).await;
+        udp_round_trip(&peer, port, &vec![number; 15_000 * usize::from(number)]).await;
         peers.push(peer);
     }
-    setup.ports_once(|ports| ports[0].connections == 5).await;
+    setup.wait_for_ports(|ports| ports[0].connections == 5).await;
 
     setup.daemon.kill().await;
     let back = setup.ports().await;
     assert!(back[0].host_port == port && back[0].asked.as_ref().unwrap().udp, "{back:?}");
     let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    ask_by_datagram(&peer, port, b"still there").await;
+    udp_round_trip(&peer, port, b"still there").await;
     setup.end().await;
 }

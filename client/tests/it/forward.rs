@@ -1,5 +1,5 @@
-//! Forwarded connections between the laptop's end and the guest agent's, over links that are cut
-//! again and again: nothing is lost or doubled, ends and resets pass, hostile peers are refused.
+//! Tests of TCP forwarding between the client and the guest agent over links that break repeatedly:
+//! no data is lost or duplicated, half-closes and resets propagate, and hostile peers are rejected.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -16,10 +16,10 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{StreamError, StreamErrorCode, TcpConnected, TcpOpen, tcp_open::How};
 use towline_streams::{FrameReader, FrameWriter, Memory};
 
-/// Nothing here takes long; a test that hangs must say so.
-const BOUND: Duration = Duration::from_secs(120);
+/// Timeout that turns a hang into a failure.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Links to a guest agent, each of which breaks after so many bytes of either way.
+/// Links to a guest agent, each of which breaks after a given number of bytes in either direction.
 struct Links {
     table: Arc<TcpTable>,
     cut_after: Box<dyn Fn(u64) -> u64 + Send + Sync>,
@@ -32,7 +32,7 @@ impl Links {
         Self { table, cut_after: Box::new(cut_after), dialled: AtomicU64::new(0) }
     }
 
-    fn whole() -> Self {
+    fn reliable() -> Self {
         Self::new(|_| u64::MAX)
     }
 }
@@ -61,7 +61,8 @@ impl Dialer for Links {
     }
 }
 
-/// Copies both ways; after so many bytes of one way both streams are dropped, whatever is in them.
+/// Copies in both directions. After `cut_after` bytes in one direction, drops both streams with
+/// their buffered data.
 async fn relay(a: DuplexStream, b: DuplexStream, cut_after: u64) {
     async fn copy(mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>, max: u64) {
         let (mut buffer, mut left) = (vec![0; 4096], max);
@@ -85,7 +86,7 @@ async fn relay(a: DuplexStream, b: DuplexStream, cut_after: u64) {
     }
 }
 
-/// A connected pair: ours, and the laptop's end of it.
+/// Returns a connected pair: the application's end and the forwarder's end.
 async fn local() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let ours = TcpStream::connect(listener.local_addr().unwrap());
@@ -93,17 +94,17 @@ async fn local() -> (TcpStream, TcpStream) {
     (ours.unwrap(), accepted.unwrap().0)
 }
 
-/// Forwards one connection to a port; returns our end and how it will have ended.
+/// Forwards one connection to a port. Returns the application's end and the forwarding task.
 async fn open(links: &Arc<Links>, port: u16) -> (TcpStream, tokio::task::JoinHandle<Ended>) {
     static NEXT: AtomicU64 = AtomicU64::new(1);
-    let (ours, laptops) = local().await;
+    let (ours, accepted) = local().await;
     let links = Arc::clone(links);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes());
     let forwarding = tokio::spawn(async move {
         let memory = Memory::new(64 << 20);
         let target = Target::Port(port);
-        tcp::forward(&*links, id, &target, laptops, &memory).await
+        tcp::forward(&*links, id, &target, accepted, &memory).await
     });
     (ours, forwarding)
 }
@@ -119,14 +120,14 @@ fn pattern(len: usize, seed: u8) -> Vec<u8> {
 }
 
 async fn ended(forwarding: tokio::task::JoinHandle<Ended>) -> Ended {
-    tokio::time::timeout(BOUND, forwarding).await.expect("an end in time").unwrap()
+    tokio::time::timeout(TIMEOUT, forwarding).await.expect("an end in time").unwrap()
 }
 
 #[tokio::test]
-async fn both_ways_arrive_whole_over_links_that_are_cut_again_and_again() {
+async fn data_arrives_intact_over_links_that_break_repeatedly() {
     let (listener, port) = server().await;
     let (up, down) = (pattern(3_000_000, 1), pattern(2_000_000, 2));
-    // Some links die before their first answer is whole.
+    // Some links break before their first response is complete.
     let links = Arc::new(Links::new(|number| match number % 3 {
         0 => 100_000 + number * 7919,
         1 => number % 40,
@@ -143,7 +144,7 @@ async fn both_ways_arrive_whole_over_links_that_are_cut_again_and_again() {
             write.shutdown().await
         });
         read.and(wrote.map(|()| 0)).unwrap();
-        assert!(got == wanted, "what came to the sandbox");
+        assert!(got == wanted, "uploaded data differs");
     });
     let exchange = async {
         let (mut read, mut write) = ours.split();
@@ -155,17 +156,17 @@ async fn both_ways_arrive_whole_over_links_that_are_cut_again_and_again() {
         read.and(wrote.map(|()| 0)).unwrap();
         got
     };
-    let got = tokio::time::timeout(BOUND, exchange).await.expect("in time");
-    assert!(got == down, "what came back");
+    let got = tokio::time::timeout(TIMEOUT, exchange).await.expect("in time");
+    assert!(got == down, "downloaded data differs");
     serving.await.unwrap();
     assert!(matches!(ended(forwarding).await, Ended::Closed));
     assert!(links.dialled.load(Ordering::Relaxed) > 5, "links were cut");
 }
 
 #[tokio::test]
-async fn one_way_may_end_while_the_other_goes_on() {
+async fn a_half_closed_connection_still_receives() {
     let (listener, port) = server().await;
-    let links = Arc::new(Links::whole());
+    let links = Arc::new(Links::reliable());
     let (mut ours, forwarding) = open(&links, port).await;
     ours.write_all(b"question").await.unwrap();
     ours.shutdown().await.unwrap();
@@ -178,7 +179,7 @@ async fn one_way_may_end_while_the_other_goes_on() {
     ours.read_to_string(&mut answer).await.unwrap();
     assert_eq!((question.as_str(), answer.as_str()), ("question", "a late answer"));
     assert!(matches!(ended(forwarding).await, Ended::Closed));
-    // The guest forgets it too, once its last words are out.
+    // The guest drops the connection's state once its last frames are sent.
     for _ in 0..1000 {
         if links.table.is_empty() {
             return;
@@ -189,10 +190,10 @@ async fn one_way_may_end_while_the_other_goes_on() {
 }
 
 #[tokio::test]
-async fn a_port_without_a_listener_resets_the_laptops_connection() {
+async fn a_port_without_a_listener_resets_the_local_connection() {
     let (listener, port) = server().await;
     drop(listener);
-    let links = Arc::new(Links::whole());
+    let links = Arc::new(Links::reliable());
     let (mut ours, forwarding) = open(&links, port).await;
     let error = ours.read_u8().await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
@@ -204,7 +205,7 @@ async fn a_port_without_a_listener_resets_the_laptops_connection() {
 #[tokio::test]
 async fn resets_pass_in_both_directions() {
     let (listener, port) = server().await;
-    let links = Arc::new(Links::whole());
+    let links = Arc::new(Links::reliable());
     let (mut ours, forwarding) = open(&links, port).await;
     ours.write_all(b"x").await.unwrap();
     let (mut stream, _) = listener.accept().await.unwrap();
@@ -241,20 +242,21 @@ async fn the_first_bytes_travel_with_the_open() {
             Err(NoStream { message: "seen".into(), code: StreamErrorCode::Invalid, retry: false })
         }
     }
-    let (mut ours, laptops) = local().await;
+    let (mut ours, accepted) = local().await;
     ours.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
-    laptops.readable().await.unwrap();
+    accepted.readable().await.unwrap();
     let recording = Recording(std::sync::Mutex::default());
     let memory = Memory::new(1 << 20);
-    tcp::forward(&recording, [1; 16], &Target::Port(80), laptops, &memory).await;
+    tcp::forward(&recording, [1; 16], &Target::Port(80), accepted, &memory).await;
     let open = recording.0.lock().unwrap().remove(0);
     let Some(How::Connect(connect)) = open.how else { panic!("{open:?}") };
     assert_eq!(connect.first, b"GET / HTTP/1.0\r\n\r\n");
 }
 
 #[tokio::test]
-async fn bytes_that_come_after_the_open_do_not_wait_for_its_answer() {
-    /// Our application, which speaks when it is too late for the open, to a guest that says what it heard.
+async fn bytes_after_the_open_do_not_wait_for_its_response() {
+    /// A dialer whose application writes only after the open, and whose guest returns those bytes
+    /// in an error.
     struct Late(tokio::sync::Mutex<TcpStream>);
     impl Dialer for Late {
         type Reader = ReadHalf<DuplexStream>;
@@ -279,17 +281,17 @@ async fn bytes_that_come_after_the_open_do_not_wait_for_its_answer() {
             Ok(Stream { reader, writer, held: None })
         }
     }
-    let (ours, laptops) = local().await;
+    let (ours, accepted) = local().await;
     let (late, memory) = (Late(tokio::sync::Mutex::new(ours)), Memory::new(1 << 20));
     let target = Target::Port(80);
-    let forwarding = tcp::forward(&late, [1; 16], &target, laptops, &memory);
-    let ended = tokio::time::timeout(BOUND, forwarding).await.expect("an answer in time");
+    let forwarding = tcp::forward(&late, [1; 16], &target, accepted, &memory);
+    let ended = tokio::time::timeout(TIMEOUT, forwarding).await.expect("an answer in time");
     let Ended::Refused(error) = ended else { panic!("{ended:?}") };
     assert_eq!(error.message, "hello");
 }
 
 #[tokio::test]
-async fn a_hostile_guest_is_left_and_cannot_make_us_hold_much() {
+async fn a_hostile_guest_is_disconnected_and_buffering_is_bounded() {
     struct Hostile(Vec<Frame>);
     impl Dialer for Hostile {
         type Reader = ReadHalf<DuplexStream>;
@@ -328,13 +330,13 @@ async fn a_hostile_guest_is_left_and_cannot_make_us_hold_much() {
         flood,
     ];
     for script in scripts {
-        // Our application reads nothing, so that nothing is passed on.
-        let (_ours, laptops) = local().await;
+        // The application reads nothing, so no data is drained.
+        let (_ours, accepted) = local().await;
         let (hostile, memory) = (Hostile(script.clone()), Memory::new(1 << 20));
         let target = Target::Port(80);
-        let forwarding = tcp::forward(&hostile, [1; 16], &target, laptops, &memory);
+        let forwarding = tcp::forward(&hostile, [1; 16], &target, accepted, &memory);
         let bounded = tokio::time::timeout(Duration::from_secs(3), forwarding).await;
-        // The flood is taken as far as it was granted, and no further: nobody may hear of it.
+        // The flood is read only up to the granted window, so it may stall without an error.
         match bounded {
             Ok(ended) => assert!(matches!(ended, Ended::Lost(_)), "{ended:?}"),
             Err(_) => assert_eq!(script.len(), 41, "only the flood may stall"),

@@ -1,14 +1,13 @@
-//! Finds the detach keys in what is typed.
+//! Detects the detach key sequence in terminal input.
 //!
-//! Keys that begin the sequence are held back until it is clear what they are; nothing typed is
-//! lost when it turns out not to be the sequence.
+//! A prefix of the sequence is held back until it is complete or broken, so no input is lost.
 
-/// What became of typed bytes.
+/// The result of scanning input.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Typed {
-    /// What goes to the command.
+    /// The bytes to forward to the command.
     pub(super) pass: Vec<u8>,
-    /// The sequence was typed.
+    /// Whether the sequence was completed.
     pub(super) detach: bool,
 }
 
@@ -24,7 +23,7 @@ impl DetachKeys {
         Self { keys, matched: 0 }
     }
 
-    /// Whether no key detaches.
+    /// Whether detaching is disabled.
     pub(super) fn is_off(&self) -> bool {
         self.keys.is_empty()
     }

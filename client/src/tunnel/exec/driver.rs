@@ -1,14 +1,14 @@
-//! Carries a durable exec: opens its stream, moves bytes, and opens it again whenever it breaks.
+//! Drives a resumable exec: opens its stream, transfers data, and reopens the stream when it
+//! breaks.
 //!
-//! All decisions about offsets are `client.rs`'s. How long a broken link is tried again is for
-//! `away.rs` to say; then the command is left running and the user told so. Nothing in here waits
-//! for our own output while the guest could be heard, or the other way round.
+//! `ExecClient` tracks the offsets and `outage.rs` decides how long to retry. After that timeout
+//! the command is left running and an error is returned. Local output and reads from the guest
+//! never block each other.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use towline_proto::frame::Frame;
@@ -16,160 +16,75 @@ use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
 use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, write_queue};
 use towline_sdk::network;
-use towline_streams::{FrameReader, FrameWriter};
 
-use super::away::{Away, interrupts};
 use super::detach::DetachKeys;
+use super::dialer::{Dialer, ExecStream, Verdict};
+use super::outage::{Outage, interrupts};
+use super::outcome::{CommandState, Ended};
 use super::output::{Output, Written};
 use super::signals::{Received, Signals};
 use super::stdin;
-use crate::error::{Exit, Failure};
+use crate::error::Failure;
 use crate::signal::Termination;
 use crate::tunnel::terminal::{self, RawMode};
 
-/// Bound on one attempt to open the stream and hear STARTED.
-const OPEN_MAX: Duration = Duration::from_secs(30);
-/// An attempt that fails later than this has heard nothing from anybody.
-const SILENCE: Duration = Duration::from_secs(3);
-/// How long a command may live on after nobody reads its output any more.
-const DEAF_MAX: Duration = Duration::from_secs(5);
-/// How long the last acknowledgement may take.
-const GOODBYE_MAX: Duration = Duration::from_millis(200);
-/// After a termination signal was forwarded: the pause before each probe of the guest, and how long
-/// it has to answer one. A dead link takes much longer to break.
+/// Timeout for one attempt to open the stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// An attempt that takes longer than this to fail is assumed to have received no response.
+const UNANSWERED_AFTER: Duration = Duration::from_secs(3);
+/// Time that a command has to exit after its output was closed.
+const SIGPIPE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for sending the final acknowledgement.
+const FINAL_ACK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Interval and timeout for probing the guest after a termination signal was forwarded. A dead link
+/// takes much longer to break.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Frames that wait for the link.
+/// Capacity of the queue of outgoing frames.
 const SEND_QUEUE: usize = 4;
 
-/// One opened stream.
-#[derive(Debug)]
-pub struct Wire {
-    /// From the guest.
-    pub reader: FrameReader<OwnedReadHalf>,
-    /// To the guest.
-    pub writer: FrameWriter<OwnedWriteHalf>,
-}
-
-/// Says why a stream could not be opened.
-#[derive(Debug)]
-pub struct DialError {
-    /// What went wrong.
-    pub error: anyhow::Error,
-    /// Whether trying again may help.
-    pub retry: bool,
-}
-
-/// What is known about a sandbox whose stream broke.
-#[derive(Debug)]
-pub enum Verdict {
-    /// The command may still be there.
-    MayComeBack,
-    /// It cannot be.
-    Gone(anyhow::Error),
-}
-
-/// Opens streams to one sandbox.
-pub trait Dialer {
-    /// Opens a stream whose first frame holds `open`.
-    fn dial(&self, open: v1::ExecOpen) -> impl Future<Output = Result<Wire, DialError>>;
-    /// Says whether it makes sense to dial again.
-    fn verdict(&self) -> impl Future<Output = Verdict>;
-    /// Whether the guest answers a request of its own.
-    fn probe(&self) -> impl Future<Output = bool> {
-        async { true }
-    }
-    /// Says something to the person in front, or to whoever reads the log where there is none.
-    fn notice(&self, text: &str);
-    /// What to type to take an exec up again.
-    fn again(&self, exec_id: &[u8]) -> String;
-}
-
-/// What our side of the command is.
+/// The client-side IO options of a command.
 #[derive(Debug, Clone)]
 pub struct Io {
-    /// Standard input is read and passed on.
+    /// Whether standard input is forwarded.
     pub stdin: bool,
-    /// The command has a terminal.
+    /// Whether the command has a terminal.
     pub terminal: bool,
-    /// Signals that we receive go to the command.
+    /// Whether signals are forwarded to the command.
     pub forward_signals: bool,
-    /// Keys that leave.
+    /// The key sequence that detaches.
     pub detach_keys: Vec<u8>,
-    /// Return as soon as the command runs.
+    /// Whether to return as soon as the command has started.
     pub only_start: bool,
 }
 
-/// How it ended.
-#[derive(Debug)]
-pub enum Ended {
-    /// The command did.
-    Exited(v1::ExitStatus),
-    /// It runs (or its kept output is all shown), and we leave.
-    Left,
-    /// We were told to leave by a signal.
-    Signalled(i32),
-    /// The same while the link was away, or by ctrl-c: the command runs, as after [`Self::Left`].
-    GaveUp(i32),
-    /// Nobody reads our output any more.
-    OutputClosed,
-}
-
-impl Ended {
-    /// Returns our exit code.
-    pub fn exit(&self) -> Exit {
-        use v1::exit_status::How;
-        match self {
-            Self::Exited(status) => match status.how {
-                Some(How::Code(code)) => Exit(code.to_le_bytes()[0]),
-                Some(How::Signal(signal)) => Exit::of_signal(signal),
-                None => Exit(crate::error::TOWLINE_FAILED),
-            },
-            Self::Left => Exit::OK,
-            Self::Signalled(signal) | Self::GaveUp(signal) => Exit::of_signal(*signal),
-            Self::OutputClosed => Exit::of_signal(rustix::process::Signal::PIPE.as_raw()),
-        }
-    }
-}
-
-/// What is known of a command that is no longer followed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    /// It did not begin.
-    NeverBegan,
-    /// It runs, or nobody knows.
-    MayRun,
-    /// It ended.
-    Over,
-}
-
-/// Why a stream is no longer used.
+/// The reason why a stream is no longer used.
 enum Stop {
     Ended(Ended),
     Broken(anyhow::Error),
-    /// Somebody answered, and may say something else in a moment.
+    /// The peer answered with an error that may be transient.
     Refused(anyhow::Error),
     Failed(anyhow::Error),
 }
 
-/// Runs an exec to its end, over as many streams as it takes.
+/// Runs an exec to completion, reconnecting as necessary.
 pub async fn run(dialer: &impl Dialer, client: ExecClient, io: Io) -> anyhow::Result<Ended> {
     follow(dialer, client, io).await.0
 }
 
-/// As [`run`], and says what is known of the command then, also where that failed.
+/// Like [`run`], but also returns the command's last known state, even on failure.
 pub async fn follow(
     dialer: &impl Dialer,
     client: ExecClient,
     io: Io,
-) -> (anyhow::Result<Ended>, Fate) {
+) -> (anyhow::Result<Ended>, CommandState) {
     match Session::new(dialer, client, io) {
-        Ok(mut session) => (session.run().await, session.fate()),
-        Err(error) => (Err(error), Fate::NeverBegan),
+        Ok(mut session) => (session.run().await, session.command_state()),
+        Err(error) => (Err(error), CommandState::NeverBegan),
     }
 }
 
-/// Our descriptors and the state machine, which outlive each stream.
+/// The local IO and the protocol state, which outlive each stream.
 struct Session<'a, D> {
     dialer: &'a D,
     client: ExecClient,
@@ -180,22 +95,22 @@ struct Session<'a, D> {
     /// Dropped before `signals`: no signal may end `tow` in raw mode.
     raw: Option<RawMode>,
     signals: Signals,
-    /// Stdout and stderr that nobody reads.
+    /// Whether stdout and stderr have been closed by their readers.
     closed: [bool; 2],
-    deaf_since: Option<Instant>,
-    /// Streams on which it was asked for, but for those on which somebody said no.
-    asked: u32,
-    /// The command was heard once.
+    output_closed_at: Option<Instant>,
+    /// The number of streams that requested the command and were not refused.
+    start_requests: u32,
+    /// Whether STARTED has been received at least once.
     begun: bool,
-    /// Since the link broke.
-    away: Option<Away>,
-    /// A signal came while there was no stream.
+    /// The current outage, if the link is down.
+    outage: Option<Outage>,
+    /// Whether a signal arrived while there was no stream.
     signalled: bool,
     /// A termination signal that was forwarded and may not have arrived.
     unconfirmed: Option<i32>,
-    /// The last attempt has: the network may be back at any moment. The next one follows at once, and whether
-    /// the sandbox is gone is asked beside it.
-    met_silence: bool,
+    /// Whether the last attempt got no response. The network may return at any moment, so the next
+    /// attempt starts immediately and the sandbox's state is checked concurrently.
+    was_unanswered: bool,
 }
 
 impl<'a, D: Dialer> Session<'a, D> {
@@ -210,16 +125,16 @@ impl<'a, D: Dialer> Session<'a, D> {
             input: None,
             detach: DetachKeys::new(io.detach_keys.clone()),
             output: Output::spawn().context("starting the output thread")?,
-            signals: Signals::listen().context("listening to signals")?,
+            signals: Signals::listen().context("installing signal handlers")?,
             raw: None,
             closed: [false; 2],
-            deaf_since: None,
-            asked: 0,
+            output_closed_at: None,
+            start_requests: 0,
             begun: false,
-            away: None,
+            outage: None,
             signalled: false,
             unconfirmed: None,
-            met_silence: false,
+            was_unanswered: false,
             io,
         })
     }
@@ -227,71 +142,72 @@ impl<'a, D: Dialer> Session<'a, D> {
     async fn run(&mut self) -> anyhow::Result<Ended> {
         loop {
             let stop = match self.dial().await {
-                Ok(wire) => self.pump(wire).await,
+                Ok(stream) => self.pump(stream).await,
                 Err(stop) => stop,
             };
             self.client.broken();
-            let (why, refused) = match stop {
+            let (cause, refused) = match stop {
                 Stop::Ended(ended) => return Ok(ended),
                 Stop::Failed(error) => return Err(error),
-                Stop::Broken(why) => (why, false),
-                Stop::Refused(why) => (why, true),
+                Stop::Broken(cause) => (cause, false),
+                Stop::Refused(cause) => (cause, true),
             };
             if let Some(ended) = self.on_unreachable() {
                 return Ok(ended);
             }
-            if let Some(ended) = self.wait(why, refused).await? {
+            if let Some(ended) = self.wait(cause, refused).await? {
                 return Ok(ended);
             }
         }
     }
 
-    fn fate(&self) -> Fate {
+    fn command_state(&self) -> CommandState {
         match self.client.exit() {
-            Some(_) => Fate::Over,
-            // It may run although nobody has heard so.
-            None if self.asked > 0 => Fate::MayRun,
-            None => Fate::NeverBegan,
+            Some(_) => CommandState::Over,
+            // The command may have started even though STARTED never arrived.
+            None if self.start_requests > 0 => CommandState::MayRun,
+            None => CommandState::NeverBegan,
         }
     }
 
-    /// Opens a stream, within a bound.
-    async fn dial(&mut self) -> Result<Wire, Stop> {
+    /// Opens a stream, with a timeout.
+    async fn dial(&mut self) -> Result<ExecStream, Stop> {
         let dialer = self.dialer;
-        let dialing = tokio::time::timeout(OPEN_MAX, dialer.dial(self.client.open()));
-        let (began, asks) = (Instant::now(), self.met_silence);
+        let dialing = tokio::time::timeout(OPEN_TIMEOUT, dialer.dial(self.client.open()));
+        let (began, check_sandbox) = (Instant::now(), self.was_unanswered);
         let dialing = async {
             tokio::select! {
                 dialled = dialing => Ok(dialled),
-                Verdict::Gone(error) = async { dialer.verdict().await }, if asks => Err(Stop::Failed(error)),
+                Verdict::Gone(error) = async { dialer.verdict().await }, if check_sandbox => Err(Stop::Failed(error)),
             }
         };
         let dialled = self.meanwhile(Box::pin(dialing)).await.map_err(Stop::Ended)??;
-        self.met_silence = !matches!(dialled, Ok(Ok(_))) && began.elapsed() > SILENCE;
+        self.was_unanswered = !matches!(dialled, Ok(Ok(_))) && began.elapsed() > UNANSWERED_AFTER;
         match dialled {
-            Ok(Ok(wire)) => {
-                self.asked += 1;
-                Ok(wire)
+            Ok(Ok(stream)) => {
+                self.start_requests += 1;
+                Ok(stream)
             }
             Ok(Err(error)) if error.retry => Err(Stop::Broken(error.error)),
             Ok(Err(error)) => Err(Stop::Failed(error.error)),
             Err(_) => Err(Stop::Broken(
                 Failure::new("the sandbox's node did not answer")
-                    .hint("`tow status` says how the cluster is")
+                    .hint("`tow status` shows the cluster's health")
                     .into(),
             )),
         }
     }
 
-    /// Waits before the next attempt; fails when there is none.
-    async fn wait(&mut self, why: anyhow::Error, refused: bool) -> anyhow::Result<Option<Ended>> {
-        tracing::debug!(%why, "link lost");
+    /// Waits before the next attempt, or fails if there is to be none.
+    async fn wait(&mut self, cause: anyhow::Error, refused: bool) -> anyhow::Result<Option<Ended>> {
+        tracing::debug!(%cause, "link lost");
         let (now, runs) = (Instant::now(), self.client.started());
-        let new = || Away::new(now, runs, terminal::is_watched());
-        let away = self.away.get_or_insert_with(new);
-        // It begins now: asking takes long where there is no link, and one may be back by then.
-        let pause = away.failed(now, refused, &why.to_string()).map(network::pause);
-        if self.met_silence && pause.is_some() {
+        let new = || Outage::new(now, runs, terminal::is_interactive());
+        let outage = self.outage.get_or_insert_with(new);
+        // Start the delay now: the check below is slow without a network, which may be back by
+        // then.
+        let pause = outage.failed(now, refused, &cause.to_string()).map(network::pause);
+        if self.was_unanswered && pause.is_some() {
             return Ok(None);
         }
         let dialer = self.dialer;
@@ -302,38 +218,39 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
         match pause {
             Some(pause) => Ok(self.meanwhile(pause).await.err()),
-            None => Err(self.gave_up(why)),
+            None => Err(self.timeout_error(cause)),
         }
     }
 
-    fn gave_up(&self, why: anyhow::Error) -> anyhow::Error {
+    fn timeout_error(&self, cause: anyhow::Error) -> anyhow::Error {
         let now = Instant::now();
-        let how_long = self.away.as_ref().map_or_else(String::new, |away| away.how_long(now));
+        let elapsed_text =
+            self.outage.as_ref().map_or_else(String::new, |outage| outage.elapsed_text(now));
         let failure = if self.client.started() {
             let again = self.dialer.again(self.client.exec_id());
             Failure::new(format!(
-                "no link to the sandbox for {how_long}: not waiting any longer; the command goes on"
+                "no link to the sandbox for {elapsed_text}: timed out; the command keeps running"
             ))
-            .hint(format!("`{again}` takes it up again; `tow status` says how the cluster is"))
+            .hint(format!("`{again}` reattaches to it; `tow status` shows the cluster's health"))
         } else {
-            Failure::new(format!("could not reach the sandbox for {how_long}"))
-                .hint("`tow status` says how the cluster is")
+            Failure::new(format!("could not reach the sandbox for {elapsed_text}"))
+                .hint("`tow status` shows the cluster's health")
         };
-        failure.because(why).into()
+        failure.because(cause).into()
     }
 
-    /// Does something while there is no stream, and hears meanwhile what the person in front wants.
+    /// Runs `work` while there is no stream, handling signals, keys and notices meanwhile.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Ended> {
         let mut work = std::pin::pin!(work);
         loop {
-            let tell_at = self.away.as_ref().map(Away::tell_at);
+            let next_notice_at = self.outage.as_ref().map(Outage::next_notice_at);
             let takes_keys = self.raw.is_some() && self.client.input_room() >= DATA_CHUNK_MAX;
             let ended = tokio::select! {
                 done = &mut work => return Ok(done),
-                received = self.signals.next() => self.on_signal_away(received),
-                bytes = next_input(&mut self.input), if takes_keys => self.on_keys_away(bytes),
-                () = sleep_until(tell_at), if tell_at.is_some() => {
-                    self.tell();
+                received = self.signals.next() => self.on_signal_in_outage(received),
+                bytes = next_input(&mut self.input), if takes_keys => self.on_keys_in_outage(bytes),
+                () = sleep_until(next_notice_at), if next_notice_at.is_some() => {
+                    self.notify();
                     None
                 }
             };
@@ -343,16 +260,16 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
     }
 
-    fn tell(&mut self) {
-        if let Some(away) = &mut self.away {
-            let text = away.tell(Instant::now());
+    fn notify(&mut self) {
+        if let Some(outage) = &mut self.outage {
+            let text = outage.notify(Instant::now());
             self.dialer.notice(&text);
         }
     }
 
-    /// A signal while the command is not heard. It is queued for the command, unless it ends the
-    /// wait or is the second one.
-    fn on_signal_away(&mut self, received: Received) -> Option<Ended> {
+    /// Handles a signal during an outage. It is queued for the command, unless it ends the wait or
+    /// is the second signal.
+    fn on_signal_in_outage(&mut self, received: Received) -> Option<Ended> {
         if let Received::Signal(signal) = received
             && (std::mem::replace(&mut self.signalled, true) || self.ends_wait(signal))
         {
@@ -361,29 +278,32 @@ impl<'a, D: Dialer> Session<'a, D> {
         self.on_signal(received)
     }
 
-    /// Whether one such signal ends the wait for a link. Only ctrl-c for a command that may run takes
-    /// two, and only if a person is there to press it again.
+    /// Whether a single such signal ends the wait for a link. Ctrl-c must be pressed twice if the
+    /// command may be running and a user is at the terminal.
     fn ends_wait(&self, signal: i32) -> bool {
-        let may_run = self.client.started() || self.asked > 0;
-        let is_watched = self.away.as_ref().map_or_else(terminal::is_watched, Away::is_watched);
-        let takes_two = signal == rustix::process::Signal::INT.as_raw() && may_run && is_watched;
+        let may_run = self.client.started() || self.start_requests > 0;
+        let is_interactive =
+            self.outage.as_ref().map_or_else(terminal::is_interactive, Outage::is_interactive);
+        let takes_two =
+            signal == rustix::process::Signal::INT.as_raw() && may_run && is_interactive;
         Termination::includes(signal) && !takes_two
     }
 
-    /// The guest cannot be reached: a signal that was forwarded counts as one that came just now.
+    /// Handles an unreachable guest: an unconfirmed signal is treated as if it had just arrived.
     fn on_unreachable(&mut self) -> Option<Ended> {
         let signal = self.unconfirmed.take()?;
         if self.ends_wait(signal) {
             return Some(self.leave(signal));
         }
         self.signalled = true;
-        self.dialer.notice("the sandbox does not answer: ctrl-c again ends the wait");
+        self.dialer.notice("the sandbox does not answer: press ctrl-c again to cancel");
         None
     }
 
-    /// The same of keys in raw mode, from when on the user knows that the link is away.
-    fn on_keys_away(&mut self, bytes: Option<Bytes>) -> Option<Ended> {
-        if self.away.as_ref().is_some_and(Away::is_told) {
+    /// Handles raw-mode input during an outage. Ctrl-c counts as a signal once the outage has been
+    /// reported.
+    fn on_keys_in_outage(&mut self, bytes: Option<Bytes>) -> Option<Ended> {
+        if self.outage.as_ref().is_some_and(Outage::is_reported) {
             let pressed = bytes.as_deref().map_or(0, interrupts);
             if pressed + usize::from(self.signalled) > 1 {
                 return Some(self.leave(rustix::process::Signal::INT.as_raw()));
@@ -393,7 +313,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         self.on_input(bytes)
     }
 
-    /// The waiting ends, not a command that runs.
+    /// Ends the session, leaving a started command running.
     fn leave(&self, signal: i32) -> Ended {
         match self.client.started() {
             true => Ended::GaveUp(signal),
@@ -401,9 +321,9 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
     }
 
-    /// Uses one stream for as long as it lasts.
-    async fn pump(&mut self, wire: Wire) -> Stop {
-        let Wire { mut reader, writer } = wire;
+    /// Transfers data over one stream until it ends.
+    async fn pump(&mut self, stream: ExecStream) -> Stop {
+        let ExecStream { mut reader, writer } = stream;
         let (send, queue) = mpsc::channel(SEND_QUEUE);
         let mut writing = std::pin::pin!(write_queue(writer, queue));
         let mut writer_failed = false;
@@ -412,9 +332,9 @@ impl<'a, D: Dialer> Session<'a, D> {
             if self.unconfirmed.is_some() && probe.is_none() {
                 probe = Some(Box::pin(is_reachable(self.dialer)));
             }
-            let deaf_for = self.deaf_since.map(|since| since + DEAF_MAX);
-            // A stream that was opened again is no link before the command is heard.
-            let tell_at = self.away.as_ref().map(Away::tell_at);
+            let sigpipe_deadline = self.output_closed_at.map(|since| since + SIGPIPE_TIMEOUT);
+            // Reopening the stream does not end the outage; STARTED does.
+            let next_notice_at = self.outage.as_ref().map(Outage::next_notice_at);
             let stop = tokio::select! {
                 frame = reader.next() => self.on_read(frame),
                 permit = send.reserve(), if self.client.wants_to_send() && !writer_failed => {
@@ -423,17 +343,17 @@ impl<'a, D: Dialer> Session<'a, D> {
                     }
                     None
                 }
-                // A writer that failed is no reason to stop reading: EXIT may be on its way.
+                // Keep reading after a write error, because EXIT may be in flight.
                 _ = &mut writing, if !writer_failed => {
                     writer_failed = true;
                     None
                 }
-                // One read is a chunk at most: the guest takes no byte over the window.
+                // A read returns at most one chunk, so input never exceeds the guest's window.
                 bytes = next_input(&mut self.input),
                     if self.client.input_room() >= DATA_CHUNK_MAX =>
                 {
-                    let ended = match self.away.is_some() && self.raw.is_some() {
-                        true => self.on_keys_away(bytes),
+                    let ended = match self.outage.is_some() && self.raw.is_some() {
+                        true => self.on_keys_in_outage(bytes),
                         false => self.on_input(bytes),
                     };
                     ended.map(Stop::Ended)
@@ -443,14 +363,14 @@ impl<'a, D: Dialer> Session<'a, D> {
                     None
                 }
                 received = self.signals.next() => {
-                    let ended = match self.away.is_some() || self.signalled {
-                        true => self.on_signal_away(received),
+                    let ended = match self.outage.is_some() || self.signalled {
+                        true => self.on_signal_in_outage(received),
                         false => self.on_signal(received),
                     };
                     ended.map(Stop::Ended)
                 }
-                () = sleep_until(tell_at), if tell_at.is_some() => {
-                    self.tell();
+                () = sleep_until(next_notice_at), if next_notice_at.is_some() => {
+                    self.notify();
                     None
                 }
                 reachable = or_pending(probe.as_mut()) => {
@@ -458,7 +378,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                     self.unconfirmed.take_if(|_| reachable);
                     self.on_unreachable().map(Stop::Ended)
                 }
-                () = sleep_until(deaf_for), if deaf_for.is_some() => {
+                () = sleep_until(sigpipe_deadline), if sigpipe_deadline.is_some() => {
                     Some(Stop::Ended(Ended::OutputClosed))
                 }
             };
@@ -470,13 +390,13 @@ impl<'a, D: Dialer> Session<'a, D> {
     }
 
     fn on_read(&mut self, frame: std::io::Result<Option<Frame>>) -> Option<Stop> {
-        // A guest that is heard again gets the next ctrl-c.
-        self.signalled &= self.away.is_some() || !matches!(frame, Ok(Some(_)));
+        // Once the guest responds again, the next ctrl-c is forwarded to it.
+        self.signalled &= self.outage.is_some() || !matches!(frame, Ok(Some(_)));
         match frame {
             Ok(Some(frame)) => match self.client.on_frame(&frame) {
                 Ok(event) => self.on_event(event),
                 Err(error) => Some(Stop::Failed(
-                    anyhow::Error::from(error).context("the guest broke the protocol"),
+                    anyhow::Error::from(error).context("the guest violated the exec protocol"),
                 )),
             },
             Ok(None) if self.client.ends_without_exit() => Some(Stop::Ended(Ended::Left)),
@@ -500,7 +420,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             }
             Event::Refused(error) => {
                 if !self.client.started() && error.code() != v1::StreamErrorCode::TakenOver {
-                    self.asked -= 1;
+                    self.start_requests -= 1;
                 }
                 Some(self.refusal(&error))
             }
@@ -511,10 +431,10 @@ impl<'a, D: Dialer> Session<'a, D> {
     fn on_started(&mut self, started: &v1::ExecStarted) -> Option<Stop> {
         let first = !std::mem::replace(&mut self.begun, true);
         self.signalled = false;
-        let was_told = self.away.take().filter(Away::is_told);
-        if let Some(away) = &was_told {
-            let how_long = away.how_long(Instant::now());
-            self.dialer.notice(&format!("the link is back after {how_long}"));
+        let reported = self.outage.take().filter(Outage::is_reported);
+        if let Some(outage) = &reported {
+            let elapsed_text = outage.elapsed_text(Instant::now());
+            self.dialer.notice(&format!("the link is back after {elapsed_text}"));
         }
         if self.io.only_start {
             return Some(Stop::Ended(Ended::Left));
@@ -523,16 +443,16 @@ impl<'a, D: Dialer> Session<'a, D> {
             self.io.terminal |= started.terminal;
             return self.begin().err().map(Stop::Failed);
         }
-        if was_told.is_some() && self.io.terminal {
-            // What was said is on the command's screen: told its size, it draws that anew.
+        if reported.is_some() && self.io.terminal {
+            // The notices were printed over the command's screen. A resize makes it redraw.
             self.resize();
         }
         None
     }
 
-    /// The command runs: from now on our input and terminal are its.
+    /// Connects local input and the terminal to the command, once it has started.
     fn begin(&mut self) -> anyhow::Result<()> {
-        // Before anything is read: an early Ctrl-D is the command's.
+        // Enter raw mode before the first read, so that an early ctrl-d reaches the command.
         if self.io.terminal && self.io.stdin {
             self.raw = RawMode::enter().context("switching the terminal to raw mode")?;
         }
@@ -554,7 +474,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         let Some(bytes) = bytes else {
             self.input = None;
             if self.raw.is_some() {
-                // The terminal is gone: that is a hangup, also where the signal comes later.
+                // The terminal is gone. Treat this as a hangup, even if SIGHUP arrives later.
                 return Some(Ended::Signalled(rustix::process::Signal::HUP.as_raw()));
             }
             self.client.on_input_end();
@@ -569,7 +489,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         typed.detach.then_some(Ended::Left)
     }
 
-    /// Turns a refusal of the node or guest into what the user sees and the exit code says.
+    /// Converts an error from the node or guest into a message and an exit code.
     fn refusal(&self, error: &v1::StreamError) -> Stop {
         use v1::StreamErrorCode as Code;
         let failure = Failure::new(towline_sdk::human::printable(&error.message));
@@ -578,10 +498,11 @@ impl<'a, D: Dialer> Session<'a, D> {
             Code::CannotExecute => Stop::Failed(failure.code(crate::error::CANNOT_EXECUTE).into()),
             Code::TakenOver => {
                 let again = self.dialer.again(self.client.exec_id());
-                let text = format!("another `tow` took this command over; `{again}` takes it back");
+                let text =
+                    format!("another `tow` attached to this command; `{again}` reattaches to it");
                 Stop::Failed(failure.hint(text).into())
             }
-            // The node or the link is restarting: what it says now may be otherwise in a moment.
+            // The node or the link may be restarting, so these errors can be transient.
             Code::Internal if self.client.started() => Stop::Refused(failure.into()),
             Code::Ticket | Code::NotRunning => Stop::Refused(failure.into()),
             _ => Stop::Failed(failure.into()),
@@ -599,14 +520,14 @@ impl<'a, D: Dialer> Session<'a, D> {
         self.client.consumed(stream, len);
     }
 
-    /// The command learns that nobody reads, as it would here: by SIGPIPE. What it still writes is
-    /// taken and dropped, so that it can end in its own way, for a bounded time.
+    /// Sends SIGPIPE to the command, as a closed pipe would locally. Further output is discarded
+    /// for a limited time, so that the command can exit cleanly.
     fn on_output_closed(&mut self, stream: Stream, error: &std::io::Error) {
         if !self.closed[index(stream)] {
             tracing::debug!(?stream, %error, "output closed");
             self.closed[index(stream)] = true;
             self.client.signal(rustix::process::Signal::PIPE.as_raw());
-            self.deaf_since.get_or_insert_with(Instant::now);
+            self.output_closed_at.get_or_insert_with(Instant::now);
         }
     }
 
@@ -630,7 +551,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         None
     }
 
-    /// Writes what has arrived, acknowledges it, and says goodbye.
+    /// Flushes the received output and sends the final acknowledgement.
     async fn finish(
         &mut self,
         stop: Stop,
@@ -645,13 +566,14 @@ impl<'a, D: Dialer> Session<'a, D> {
         while self.client.output_pending() {
             tokio::select! {
                 Some(written) = self.output.written() => self.on_written(written),
-                // Whoever should read our output may never do so.
+                // The reader of the output may be stalled indefinitely.
                 received = self.signals.next() => if let Received::Signal(signal) = received {
                     return Stop::Ended(Ended::Signalled(signal));
                 },
             }
         }
-        // The guest may forget the command now. It does so by itself later: no need to insist.
+        // The acknowledgement lets the guest discard the command. It is best effort, because the
+        // guest eventually does so anyway.
         while let Some(outgoing) = self.client.next_outgoing() {
             if send.try_send(outgoing).is_err() {
                 break;
@@ -659,7 +581,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
         drop(send);
         if !writer_failed {
-            let _ = tokio::time::timeout(GOODBYE_MAX, &mut writing).await;
+            let _ = tokio::time::timeout(FINAL_ACK_TIMEOUT, &mut writing).await;
         }
         let own_pipe =
             self.closed[0] && matches!(&ended, Ended::Exited(status) if by_sigpipe(status));
@@ -685,7 +607,7 @@ async fn next_input(input: &mut Option<mpsc::Receiver<Bytes>>) -> Option<Bytes> 
     }
 }
 
-/// Whether the guest answers a probe within [`PROBE_TIMEOUT`].
+/// Returns whether the guest answers a probe within [`PROBE_TIMEOUT`].
 async fn is_reachable(dialer: &impl Dialer) -> bool {
     let answered = async {
         loop {

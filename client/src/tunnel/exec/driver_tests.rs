@@ -1,4 +1,4 @@
-//! The driver against guests that answer from a script, over real sockets.
+//! Tests of the driver against scripted guests, over real sockets.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,8 +9,12 @@ use towline_proto::frame::FrameKind;
 use towline_proto::v1::exec_open::How as Wanted;
 use towline_proto::v1::exit_status::How as Ending;
 use towline_sdk::exec::ExecMode;
+use towline_streams::{FrameReader, FrameWriter};
 
-/// What one stream does after it was opened.
+use crate::error::Exit;
+use crate::tunnel::exec::DialError;
+
+/// The behaviour of one dial attempt.
 enum Script {
     Frames(Vec<Frame>),
     CannotDial { retry: bool },
@@ -30,14 +34,14 @@ impl Fake {
 }
 
 impl Dialer for Fake {
-    async fn dial(&self, open: v1::ExecOpen) -> Result<Wire, DialError> {
+    async fn dial(&self, open: v1::ExecOpen) -> Result<ExecStream, DialError> {
         self.opens.lock().unwrap().push(open);
         let script =
             self.scripts.lock().unwrap().pop_front().expect("no more streams than expected");
         let frames = match script {
             Script::Frames(frames) => frames,
             Script::CannotDial { retry } => {
-                return Err(DialError { error: anyhow::anyhow!("nobody there"), retry });
+                return Err(DialError { error: anyhow::anyhow!("unreachable"), retry });
             }
         };
         let (ours, theirs) = UnixStream::pair().unwrap();
@@ -48,7 +52,7 @@ impl Dialer for Fake {
             }
         });
         let (read, write) = ours.into_split();
-        Ok(Wire { reader: FrameReader::new(read), writer: FrameWriter::new(write) })
+        Ok(ExecStream { reader: FrameReader::new(read), writer: FrameWriter::new(write) })
     }
 
     async fn verdict(&self) -> Verdict {
@@ -95,7 +99,7 @@ async fn drive(fake: &Fake) -> anyhow::Result<Ended> {
 }
 
 #[tokio::test]
-async fn a_broken_link_is_resumed_and_the_commands_code_is_ours() {
+async fn a_broken_stream_is_resumed_and_the_exit_code_is_passed_on() {
     let fake = Fake::new([
         Script::Frames(vec![]),
         Script::Frames(vec![started()]),
@@ -110,7 +114,7 @@ async fn a_broken_link_is_resumed_and_the_commands_code_is_ours() {
 }
 
 #[tokio::test]
-async fn refusals_have_a_shells_codes_and_cannot_drive_the_terminal() {
+async fn refusals_map_to_shell_exit_codes_and_are_sanitized() {
     use v1::StreamErrorCode as Code;
     let cases =
         [(Code::CommandNotFound, Some(127)), (Code::CannotExecute, Some(126)), (Code::Limit, None)];
@@ -123,17 +127,17 @@ async fn refusals_have_a_shells_codes_and_cannot_drive_the_terminal() {
 }
 
 #[tokio::test]
-async fn what_cannot_come_back_ends_at_once() {
+async fn permanent_failures_are_not_retried() {
     let mut fake = Fake::new([Script::Frames(vec![started()])]);
     fake.gone = true;
     let error = drive(&fake).await.unwrap_err();
     assert!(error.to_string().contains("stopped"), "{error}");
     let fake = Fake::new([Script::CannotDial { retry: false }]);
-    assert!(drive(&fake).await.unwrap_err().to_string().contains("nobody"));
+    assert!(drive(&fake).await.unwrap_err().to_string().contains("unreachable"));
 }
 
 #[tokio::test]
-async fn only_starting_does_not_wait_for_the_end() {
+async fn only_start_returns_once_the_command_has_started() {
     let fake = Fake::new([Script::Frames(vec![started()])]);
     let io = Io { only_start: true, ..io() };
     let client = ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default()));
@@ -141,27 +145,31 @@ async fn only_starting_does_not_wait_for_the_end() {
 }
 
 #[tokio::test]
-async fn what_is_known_of_the_command_is_told_however_following_it_ended() {
+async fn follow_returns_the_command_state_for_every_outcome() {
     use v1::StreamErrorCode as Code;
     let cases = [
-        (vec![Script::CannotDial { retry: false }], Fate::NeverBegan),
-        (vec![Script::Frames(vec![refused(Code::CommandNotFound)])], Fate::NeverBegan),
-        // It may have begun, with the word of that lost.
-        (vec![Script::Frames(vec![])], Fate::MayRun),
-        (vec![Script::Frames(vec![started()])], Fate::MayRun),
-        (vec![Script::Frames(vec![started(), refused(Code::TakenOver)])], Fate::MayRun),
-        (vec![Script::Frames(vec![started(), exited(3)])], Fate::Over),
+        (vec![Script::CannotDial { retry: false }], CommandState::NeverBegan),
+        (vec![Script::Frames(vec![refused(Code::CommandNotFound)])], CommandState::NeverBegan),
+        // The command may have started and STARTED been lost.
+        (vec![Script::Frames(vec![])], CommandState::MayRun),
+        (vec![Script::Frames(vec![started()])], CommandState::MayRun),
+        (vec![Script::Frames(vec![started(), refused(Code::TakenOver)])], CommandState::MayRun),
+        (vec![Script::Frames(vec![started(), exited(3)])], CommandState::Over),
     ];
     for (number, (scripts, expected)) in cases.into_iter().enumerate() {
         let fake = Fake { gone: true, ..Fake::new(scripts) };
         let client = ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default()));
-        let (ended, fate) = follow(&fake, client, io()).await;
-        assert_eq!((ended.is_ok(), fate), (expected == Fate::Over, expected), "case {number}");
+        let (ended, command_state) = follow(&fake, client, io()).await;
+        assert_eq!(
+            (ended.is_ok(), command_state),
+            (expected == CommandState::Over, expected),
+            "case {number}"
+        );
     }
 }
 
-/// Whose link is away, as the person in front knows.
-fn away(fake: &Fake, runs: bool, io: Io) -> Session<'_, Fake> {
+/// Returns a session in an outage that has been reported to the user.
+fn outage(fake: &Fake, runs: bool, io: Io) -> Session<'_, Fake> {
     let client = ExecClient::new(vec![1; 16], ExecMode::Start(v1::ExecStart::default()));
     let mut session = Session::new(fake, client, io).unwrap();
     if runs {
@@ -169,54 +177,54 @@ fn away(fake: &Fake, runs: bool, io: Io) -> Session<'_, Fake> {
         session.client.broken();
     }
     let now = Instant::now();
-    let mut away = Away::new(now, runs, true);
-    away.tell(now);
-    session.away = Some(away);
+    let mut outage = Outage::new(now, runs, true);
+    outage.notify(now);
+    session.outage = Some(outage);
     session
 }
 
 #[tokio::test]
-async fn ctrl_c_twice_ends_the_waiting_also_for_a_stream_that_says_nothing() {
+async fn ctrl_c_twice_cancels_the_wait_on_a_silent_stream() {
     let fake = Fake::new([]);
-    let mut session = away(&fake, true, Io { stdin: true, ..io() });
+    let mut session = outage(&fake, true, Io { stdin: true, ..io() });
     let (keys, input) = mpsc::channel(1);
     (session.input, session.raw) = (Some(input), Some(RawMode::unchanged()));
     keys.send(Bytes::from_static(b"\x03\x03")).await.unwrap();
-    // Where they are taken for the command's, the next thing heard is that the terminal is gone.
+    // If the keys were forwarded instead, the next event would be the closed terminal.
     drop(keys);
     let (ours, _silent) = UnixStream::pair().unwrap();
     let (read, write) = ours.into_split();
-    let wire = Wire { reader: FrameReader::new(read), writer: FrameWriter::new(write) };
-    assert!(matches!(session.pump(wire).await, Stop::Ended(Ended::GaveUp(_))));
+    let stream = ExecStream { reader: FrameReader::new(read), writer: FrameWriter::new(write) };
+    assert!(matches!(session.pump(stream).await, Stop::Ended(Ended::GaveUp(_))));
 }
 
 #[tokio::test]
-async fn who_ends_the_waiting_leaves_the_command_and_fails_all_the_same() {
+async fn cancelling_the_wait_leaves_the_command_running_and_fails() {
     let fake = Fake::new([]);
-    let away = |runs| away(&fake, runs, io());
+    let outage = |runs| outage(&fake, runs, io());
     let signal = |signal: rustix::process::Signal| Received::Signal(signal.as_raw());
     let (term, int) = (rustix::process::Signal::TERM, rustix::process::Signal::INT);
     let keys = |typed: &'static [u8]| Some(Bytes::from_static(typed));
-    let ended = away(true).on_signal_away(signal(term)).unwrap();
+    let ended = outage(true).on_signal_in_outage(signal(term)).unwrap();
     assert!(matches!(ended, Ended::GaveUp(_)) && ended.exit() == Exit(143), "{ended:?}");
-    let mut session = away(true);
-    assert!(session.on_signal_away(signal(int)).is_none(), "it is the command's");
-    let ended = session.on_signal_away(signal(int)).unwrap();
+    let mut session = outage(true);
+    assert!(session.on_signal_in_outage(signal(int)).is_none(), "the first one is forwarded");
+    let ended = session.on_signal_in_outage(signal(int)).unwrap();
     assert!(matches!(ended, Ended::GaveUp(_)) && ended.exit() == Exit(130), "{ended:?}");
-    let mut session = away(true);
-    assert!(session.on_keys_away(keys(b"\x03")).is_none(), "it is the command's");
-    let ended = session.on_keys_away(keys(b"\x1b[99;5u")).unwrap();
+    let mut session = outage(true);
+    assert!(session.on_keys_in_outage(keys(b"\x03")).is_none(), "the first one is forwarded");
+    let ended = session.on_keys_in_outage(keys(b"\x1b[99;5u")).unwrap();
     assert!(matches!(ended, Ended::GaveUp(_)) && ended.exit() == Exit(130), "{ended:?}");
-    // One that never began is not left to itself.
-    let ended = away(false).on_signal_away(signal(term)).unwrap();
+    // A command that never started is not left running.
+    let ended = outage(false).on_signal_in_outage(signal(term)).unwrap();
     assert!(matches!(ended, Ended::Signalled(_)) && ended.exit() == Exit(143), "{ended:?}");
 }
 
 #[tokio::test]
-async fn one_signal_ends_the_wait_unless_a_person_can_press_ctrl_c_again() {
+async fn one_signal_ends_the_wait_except_interactive_ctrl_c() {
     use rustix::process::Signal;
     let fake = Fake::new([]);
-    // The signal, whether the command runs, whether a person is there, and whether it ends.
+    // Columns: signal, started, interactive, and whether the wait ends.
     let cases = [
         (Signal::HUP, true, true, true),
         (Signal::INT, true, false, true),
@@ -224,29 +232,29 @@ async fn one_signal_ends_the_wait_unless_a_person_can_press_ctrl_c_again() {
         (Signal::INT, true, true, false),
         (Signal::USR1, true, false, false),
     ];
-    for (signal, runs, is_watched, ends) in cases {
-        let mut session = away(&fake, runs, io());
-        session.away = Some(Away::new(Instant::now(), runs, is_watched));
-        let ended = session.on_signal_away(Received::Signal(signal.as_raw()));
-        assert_eq!(ended.is_some(), ends, "{signal:?} {runs} {is_watched}");
+    for (signal, runs, is_interactive, ends) in cases {
+        let mut session = outage(&fake, runs, io());
+        session.outage = Some(Outage::new(Instant::now(), runs, is_interactive));
+        let ended = session.on_signal_in_outage(Received::Signal(signal.as_raw()));
+        assert_eq!(ended.is_some(), ends, "{signal:?} {runs} {is_interactive}");
     }
 }
 
 #[tokio::test]
 async fn sigterm_ends_the_first_dial() {
     let fake = Fake::new([]);
-    let mut session = away(&fake, false, io());
-    session.away = None;
+    let mut session = outage(&fake, false, io());
+    session.outage = None;
     let term = rustix::process::Signal::TERM.as_raw();
-    let ended = session.on_signal_away(Received::Signal(term));
+    let ended = session.on_signal_in_outage(Received::Signal(term));
     assert!(matches!(ended, Some(Ended::Signalled(_))), "{ended:?}");
 }
 
 #[tokio::test]
 async fn sigterm_that_was_sent_into_a_dying_link_ends_the_wait() {
     let fake = Fake::new([Script::Frames(vec![started()])]);
-    let mut session = away(&fake, true, io());
-    session.away = None;
+    let mut session = outage(&fake, true, io());
+    session.outage = None;
     assert!(session.on_signal(Received::Signal(rustix::process::Signal::TERM.as_raw())).is_none());
     let ended = session.run().await.unwrap();
     assert!(matches!(ended, Ended::GaveUp(_)) && ended.exit() == Exit(143), "{ended:?}");

@@ -1,7 +1,7 @@
-//! Writes a command's output to our own descriptors, on one thread, in the order of arrival.
+//! Writes a command's output to the client's stdout and stderr, in order, on a dedicated thread.
 //!
-//! The queue has no bound of its own: only what was written is acknowledged, so the guest's
-//! window ([`towline_proto::limits::UNACKED_MAX`], checked in `client.rs`) bounds it.
+//! The queue is unbounded, but only written bytes are acknowledged, so the guest's window
+//! ([`towline_proto::limits::UNACKED_MAX`], enforced by `ExecClient`) limits its size.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,16 +14,17 @@ use tokio::sync::mpsc;
 
 use towline_sdk::exec::Stream;
 
-/// What became of one piece.
+/// The result of writing one chunk.
 #[derive(Debug)]
 pub(super) enum Written {
-    /// So many bytes are out.
+    /// This many bytes were written.
     Bytes(Stream, usize),
-    /// Nobody reads any more, or the disk is full: the rest was dropped.
+    /// The write failed, for example on a closed pipe or a full disk. The rest of the chunk was
+    /// dropped.
     Failed(Stream, usize, io::Error),
 }
 
-/// The thread's queue.
+/// A handle to the output thread.
 #[derive(Debug)]
 pub(super) struct Output {
     queue: blocking::Sender<(Stream, Bytes)>,
@@ -32,10 +33,10 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn spawn() -> io::Result<Self> {
-        let (queue, pieces) = blocking::channel::<(Stream, Bytes)>();
+        let (queue, chunks) = blocking::channel::<(Stream, Bytes)>();
         let (report, written) = mpsc::unbounded_channel();
         std::thread::Builder::new().name("output".into()).spawn(move || {
-            for (stream, bytes) in pieces {
+            for (stream, bytes) in chunks {
                 let outcome = match write(stream, &bytes) {
                     Ok(()) => Written::Bytes(stream, bytes.len()),
                     Err(errno) => Written::Failed(stream, bytes.len(), errno.into()),
@@ -48,13 +49,13 @@ impl Output {
         Ok(Self { queue, written })
     }
 
-    /// Queues a piece.
+    /// Queues a chunk.
     pub(super) fn write(&self, stream: Stream, bytes: Bytes) {
-        // The thread ends only when this value is gone.
+        // The thread ends only when this handle is dropped.
         let _ = self.queue.send((stream, bytes));
     }
 
-    /// Waits for the next piece to be out. Cancel-safe.
+    /// Waits until the next chunk has been written. Cancel-safe.
     pub(super) async fn written(&mut self) -> Option<Written> {
         self.written.recv().await
     }

@@ -1,7 +1,7 @@
-//! The signals that `tow` receives while a command runs.
+//! The signals that `tow` handles while a command runs.
 //!
-//! Without a terminal they are the command's. With one, keys arrive as bytes, and a signal means
-//! that somebody wants `tow` itself to leave.
+//! Without a terminal they are forwarded to the command. With one, keys arrive as bytes, and a
+//! signal terminates `tow` itself.
 
 use std::io;
 
@@ -9,18 +9,18 @@ use rustix::process::Signal;
 
 use crate::signal::{Listener, Termination};
 
-/// What happened to us.
+/// A received signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Received {
-    /// A signal that has a meaning for the command.
+    /// A signal that can be forwarded to the command.
     Signal(i32),
-    /// The window changed.
+    /// SIGWINCH: the window size changed.
     Resized,
-    /// We were stopped and go on: the terminal may have been used by others.
+    /// SIGCONT: `tow` was stopped, and another program may have changed the terminal's mode.
     Continued,
 }
 
-/// All that is listened to.
+/// The listeners for all handled signals.
 #[derive(Debug)]
 pub(super) struct Signals {
     termination: Termination,
@@ -43,7 +43,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next one. Cancel-safe.
+    /// Waits for the next signal. Cancel-safe.
     pub(super) async fn next(&mut self) -> Received {
         tokio::select! {
             number = self.termination.next() => Received::Signal(number),

@@ -1,6 +1,6 @@
-//! Reads our standard input on a thread of its own, because a read cannot be taken back.
+//! Reads standard input on a dedicated thread, because a blocking read cannot be cancelled.
 //!
-//! At most [`CHUNKS`] reads wait for the driver; the thread ends with the process.
+//! At most [`CHUNKS`] chunks are queued for the driver. The thread ends with the process.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -11,10 +11,10 @@ use rustix::io::Errno;
 use tokio::sync::mpsc;
 use towline_proto::limits::DATA_CHUNK_MAX;
 
-/// Reads that may wait.
+/// Capacity of the input queue.
 const CHUNKS: usize = 2;
 
-/// Starts reading; the channel ends with the input.
+/// Starts the reader thread. The channel closes at the end of input.
 pub(super) fn spawn() -> io::Result<mpsc::Receiver<Bytes>> {
     let (send, receive) = mpsc::channel(CHUNKS);
     std::thread::Builder::new().name("stdin".into()).spawn(move || read_all(&send))?;
@@ -32,7 +32,8 @@ fn read_all(send: &mpsc::Sender<Bytes>) {
                 }
             }
             Err(error) => {
-                // A terminal that is gone, a descriptor of another kind: no input from here on.
+                // Treat errors, such as a closed terminal or an unreadable descriptor, as the end
+                // of input.
                 tracing::debug!(%error, "standard input ended");
                 return;
             }
@@ -46,14 +47,14 @@ fn read_some(fd: impl AsFd) -> Result<Vec<u8>, Errno> {
         match rustix::io::read(&fd, &mut buffer[..]) {
             Ok(len) => {
                 buffer.truncate(len);
-                // What is held until acknowledged should not pin 64 KiB for each key typed.
+                // Input is retained until acknowledged; avoid pinning 64 KiB per keystroke.
                 if len < DATA_CHUNK_MAX / 4 {
                     buffer.shrink_to_fit();
                 }
                 return Ok(buffer);
             }
             Err(Errno::INTR) => {}
-            // Somebody who shares the descriptor made it non-blocking.
+            // Another process that shares the descriptor made it non-blocking.
             Err(Errno::AGAIN) => {
                 poll(&mut [PollFd::new(&fd, PollFlags::IN)], None)?;
             }

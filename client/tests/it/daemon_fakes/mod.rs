@@ -1,5 +1,5 @@
-//! A control plane and a node for tests of the daemon: the real transports, identities and
-//! tickets, with answers that a test decides.
+//! A fake control plane and node for tests of the daemon, with real transports, identities and
+//! tickets, and scripted responses.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::collections::HashMap;
@@ -37,32 +37,32 @@ pub(crate) fn node_id() -> NodeId {
     NodeId::from_bytes([1; 16])
 }
 
-/// What the fakes answer and have seen.
+/// The state shared by the fakes and the test: scripted responses and recorded requests.
 pub(crate) struct World {
-    /// Connections to ports of the one sandbox, by a real guest agent.
+    /// The real guest agent's TCP connections to the sandbox's ports.
     pub(crate) tcp: Arc<TcpTable>,
-    /// Datagrams to its ports, unless the guest agent is one that does not know them yet.
+    /// The guest agent's UDP flows. Unused while `guest_is_old` is set.
     pub(crate) udp: Flows,
     pub(crate) guest_is_old: AtomicBool,
     pub(crate) sandboxes: Mutex<HashMap<String, SandboxId>>,
     pub(crate) refusal: Mutex<Option<RpcError>>,
-    /// Where the node is, and where the control plane says that it is.
+    /// The node's real address. `link_endpoint` is the address that the control plane announces.
     pub(crate) node_endpoint: Mutex<String>,
     pub(crate) link_endpoint: Mutex<String>,
-    /// The control plane takes requests for tickets and never answers.
+    /// Whether the control plane leaves ticket requests unanswered.
     pub(crate) is_mute: AtomicBool,
     pub(crate) tickets_issued: AtomicU32,
-    /// What the node takes for the sandboxes' epoch.
+    /// The sandbox epoch that the node expects.
     pub(crate) node_epoch: AtomicU32,
-    /// The sandboxes have gone to another node.
+    /// Whether the sandboxes have moved to another node.
     pub(crate) gone: AtomicBool,
-    /// What the control plane writes into tickets.
+    /// The epoch that the control plane writes into tickets.
     pub(crate) epoch: AtomicU32,
     pub(crate) links: AtomicU32,
     pub(crate) last_link: Mutex<Option<LinkConnection>>,
     pub(crate) opens: Mutex<Vec<StreamOpen>>,
     pub(crate) broken: AtomicU32,
-    /// The relay is there and carries nothing.
+    /// Whether the relay drops the client's packets.
     pub(crate) drop_packets: AtomicBool,
 }
 
@@ -99,11 +99,11 @@ impl Cluster {
         Self { ca: Arc::new(ca), signer: Arc::new(signer), world: Arc::new(world) }
     }
 
-    fn leaf(&self, role: Role, name: &str, life: Duration) -> (String, String) {
+    fn leaf(&self, role: Role, name: &str, lifetime: Duration) -> (String, String) {
         let key = LeafKey::generate().unwrap();
         let identity = Identity::new(CLUSTER, role, name).unwrap();
         let csr = key.csr_pem().unwrap();
-        let pem = self.ca.issue(&csr, &identity, SystemTime::now(), life).unwrap();
+        let pem = self.ca.issue(&csr, &identity, SystemTime::now(), lifetime).unwrap();
         (pem, key.to_pem())
     }
 
@@ -156,8 +156,8 @@ impl Cluster {
         });
     }
 
-    /// Puts a relay in front of the node and announces that instead. When the set is dropped the
-    /// node is gone as if it had been killed: not a word, and nobody at its port.
+    /// Puts a UDP relay in front of the node and announces its address instead. Dropping the set
+    /// simulates a killed node: the port closes without notice.
     pub(crate) async fn relay(&self, tasks: &mut JoinSet<()>) {
         let node = self.world.node_endpoint.lock().unwrap().clone();
         let front = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -166,29 +166,29 @@ impl Cluster {
         *self.world.link_endpoint.lock().unwrap() = front.local_addr().unwrap().to_string();
         let world = Arc::clone(&self.world);
         tasks.spawn(async move {
-            let (mut there, mut here) = (vec![0; 65536], vec![0; 65536]);
+            let (mut upstream, mut downstream) = (vec![0; 65536], vec![0; 65536]);
             let mut client = None;
             loop {
                 tokio::select! {
-                    got = front.recv_from(&mut there) => {
+                    got = front.recv_from(&mut upstream) => {
                         let (len, from) = got.unwrap();
                         client = Some(from);
                         if world.drop_packets.load(Ordering::Relaxed) {
                             continue;
                         }
-                        let _ = back.send(&there[..len]).await;
+                        let _ = back.send(&upstream[..len]).await;
                     }
-                    got = back.recv(&mut here) => if let (Ok(len), Some(client)) = (got, client) {
-                        let _ = front.send_to(&here[..len], client).await;
+                    got = back.recv(&mut downstream) => if let (Ok(len), Some(client)) = (got, client) {
+                        let _ = front.send_to(&downstream[..len], client).await;
                     },
                 }
             }
         });
     }
 
-    /// Writes a context of this cluster with a certificate that lives so long.
-    pub(crate) fn context(&self, dir: &Path, endpoint: &str, life: Duration) -> PathBuf {
-        let (certificate, key) = self.leaf(Role::User, "ada", life);
+    /// Writes a context for this cluster with a certificate of the given lifetime.
+    pub(crate) fn context(&self, dir: &Path, endpoint: &str, lifetime: Duration) -> PathBuf {
+        let (certificate, key) = self.leaf(Role::User, "ada", lifetime);
         let context = Context {
             endpoint: endpoint.into(),
             ca_file: dir.join("ca.pem"),
@@ -212,8 +212,7 @@ impl Cluster {
     }
 }
 
-/// A daemon of its own for one test; it is asked to leave when the test ends well, and killed
-/// otherwise.
+/// A daemon for one test. A passing test shuts it down; on a panic it is terminated.
 pub(crate) struct TestDaemon {
     pub(crate) client: DaemonClient,
     pub(crate) place: RuntimeDir,
@@ -230,7 +229,7 @@ impl TestDaemon {
         daemon
     }
 
-    /// Starts the daemon with more variables of this form: `NAME=value`.
+    /// Returns a client that starts the daemon with additional `NAME=value` variables.
     pub(crate) fn client_with(&self, variables: &[String]) -> DaemonClient {
         let runtime = format!("XDG_RUNTIME_DIR={}", self.dir.path().display());
         let state = format!("XDG_STATE_HOME={}", self.dir.path().join("state").display());
@@ -241,7 +240,7 @@ impl TestDaemon {
         self.client.clone().with_program(program)
     }
 
-    /// Kills the daemon that answers now.
+    /// Kills the running daemon and waits until it is gone.
     pub(crate) async fn kill(&self) {
         let pid = self.client.status().await.unwrap().unwrap().pid;
         let pid = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
@@ -283,7 +282,7 @@ async fn serve_link(link: LinkConnection, world: Arc<World>, verifier: Arc<Ticke
     }
 }
 
-/// Checks the ticket and sends every frame back.
+/// Checks the ticket and echoes every frame.
 async fn serve_stream(
     stream: LinkStream,
     world: &World,
@@ -327,7 +326,7 @@ async fn serve_stream(
     }
     while let Some(frame) = reader.next().await? {
         if frame.is(FrameKind::Signal) {
-            return Ok(()); // the guest's end of the stream breaks
+            return Ok(()); // Simulates a break at the guest's end.
         }
         writer.send(&frame).await?;
     }
@@ -412,10 +411,10 @@ impl FakeControlPlane for ScriptedControlPlane {
         request: tonic::Request<RenewCertificateRequest>,
     ) -> Reply<EnrollResponse> {
         let identity = caller(&request).identity.unwrap();
-        let life = Duration::from_secs(24 * 3600);
+        let lifetime = Duration::from_secs(24 * 3600);
         let certificate_pem = self
             .ca
-            .issue(&request.into_inner().csr_pem, &identity, SystemTime::now(), life)
+            .issue(&request.into_inner().csr_pem, &identity, SystemTime::now(), lifetime)
             .map_err(|e| RpcError::Invalid(e.to_string()))?;
         Ok(tonic::Response::new(EnrollResponse { certificate_pem, ..Default::default() }))
     }

@@ -1,4 +1,4 @@
-//! How the embedded cluster is: asked over the admin socket, so it needs no certificate.
+//! Health checks of the embedded cluster. They use the admin socket and so need no certificate.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use anyhow::Context as _;
 use towline_proto::v1;
 use towline_rpc::status::RpcError;
 
-use super::enrol::{self, Admin};
+use super::enroll::{self, Admin};
 use super::layout::Layout;
 
-/// Bound on one question.
-const ASK_MAX: Duration = Duration::from_secs(5);
+/// Timeout for one health check.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the cluster says of itself.
+/// The status that the cluster reports.
 #[derive(Debug, Clone)]
 pub struct Health {
-    /// Of the control plane.
+    /// The control plane's status.
     pub cluster: v1::ClusterStatus,
     /// All nodes.
     pub nodes: Vec<v1::Node>,
@@ -28,13 +28,15 @@ impl Health {
     }
 }
 
-/// Asks the running cluster how it is.
+/// Queries the health of the running cluster.
 pub async fn health(layout: &Layout) -> anyhow::Result<Health> {
-    let ask = async { ask(&mut enrol::connect(layout).await?).await };
-    tokio::time::timeout(ASK_MAX, ask).await.context("the control plane did not answer in 5 s")?
+    let query = async { query(&mut enroll::connect(layout).await?).await };
+    tokio::time::timeout(QUERY_TIMEOUT, query)
+        .await
+        .context("the control plane did not answer in 5 s")?
 }
 
-pub(super) async fn ask(admin: &mut Admin) -> anyhow::Result<Health> {
+pub(super) async fn query(admin: &mut Admin) -> anyhow::Result<Health> {
     let cluster = admin.get_cluster_status(v1::GetClusterStatusRequest {}).await;
     let nodes = admin.list_nodes(v1::ListNodesRequest {}).await;
     Ok(Health {

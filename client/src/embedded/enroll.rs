@@ -1,8 +1,7 @@
-//! Our own and the node's way into the embedded cluster, by the control plane's admin socket.
+//! Enrolls the user and the node in the embedded cluster through the control plane's admin socket.
 //!
-//! Only the owner of the cluster's data can open that socket, which is the proof that would
-//! otherwise be a join token's. The context is written last: once it is there, everything it
-//! names is.
+//! Only the owner of the cluster's data can open that socket, which authorizes the creation of join
+//! tokens. The context is written last, so every file that it refers to exists.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,14 +17,14 @@ use towline_sdk::session::{new_key, store_enrolled};
 use super::configs::NODE;
 use super::layout::Layout;
 
-/// Life of a token that is used at once.
-const USER_TOKEN_LIFE: Duration = Duration::from_secs(600);
-/// Life of the node's token: long enough for a node agent that is slow to start.
-const NODE_TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
-/// Project of everything in an embedded cluster.
+/// Lifetime of the user's token, which is used immediately.
+const USER_TOKEN_TTL: Duration = Duration::from_secs(600);
+/// Lifetime of the node's token, long enough for a node agent that is slow to start.
+const NODE_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The only project of an embedded cluster.
 const PROJECT: &str = "default";
 
-/// A client of the control plane as its operator.
+/// A control plane client with operator rights.
 pub(super) type Admin = ControlPlaneClient<tonic::transport::Channel>;
 
 /// Connects to the admin socket.
@@ -38,28 +37,28 @@ async fn create_token(
     admin: &mut Admin,
     role: v1::TokenRole,
     name: &str,
-    life: Duration,
+    ttl: Duration,
 ) -> anyhow::Result<String> {
     let request = v1::CreateTokenRequest {
         idempotency_key: new_key(),
         role: role.into(),
         project: PROJECT.to_owned(),
-        ttl_s: life.as_secs(),
+        ttl_s: ttl.as_secs(),
         uses_max: 1,
         name: name.to_owned(),
     };
-    let answer = admin.create_token(request).await.map_err(RpcError::from);
-    Ok(answer.context("creating a join token")?.into_inner().token)
+    let response = admin.create_token(request).await.map_err(RpcError::from);
+    Ok(response.context("creating a join token")?.into_inner().token)
 }
 
 /// Writes a fresh join token for the node agent.
 pub(super) async fn write_node_token(admin: &mut Admin, layout: &Layout) -> anyhow::Result<()> {
-    let token = create_token(admin, v1::TokenRole::Node, NODE, NODE_TOKEN_LIFE).await?;
+    let token = create_token(admin, v1::TokenRole::Node, NODE, NODE_TOKEN_TTL).await?;
     write_private(&layout.node_token(), token.as_bytes()).context("writing the node's join token")
 }
 
-/// Makes sure that we have a certificate with at least half of its life left, and that the
-/// context says where the cluster is.
+/// Ensures that the user has a certificate with at least half of its lifetime left, and that the
+/// context has the cluster's endpoint.
 pub(super) async fn ensure_user(
     admin: &mut Admin,
     layout: &Layout,
@@ -69,25 +68,21 @@ pub(super) async fn ensure_user(
     let known = Config::load()?.context.remove(EMBEDDED);
     let context = match known.filter(|known| is_fresh(known, &cluster_id)) {
         Some(known) => Context { endpoint: endpoint.to_owned(), ..known },
-        None => enrol_user(admin, layout, endpoint).await?,
+        None => enroll_user(admin, layout, endpoint).await?,
     };
     write_context(context)
 }
 
-/// Gets a new certificate for us from the running cluster, where the old one is of no use.
+/// Obtains a new user certificate from the running cluster, unless the current one is fresh.
 pub async fn renew_user(layout: &Layout) -> anyhow::Result<()> {
     let endpoint = Config::load()?.context.remove(EMBEDDED).map(|known| known.endpoint);
-    let endpoint = endpoint.context("the embedded cluster wrote no context")?;
+    let endpoint = endpoint.context("the embedded cluster has no context")?;
     ensure_user(&mut connect(layout).await?, layout, &endpoint).await
 }
 
 async fn cluster_id(admin: &mut Admin) -> anyhow::Result<String> {
     let status = admin.get_cluster_status(v1::GetClusterStatusRequest {}).await;
-    Ok(status
-        .map_err(RpcError::from)
-        .context("asking for the cluster's id")?
-        .into_inner()
-        .cluster_id)
+    Ok(status.map_err(RpcError::from).context("fetching the cluster's id")?.into_inner().cluster_id)
 }
 
 fn is_fresh(context: &Context, cluster_id: &str) -> bool {
@@ -98,15 +93,19 @@ fn is_fresh(context: &Context, cluster_id: &str) -> bool {
     fresh && context.key_file.exists() && context.ca_file.exists()
 }
 
-async fn enrol_user(admin: &mut Admin, layout: &Layout, endpoint: &str) -> anyhow::Result<Context> {
+async fn enroll_user(
+    admin: &mut Admin,
+    layout: &Layout,
+    endpoint: &str,
+) -> anyhow::Result<Context> {
     let name = crate::user::identity_name();
-    let token = create_token(admin, v1::TokenRole::User, &name, USER_TOKEN_LIFE).await?;
-    let token: JoinToken = token.parse().context("reading our join token")?;
+    let token = create_token(admin, v1::TokenRole::User, &name, USER_TOKEN_TTL).await?;
+    let token: JoinToken = token.parse().context("parsing the join token")?;
     let enrolled = enroll::enroll(endpoint, &token, &name)
         .await
         .context("enrolling you in the embedded cluster")?;
     store_enrolled(&layout.keys, endpoint, &enrolled)
-        .with_context(|| format!("could not write below `{}`", layout.keys.display()))
+        .with_context(|| format!("could not write to `{}`", layout.keys.display()))
 }
 
 fn write_context(context: Context) -> anyhow::Result<()> {

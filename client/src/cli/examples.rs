@@ -1,0 +1,112 @@
+//! The examples at the end of the main commands' help.
+
+pub(super) const RUN: &str = "\
+Examples:
+  # Run the tests in this folder's sandbox, creating it on first use
+  tow run -- cargo test
+  # Use a temporary sandbox with a specific image and size
+  tow run --rm --image python:3.12 --cpus 4 --memory 8g -- python main.py
+  # Start a server in the background and publish its port
+  tow run -d -p 8080 -- python3 -m http.server 8080";
+
+pub(super) const EXEC: &str = "\
+Examples:
+  # Run a command in the sandbox named web
+  tow exec web -- ls -l
+  # Run as root, with an environment variable
+  tow exec -u root -e DEBIAN_FRONTEND=noninteractive web -- apt-get update";
+
+pub(super) const CREATE: &str = "\
+Examples:
+  # Create a named sandbox that stops two hours after each start
+  tow create --name web --image debian:12 --timeout 2h
+  # Create ten sandboxes without network access
+  tow create -n 10 --image debian:12 --policy none";
+
+pub(super) const SHELL: &str = "\
+Examples:
+  # Open a shell in this folder's sandbox
+  tow shell
+  # Open a root shell in the sandbox named web
+  tow shell -u root web";
+
+pub(super) const CP: &str = "\
+Examples:
+  # Copy a file into the sandbox named web
+  tow cp data.csv web:/tmp/data.csv
+  # Copy a directory out of it
+  tow cp web:/var/log ./logs";
+
+pub(super) const PORTS: &str = "\
+Examples:
+  # List the ports of the sandbox named web
+  tow ports web
+  # Publish its port 8080 at localhost:3000, then unpublish it
+  tow ports web --publish 3000:8080
+  tow ports web --unpublish 3000:8080";
+
+pub(super) const SYNC: &str = "\
+Examples:
+  # Sync now and list the paths that were not synced
+  tow sync status
+  # Show why a path is or is not synced
+  tow sync why target
+  # Resolve a conflict in favour of the local version
+  tow sync resolve src/main.rs --keep mine";
+
+pub(super) const SAVE: &str = "\
+Examples:
+  # Save the sandbox named web as an image, then start a sandbox from it
+  tow save web web-base:v1
+  tow create --image web-base:v1
+  # Include the synced folder in the image
+  tow save --with-folder web web-app:v1";
+
+pub(super) const FORK: &str = "\
+Examples:
+  # Fork the sandbox named web and name the fork
+  tow fork web --name experiment
+  # Create four forks
+  tow fork web -n 4";
+
+pub(super) const IMAGE: &str = "\
+Examples:
+  # Pull an image from a registry
+  tow image pull debian:12
+  # Import an archive written by `docker save`
+  tow image import app.tar app:v1
+  # List images
+  tow image ls";
+
+pub(super) const LOGIN: &str = "\
+Examples:
+  # Join a cluster with a token from `tow token create`
+  tow login cluster.example.com:7420 --token-file token.txt
+  # Store the cluster as the context named work
+  tow login cluster.example.com:7420 --token-file token.txt --name work";
+
+pub(super) const UP: &str = "\
+Examples:
+  # Run in the background until `tow down`
+  tow up --detach
+  # Run in the foreground and show the servers' logs
+  tow up -v";
+
+#[cfg(test)]
+mod tests {
+    use crate::cli;
+
+    #[test]
+    fn every_example_parses() {
+        let mut checked = 0;
+        for command in cli::command().get_subcommands() {
+            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            for line in text.lines().filter(|line| line.starts_with("  tow ")) {
+                let parsed = cli::parse(line.split_whitespace().map(Into::into));
+                assert!(parsed.is_ok(), "{line}: {parsed:?}");
+                checked += 1;
+            }
+        }
+        assert!(checked > 0);
+    }
+}

@@ -1,0 +1,76 @@
+//! The headings under which `tow --help` lists commands.
+//!
+//! clap has no headings for subcommands, so the list is rendered into a help template. The
+//! summaries come from clap's command tree; this module only assigns each command to a group.
+
+use clap::Command;
+
+/// Each heading with its commands, in display order.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Common commands", &["run", "exec", "shell", "create", "ls", "logs", "rm"]),
+    (
+        "Sandbox commands",
+        &[
+            "attach", "start", "stop", "pause", "resume", "fork", "resize", "ttl", "inspect",
+            "events", "why", "prune",
+        ],
+    ),
+    ("File and port commands", &["sync", "cp", "diff", "ports"]),
+    ("Image commands", &["image", "save"]),
+    ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
+    ("Administration commands", &["node", "pool", "quota", "member", "token", "access"]),
+    ("Other commands", &["doctor", "completions", "version"]),
+];
+
+/// Returns each heading with the subcommands of `root` that it lists.
+pub(super) fn of(root: &Command) -> impl Iterator<Item = (&'static str, Vec<&Command>)> {
+    GROUPS.iter().map(|(heading, names)| {
+        (*heading, names.iter().filter_map(|name| root.find_subcommand(name)).collect())
+    })
+}
+
+/// Returns a help template for `root` that lists its subcommands by group.
+pub(super) fn help_template(root: &Command) -> String {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for (heading, commands) in of(root) {
+        text.push_str(&format!("\n{header}{heading}:{header:#}\n"));
+        for command in commands {
+            let name = command.get_name();
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            text.push_str(&format!("  {literal}{name:width$}{literal:#}  {about}\n"));
+        }
+    }
+    text.push_str(&format!("\n{header}Options:{header:#}\n{{options}}\n\n"));
+    text + "Run `tow COMMAND --help` for more information on a command."
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let root = crate::cli::command();
+        let mut visible: Vec<&str> = root
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(Command::get_name)
+            .collect();
+        let mut grouped: Vec<&str> =
+            GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    /// clap does not wrap the text of a template.
+    #[test]
+    fn the_command_list_fits_in_80_columns() {
+        let help = crate::cli::command().term_width(80).render_help().to_string();
+        for line in help.lines() {
+            assert!(line.chars().count() <= 80, "{line}");
+        }
+    }
+}
