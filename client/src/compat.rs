@@ -194,3 +194,41 @@ pub(crate) mod tunnel {
         image_operation!(images::save, (open: v1::SaveOpen) -> Outcome);
     }
 }
+
+pub(crate) mod exec_driver {
+    pub use crate::tunnel::exec::{
+        CommandState as Fate, ExecStream as Wire, reconnect_timeout as patience,
+    };
+}
+
+pub(crate) mod forward {
+    pub use crate::forward::ForwardKind as What;
+}
+
+pub(crate) mod local_image {
+    pub use crate::local_image::{export as lend, is_exported as is_lent};
+}
+
+pub(crate) mod ports {
+    pub use crate::ports::{
+        AutoPublishArgs as AppearArgs, publish as keep, report as say,
+        sandbox_port as asked_inside, with_auto_publish as appear_around,
+    };
+}
+
+pub(crate) mod sync {
+    pub use crate::sync::{is_complete as is_whole, sync_once as ask};
+}
+
+pub(crate) mod terminal {
+    pub use crate::tunnel::terminal::{
+        is_interactive as is_watched, is_stdio_terminal as all_three,
+    };
+}
+
+impl crate::tunnel::guest::Guest<'_> {
+    #[doc(hidden)]
+    pub async fn news(&self, before: &towline_proto::v1::Sandbox) -> Option<String> {
+        self.changed_reason(before).await
+    }
+}
