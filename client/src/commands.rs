@@ -1,9 +1,9 @@
-//! The verbs, one file each: arguments as typed, a plan that is checked, and the run.
+//! The `tow` subcommands, one module each. A command parses its arguments, calls the SDK and
+//! prints.
 
 pub mod access;
 pub mod attach;
 mod auto_remove;
-mod back;
 pub mod completions;
 pub mod context;
 pub mod cp;
@@ -37,6 +37,7 @@ pub mod start;
 pub mod status;
 pub mod stop;
 pub mod sync;
+mod sync_hooks;
 pub mod token;
 pub mod ttl;
 pub mod up;
@@ -48,7 +49,7 @@ use crate::cli::{Cli, Verb};
 pub use crate::env::Env;
 use crate::error::Outcome;
 
-/// Runs what was typed.
+/// Runs the parsed command line.
 pub async fn run(cli: Cli, env: Env) -> Outcome {
     match cli.verb {
         Verb::Up(args) => up::run(args, &env).await,

@@ -36,6 +36,58 @@ pub(crate) mod exec {
     };
 }
 
+pub(crate) mod operator {
+    use std::path::Path;
+
+    use anyhow::Result;
+    use tonic::{Response, Status};
+    use towline_rpc::grpc;
+    use towline_rpc::status::RpcError;
+    use towline_sdk::config::EMBEDDED;
+    use towline_sdk::session::RpcClient;
+
+    use crate::cluster::{Cluster, Start};
+    use crate::embedded::Layout;
+    use crate::env::Env;
+    use crate::operator::OperatorArgs;
+
+    #[derive(Debug)]
+    pub enum Operator {
+        Cluster(Cluster),
+        Socket(RpcClient),
+    }
+
+    impl Operator {
+        pub async fn open(env: &Env, args: &OperatorArgs) -> Result<Self> {
+            if let Some(socket) = &args.admin_socket {
+                return Self::at(socket).await;
+            }
+            let cluster = Cluster::open(env, Start::UnlessDown).await?;
+            match cluster.context() {
+                EMBEDDED => Self::at(&Layout::new()?.admin_socket()).await,
+                _ => Ok(Self::Cluster(cluster)),
+            }
+        }
+
+        async fn at(socket: &Path) -> Result<Self> {
+            Ok(Self::Socket(grpc::control_plane(grpc::connect_unix(socket).await?)))
+        }
+
+        pub async fn call<T, F, Fut>(&self, mut call: F) -> Result<T>
+        where
+            F: FnMut(RpcClient) -> Fut,
+            Fut: Future<Output = Result<Response<T>, Status>>,
+        {
+            match self {
+                Self::Cluster(cluster) => cluster.call(call).await,
+                Self::Socket(rpc) => {
+                    Ok(call(rpc.clone()).await.map_err(RpcError::from)?.into_inner())
+                }
+            }
+        }
+    }
+}
+
 pub(crate) mod sandbox {
     use anyhow::Result;
     use towline_proto::v1::{Desired, Sandbox};

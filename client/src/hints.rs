@@ -23,6 +23,19 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
     {
         return Some(renewal.hint());
     }
+    match error.kind() {
+        ErrorKind::Unreachable if error.is_from_admin_socket() => {
+            return Some(
+                "check that towline-control-plane is running on this machine, and that you \
+                 are its user or root"
+                    .into(),
+            );
+        }
+        ErrorKind::Refused(Reason::NotLeader) if error.is_from_admin_socket() => {
+            return Some("use the leader's admin socket, or `tow login` as an operator".into());
+        }
+        _ => {}
+    }
     if let Some(remedy) =
         error.details().and_then(|details| Remedy::from_metadata(&details.metadata))
     {

@@ -1,11 +1,12 @@
-//! Which stream shows what: stdout carries the answer, stderr the rest, and progress and hints
-//! only when stderr is a terminal.
+//! Terminal output. Results go to stdout and diagnostics to stderr. Progress and hints appear only
+//! when stderr is a terminal.
 //!
-//! Leaves the look of tables to `human.rs` and of objects to `json.rs`. The only code of `tow`
-//! that writes to stdout, beside a command's own bytes in `tunnel/`.
+//! Apart from completion scripts, archives and a remote command's own output, `tow` writes to
+//! stdout only through [`Printer`].
 
 use std::io::{self, IsTerminal as _, Write as _};
 
+use serde::Serialize;
 use towline_sdk::env_vars;
 
 pub mod events;
@@ -16,18 +17,18 @@ pub use progress::Progress;
 #[doc(hidden)]
 pub use towline_sdk::human;
 
-/// What was asked of the output.
+/// Output options from the command line.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Style {
-    /// One versioned object per line instead of text.
+    /// Print one versioned JSON object per line instead of text.
     pub json: bool,
-    /// Neither progress nor hints.
+    /// Suppress progress and hints.
     pub quiet: bool,
-    /// More is said; progress bars would be in the way.
+    /// Print more detail. Disables the progress line, which logs would garble.
     pub verbose: bool,
 }
 
-/// Prints.
+/// A writer of results, hints, warnings and progress.
 #[derive(Debug, Clone, Copy)]
 pub struct Printer {
     style: Style,
@@ -36,23 +37,23 @@ pub struct Printer {
 }
 
 impl Printer {
-    /// Looks at stderr and the environment once.
+    /// Creates a printer. Checks once whether stderr is a terminal and whether `NO_COLOR` is set.
     pub fn new(style: Style) -> Self {
         let terminal = io::stderr().is_terminal();
         Self { style, terminal, colour: terminal && env_vars::get(env_vars::NO_COLOR).is_none() }
     }
 
-    /// Whether objects are wanted.
+    /// Returns whether JSON output was requested.
     pub fn json(&self) -> bool {
         self.style.json
     }
 
-    /// Whether more detail is wanted.
+    /// Returns whether verbose output was requested.
     pub fn verbose(&self) -> bool {
         self.style.verbose
     }
 
-    /// Writes one line of the answer.
+    /// Writes one line to stdout.
     pub fn answer(&self, line: impl AsRef<str>) -> io::Result<()> {
         let mut out = io::stdout().lock();
         out.write_all(line.as_ref().as_bytes())?;
@@ -60,46 +61,51 @@ impl Printer {
         out.flush()
     }
 
-    /// Writes one object of the answer.
+    /// Writes a view to stdout as one line of JSON, with sorted keys.
+    pub(crate) fn view(&self, view: &impl Serialize) -> io::Result<()> {
+        self.object(&serde_json::to_value(view)?)
+    }
+
+    /// Writes a JSON value to stdout as one line.
     pub fn object(&self, object: &serde_json::Value) -> io::Result<()> {
         self.answer(object.to_string())
     }
 
-    /// Says something useful that nobody asked for: only to a person.
+    /// Writes advice to stderr if hints are enabled.
     pub fn hint(&self, text: impl AsRef<str>) {
         if self.hints() {
             self.note(text);
         }
     }
 
-    /// Whether hints are seen by a person.
+    /// Returns whether hints are enabled: stderr is a terminal, without `--quiet` or `--json`.
     pub fn hints(&self) -> bool {
         self.terminal && !self.style.quiet && !self.style.json
     }
 
-    /// Says something that was asked for beside the answer.
+    /// Writes an informational message to stderr, even if hints are disabled.
     pub fn note(&self, text: impl AsRef<str>) {
         self.stderr(&format!("{} {}", self.dim("tow:"), text.as_ref()));
     }
 
-    /// Says what happens to a running command's link, also while its terminal is in raw mode.
+    /// Like [`Self::hint`], but also renders correctly while the terminal is in raw mode.
     pub fn notice(&self, text: impl AsRef<str>) {
         self.hint(format!("{}\r", text.as_ref()));
     }
 
-    /// Says something that must not be missed, also by whoever reads a log.
+    /// Writes a warning to stderr, even if hints are disabled.
     pub fn warning(&self, text: impl AsRef<str>) {
         self.stderr(&format!("{} {}", self.bold("33", "warning:"), text.as_ref()));
     }
 
-    /// Says why the command failed.
+    /// Writes an error with its causes and hint to stderr.
     pub fn failure(&self, error: &anyhow::Error) {
         let text = crate::error::render(error);
         let rest = text.strip_prefix("error:").unwrap_or(&text);
         self.stderr(&format!("{}{rest}", self.bold("31", "error:")));
     }
 
-    /// Starts showing progress, if anybody watches.
+    /// Starts a progress line, which is hidden unless stderr is a terminal.
     pub fn progress(&self, text: impl Into<String>) -> Progress {
         let shown = self.terminal
             && !self.style.quiet
@@ -125,7 +131,7 @@ impl Printer {
     }
 
     fn stderr(&self, line: &str) {
-        // Nobody can be told that stderr is gone.
+        // A failure to write to stderr cannot be reported anywhere.
         let _ = writeln!(io::stderr().lock(), "{line}");
     }
 }

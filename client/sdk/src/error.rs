@@ -61,6 +61,7 @@ pub struct Error {
     message: String,
     sandbox: Option<String>,
     details: Option<Box<ErrorDetails>>,
+    admin_socket: bool,
     #[source]
     source: Option<BoxError>,
 }
@@ -68,7 +69,8 @@ pub struct Error {
 impl Error {
     /// Creates an error. Implementations of [`Transport`](crate::transport::Transport) need this.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), sandbox: None, details: None, source: None }
+        let message = message.into();
+        Self { kind, message, sandbox: None, details: None, admin_socket: false, source: None }
     }
 
     /// Adds the underlying cause.
@@ -106,6 +108,15 @@ impl Error {
 
     pub(crate) fn with_sandbox(self, name: String) -> Self {
         Self { sandbox: Some(name), ..self }
+    }
+
+    /// Returns whether the failed call used a member's admin socket.
+    pub fn is_from_admin_socket(&self) -> bool {
+        self.admin_socket
+    }
+
+    pub(crate) fn with_admin_socket(self) -> Self {
+        Self { admin_socket: true, ..self }
     }
 
     pub(crate) fn io(message: impl Into<String>, source: io::Error) -> Self {

@@ -1,10 +1,13 @@
-//! Transfers of images: pull, push, import, export and saving a sandbox.
+//! Images: names, pull, push, import, export and saving a sandbox.
 //!
-//! A node does the work. Dropping a transfer's future cancels it, and repeating one is safe: an
+//! The control plane stores the names; see [`Client::list_images`](crate::Client::list_images).
+//!
+//! Nodes run transfers. Dropping a transfer's future cancels it, and repeating one is safe: an
 //! interrupted pull or push resumes with the blobs that are missing.
 
 pub mod export;
 pub mod import;
+mod names;
 
 use tokio::net::unix::OwnedReadHalf;
 use towline_proto::frame::{Frame, FrameKind};

@@ -1,13 +1,16 @@
 //! The client library of Towline: contexts, sandboxes, commands, files, images and administration.
 //!
 //! Start with [`Client`]. The library prints nothing and starts no process. Failures are an
-//! [`Error`] with an [`ErrorKind`], and long operations report to a [`Progress`].
+//! [`Error`] with an [`ErrorKind`], and long operations report to a [`Progress`]. Calls return the
+//! protobuf records of [`v1`], which [`views`] converts to stable JSON. Operators use [`Admin`].
 //!
 //! ```no_run
 #![doc = include_str!("../examples/run.rs")]
 //! ```
 
+pub mod admin;
 mod client;
+mod cluster;
 pub mod config;
 pub mod diff;
 pub mod env_vars;
@@ -18,6 +21,7 @@ pub mod files;
 pub mod human;
 pub mod ids;
 pub mod images;
+pub mod login;
 pub mod network;
 mod progress;
 mod rpc;
@@ -26,8 +30,10 @@ pub mod session;
 pub mod small_file;
 pub mod suggest;
 pub mod transport;
+pub mod views;
 mod watch;
 
+pub use admin::Admin;
 pub use client::Client;
 pub use error::{BoxError, Error, ErrorKind, Result};
 pub use progress::Progress;

@@ -31,6 +31,14 @@ pub(crate) enum ControlPlane {
 }
 
 impl ControlPlane {
+    /// Returns a handle for one call, and starts renewing the certificate if that is due.
+    pub(crate) fn handle(&self) -> Self {
+        if let Self::Session(session) = self {
+            session.renew_in_background();
+        }
+        self.clone()
+    }
+
     pub(crate) async fn call<T, F, Fut>(self, mut call: F) -> Result<T>
     where
         F: FnMut(RpcClient) -> Fut,
@@ -55,7 +63,7 @@ impl ControlPlane {
             Self::AdminSocket { path, rpc } => {
                 Box::pin(call(rpc)).await.map(Response::into_inner).map_err(|status| {
                     let details = ErrorDetails::from_status(&status);
-                    Error::from_rpc(&path, status.into(), details)
+                    Error::from_rpc(&path, status.into(), details).with_admin_socket()
                 })
             }
         }

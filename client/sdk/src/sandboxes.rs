@@ -3,13 +3,16 @@
 //! A write returns once the control plane has committed it. Use [`Client::wait_running`] and its
 //! siblings to wait until the node has acted on it.
 
+use tonic::Streaming;
 use towline_proto::ids::SandboxId;
 use towline_proto::reason::Reason;
 use towline_proto::v1::get_sandbox_request::Which;
 use towline_proto::v1::{self, Desired, Phase};
+use towline_rpc::details::ErrorDetails;
+use towline_rpc::status::RpcError;
 
-use crate::rpc::call;
-use crate::session::new_key;
+use crate::rpc::{ControlPlane, call};
+use crate::session::{RpcClient, new_key};
 use crate::{Client, ErrorKind, Progress, Result, human, ids};
 
 /// Returns a request for the sandbox with this id or name.
@@ -132,35 +135,74 @@ impl Client {
 
     /// Lists the sandboxes that the caller may see, or only those of one project folder.
     pub async fn list_sandboxes(&self, folder: Option<v1::Folder>) -> Result<Vec<v1::Sandbox>> {
-        Ok(self.list_pages(folder, None).await?.0)
+        Ok(self.control_plane().list_sandbox_pages(folder, None).await?.0)
     }
 
     /// Lists sandboxes from any member's local state. Works without a quorum, and may be stale.
     pub async fn list_sandboxes_stale(&self) -> Result<(Vec<v1::Sandbox>, AsOf)> {
-        self.list_pages(None, Some(0)).await
+        self.control_plane().list_sandbox_pages(None, Some(0)).await
     }
 
-    /// Reads all pages. The returned revision is that of the first.
-    async fn list_pages(
-        &self,
-        folder: Option<v1::Folder>,
-        mut minimum_revision: Option<u64>,
-    ) -> Result<(Vec<v1::Sandbox>, AsOf)> {
-        let (mut sandboxes, mut page, mut first) = (Vec::new(), Vec::new(), None);
+    /// Opens a stream of all visible sandboxes and of each change after revision `after`.
+    ///
+    /// Follows one redirect to the leader and does not retry. If the stream ends, reopen it with the
+    /// last bookmark.
+    pub async fn watch_sandboxes(&self, after: u64) -> Result<Streaming<v1::WatchEvent>> {
+        let mut redirected = false;
         loop {
-            let folder = folder.clone();
-            let request = v1::ListSandboxesRequest { limit: 0, page, folder, minimum_revision };
-            let response = call!(self.control_plane(), list_sandboxes, request).await?;
-            sandboxes.extend(response.sandboxes);
-            let as_of = AsOf { revision: response.revision, unix_ms: response.as_of_ms };
-            let first = *first.get_or_insert(as_of);
-            if response.next_page.is_empty() {
-                return Ok((sandboxes, first));
+            let mut details = None;
+            let slot = &mut details;
+            let open = |mut rpc: RpcClient| async move {
+                let opened = rpc.watch(v1::WatchRequest { after_revision: after }).await;
+                opened.inspect_err(|status| *slot = ErrorDetails::from_status(status))
+            };
+            match self.session().call_once(open).await {
+                Ok(stream) => return Ok(stream),
+                Err(RpcError::Elsewhere { ask: Some(_), .. }) if !redirected => redirected = true,
+                Err(error) => {
+                    let endpoint = &self.session().context().endpoint;
+                    return Err(crate::Error::from_rpc(endpoint, error, details));
+                }
             }
-            page = response.next_page;
-            // Another member may serve the next page, and must not be behind the first.
-            minimum_revision = minimum_revision.map(|_| first.revision);
         }
+    }
+
+    /// Changes the CPUs and memory of a stopped sandbox. `None` leaves a value unchanged.
+    pub async fn resize_sandbox(
+        &self,
+        sandbox: &v1::Sandbox,
+        cpus: Option<u32>,
+        memory_mib: Option<u64>,
+    ) -> Result<v1::Sandbox> {
+        let request = v1::ResizeSandboxRequest {
+            idempotency_key: new_key(),
+            id: sandbox.id.clone(),
+            cpus: cpus.unwrap_or_default(),
+            memory_mib: memory_mib.unwrap_or_default(),
+        };
+        call!(self.control_plane(), resize_sandbox, request).await
+    }
+
+    /// Stops a sandbox `ttl_s` seconds from now and after each later start. 0 disables the timeout.
+    pub async fn set_ttl(&self, sandbox: &v1::Sandbox, ttl_s: u64) -> Result<v1::Sandbox> {
+        let request =
+            v1::SetExpiryRequest { idempotency_key: new_key(), id: sandbox.id.clone(), ttl_s };
+        call!(self.control_plane(), set_expiry, request).await
+    }
+
+    /// Reports for each node whether a sandbox with this spec would fit. Creates nothing.
+    pub async fn explain_placement(
+        &self,
+        spec: v1::SandboxSpec,
+    ) -> Result<v1::ExplainPlacementResponse> {
+        let request = v1::ExplainPlacementRequest { spec: Some(spec) };
+        call!(self.control_plane(), explain_placement, request).await
+    }
+
+    /// Returns for each pool how many sandboxes with this spec currently fit.
+    pub async fn list_offers(&self, spec: v1::SandboxSpec) -> Result<Vec<v1::Offer>> {
+        let request = v1::ListOffersRequest { spec: Some(spec) };
+        Ok(call!(self.control_plane(), list_offers, request).await?.offers)
     }
 
     /// Requests that a sandbox run, pause, stop or be deleted.
@@ -186,6 +228,31 @@ impl Client {
     ) -> Result<Option<u64>> {
         let deleting = self.set_desired(sandbox, Desired::Deleted).await?;
         self.wait_removed(&deleting, progress).await
+    }
+}
+
+impl ControlPlane {
+    /// Reads all pages of the sandbox list. The returned revision is that of the first.
+    pub(crate) async fn list_sandbox_pages(
+        &self,
+        folder: Option<v1::Folder>,
+        mut minimum_revision: Option<u64>,
+    ) -> Result<(Vec<v1::Sandbox>, AsOf)> {
+        let (mut sandboxes, mut page, mut first) = (Vec::new(), Vec::new(), None);
+        loop {
+            let folder = folder.clone();
+            let request = v1::ListSandboxesRequest { limit: 0, page, folder, minimum_revision };
+            let response = call!(self.handle(), list_sandboxes, request).await?;
+            sandboxes.extend(response.sandboxes);
+            let as_of = AsOf { revision: response.revision, unix_ms: response.as_of_ms };
+            let first = *first.get_or_insert(as_of);
+            if response.next_page.is_empty() {
+                return Ok((sandboxes, first));
+            }
+            page = response.next_page;
+            // Another member may serve the next page, and must not be behind the first.
+            minimum_revision = minimum_revision.map(|_| first.revision);
+        }
     }
 }
 

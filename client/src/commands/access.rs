@@ -1,29 +1,28 @@
-//! `tow access`: who may use the cluster, and how to shut somebody out.
+//! `tow access`: lists and revokes the access of users and nodes.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
 use towline_proto::v1::{self, TokenRole};
 use towline_sdk::human;
-use towline_sdk::session::{RpcClient, new_key};
+use towline_sdk::views::AccessView;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::operator::{Operator, OperatorArgs};
+use crate::operator::OperatorArgs;
 use crate::user;
 
-/// Verbs of `tow access`.
+/// Subcommands of `tow access`.
 #[derive(Debug, Subcommand)]
 pub enum AccessVerb {
-    /// List who was let in by a join token, and who was shut out
+    /// List enrolled and revoked users and nodes
     Ls(AccessLsArgs),
-    /// Shut a person or a node out, at once and on whatever machine
+    /// Revoke a user's or node's access immediately, on all machines
     Revoke(AccessRevokeArgs),
 }
 
 /// Arguments of `tow access ls`.
 #[derive(Debug, Args)]
 pub struct AccessLsArgs {
-    /// Print an object for each
+    /// Print one JSON object per user or node
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -33,13 +32,13 @@ pub struct AccessLsArgs {
 /// Arguments of `tow access revoke`.
 #[derive(Debug, Args)]
 pub struct AccessRevokeArgs {
-    /// Who, as `tow access ls` names them
+    /// Name of the user or node, as shown by `tow access ls`
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// It is a node, not a person
+    /// Revoke a node instead of a user
     #[arg(long)]
     pub node: bool,
-    /// Also yourself, or a name that is not known
+    /// Allow revoking your own name or an unknown name
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -60,52 +59,29 @@ pub(super) async fn run(verb: AccessVerb, env: &Env) -> Outcome {
 }
 
 async fn list(args: &AccessLsArgs, env: &Env) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
-    let call =
-        |mut client: RpcClient| async move { client.list_access(v1::ListAccessRequest {}).await };
-    let all = operator.call(call).await?.access;
+    let admin = args.operator.connect(env).await?;
+    let all = admin.list_access().await?;
     match env.printer.json() {
-        true => all.iter().try_for_each(|access| env.printer.object(&object(access)))?,
+        true => all.iter().try_for_each(|access| env.printer.view(&AccessView::from(access)))?,
         false => table(&all).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     Ok(Exit::OK)
 }
 
 async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
-    // An embedded cluster is asked over its admin socket, which does not say whose laptop this is.
-    let embedded = matches!(operator, Operator::Socket(_)) && args.operator.admin_socket.is_none();
+    let admin = args.operator.connect(env).await?;
+    // The admin socket of an embedded cluster does not identify the user, so the control plane
+    // cannot detect self-revocation.
+    let embedded = admin.is_admin_socket() && args.operator.admin_socket.is_none();
     if embedded && !args.node && !args.force && args.name == user::identity_name() {
-        return Err(Failure::new("that is you: `tow run` would be refused here")
-            .hint("--force does it all the same")
+        return Err(Failure::new("cannot revoke your own access: `tow run` would stop working")
+            .hint("use --force to revoke it anyway")
             .into());
     }
     let role = if args.node { TokenRole::Node } else { TokenRole::User };
-    let request = v1::RevokeAccessRequest {
-        idempotency_key: new_key(),
-        role: role.into(),
-        name: args.name,
-        force: args.force,
-    };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.revoke_access(request).await }
-    };
-    operator.call(call).await?;
-    env.printer.hint("`tow token ls` shows which join tokens could still let somebody in");
+    admin.revoke_access(role, &args.name, args.force).await?;
+    env.printer.hint("`tow token ls` lists the join tokens that are still valid");
     Ok(Exit::OK)
-}
-
-fn object(access: &v1::Access) -> Value {
-    let time = |ms: u64| (ms != 0).then_some(ms);
-    json!({
-        "schema": "towline.access/1",
-        "kind": kind(access.role()),
-        "name": access.name,
-        "project": access.project,
-        "since_ms": time(access.since_ms),
-        "revoked_ms": time(access.revoked_ms),
-    })
 }
 
 fn table(all: &[v1::Access]) -> Vec<String> {
@@ -113,13 +89,13 @@ fn table(all: &[v1::Access]) -> Vec<String> {
         0 => "-".to_owned(),
         ms => format!("{} ago", human::age(ms)),
     };
-    let heading = ["NAME", "KIND", "PROJECT", "LET IN", "SHUT OUT"];
+    let heading = ["NAME", "KIND", "PROJECT", "ENROLLED", "REVOKED"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(all.iter().map(|access| {
         let project = if access.project.is_empty() { "-" } else { access.project.as_str() };
         vec![
             access.name.clone(),
-            kind(access.role()).to_owned(),
+            AccessView::from(access).kind.to_owned(),
             project.to_owned(),
             ago(access.since_ms),
             ago(access.revoked_ms),
@@ -128,21 +104,12 @@ fn table(all: &[v1::Access]) -> Vec<String> {
     human::table(&rows)
 }
 
-fn kind(role: TokenRole) -> &'static str {
-    match role {
-        TokenRole::User | TokenRole::Operator => "person",
-        TokenRole::Node => "node",
-        TokenRole::Member => "member",
-        TokenRole::Unspecified => "unknown",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn who_was_shut_out_is_told_apart() {
+    fn revoked_access_shows_its_revocation_time() {
         let of = |name: &str, revoked_ms| {
             let (role, name) = (TokenRole::User.into(), name.to_owned());
             v1::Access { role, name, revoked_ms, ..Default::default() }
@@ -150,7 +117,6 @@ mod tests {
         let all = [of("ada", 0), of("eve", 5)];
         let lines = table(&all);
         assert!(lines[1].ends_with('-') && lines[2].ends_with("ago"), "{lines:?}");
-        let told = all.map(|access| object(&access)["revoked_ms"].clone());
-        assert_eq!(told, [Value::Null, 5.into()]);
+        assert_eq!(all.map(|access| AccessView::from(&access).revoked_ms), [None, Some(5)]);
     }
 }

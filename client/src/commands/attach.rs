@@ -1,7 +1,7 @@
-//! `tow attach`: takes up a command that runs in a sandbox; leaving never ends it.
+//! `tow attach`: attaches to a running command. Detaching never terminates it.
 //!
-//! Without an id that is the main one, and where none runs the newest that lost its `tow`: a shell
-//! whose laptop went away, for one.
+//! The default is the main command or, if none is running, the newest command that lost its client,
+//! such as the shell of a disconnected laptop.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use towline_proto::ids::ExecId;
 use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
 
-use super::back;
 use super::exec::finish;
-use super::run::named_or_here;
+use super::run::named_or_current;
+use super::sync_hooks;
 use super::why;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -25,27 +25,27 @@ use crate::tunnel::exec::{self, Dialer as _, Io};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::DetachKeys;
 
-/// Bound on asking which commands run, and of which folder the sandbox is.
-const LOOK_MAX: Duration = Duration::from_secs(5);
-/// Commands that are named where it is not clear which one is meant.
-const NAMED_MAX: usize = 8;
+/// Timeout for listing the commands, and for fetching the sandbox's record.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of commands listed when the choice is ambiguous.
+const MAX_LISTED: usize = 8;
 
 /// Arguments of `tow attach`.
 #[derive(Debug, Args)]
 pub struct AttachArgs {
-    /// Only watch: give the command no input
+    /// Do not attach stdin
     #[arg(long)]
     pub no_stdin: bool,
-    /// Keys that leave without ending the command
+    /// Key sequence for detaching without terminating the command
     #[arg(long, value_name = "K", default_value = "ctrl-p,ctrl-q", value_parser = keys)]
     pub detach_keys: DetachKeys,
-    /// Take up this command; `tow why` says which run
+    /// Attach to the command with this ID; `tow why` lists running commands
     #[arg(long, value_name = "ID")]
     pub exec: Option<ExecId>,
-    /// The flag against ports that appear.
+    /// Automatic port forwarding flags.
     #[command(flatten)]
     pub appear: AppearArgs,
-    /// Name or id of the sandbox; this folder's when there is none
+    /// Name or ID of the sandbox [default: the current folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
 }
@@ -55,7 +55,7 @@ fn keys(text: &str) -> Result<DetachKeys, String> {
 }
 
 pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
-    let guest = reach(args.name.as_deref(), env).await?;
+    let guest = connect(args.name.as_deref(), env).await?;
     let exec_id = match args.exec {
         Some(id) => id.to_vec(),
         None => choose(&guest).await?,
@@ -67,81 +67,83 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     };
     let io = Io {
         stdin: !args.no_stdin,
-        // The guest says whether it has one.
+        // The guest reports whether the command has a terminal.
         terminal: false,
-        // A signal ends our visit, not the command.
+        // A signal detaches the client and leaves the command running.
         forward_signals: false,
         detach_keys: args.detach_keys.0,
         only_start: false,
     };
     let again = guest.again(&exec_id);
-    // When the command ends, the control plane may be away.
-    let known = tokio::time::timeout(LOOK_MAX, Box::pin(guest.record())).await;
+    // Fetch the record early: the control plane may be unreachable when the command exits.
+    let known = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;
     let known = known.ok().and_then(Result::ok).flatten();
     let follow = exec::run(&guest, ExecClient::new(exec_id, ExecMode::Attach(resume)), io);
     let appear = !args.appear.no_auto_publish;
     let follow = ports::appear_around(appear, &guest, env, BTreeSet::new(), follow);
     let ended = Box::pin(follow).await?;
-    let ended = back::after(ended, Box::pin(bring_back(&guest, known, env)), &env.printer).await?;
+    let ended =
+        sync_hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;
     super::exec::stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &again))
 }
 
-/// The way to the sandbox that was named, else to this folder's.
-async fn reach<'a>(name: Option<&str>, env: &'a Env) -> anyhow::Result<Guest<'a>> {
+/// Connects to the named sandbox, or to the current folder's.
+async fn connect<'a>(name: Option<&str>, env: &'a Env) -> anyhow::Result<Guest<'a>> {
     if let Some(name) = name {
         return Guest::named(env, name).await;
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_here(&cluster, None).await?;
+    let found = named_or_current(&cluster, None).await?;
     Guest::of(env, cluster, &found)
 }
 
-/// The id of the command that is meant where none was said; empty for the newest main one.
+/// Returns the id of the default command, or an empty id for the newest main command.
 async fn choose(guest: &Guest<'_>) -> anyhow::Result<Vec<u8>> {
-    // What is wrong with the sandbox is said better by the attempt itself.
-    let execs = tokio::time::timeout(LOOK_MAX, why::all_execs(guest)).await;
+    // Ignore errors: attaching reports a problem with the sandbox more precisely.
+    let execs = tokio::time::timeout(LOOKUP_TIMEOUT, why::all_execs(guest)).await;
     let execs = execs.ok().and_then(Result::ok).unwrap_or_default();
-    if let Some(exec) = meant(&execs) {
+    if let Some(exec) = default_exec(&execs) {
         return Ok(exec.exec_id.clone());
     }
-    let possible = possible(&execs);
-    let Some(newest) = possible.first() else { return Ok(Vec::new()) };
-    let lines: Vec<String> = possible.iter().map(|exec| why::exec_line(exec)).collect();
+    let candidates = candidates(&execs);
+    let Some(newest) = candidates.first() else { return Ok(Vec::new()) };
+    let lines: Vec<String> = candidates.iter().map(|exec| why::exec_line(exec)).collect();
     let text = format!(
-        "no main command runs in {}, and none of these is known to have lost its `tow`:\n  {}",
+        "no main command is running in {}, and these commands may still have a client:\n  {}",
         guest.name(),
         lines.join("\n  ")
     );
     let again = guest.again(&newest.exec_id);
-    Err(Failure::new(text).hint(format!("`{again}` takes up the newest all the same")).into())
+    Err(Failure::new(text).hint(format!("`{again}` attaches to the newest anyway")).into())
 }
 
-/// Finds the newest main command that runs; else the newest that lost who followed it, or whose end
-/// after `tow run -d` nobody has heard.
-fn meant(execs: &[v1::ExecInfo]) -> Option<&v1::ExecInfo> {
+/// Returns the newest running main command. Otherwise returns the newest command that lost its
+/// client, or that `tow run -d` started and whose exit no client has received.
+fn default_exec(execs: &[v1::ExecInfo]) -> Option<&v1::ExecInfo> {
     let runs = |exec: &v1::ExecInfo| exec.exited.is_none();
-    let is_missed = |exec: &v1::ExecInfo| match exec.detached {
+    let is_orphaned = |exec: &v1::ExecInfo| match exec.detached {
         true => exec.main,
         false => runs(exec),
     };
     let main = execs.iter().rev().find(|exec| exec.main && runs(exec));
-    // An older guest agent does not say who is heard: nobody's terminal is taken then.
-    main.or_else(|| execs.iter().rev().find(|exec| exec.unheard == Some(true) && is_missed(exec)))
+    // An older guest agent does not report attached clients. Never take over a terminal in that
+    // case.
+    main.or_else(|| execs.iter().rev().find(|exec| exec.unheard == Some(true) && is_orphaned(exec)))
 }
 
-/// The commands that run, newest first, where none is meant for sure: a laptop that has just
-/// vanished still counts as there for half a minute.
-fn possible(execs: &[v1::ExecInfo]) -> Vec<&v1::ExecInfo> {
+/// Returns the running commands, newest first, when there is no default. A client that has just
+/// disconnected still counts as attached for half a minute.
+fn candidates(execs: &[v1::ExecInfo]) -> Vec<&v1::ExecInfo> {
     let running = || execs.iter().rev().filter(|exec| exec.exited.is_none());
     match running().any(|exec| exec.unheard == Some(false)) {
-        true => running().take(NAMED_MAX).collect(),
+        true => running().take(MAX_LISTED).collect(),
         false => Vec::new(),
     }
 }
 
-/// What the command made comes back to its folder, if that is on this machine.
-async fn bring_back(
+/// Syncs the command's changes to the sandbox's folder, if that folder is on this machine.
+async fn sync_back(
     guest: &Guest<'_>,
     known: Option<v1::Sandbox>,
     env: &Env,
@@ -164,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_main_command_is_meant_or_the_newest_that_lost_its_client() {
+    fn default_is_the_main_command_or_the_newest_without_a_client() {
         let lost =
             |id| v1::ExecInfo { exec_id: vec![id], unheard: Some(true), ..Default::default() };
         let ended = |exec| v1::ExecInfo { exited: Some(v1::ExitStatus::default()), ..exec };
@@ -180,12 +182,12 @@ mod tests {
             (vec![v1::ExecInfo { unheard: None, ..lost(1) }], None),
         ];
         for (execs, expected) in cases {
-            assert_eq!(meant(&execs).map(|exec| exec.exec_id[0]), expected, "{execs:?}");
+            assert_eq!(default_exec(&execs).map(|exec| exec.exec_id[0]), expected, "{execs:?}");
         }
     }
 
     #[test]
-    fn where_all_still_have_a_client_those_that_run_are_named() {
+    fn running_commands_are_listed_when_all_have_a_client() {
         let exec = |id, unheard| v1::ExecInfo { exec_id: vec![id], unheard, ..Default::default() };
         let ended = |exec| v1::ExecInfo { exited: Some(v1::ExitStatus::default()), ..exec };
         let cases = [
@@ -195,8 +197,8 @@ mod tests {
             (vec![exec(1, None)], vec![]),
         ];
         for (execs, expected) in cases {
-            assert!(meant(&execs).is_none());
-            let named: Vec<u8> = possible(&execs).iter().map(|exec| exec.exec_id[0]).collect();
+            assert!(default_exec(&execs).is_none());
+            let named: Vec<u8> = candidates(&execs).iter().map(|exec| exec.exec_id[0]).collect();
             assert_eq!(named, expected, "{execs:?}");
         }
     }

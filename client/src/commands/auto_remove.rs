@@ -1,6 +1,6 @@
-//! `tow run --rm`: the sandbox is removed only if none of the user's work goes with it.
+//! `tow run --rm`: removes the sandbox only if that loses none of the user's work.
 //!
-//! Only this code acts on `remove_on_exit`: a sandbox that is kept here stays until `tow rm`.
+//! Only this module acts on `remove_on_exit`. A sandbox that it retains stays until `tow rm`.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use crate::env::Env;
 use crate::signal::Termination;
 use crate::{sandbox, sync};
 
-/// How long the final sync, and then the removal, may each take after a termination signal.
+/// Timeout for the final sync, and again for the removal, after a termination signal.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The outcome of `--rm` for its sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Disposal {
-    /// `ignored` describes the ignored paths that go with it, if there are any.
+    /// Remove the sandbox. `ignored` describes any ignored paths that are discarded with it.
     Remove {
         ignored: String,
     },
     Keep(Reason),
 }
 
-/// Why a sandbox is kept.
+/// The reason for retaining a sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     Running,
@@ -38,7 +38,7 @@ pub(super) enum Reason {
 impl Disposal {
     pub(super) const REMOVE: Self = Self::Remove { ignored: String::new() };
 
-    /// Decides by the result of the final sync; `None` if sync is paused.
+    /// Decides from the result of the final sync, which is `None` if sync is paused.
     pub(super) fn after(synced: Option<v1::FolderSynced>) -> Self {
         let Some(synced) = synced else { return Self::Keep(Reason::Paused) };
         if !synced.held.is_empty() {
@@ -52,9 +52,10 @@ impl Disposal {
         }
     }
 
-    /// Removes the sandbox or says why it stays. The exit code remains the command's either way.
-    /// `signalled`: a termination signal has come already.
-    pub(super) async fn carry_out(
+    /// Removes the sandbox or prints why it is retained. Neither affects the exit code.
+    ///
+    /// `signalled` is true if a termination signal has already arrived.
+    pub(super) async fn apply(
         self,
         cluster: &Cluster,
         found: &v1::Sandbox,
@@ -81,7 +82,7 @@ impl Disposal {
                 Ok(_) => return,
                 Err(error) => format!("could not remove sandbox {name}: {error:#}"),
             },
-            () = deadline => format!("interrupted before sandbox {name} was gone"),
+            () = deadline => format!("interrupted before sandbox {name} was removed"),
         };
         env.printer.warning(format!("{problem}; `tow rm {name}` removes it"));
     }
@@ -94,19 +95,19 @@ impl Reason {
             Self::Running => {
                 ("its command may still be running", format!("`tow attach {name}` attaches to it"))
             }
-            Self::Paused => ("sync is paused", format!("`{sync} resume` brings its changes here")),
+            Self::Paused => ("sync is paused", format!("`{sync} resume` syncs its changes")),
             Self::Held => (
                 "it has the only copy of held files",
-                format!("`{sync}` lists them, `{sync} accept PATH` brings one here"),
+                format!("`{sync}` lists them, `{sync} accept PATH` accepts one"),
             ),
             Self::Conflict => (
                 "files changed on both sides",
                 format!(
-                    "`{sync}` lists them, `{sync} resolve PATH --keep theirs` (or mine) settles one"
+                    "`{sync}` lists them, `{sync} resolve PATH --keep theirs` (or mine) resolves one"
                 ),
             ),
             Self::Unsynced => {
-                ("some of its changes may not be synced", format!("`{sync}` tries again"))
+                ("some of its changes may not be synced", format!("`{sync}` retries"))
             }
         };
         format!(

@@ -1,4 +1,4 @@
-//! `tow completions`: a shell's completion script on stdout.
+//! `tow completions`: prints a shell completion script.
 
 use std::io::Write as _;
 
@@ -11,7 +11,7 @@ use crate::error::{Exit, Outcome};
 /// Arguments of `tow completions`.
 #[derive(Debug, Args)]
 pub struct CompletionsArgs {
-    /// Which shell's
+    /// Shell to generate the script for
     pub shell: Shell,
 }
 

@@ -1,28 +1,28 @@
-//! `tow context`: the clusters that this machine knows, and which one is meant.
+//! `tow context`: lists, selects and removes the configured clusters.
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Serialize;
 use towline_sdk::config::{self, Config, EMBEDDED};
 use towline_sdk::human;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
-/// Verbs of `tow context`.
+/// Subcommands of `tow context`.
 #[derive(Debug, Subcommand)]
 pub enum ContextVerb {
-    /// List the clusters; the current one has a `*`
+    /// List contexts; `*` marks the current one
     Ls(ContextLsArgs),
-    /// Use this cluster from now on
+    /// Set the current context
     Use(ContextNameArgs),
-    /// Forget a cluster and this machine's key for it; its sandboxes stay there
+    /// Remove a context and its local credentials; its sandboxes are not affected
     Rm(ContextNameArgs),
 }
 
 /// Arguments of `tow context ls`.
 #[derive(Debug, Args)]
 pub struct ContextLsArgs {
-    /// Print an object per cluster
+    /// Print one JSON object per context
     #[arg(long)]
     pub json: bool,
 }
@@ -30,9 +30,18 @@ pub struct ContextLsArgs {
 /// Arguments of `tow context use` and `tow context rm`.
 #[derive(Debug, Args)]
 pub struct ContextNameArgs {
-    /// What the cluster is called here
+    /// Name of the context
     #[arg(value_name = "NAME")]
     pub name: String,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.context/1")]
+struct ContextView<'a> {
+    name: &'a str,
+    current: bool,
+    endpoint: &'a str,
+    cluster_id: &'a str,
 }
 
 impl ContextVerb {
@@ -52,13 +61,15 @@ pub(super) fn run(verb: ContextVerb, env: &Env) -> Outcome {
         ContextVerb::Rm(args) => {
             config.selected(Some(&args.name))?;
             if args.name == EMBEDDED {
-                return Err(Failure::new("the embedded cluster's context goes with its data")
-                    .hint("`tow down` stops it")
-                    .into());
+                return Err(Failure::new(
+                    "the embedded cluster's context is removed only with its data",
+                )
+                .hint("`tow down` stops it")
+                .into());
             }
             config.context.remove(&args.name);
             config.current = config.current.filter(|current| *current != args.name);
-            // The configuration first: it never names files that are gone.
+            // Store the configuration first, so that it never refers to deleted files.
             config.store()?;
             let dir = config::login_dir(&args.name)?;
             return match std::fs::remove_dir_all(&dir) {
@@ -78,13 +89,12 @@ fn list(config: &Config, env: &Env) -> Outcome {
     let is_current = |name: &str| config.current.as_deref() == Some(name);
     if env.printer.json() {
         for (name, context) in &config.context {
-            env.printer.object(&json!({
-                "schema": "towline.context/1",
-                "name": name,
-                "current": is_current(name),
-                "endpoint": context.endpoint,
-                "cluster_id": context.cluster_id,
-            }))?;
+            env.printer.view(&ContextView {
+                name,
+                current: is_current(name),
+                endpoint: &context.endpoint,
+                cluster_id: &context.cluster_id,
+            })?;
         }
         return Ok(Exit::OK);
     }

@@ -1,4 +1,4 @@
-//! `tow cp`: files between this machine and a running sandbox, as `docker cp` has it.
+//! `tow cp`: copies files to or from a running sandbox, with the semantics of `docker cp`.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
@@ -21,22 +21,22 @@ use crate::{sandbox, user};
 /// Arguments of `tow cp`.
 #[derive(Debug, Args)]
 pub struct CpArgs {
-    /// User whose rights count in the sandbox, instead of the sandbox's: root, UID or UID:GID
+    /// Access files as this user instead of the sandbox's default: root, UID or UID:GID
     #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
     pub user: Option<v1::User>,
-    /// What is copied: a path, NAME:PATH, or - for a tar archive on standard input
+    /// Source: a local path, NAME:PATH, or - to read a tar archive from stdin
     #[arg(value_name = "FROM")]
     pub from: OsString,
-    /// Where to: a path, NAME:PATH, or - for a tar archive on standard output
+    /// Destination: a local path, NAME:PATH, or - to write a tar archive to stdout
     #[arg(value_name = "TO")]
     pub to: OsString,
 }
 
-/// One side of a copy.
+/// The source or destination of a copy.
 #[derive(Debug, PartialEq, Eq)]
 enum Side {
-    Here(Vec<u8>),
-    There {
+    Local(Vec<u8>),
+    Remote {
         name: String,
         path: Vec<u8>,
     },
@@ -44,7 +44,7 @@ enum Side {
     Stdio,
 }
 
-/// Reads a side. A colon after a slash, or after `.`, belongs to a path of this machine.
+/// Parses an argument. It is a local path if it starts with `.` or has a slash before its colon.
 fn side(text: &OsStr) -> Side {
     let bytes = text.as_bytes();
     if bytes == b"-" {
@@ -55,24 +55,24 @@ fn side(text: &OsStr) -> Side {
     match (name, colon) {
         (Some(name), Some(at)) if !name.contains('/') && !name.starts_with('.') => {
             let path = bytes[at + 1..].to_vec();
-            // As docker: nothing after the colon is the root.
+            // As in Docker, an empty path means the root directory.
             let path = if path.is_empty() { b"/".to_vec() } else { path };
-            Side::There { name: name.to_owned(), path }
+            Side::Remote { name: name.to_owned(), path }
         }
-        _ => Side::Here(bytes.to_vec()),
+        _ => Side::Local(bytes.to_vec()),
     }
 }
 
 pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     let (from, to) = (side(&args.from), side(&args.to));
     let name = match (&from, &to) {
-        (Side::There { .. }, Side::There { .. }) => {
-            let text = "one side of a copy is on this machine: copy here first, then there";
+        (Side::Remote { .. }, Side::Remote { .. }) => {
+            let text = "cannot copy between sandboxes: copy to this machine first";
             return Err(Failure::usage(text).into());
         }
-        (Side::There { name, .. }, _) | (_, Side::There { name, .. }) => name.clone(),
+        (Side::Remote { name, .. }, _) | (_, Side::Remote { name, .. }) => name.clone(),
         _ => {
-            let text = "one side of a copy is in a sandbox: NAME:PATH";
+            let text = "the source or the destination must be in a sandbox: NAME:PATH";
             return Err(Failure::usage(text).hint("`tow cp web:/tmp/file .`").into());
         }
     };
@@ -80,55 +80,57 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     let found = sandbox::find(&cluster, &name).await?;
     sandbox::must_run(&found, "copied from and to")?;
     let guest = Guest::of(env, cluster, &found)?;
-    let shown = env.printer.progress("copying");
+    let progress = env.printer.progress("copying");
     let totals = match (from, to) {
-        (Side::There { path, .. }, to) => bring(&guest, path, to, args.user, &shown).await?,
-        (from, Side::There { path, .. }) => send(&guest, from, path, args.user, &shown).await?,
+        (Side::Remote { path, .. }, to) => download(&guest, path, to, args.user, &progress).await?,
+        (from, Side::Remote { path, .. }) => {
+            upload(&guest, from, path, args.user, &progress).await?
+        }
         _ => unreachable!("one side is in the sandbox"),
     };
-    drop(shown);
+    drop(progress);
     if totals.skipped > 0 {
-        let text = format!("{} devices, sockets or pipes were left out", totals.skipped);
+        let text = format!("{} devices, sockets or pipes were skipped", totals.skipped);
         env.printer.warning(text);
     }
     env.printer.hint(format!("copied {} files, {}", totals.files, human::bytes(totals.bytes)));
     Ok(Exit::OK)
 }
 
-/// From the sandbox.
-async fn bring(
+/// Copies from the sandbox.
+async fn download(
     guest: &Guest<'_>,
     path: Vec<u8>,
     to: Side,
     user: Option<v1::User>,
-    shown: &Progress,
+    progress: &Progress,
 ) -> anyhow::Result<Totals> {
     let from = as_path(&path);
-    if let Side::Here(to) = to {
-        return Ok(files::download(guest, from, as_path(&to), user, shown).await?);
+    if let Side::Local(to) = to {
+        return Ok(files::download(guest, from, as_path(&to), user, progress).await?);
     }
     let open = files::request(CopyDirection::FromSandbox, from, user);
-    Ok(files::receive_archive(guest, open, |archive| Ok(to_stdout(archive)?), shown).await?)
+    Ok(files::receive_archive(guest, open, |archive| Ok(to_stdout(archive)?), progress).await?)
 }
 
-/// To the sandbox.
-async fn send(
+/// Copies to the sandbox.
+async fn upload(
     guest: &Guest<'_>,
     from: Side,
     path: Vec<u8>,
     user: Option<v1::User>,
-    shown: &Progress,
+    progress: &Progress,
 ) -> anyhow::Result<Totals> {
     let to = as_path(&path);
-    if let Side::Here(from) = from {
-        return Ok(files::upload(guest, as_path(&from), to, user, shown).await?);
+    if let Side::Local(from) = from {
+        return Ok(files::upload(guest, as_path(&from), to, user, progress).await?);
     }
     let open = CopyOpen { must_exist: true, ..files::request(CopyDirection::ToSandbox, to, user) };
     let from_stdin = |archive: &mut files::ArchiveWriter| {
         io::copy(&mut io::stdin().lock(), archive).context("reading standard input")?;
         Ok(Totals::default())
     };
-    Ok(files::send_archive(guest, open, from_stdin, shown).await?)
+    Ok(files::send_archive(guest, open, from_stdin, progress).await?)
 }
 
 fn to_stdout(archive: &mut files::ArchiveReader) -> io::Result<Totals> {
@@ -147,19 +149,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sides_are_told_apart_as_docker_tells_them() {
-        let there = |name: &str, path: &str| Side::There { name: name.into(), path: path.into() };
-        let here = |path: &str| Side::Here(path.into());
+    fn arguments_are_parsed_like_docker_cp() {
+        let remote = |name: &str, path: &str| Side::Remote { name: name.into(), path: path.into() };
+        let local = |path: &str| Side::Local(path.into());
         let cases = [
-            ("web:/tmp/x", there("web", "/tmp/x")),
-            ("web:rel/x:y", there("web", "rel/x:y")),
-            ("web:", there("web", "/")),
+            ("web:/tmp/x", remote("web", "/tmp/x")),
+            ("web:rel/x:y", remote("web", "rel/x:y")),
+            ("web:", remote("web", "/")),
             ("-", Side::Stdio),
-            ("./a:b", here("./a:b")),
-            ("/a:b", here("/a:b")),
-            ("dir/a:b", here("dir/a:b")),
-            (":x", here(":x")),
-            ("file", here("file")),
+            ("./a:b", local("./a:b")),
+            ("/a:b", local("/a:b")),
+            ("dir/a:b", local("dir/a:b")),
+            (":x", local(":x")),
+            ("file", local("file")),
         ];
         for (text, wanted) in cases {
             assert_eq!(side(OsStr::new(text)), wanted, "{text}");

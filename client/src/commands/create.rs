@@ -1,4 +1,4 @@
-//! `tow create`: makes a sandbox ready without running anything in it.
+//! `tow create`: creates and starts a sandbox without running a command.
 
 use std::path::Path;
 use std::slice::from_ref;
@@ -20,23 +20,22 @@ use crate::{applied_config, local_image, sandbox, user};
 /// Arguments of `tow create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// What it should be.
+    /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
     /// Port flags.
     #[command(flatten)]
     pub ports: PortArgs,
-    /// How many, wherever there is room: all are made, or none. They have no project folder and are
-    /// called NAME-1, NAME-2…
+    /// Create N sandboxes atomically, named NAME-1, NAME-2 and so on, without a project folder
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub count: u32,
-    /// Give it no project folder
+    /// Create the sandbox without a project folder
     #[arg(long)]
     pub no_sync: bool,
-    /// Return as soon as it is committed, before it runs
+    /// Return once the sandbox is created, without waiting for it to run
     #[arg(long)]
     pub no_wait: bool,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -55,11 +54,11 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     super::image::pull::ensure(&cluster, &spec, env).await?;
     if args.count > 1 {
         if !wanted.is_empty() {
-            let text = "a port of this machine leads to one sandbox only";
+            let text = "cannot publish a local port to more than one sandbox";
             return Err(Failure::usage(text).hint("publish them later: `tow ports NAME`").into());
         }
         let made = sandbox::create_gang(&cluster, spec, args.count).await?;
-        return told_of_all(&cluster, &made, args.no_wait, env).await;
+        return print_when_running(&cluster, &made, args.no_wait, env).await;
     }
     let mut created = sandbox::create(&cluster, spec, &env.printer).await?;
     if folder.is_some() {
@@ -78,15 +77,14 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Prints each of several once it runs. All are on their way: the first that fails does not keep the others
-/// from being told.
-pub(super) async fn told_of_all(
+/// Prints each sandbox once it is running. A failure of one does not prevent printing the others.
+pub(super) async fn print_when_running(
     cluster: &Cluster,
     made: &[v1::Sandbox],
     no_wait: bool,
     env: &Env,
 ) -> Outcome {
-    // Before any is waited for: they begin at the same time.
+    // Serve the local image before waiting for any sandbox, because they all start concurrently.
     local_image::lend(cluster, made, &env.printer).await?;
     let mut failed = None;
     for sandbox in made {

@@ -1,4 +1,4 @@
-//! `tow daemon`: the background process that holds links. Started by `tow` itself.
+//! `tow daemon`: the background process that holds connections to nodes. `tow` starts it on demand.
 
 use clap::Args;
 

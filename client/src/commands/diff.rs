@@ -1,10 +1,9 @@
-//! `tow diff`: what a sandbox changed against its image.
+//! `tow diff`: lists the differences between a sandbox's filesystem and its image.
 
 use std::fmt::Write as _;
 
 use clap::Args;
-use serde_json::json;
-use towline_proto::ids::SandboxId;
+use serde::Serialize;
 use towline_proto::v1::{self, DiffDone, FileChange, FileChangeKind, FileType, PackageChange};
 use towline_sdk::diff::diff;
 use towline_sdk::human;
@@ -12,17 +11,17 @@ use towline_sdk::human;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::json as objects;
+use crate::output::json::SandboxRef;
 use crate::sandbox;
 use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow diff`.
 #[derive(Debug, Args)]
 pub struct DiffArgs {
-    /// Name or id of the sandbox
+    /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Print an object per change
+    /// Print one JSON object per change
     #[arg(long)]
     pub json: bool,
 }
@@ -32,32 +31,32 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let found = sandbox::find(&cluster, &args.name).await?;
     sandbox::must_run(&found, "compared")?;
     let guest = Guest::of(env, cluster, &found)?;
-    let shown = env.printer.progress("comparing with the image");
+    let progress = env.printer.progress("comparing with the image");
     let (mut totals, printer) = (Totals::default(), &env.printer);
     let done = diff(&guest, |part| {
-        shown.set(format!("comparing with the image: {} files looked at", part.looked_at));
+        progress.set(format!("comparing with the image: {} files checked", part.looked_at));
         for change in &part.changes {
             totals.add(change);
             match printer.json() {
-                true => printer.object(&change_object(&found, change))?,
+                true => printer.view(&change_view(&found, change))?,
                 false => printer.answer(line(change))?,
             }
         }
         for package in &part.packages {
             match printer.json() {
-                true => printer.object(&package_object(&found, package))?,
+                true => printer.view(&package_view(&found, package))?,
                 false => printer.answer(package_line(package))?,
             }
         }
         anyhow::Ok(())
     });
     let done = done.await?;
-    drop(shown);
+    drop(progress);
     printer.hint(totals.text(&done));
     Ok(Exit::OK)
 }
 
-/// What all changes are together.
+/// Totals over all changes.
 #[derive(Debug, Default)]
 struct Totals {
     added: u64,
@@ -89,13 +88,13 @@ impl Totals {
             human::bytes(self.bytes)
         );
         if done.sockets > 0 {
-            let _ = write!(text, "; {} sockets are left out", done.sockets);
+            let _ = write!(text, "; {} sockets skipped", done.sockets);
         }
         text
     }
 }
 
-/// As `docker diff` has it, with what it does not say after the path.
+/// Formats a change like `docker diff`, with details after the path.
 fn line(change: &FileChange) -> String {
     let letter = match change.kind() {
         FileChangeKind::Added => 'A',
@@ -168,42 +167,66 @@ fn package_name(package: &PackageChange) -> String {
     }
 }
 
-fn change_object(found: &v1::Sandbox, change: &FileChange) -> serde_json::Value {
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.file-change/1")]
+struct FileChangeView {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    path: String,
+    change: &'static str,
+    r#type: &'static str,
+    size: u64,
+    size_before: u64,
+    differs: Vec<&'static str>,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.package-change/1")]
+struct PackageChangeView {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    manager: String,
+    package: String,
+    architecture: String,
+    version_before: Option<String>,
+    version: Option<String>,
+}
+
+fn change_view(found: &v1::Sandbox, change: &FileChange) -> FileChangeView {
     let kind = match change.kind() {
         FileChangeKind::Added => "added",
         FileChangeKind::Changed => "changed",
         FileChangeKind::Removed | FileChangeKind::Unspecified => "removed",
     };
-    json!({
-        "schema": "towline.file-change/1",
-        "sandbox": sandbox::name(found),
-        "sandbox_id": objects::id_text::<SandboxId>(&found.id),
-        "path": String::from_utf8_lossy(&change.path),
-        "change": kind,
-        "type": type_name(change.r#type()),
-        "size": change.size,
-        "size_before": change.size_before,
-        "differs": differences(change),
-    })
+    FileChangeView {
+        sandbox: found.into(),
+        path: String::from_utf8_lossy(&change.path).into_owned(),
+        change: kind,
+        r#type: type_name(change.r#type()),
+        size: change.size,
+        size_before: change.size_before,
+        differs: differences(change),
+    }
 }
 
-fn package_object(found: &v1::Sandbox, package: &PackageChange) -> serde_json::Value {
+fn package_view(found: &v1::Sandbox, package: &PackageChange) -> PackageChangeView {
     let version = |text: &String| (!text.is_empty()).then(|| text.clone());
-    json!({
-        "schema": "towline.package-change/1",
-        "sandbox": sandbox::name(found),
-        "sandbox_id": objects::id_text::<SandboxId>(&found.id),
-        "manager": package.manager,
-        "package": package.name,
-        "architecture": package.architecture,
-        "version_before": version(&package.version_before),
-        "version": version(&package.version),
-    })
+    PackageChangeView {
+        sandbox: found.into(),
+        manager: package.manager.clone(),
+        package: package.name.clone(),
+        architecture: package.architecture.clone(),
+        version_before: version(&package.version_before),
+        version: version(&package.version),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::ids::SandboxId;
+
     use super::*;
+    use crate::output::json;
 
     fn change(path: &str, kind: FileChangeKind, file: FileType) -> FileChange {
         FileChange {
@@ -215,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_told_as_docker_tells_them_and_more() {
+    fn changes_are_formatted_like_docker_diff_with_details() {
         use FileChangeKind::{Added, Changed, Removed};
         let grown = FileChange {
             size: 2048,
@@ -250,11 +273,11 @@ mod tests {
         let done = DiffDone { sockets: 2, ..DiffDone::default() };
         assert_eq!(
             totals.text(&done),
-            "3 added, 2 changed, 2 removed; 2 KiB of new content; 2 sockets are left out"
+            "3 added, 2 changed, 2 removed; 2 KiB of new content; 2 sockets skipped"
         );
     }
 
-    /// What programs read: a change here is a change of the contract.
+    /// The JSON format is a public interface: a changed snapshot is a breaking change.
     #[test]
     fn changes_are_printed_as_reviewed() {
         let found = v1::Sandbox {
@@ -276,8 +299,8 @@ mod tests {
             ..change("/a", FileChangeKind::Changed, FileType::Regular)
         };
         insta::assert_json_snapshot!([
-            change_object(&found, &change),
-            package_object(&found, &package)
+            json::value(change_view(&found, &change)),
+            json::value(package_view(&found, &package))
         ]);
     }
 }

@@ -1,5 +1,7 @@
-//! `tow doctor`: checks this machine and says what to do. Exit code 1 when something is missing
-//! that an embedded cluster needs. Changes nothing without `--fix`.
+//! `tow doctor`: checks this machine and suggests fixes.
+//!
+//! Exits with 1 if a requirement of the embedded cluster is missing. Changes nothing without
+//! `--fix`.
 
 mod fix;
 
@@ -7,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use towline_daemon::client::DaemonClient;
 use towline_daemon::runtime_dir::{RuntimeDir, RuntimeDirError};
 use towline_rpc::identity::CertificateInfo;
@@ -22,29 +24,30 @@ use fix::Fix;
 /// Arguments of `tow doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// Mend what can be mended without another user's rights, and say what was done
+    /// Fix the problems that need no extra privileges, and report each change
     #[arg(long)]
     pub fix: bool,
-    /// Print an object per check
+    /// Print one JSON object per check
     #[arg(long)]
     pub json: bool,
 }
 
-/// Programs that a node runs, and the Debian package that each is in.
+/// Programs that a node needs, with their Debian packages.
 const PROGRAMS: &[(&str, &str)] = &[
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("mksquashfs", "squashfs-tools"),
     ("mke2fs", "e2fsprogs"),
 ];
-/// Tools that fetch and unpack the guest's kernel the first time.
+/// Tools that download and unpack the guest kernel on first use.
 const KERNEL_TOOLS: &[(&str, &str)] = &[("apt-get", "apt"), ("dpkg-deb", "dpkg")];
-/// Less free space than this and images or disks will soon not fit.
-const DISK_MIN: u64 = 5 << 30;
+/// Free disk space below which images and disks soon fail to fit.
+const MIN_FREE_DISK: u64 = 5 << 30;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 enum Grade {
     Ok,
-    /// Works, but something should be known.
+    /// The check passed with a caveat.
     Note,
     Missing,
 }
@@ -56,6 +59,24 @@ struct Check {
     found: String,
     todo: String,
     fix: Option<Fix>,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.check/1")]
+struct CheckView<'a> {
+    name: &'a str,
+    grade: Grade,
+    found: &'a str,
+    todo: &'a str,
+    fix: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.fix/1")]
+struct FixView<'a> {
+    name: &'a str,
+    fixed: bool,
+    did: &'a str,
 }
 
 impl Check {
@@ -79,12 +100,12 @@ impl Check {
 pub(super) async fn run(args: DoctorArgs, env: &Env) -> Outcome {
     let layout = Layout::new()?;
     let mut checks = check_all(&layout).await;
-    if args.fix && mend(&checks, &layout, env).await? {
+    if args.fix && apply_fixes(&checks, &layout, env).await? {
         checks = check_all(&layout).await;
     }
     for check in &checks {
         match env.printer.json() {
-            true => env.printer.object(&object(check))?,
+            true => env.printer.view(&view(check))?,
             false => text(check).iter().try_for_each(|line| env.printer.answer(line))?,
         }
     }
@@ -93,14 +114,14 @@ pub(super) async fn run(args: DoctorArgs, env: &Env) -> Outcome {
     }
     let fixable = checks.iter().filter(|check| check.fix.is_some()).count();
     if fixable > 0 && !args.fix {
-        env.printer.hint(format!("`tow doctor --fix` mends {fixable} of these"));
+        env.printer.hint(format!("`tow doctor --fix` can fix {fixable} of these"));
     }
     let missing = checks.iter().any(|check| check.grade == Grade::Missing);
     Ok(if missing { Exit::NO } else { Exit::OK })
 }
 
-/// Does what can be done; whether anything was.
-async fn mend(checks: &[Check], layout: &Layout, env: &Env) -> anyhow::Result<bool> {
+/// Applies all available fixes. Returns whether any succeeded.
+async fn apply_fixes(checks: &[Check], layout: &Layout, env: &Env) -> anyhow::Result<bool> {
     let mut any = false;
     for (check, fix) in checks.iter().filter_map(|check| Some((check, check.fix.as_ref()?))) {
         let done = fix.apply(layout, &env.printer).await;
@@ -110,16 +131,14 @@ async fn mend(checks: &[Check], layout: &Layout, env: &Env) -> anyhow::Result<bo
             Err(error) => ("FAILED ", false, format!("{error:#}")),
         };
         match env.printer.json() {
-            true => env.printer.object(&json!({
-                "schema": "towline.fix/1", "name": check.name, "fixed": fixed, "did": text,
-            }))?,
+            true => env.printer.view(&FixView { name: check.name, fixed, did: &text })?,
             false => env.printer.answer(format!("{mark} {}: {text}", check.name))?,
         }
     }
     Ok(any)
 }
 
-/// The one line that installs all packages that lack. It is the user's to run: only root may.
+/// Returns a command that installs all missing packages. It needs root, so the user runs it.
 fn install(checks: &[Check]) -> Option<String> {
     let lacks =
         |name: &str| checks.iter().any(|check| check.name == name && check.grade == Grade::Missing);
@@ -127,7 +146,7 @@ fn install(checks: &[Check]) -> Option<String> {
         PROGRAMS.iter().filter(|(name, _)| lacks(name)).map(|(_, package)| *package).collect();
     (!packages.is_empty()).then(|| {
         let sudo = if rustix::process::geteuid().is_root() { "" } else { "sudo " };
-        format!("install what is missing: {sudo}apt-get install -y {}", packages.join(" "))
+        format!("install the missing packages: {sudo}apt-get install -y {}", packages.join(" "))
     })
 }
 
@@ -148,7 +167,7 @@ async fn check_all(layout: &Layout) -> Vec<Check> {
     checks
 }
 
-/// The first of our folders that we cannot use.
+/// Checks the configuration, data and cache directories, and reports the first unusable one.
 fn folders(layout: &Layout) -> Check {
     const NAME: &str = "folders";
     let keys = layout.keys.parent().unwrap_or(&layout.keys);
@@ -157,22 +176,22 @@ fn folders(layout: &Layout) -> Check {
             let uid = rustix::process::geteuid().as_raw();
             let todo = match &fix {
                 Some(fix) => fix.describe(),
-                None => format!("give it to you: chown -R {uid} '{}'", path.display()),
+                None => format!("change its owner: chown -R {uid} '{}'", path.display()),
             };
             return Check::missing(NAME, found, todo).with_fix(fix);
         }
     }
-    Check::ok(NAME, format!("`{}` and others can be written to", layout.data.display()))
+    Check::ok(NAME, format!("`{}` and the other directories are writable", layout.data.display()))
 }
 
-/// VMs that nobody will ever end.
+/// Checks for orphaned VM processes.
 fn leftovers(layout: &Layout) -> Check {
     const NAME: &str = "leftovers";
-    match fix::strays(layout) {
-        strays if strays.is_empty() => Check::ok(NAME, "none"),
-        strays => {
-            let fix = Fix::End(strays);
-            let found = "VMs run whose folders were removed";
+    match fix::orphans(layout) {
+        orphans if orphans.is_empty() => Check::ok(NAME, "none"),
+        orphans => {
+            let fix = Fix::Kill(orphans);
+            let found = "VMs are still running after their directories were removed";
             Check::note(NAME, found, fix.describe()).with_fix(Some(fix))
         }
     }
@@ -183,9 +202,9 @@ fn certificate(layout: &Layout) -> Check {
     let context = match Config::load() {
         Ok(mut config) => match config.context.remove(EMBEDDED) {
             Some(context) => context,
-            None => return Check::ok(NAME, "none yet; made when the embedded cluster starts"),
+            None => return Check::ok(NAME, "none yet; issued when the embedded cluster starts"),
         },
-        Err(error) => return Check::missing(NAME, error.to_string(), "mend or remove that file"),
+        Err(error) => return Check::missing(NAME, error.to_string(), "fix or remove that file"),
     };
     let wrong = match towline_sdk::small_file::read_config(&context.cert_file) {
         Err(error) => format!("`{}`: {error}", context.cert_file.display()),
@@ -194,11 +213,11 @@ fn certificate(layout: &Layout) -> Check {
             Ok(info) if info.not_after <= SystemTime::now() => "it has expired".into(),
             Ok(info) => {
                 let left = info.not_after.duration_since(SystemTime::now()).unwrap_or_default();
-                return Check::ok(NAME, format!("good for {}", human::duration(left)));
+                return Check::ok(NAME, format!("valid for {}", human::duration(left)));
             }
         },
     };
-    // A cluster that is down gives a new one when it is started.
+    // A stopped cluster issues a new certificate when it starts.
     match Holder::find(&layout.lock()) {
         Ok(Some(_)) => {
             Check::missing(NAME, wrong, Fix::Renew.describe()).with_fix(Some(Fix::Renew))
@@ -207,16 +226,14 @@ fn certificate(layout: &Layout) -> Check {
     }
 }
 
-fn object(check: &Check) -> serde_json::Value {
-    let grade = match check.grade {
-        Grade::Ok => "ok",
-        Grade::Note => "note",
-        Grade::Missing => "missing",
-    };
-    json!({
-        "schema": "towline.check/1", "name": check.name, "grade": grade,
-        "found": check.found, "todo": check.todo, "fix": check.fix.as_ref().map(Fix::describe),
-    })
+fn view(check: &Check) -> CheckView<'_> {
+    CheckView {
+        name: check.name,
+        grade: check.grade,
+        found: &check.found,
+        todo: &check.todo,
+        fix: check.fix.as_ref().map(Fix::describe),
+    }
 }
 
 fn text(check: &Check) -> Vec<String> {
@@ -232,7 +249,7 @@ fn text(check: &Check) -> Vec<String> {
     lines
 }
 
-/// Looks where root's PATH looks too: that is where these programs are for everybody.
+/// Searches `PATH` and the `sbin` directories, which usually only root's `PATH` includes.
 fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
@@ -271,7 +288,7 @@ fn guest_agent() -> Check {
     }
 }
 
-/// Whether an ELF file asks for no interpreter: nothing else is in the initramfs to run it.
+/// Returns whether an ELF file needs no interpreter. The initramfs has no dynamic loader.
 fn is_static(elf: &[u8]) -> bool {
     const INTERPRETER: u32 = 3;
     let u16_at = |at: usize| Some(u16::from_le_bytes(elf.get(at..at + 2)?.try_into().ok()?));
@@ -303,18 +320,18 @@ fn kernel(layout: &Layout) -> Check {
     match lacking.is_empty() {
         true => Check::note(
             NAME,
-            "not fetched yet",
-            "the first sandbox fetches it with apt-get download",
+            "not downloaded yet",
+            "the first sandbox downloads it with apt-get download",
         ),
         false => Check::missing(
             NAME,
-            format!("not fetched yet, and {} is not here to do it", lacking.join(", ")),
+            format!("not downloaded yet, and required tools are missing: {}", lacking.join(", ")),
             "Debian 12 or its derivatives have these tools",
         ),
     }
 }
 
-/// Only what the device says: whether it can run our kernel is found out by the node, once.
+/// Checks only that `/dev/kvm` opens. The node tests once whether KVM can run the guest kernel.
 fn kvm() -> Check {
     const NAME: &str = "isolation";
     const EMULATED: &str = "microVMs are emulated (TCG): slower, and not a security boundary";
@@ -322,11 +339,11 @@ fn kvm() -> Check {
     match open {
         Ok(_) => Check::ok(
             NAME,
-            "/dev/kvm opens; the node tries it once and falls back to emulation (`tow node ls` says which)",
+            "/dev/kvm opens; the node tries it once and falls back to emulation (`tow node ls` shows which)",
         ),
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Check::note(
             NAME,
-            format!("/dev/kvm is there but not for you; {EMULATED}"),
+            format!("/dev/kvm exists but permission is denied; {EMULATED}"),
             "add yourself to the group `kvm` and log in again",
         ),
         Err(_) => Check::note(
@@ -341,18 +358,18 @@ fn disk(layout: &Layout) -> Check {
     const NAME: &str = "disk space";
     let existing = |path: &Path| path.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned);
     let Some(dir) = existing(&layout.data) else {
-        return Check::missing(NAME, format!("`{}` cannot be made", layout.data.display()), "");
+        return Check::missing(NAME, format!("`{}` cannot be created", layout.data.display()), "");
     };
     match rustix::fs::statvfs(&dir) {
         Ok(stat) => {
             let free = stat.f_bavail.saturating_mul(stat.f_frsize);
             let found = format!("{} free at `{}`", human::bytes(free), dir.display());
-            match free >= DISK_MIN {
+            match free >= MIN_FREE_DISK {
                 true => Check::ok(NAME, found),
                 false => Check::note(
                     NAME,
                     found,
-                    "images and disks need room: free some, or set XDG_DATA_HOME",
+                    "images and disks need more space: free some, or set XDG_DATA_HOME",
                 ),
             }
         }
@@ -377,7 +394,7 @@ fn memory() -> Check {
             match admitted >= 2 << 20 {
                 true => Check::ok(NAME, found),
                 false => {
-                    Check::note(NAME, found, "give sandboxes less than the default: --memory 512m")
+                    Check::note(NAME, found, "request less memory than the default: --memory 512m")
                 }
             }
         }
@@ -388,8 +405,8 @@ fn memory() -> Check {
 async fn daemon() -> Check {
     const NAME: &str = "daemon";
     let ask = async {
-        let place = RuntimeDir::discover()?;
-        DaemonClient::new(place, EMBEDDED)?.status().await
+        let runtime_dir = RuntimeDir::discover()?;
+        DaemonClient::new(runtime_dir, EMBEDDED)?.status().await
     };
     match ask.await {
         Ok(Some(status)) if status.version == towline_daemon::VERSION => Check::ok(
@@ -401,41 +418,45 @@ async fn daemon() -> Check {
         ),
         Ok(Some(status)) => Check::note(
             NAME,
-            format!("version {} runs; this is {}", status.version, towline_daemon::VERSION),
+            format!(
+                "version {} is running; this client is version {}",
+                status.version,
+                towline_daemon::VERSION
+            ),
             "the next `tow run` or `tow exec` replaces it",
         ),
         Ok(None) => match stale_socket() {
             None => Check::ok(NAME, "not running; started when needed"),
             Some(path) => {
-                let found = format!("not running; `{}` is a dead one's", path.display());
+                let found = format!("not running; `{}` is a stale socket", path.display());
                 let fix = Fix::Socket(path);
                 Check::note(NAME, found, fix.describe()).with_fix(Some(fix))
             }
         },
         Err(error) => {
             let fix = match error.downcast_ref::<RuntimeDirError>() {
-                // Of another user's folder nothing is changed.
-                Some(RuntimeDirError::NotPrivate { path, .. }) if is_our_folder(path) => {
+                // Never change another user's directory.
+                Some(RuntimeDirError::NotPrivate { path, .. }) if is_own_directory(path) => {
                     Some(Fix::Mode(path.clone(), 0o700))
                 }
                 _ => None,
             };
             let todo = match &fix {
                 Some(fix) => fix.describe(),
-                None => "remove what is in its way, or set XDG_RUNTIME_DIR".into(),
+                None => "remove the conflicting path, or set XDG_RUNTIME_DIR".into(),
             };
             Check::missing(NAME, format!("{error:#}"), todo).with_fix(fix)
         }
     }
 }
 
-fn is_our_folder(path: &Path) -> bool {
+fn is_own_directory(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
     std::fs::symlink_metadata(path)
         .is_ok_and(|meta| meta.is_dir() && meta.uid() == rustix::process::geteuid().as_raw())
 }
 
-/// The daemon's socket, if there is one that refuses.
+/// Returns the daemon's socket if it exists but refuses connections.
 fn stale_socket() -> Option<PathBuf> {
     let path = RuntimeDir::discover().ok()?.socket();
     let refused = std::os::unix::net::UnixStream::connect(&path).err()?;
@@ -446,18 +467,18 @@ async fn cluster(layout: &Layout) -> Check {
     const NAME: &str = "cluster";
     let config = match Config::load() {
         Ok(config) => config,
-        Err(error) => return Check::missing(NAME, error.to_string(), "mend or remove that file"),
+        Err(error) => return Check::missing(NAME, error.to_string(), "fix or remove that file"),
     };
     match config.current.as_deref() {
         Some(name) if name != EMBEDDED => {
-            return Check::ok(NAME, format!("context `{name}`; `tow status` asks it"));
+            return Check::ok(NAME, format!("context `{name}`; `tow status` checks it"));
         }
         _ => {}
     }
     match Holder::find(&layout.lock()) {
         Ok(None) => {
             let check = Check::note(NAME, "the embedded cluster is down", "tow up --detach");
-            // One that was taken down is down on purpose, and one that never was is nobody's wish.
+            // Restart only a cluster that crashed, not one that was stopped or never started.
             let died = config.context.contains_key(EMBEDDED) && !layout.down_mark().exists();
             return check.with_fix(died.then_some(Fix::Start));
         }
@@ -487,11 +508,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dynamic_program_is_told_from_none() {
+    fn static_and_dynamic_binaries_are_distinguished() {
         let dynamic = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         assert!(!is_static(&dynamic), "test binaries are linked dynamically");
         assert!(!is_static(b"#!/bin/sh") && !is_static(b""));
-        // An ELF header without program headers asks for nothing.
+        // An ELF file without program headers has no interpreter.
         let mut header = vec![0; 64];
         header[..5].copy_from_slice(b"\x7fELF\x02");
         assert!(is_static(&header));

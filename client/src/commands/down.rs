@@ -1,4 +1,4 @@
-//! `tow down`: stops the embedded cluster and says what became of its sandboxes.
+//! `tow down`: stops the embedded cluster and reports how many sandboxes were stopped.
 
 use clap::Args;
 

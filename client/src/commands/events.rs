@@ -1,5 +1,5 @@
-//! `tow events`: what happened to a sandbox, from its node's feed, with the changes of its phase that
-//! the control plane has committed.
+//! `tow events`: prints a sandbox's event feed from its node, and its phase changes from the
+//! control plane.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,7 +7,7 @@ use clap::Args;
 use towline_proto::v1;
 use towline_sdk::feed;
 
-use super::run::named_or_here;
+use super::run::named_or_current;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -18,20 +18,20 @@ use crate::tunnel::guest::Guest;
 /// Arguments of `tow events`.
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Go on showing what happens until the sandbox is gone
+    /// Follow events until the sandbox is removed
     #[arg(short, long)]
     pub follow: bool,
-    /// Print an object per event
+    /// Print one JSON object per event
     #[arg(long)]
     pub json: bool,
-    /// Name or id of the sandbox; this folder's when there is none
+    /// Name or ID of the sandbox [default: the current folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
 }
 
 pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_here(&cluster, args.name.as_deref()).await?;
+    let found = named_or_current(&cluster, args.name.as_deref()).await?;
     let guest = Guest::of(env, cluster.clone(), &found)?;
     let print = |entry: &v1::FeedEntry| print_entry(&env.printer, entry);
     if !args.follow {
@@ -50,7 +50,7 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
         last = Some(state);
         print_phase(&env.printer, now, unix_ms())
     });
-    // The feed ends with its node's interest; the sandbox's end is what the control plane says.
+    // The feed can end early. Only the control plane knows when the sandbox is gone.
     tokio::select! {
         ended = phases => ended?,
         broken = feed::follow(&guest, print) => broken?,
@@ -77,7 +77,7 @@ fn print_phase(printer: &Printer, now: &v1::Sandbox, at_ms: u64) -> anyhow::Resu
     let phase = json::phase(now);
     let wanted = match json::desired(now) {
         desired if desired == phase => String::new(),
-        desired => format!(" (wanted: {desired})"),
+        desired => format!(" (desired: {desired})"),
     };
     Ok(printer.answer(format!("{} phase {phase}{wanted}{reason}", events::clock(at_ms)))?)
 }

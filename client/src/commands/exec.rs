@@ -1,6 +1,6 @@
-//! `tow exec`: a command in a sandbox that runs.
+//! `tow exec`: runs a command in a running sandbox.
 //!
-//! It talks to the daemon only, unless it was typed in the sandbox's folder or something is wrong.
+//! Outside the sandbox's folder it contacts only the daemon, unless an error occurs.
 
 pub(super) mod stop_reason;
 
@@ -12,7 +12,7 @@ use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
 use towline_sdk::{human, ids};
 
-use super::back;
+use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -34,28 +34,28 @@ pub struct ExecArgs {
     /// Environment flags.
     #[command(flatten)]
     pub env: EnvArgs,
-    /// The flag against ports that appear.
+    /// Automatic port forwarding flags.
     #[command(flatten)]
     pub appear: AppearArgs,
-    /// Forward flags.
+    /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
-    /// User to run as, instead of the sandbox's: root, UID or UID:GID
+    /// Run as this user instead of the sandbox's default: root, UID or UID:GID
     #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
     pub user: Option<v1::User>,
     /// Working directory in the sandbox
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<OsString>,
-    /// Bring no files in or back
+    /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
-    /// Leave the command running; prints its id
+    /// Run the command in the background and print its ID
     #[arg(short, long)]
     pub detach: bool,
-    /// Name or id of the sandbox
+    /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The command
+    /// Command and arguments
     #[arg(
         value_name = "CMD",
         required = true,
@@ -81,13 +81,14 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     };
     check(&start)?;
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
-    let (guest, synced) = Box::pin(reach(&args.name, args.no_sync, &mut start, env)).await?;
+    let (guest, synced) = Box::pin(connect(&args.name, args.no_sync, &mut start, env)).await?;
     let synced = synced.as_ref().map(|both| (&both.0, &both.1));
     let exec_id = ids::exec_id();
-    let _kept = back::bring_in(&guest, synced, env).await?;
+    let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
-    // A script did not ask for them, and others may need them here.
+    // Forward ports automatically only for interactive use: a script did not request them, and
+    // other programs may need the local ports.
     let appear = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
     let given = args.forward.ports_here();
     let follow = ports::appear_around(appear, &guest, env, given, follow);
@@ -98,18 +99,18 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
         env.printer.answer(exec_id.to_string())?;
         return Ok(Exit::OK);
     }
-    let ended = back::bring_back(&guest, synced, ended, env).await?;
+    let ended = sync_hooks::sync_after(&guest, synced, ended, env).await?;
     match synced {
-        Some((found, _)) => say_news(&guest, found, &ended, env).await,
+        Some((found, _)) => report_failure_cause(&guest, found, &ended, env).await,
         None => stop_reason::report(&guest, &ended, env).await,
     }
     blocked.iter().for_each(|line| env.printer.hint(line));
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
 }
 
-/// The way to the sandbox, and its folder if we are in it: then the command sees every edit, and
-/// what it makes comes back. Elsewhere nobody but the daemon is asked.
-async fn reach<'a>(
+/// Connects to the sandbox, and returns its folder for syncing if the working directory is inside
+/// it. Outside a project folder, contacts only the daemon.
+async fn connect<'a>(
     name: &str,
     no_sync: bool,
     start: &mut v1::ExecStart,
@@ -132,8 +133,8 @@ async fn reach<'a>(
     Ok((guest, (syncs && running).then_some((found, folder))))
 }
 
-/// Gives a command the `[env]` of the folder's `towline.toml`, or refuses an edit of that file which
-/// the sandbox does not satisfy.
+/// Adds the `[env]` table of the folder's `towline.toml` to a command. Fails if that file has
+/// changed in a way that the sandbox does not satisfy.
 pub(super) async fn apply_config(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
@@ -143,25 +144,25 @@ pub(super) async fn apply_config(
 ) -> anyhow::Result<()> {
     let config = folder.config()?;
     Box::pin(applied_config::check(guest.daemon(), found, (folder, &config), None, env)).await?;
-    // Flags come later, and win.
+    // Flags come later in the list and take precedence.
     start.env.splice(..0, config.variables());
     check(start)
 }
 
-/// Refuses what no guest could start.
+/// Rejects a command that no guest could start.
 pub(super) fn check(start: &v1::ExecStart) -> anyhow::Result<()> {
-    // The request travels in one frame.
+    // The request must fit in one frame.
     if prost::Message::encoded_len(start) > 1 << 20 {
         let failure = Failure::usage("the arguments and environment are over the limit of 1 MiB");
         return Err(failure.hint("pass large values in a file or on standard input").into());
     }
     if start.argv.iter().chain([&start.cwd]).any(|word| word.contains(&0)) {
-        return Err(Failure::usage("an argument holds a NUL byte").into());
+        return Err(Failure::usage("an argument contains a NUL byte").into());
     }
     Ok(())
 }
 
-/// Starts a command and stays with it as `io` says.
+/// Starts a command and relays its I/O as configured by `io`.
 pub(super) async fn start_and_follow(
     guest: &Guest<'_>,
     exec_id: towline_proto::ids::ExecId,
@@ -171,9 +172,14 @@ pub(super) async fn start_and_follow(
     exec::run(guest, ExecClient::new(exec_id.to_vec(), ExecMode::Start(start)), io).await
 }
 
-/// After a command that failed without saying why, says what was said of its sandbox meanwhile:
-/// that it met a file of the local image which changed, for one.
-pub(super) async fn say_news(guest: &Guest<'_>, before: &v1::Sandbox, ended: &Ended, env: &Env) {
+/// After a command failed without a reason, prints any new status of its sandbox, such as a changed
+/// file in the local image.
+pub(super) async fn report_failure_cause(
+    guest: &Guest<'_>,
+    before: &v1::Sandbox,
+    ended: &Ended,
+    env: &Env,
+) {
     stop_reason::report(guest, ended, env).await;
     let Ended::Exited(status) = ended else { return };
     if ended.exit() == Exit::OK || !status.reason.is_empty() {
@@ -184,16 +190,16 @@ pub(super) async fn say_news(guest: &Guest<'_>, before: &v1::Sandbox, ended: &En
     }
 }
 
-/// Says what a person should know about the end, and returns the exit code. `again` is what to type
-/// to take the command up again.
+/// Reports how the command ended and returns the exit code. `again` is the command line that
+/// reattaches to it.
 pub(super) fn finish(env: &Env, ended: &Ended, again: &str) -> Exit {
     match ended {
         Ended::Exited(status) if !status.reason.is_empty() => {
             env.printer.warning(human::printable(&status.reason));
         }
-        Ended::Left => env.printer.hint(format!("left; `{again}` takes it up again")),
+        Ended::Left => env.printer.hint(format!("detached; `{again}` reattaches")),
         Ended::GaveUp(_) => {
-            env.printer.warning(format!("the command goes on: `{again}` takes it up again"));
+            env.printer.warning(format!("the command is still running: `{again}` reattaches"));
         }
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! `tow fork`: copies of a running sandbox, with its memory, its processes and its disk.
+//! `tow fork`: copies a running sandbox with its memory, processes and disk.
 
 use anyhow::Context as _;
 use clap::Args;
@@ -15,19 +15,19 @@ use crate::tunnel::guest::Guest;
 /// Arguments of `tow fork`.
 #[derive(Debug, Args)]
 pub struct ForkArgs {
-    /// The running sandbox that is copied: its name or id
+    /// Name or ID of the running sandbox to copy
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// How many copies, all of the same moment
+    /// Number of copies, all from the same snapshot
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub count: u32,
-    /// The name of the copy; several are called NEW-1, NEW-2… [default: made up]
+    /// Name of the copy; several are named NEW-1, NEW-2 and so on [default: generated]
     #[arg(long = "name", value_name = "NEW")]
     pub new_name: Option<String>,
-    /// Do not bring the folder's latest edits into the sandbox first
+    /// Do not sync the project folder before forking
     #[arg(long)]
     pub no_sync: bool,
-    /// Print an object per copy
+    /// Print one JSON object per copy
     #[arg(long)]
     pub json: bool,
 }
@@ -35,15 +35,15 @@ pub struct ForkArgs {
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let source = sandbox::find(&cluster, &args.name).await?;
-    // The control plane refuses a source that does not run, and says why.
+    // The control plane rejects a source that is not running, with the reason.
     let runs = source.desired() == Desired::Running && sandbox::phase(&source) == Phase::Running;
     let folder = source.spec.as_ref().and_then(ProjectFolder::of_sandbox);
     let inheritance = match &folder {
         Some(folder) if runs && !args.no_sync => {
             let guest = Guest::of(env, cluster.clone(), &source)?;
-            Box::pin(Inheritance::after_sync(&guest, &source, folder, env)).await.context(
-                "could not sync the folder before the fork (`--no-sync` forks without that)",
-            )?
+            Box::pin(Inheritance::after_sync(&guest, &source, folder, env))
+                .await
+                .context("could not sync the folder before the fork (`--no-sync` skips the sync)")?
         }
         _ => Inheritance::read(&source)?,
     };
@@ -55,5 +55,5 @@ pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
             "a fork's folder is a private copy: `tow sync --sandbox FORK` merges it with yours once",
         );
     }
-    super::create::told_of_all(&cluster, &copies, false, env).await
+    super::create::print_when_running(&cluster, &copies, false, env).await
 }

@@ -1,8 +1,8 @@
-//! `tow image`: images to start sandboxes from.
+//! `tow image`: manages images.
 //!
-//! `import` sends an image's archive to a node's store, `pull` has the node fetch it from a
-//! registry; the node checks all of it, and then the control plane is told its name. `export` and
-//! `push` are the way back.
+//! `import` uploads an archive to a node's store and `pull` makes a node download from a registry.
+//! The node verifies the image, and the name is then recorded in the control plane. `export` and
+//! `push` do the reverse.
 
 pub(super) mod export;
 pub(super) mod names;
@@ -19,7 +19,6 @@ use towline_proto::v1;
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::human;
 use towline_sdk::images::import::{self, Source};
-use towline_sdk::session::RpcClient;
 
 use crate::cluster::{self, Cluster, Start};
 use crate::env::Env;
@@ -27,38 +26,38 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 use crate::tunnel::guest::Guest;
 
-/// Verbs of `tow image`.
+/// Subcommands of `tow image`.
 #[derive(Debug, Subcommand)]
 pub enum ImageVerb {
-    /// Pull an image from a registry; again, to have its newest version
+    /// Pull an image from a registry, or update it to the latest version
     Pull(pull::PullArgs),
-    /// Import an image: an OCI layout (folder or archive), an archive of docker save, - for stdin
+    /// Import an OCI layout (directory or archive) or a `docker save` archive; - reads stdin
     Import(ImportArgs),
-    /// Push an image to a registry, with what is not there yet
+    /// Push an image to a registry, skipping layers that it already has
     Push(push::PushArgs),
-    /// Write an image as an OCI layout or as an archive that docker load reads
+    /// Export an image as an OCI layout or as an archive for `docker load`
     Export(export::ExportArgs),
     /// List images
     Ls(ImageLsArgs),
-    /// Say everything known about images
+    /// Show detailed information on images
     Inspect(ImageNamesArgs),
-    /// Give an image another name
+    /// Add a name to an image
     Tag(TagArgs),
-    /// Remove images; sandboxes that use them keep them
+    /// Remove images; existing sandboxes are not affected
     Rm(ImageNamesArgs),
 }
 
 /// Arguments of `tow image import`.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// The layout or archive
+    /// Path of the layout or archive, or - for stdin
     pub path: PathBuf,
-    /// The name that it gets, for example debian:12
+    /// Name of the image, for example debian:12
     pub name: String,
     /// Publish the name to all projects (operators only)
     #[arg(long)]
     pub shared: bool,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -69,7 +68,7 @@ pub struct ImageLsArgs {
     /// List the images of every project (operators only)
     #[arg(long)]
     pub all_projects: bool,
-    /// Print an object per image
+    /// Print one JSON object per image
     #[arg(long)]
     pub json: bool,
 }
@@ -77,15 +76,15 @@ pub struct ImageLsArgs {
 /// Arguments of `tow image tag`.
 #[derive(Debug, Args)]
 pub struct TagArgs {
-    /// Name or digest of an image that is here
+    /// Name or digest of an existing image
     #[arg(value_name = "REF")]
     pub image: String,
-    /// The new name
+    /// New name
     pub name: String,
     /// Publish the name to all projects (operators only)
     #[arg(long)]
     pub shared: bool,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -93,26 +92,26 @@ pub struct TagArgs {
 /// Arguments of `tow image inspect` and `rm`.
 #[derive(Debug, Args)]
 pub struct ImageNamesArgs {
-    /// Names
+    /// Image names or digests
     #[arg(required = true, value_name = "REF")]
     pub names: Vec<String>,
-    /// Select shared names, also those that your project shadows (operators only)
+    /// Select shared names, including those that your project shadows (operators only)
     #[arg(long, conflicts_with = "project")]
     pub shared: bool,
     /// Select the names of this project (operators only)
     #[arg(long, value_name = "PROJECT")]
     pub project: Option<String>,
-    /// Print an object per image
+    /// Print one JSON object per image
     #[arg(long)]
     pub json: bool,
 }
 
 impl ImageNamesArgs {
-    /// The images among which the names are looked up.
+    /// Returns the images in the scope that the flags select.
     async fn candidates(&self, env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
         let owner = if self.shared { Some("") } else { self.project.as_deref() };
         let cluster = Cluster::open(env, Start::UnlessDown).await?;
-        let mut images = names::list(&cluster, owner.is_some(), env).await?;
+        let mut images = names::list(&cluster, owner.is_some()).await?;
         images.retain(|image| owner.is_none_or(|owner| image.project == owner));
         Ok((cluster, images))
     }
@@ -164,14 +163,12 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// An image is called as registries and archives can call it.
+/// Fails unless `name` is a valid image reference that is not reserved.
 pub(super) fn check_name(name: &str) -> anyhow::Result<()> {
     let is_taken = name == crate::spec::LOCAL || name.starts_with("sha256:");
     if is_taken || name.parse::<Reference>().is_err() {
-        let text = format!("`{name}` cannot be an image's name");
-        return Err(Failure::usage(text)
-            .hint("an image is called like debian:12 or team/web:2")
-            .into());
+        let text = format!("invalid image name `{name}`");
+        return Err(Failure::usage(text).hint("use a name such as debian:12 or team/web:2").into());
     }
     Ok(())
 }
@@ -189,19 +186,17 @@ pub(super) fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) 
 
 pub(super) async fn list(env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let images = names::list(&cluster, false, env).await?;
+    let images = names::list(&cluster, false).await?;
     Ok((cluster, images))
 }
 
-/// Does something with an image on the first node that has it.
-async fn where_it_is<T>(
+/// Runs `work` on the first ready node that has the image.
+async fn on_node_with_image<T>(
     cluster: &Cluster,
     env: &Env,
     work: impl AsyncFn(&Guest<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let call =
-        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-    let mut nodes = cluster.call(call).await?.nodes;
+    let mut nodes = cluster.list_nodes().await?;
     nodes.retain(|node| node.state() == v1::NodeState::Ready);
     let mut missing = None;
     for node in nodes {
@@ -212,13 +207,13 @@ async fn where_it_is<T>(
         }
     }
     Err(missing.unwrap_or_else(|| {
-        Failure::new("no node is ready").hint("`tow node ls` says what they are doing").into()
+        Failure::new("no node is ready").hint("`tow node ls` shows their state").into()
     }))
 }
 
 async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let images = names::list(&cluster, args.all_projects, env).await?;
+    let images = names::list(&cluster, args.all_projects).await?;
     if env.printer.json() {
         images.iter().try_for_each(|image| env.printer.object(&json::image_record(image)))?;
         return Ok(Exit::OK);
@@ -230,7 +225,7 @@ async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
         vec![name, short(&image.digest), size, age, names::owner(image)]
     }));
     if cluster.context() == EMBEDDED && !args.all_projects {
-        // Its owner can change every name that is listed.
+        // Omit the project column: the owner of an embedded cluster can change every listed name.
         for row in &mut rows {
             row.pop();
         }
@@ -248,7 +243,9 @@ fn pick<'a>(images: &'a [v1::Image], name: &str) -> anyhow::Result<&'a v1::Image
     let found = matching.min_by_key(|image| names::is_shared(image));
     found.ok_or_else(|| {
         let text = format!("there is no image `{}`", human::printable(name));
-        Failure::new(text).hint("`tow image ls` lists them, `tow image pull` brings one in").into()
+        Failure::new(text)
+            .hint("`tow image ls` lists images, `tow image pull` downloads one")
+            .into()
     })
 }
 
@@ -281,7 +278,7 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
     let (cluster, images) = args.candidates(env).await?;
     for name in &args.names {
         let image = pick(&images, name)?;
-        let deleted = names::delete(&cluster, image, args.project.is_some(), env).await;
+        let deleted = names::delete(&cluster, image, args.project.is_some()).await;
         deleted.with_context(|| format!("removing image `{name}`"))?;
         match env.printer.json() {
             true => env.printer.object(&json::image_record(image))?,
@@ -301,7 +298,7 @@ mod tests {
     use super::check_name;
 
     #[test]
-    fn an_image_is_called_as_registries_can_call_it() {
+    fn image_names_must_be_valid_references() {
         for good in ["debian:12", "debian", "team/web:2", "127.0.0.1:5000/a/b:C_1", "ghcr.io/a/b"] {
             check_name(good).unwrap();
         }

@@ -1,4 +1,4 @@
-//! `tow inspect`: everything known about sandboxes.
+//! `tow inspect`: shows detailed information on sandboxes.
 
 use clap::Args;
 use towline_sdk::human;
@@ -12,10 +12,10 @@ use crate::sandbox;
 /// Arguments of `tow inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// Names or ids
+    /// Sandbox names or IDs
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Print an object per sandbox
+    /// Print one JSON object per sandbox
     #[arg(long)]
     pub json: bool,
 }
@@ -28,7 +28,7 @@ pub(super) async fn run(args: InspectArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Prints all of an object, for programs or for people.
+/// Prints an object as JSON or as indented text.
 pub(super) fn print(env: &Env, object: &serde_json::Value) -> anyhow::Result<()> {
     match env.printer.json() {
         true => env.printer.object(object)?,
@@ -37,7 +37,7 @@ pub(super) fn print(env: &Env, object: &serde_json::Value) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Lays an object out for people: a field per line, nested ones indented.
+/// Formats an object with one field per line, indenting nested objects.
 fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
     let Some(fields) = object.as_object() else { return Vec::new() };
     let mut all = Vec::new();

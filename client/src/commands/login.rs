@@ -1,64 +1,53 @@
-//! `tow login`: joins a cluster with a token and makes it the current one.
+//! `tow login`: enrolls in a cluster with a join token and makes it the current context.
 
 use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
 use clap::Args;
-use towline_rpc::enroll::{self, EnrollError, JoinToken};
-use towline_rpc::identity::check_name;
-use towline_sdk::config::{self, Config, EMBEDDED};
-use towline_sdk::session::store_enrolled;
+use towline_proto::remedy::Remedy;
+use towline_rpc::enroll::EnrollError;
+use towline_sdk::login::{self, JoinToken};
+use towline_sdk::{ErrorKind, Reason};
 
+use crate::advice::advice;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::user;
 
-/// Longest text that is read as a token.
+/// Maximum number of bytes read for a token.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// Arguments of `tow login`.
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// `host:port` of one or more members of its control plane
+    /// Address of one or more control plane members
     #[arg(value_name = "HOST:PORT", required = true)]
     pub members: Vec<String>,
-    /// File with the join token of `tow token create`; left out: read from stdin
+    /// Read the join token from this file instead of stdin
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// What to call the cluster here; left out: its host's name
+    /// Name of the new context [default: the first member's host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Who to be there; left out: your name on this machine
+    /// User name in the cluster [default: your local user name]
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
 }
 
 pub(super) async fn run(args: LoginArgs, env: &Env) -> Outcome {
     let name = args.name.clone().unwrap_or_else(|| host_of(&args.members[0]));
-    if check_name(&name).is_err() || name == EMBEDDED {
-        return Err(Failure::usage(format!("a cluster cannot be called `{name}` here"))
-            .hint("choose a name with --name")
-            .into());
-    }
+    login::check_context_name(&name)
+        .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
     let token = read_token(&args, env)?;
     let user = args.user.unwrap_or_else(user::identity_name);
-    let joining = enroll::enroll_at_leader(&args.members, &token, &user);
-    let (endpoint, enrolled) = joining.await.map_err(|error| explain(error, &args.members))?;
-    let dir = config::login_dir(&name)?;
-    let context = store_enrolled(&dir, &endpoint, &enrolled).map_err(|e| {
-        Failure::new(format!("could not write below `{}`", dir.display())).because(e)
-    })?;
-    let mut config = Config::load()?;
-    config.context.insert(name.clone(), context);
-    config.current = Some(name.clone());
-    config.store()?;
-    env.printer
-        .hint(format!("you are `{}` there; `tow run` uses it now", enrolled.identity.name()));
+    let login = Box::pin(login::login(&name, &args.members, &token, &user));
+    let user = login.await.map_err(|error| with_hint(error, &user))?;
+    env.printer.hint(format!("logged in as `{user}`; this is now the current context"));
     env.printer.answer(name)?;
     Ok(Exit::OK)
 }
 
-/// The host in `host:port`, as a name may be: `cp1` of `cp1.corp:7420`.
+/// Derives a context name from `host:port`, such as `cp1` from `cp1.corp:7420`.
 fn host_of(endpoint: &str) -> String {
     let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
     let is_address = host.parse::<std::net::IpAddr>().is_ok() || host.starts_with('[');
@@ -84,20 +73,22 @@ fn read_token(args: &LoginArgs, env: &Env) -> anyhow::Result<JoinToken> {
     };
     read.map_err(|error| Failure::new("could not read the join token").because(error))?;
     text.parse().map_err(|error: EnrollError| {
-        Failure::new(error.to_string()).hint("an operator makes one with `tow token create`").into()
+        Failure::new(error.to_string())
+            .hint("an operator can create one with `tow token create`")
+            .into()
     })
 }
 
-fn explain(error: EnrollError, members: &[String]) -> anyhow::Error {
-    match error {
-        EnrollError::Refused(refused) if !refused.may_retry() => {
-            Failure::new(refused.to_string()).into()
+/// Adds a hint for a failed login. Enrollment errors carry no remedy from the control plane.
+fn with_hint(error: towline_sdk::Error, user: &str) -> anyhow::Error {
+    let hint = match error.kind() {
+        ErrorKind::Refused(Reason::NotLoggedIn | Reason::FailedPrecondition) => {
+            advice(&Remedy::CreateUserToken { user: user.into() })
         }
-        error => Failure::new(format!("could not join the cluster at {}", members.join(", ")))
-            .hint("the token is good for one cluster only: is this its address?")
-            .because(error)
-            .into(),
-    }
+        ErrorKind::Unreachable => "a token is valid for one cluster only; check the address".into(),
+        _ => return error.into(),
+    };
+    Failure::new(error.to_string()).hint(hint).because(error).into()
 }
 
 #[cfg(test)]
@@ -105,7 +96,7 @@ mod tests {
     use super::host_of;
 
     #[test]
-    fn a_cluster_is_called_as_its_host() {
+    fn the_context_is_named_after_the_host() {
         assert_eq!(host_of("cp1.corp:7420"), "cp1");
         assert_eq!(host_of("10.1.2.3:7420"), "10.1.2.3");
         assert_eq!(host_of("[fd00::7]:7420"), "fd00--7");

@@ -1,4 +1,4 @@
-//! `tow logs`: what a sandbox's main command wrote, and which connections its policy blocked.
+//! `tow logs`: prints the output of a sandbox's main command and its blocked connections.
 
 use clap::Args;
 use towline_proto::v1;
@@ -15,16 +15,16 @@ use crate::tunnel::guest::Guest;
 /// Arguments of `tow logs`.
 #[derive(Debug, Args)]
 pub struct LogsArgs {
-    /// Go on showing what is written until the command ends
+    /// Follow the output until the command exits
     #[arg(short, long)]
     pub follow: bool,
-    /// Say which connections were blocked also where nobody watches
+    /// List blocked connections even if stderr is not a terminal
     #[arg(long)]
     pub blocked: bool,
-    /// Print the connections that were blocked as objects, instead of the output
+    /// Print blocked connections as JSON instead of the output
     #[arg(long, conflicts_with = "follow")]
     pub json: bool,
-    /// Name or id of the sandbox
+    /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
 }
@@ -59,12 +59,12 @@ pub(super) async fn run(args: LogsArgs, env: &Env) -> Outcome {
                 events::blocked_lines(&entries).iter().for_each(|line| env.printer.note(line));
             }
             Err(error) if args.blocked => return Err(error.into()),
-            Err(error) => tracing::debug!(%error, "feed not read"),
+            Err(error) => tracing::debug!(%error, "could not read the event feed"),
         }
     }
     match (shown, why) {
         (Ok(_), _) => Ok(Exit::OK),
-        (Err(_), Some(found)) => Err(not_kept(&found)),
+        (Err(_), Some(found)) => Err(logs_unavailable(&found)),
         (Err(error), None) => Err(error),
     }
 }
@@ -73,17 +73,18 @@ fn ended(found: &v1::Sandbox) -> bool {
     matches!(sandbox::phase(found), v1::Phase::Stopped | v1::Phase::Failed)
 }
 
-/// The output lies on the sandbox's disk, which nothing outside ever reads, and goes with the boot.
-fn not_kept(found: &v1::Sandbox) -> anyhow::Error {
+/// Returns the error for a stopped sandbox. The output is on its disk, which the host never reads,
+/// and lasts only for one boot.
+fn logs_unavailable(found: &v1::Sandbox) -> anyhow::Error {
     let name = sandbox::name(found);
     let reason = match sandbox::reason(found) {
         reason if reason.is_empty() || reason == "stopped" => String::new(),
         reason => format!(" ({reason})"),
     };
     Failure::new(format!(
-        "sandbox {name} is stopped{reason}, and what its commands wrote was kept only while it ran"
+        "sandbox {name} is stopped{reason}, and logs are available only while it is running"
     ))
-    .hint("have the command write what must last to a file: `sh -c 'CMD >log 2>&1'`")
+    .hint("to keep the output, redirect it to a file: `sh -c 'CMD >log 2>&1'`")
     .into()
 }
 

@@ -1,14 +1,15 @@
-//! `tow ls`: the sandboxes.
+//! `tow ls`: lists sandboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use serde::Serialize;
 use tokio_stream::StreamExt as _;
 use towline_proto::v1::{self, watch_event::Event};
-use towline_rpc::status::RpcError;
 use towline_sdk::human;
 use towline_sdk::sandboxes::AsOf;
+use towline_sdk::views::SandboxView;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -19,33 +20,51 @@ use crate::sandbox;
 /// Arguments of `tow ls`.
 #[derive(Debug, Args)]
 pub struct LsArgs {
-    /// Print an object per sandbox
+    /// Print one JSON object per sandbox
     #[arg(long)]
     pub json: bool,
     /// Print names only
     #[arg(short = 'n', long)]
     pub names: bool,
-    /// Go on, and print each sandbox again when something about it changes
+    /// After listing, watch for changes
     #[arg(short = 'w', long, conflicts_with = "names")]
     pub watch: bool,
-    /// Print what one member of the control plane knows, which may be old; needs no majority of them
+    /// Read from one member's local state, which may be out of date but needs no quorum
     #[arg(long, conflicts_with = "watch")]
     pub stale: bool,
 }
 
 const HEADING: [&str; 7] = ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
-/// Column of the age, which changes by itself.
+/// Index of the age column, which changes without an event.
 const AGE: usize = 5;
-/// Of the columns of `--watch`, which cannot know what is still to come.
+/// Fixed column widths for `--watch`, where later rows are unknown.
 const WIDTHS: [usize; 7] = [20, 10, 12, 4, 8, 4, 0];
-/// The control plane says something at least every five seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// How often a cut stream is taken up again, each after a pause.
-const CUTS_MAX: u32 = 60;
-const CUT_PAUSE: Duration = Duration::from_millis(500);
+/// Idle timeout of the watch stream. The control plane sends an event at least every five seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of consecutive attempts to reopen the watch stream.
+const MAX_RECONNECTS: u32 = 60;
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Characters of a reason in the list; `tow inspect` shows all of it.
-const REASON_SHOWN: usize = 40;
+/// Maximum length of a reason in the table. `tow inspect` shows it in full.
+const MAX_REASON_CHARS: usize = 40;
+
+#[derive(Serialize)]
+struct Entry {
+    #[serde(flatten)]
+    sandbox: SandboxView,
+    /// Present with `--stale`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    as_of: Option<AsOfView>,
+    /// Present with `--watch`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removed: Option<bool>,
+}
+
+#[derive(Serialize)]
+struct AsOfView {
+    revision: u64,
+    unix_ms: Option<u64>,
+}
 
 pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
@@ -58,9 +77,9 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     };
     if let Some(as_of) = as_of {
         match env.printer.json() || args.names {
-            // Each line of the answer is a sandbox.
-            true => env.printer.note(may_be_old(as_of)),
-            false => env.printer.answer(may_be_old(as_of))?,
+            // In these formats every line on stdout must be a sandbox.
+            true => env.printer.note(staleness_note(as_of)),
+            false => env.printer.answer(staleness_note(as_of))?,
         }
     }
     if env.printer.json() {
@@ -75,7 +94,7 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-fn may_be_old(as_of: AsOf) -> String {
+fn staleness_note(as_of: AsOf) -> String {
     let when = match human::age(as_of.unix_ms) {
         age if age.is_empty() => String::new(),
         age => format!("{age} ago, "),
@@ -84,106 +103,108 @@ fn may_be_old(as_of: AsOf) -> String {
 }
 
 fn object(sandbox: &v1::Sandbox, as_of: Option<AsOf>) -> serde_json::Value {
-    let mut object = json::sandbox(sandbox);
-    if let Some(AsOf { revision, unix_ms }) = as_of {
-        let unix_ms = (unix_ms != 0).then_some(unix_ms);
-        object["as_of"] = serde_json::json!({ "revision": revision, "unix_ms": unix_ms });
-    }
-    object
+    let as_of = as_of.map(|AsOf { revision, unix_ms }| AsOfView {
+        revision,
+        unix_ms: (unix_ms != 0).then_some(unix_ms),
+    });
+    json::value(Entry { sandbox: sandbox.into(), as_of, removed: None })
 }
 
-/// Prints what there is, then what changes, until it is interrupted. A stream that is cut is taken up
-/// where it was.
+/// Prints all sandboxes and then each change, until interrupted. A broken stream resumes at the
+/// last bookmark.
 async fn watch(cluster: &Cluster, env: &Env) -> Outcome {
-    let (mut seen, mut shown) = (Seen::default(), BTreeMap::new());
-    let mut cuts = 0;
-    while cuts <= CUTS_MAX {
-        let error = match cluster.watch_all(seen.revision).await {
-            Err(error) if !error.may_retry() => return Err(cluster.explain(error)),
-            Err(error) => error,
+    let (mut seen, mut shown) = (WatchCache::default(), BTreeMap::new());
+    let mut reconnects = 0;
+    while reconnects <= MAX_RECONNECTS {
+        let error = match cluster.watch_sandboxes(seen.revision).await {
+            Err(error) if !error.is_retryable() => return Err(error.into()),
+            Err(error) => error.to_string(),
             Ok(mut events) => loop {
-                match tokio::time::timeout(SILENCE_MAX, events.next()).await {
-                    Err(_) | Ok(None) => break RpcError::Unreachable("it fell silent".into()),
-                    Ok(Some(Err(status))) => break status.into(),
+                match tokio::time::timeout(IDLE_TIMEOUT, events.next()).await {
+                    Err(_) | Ok(None) => break "the stream ended or timed out".to_owned(),
+                    Ok(Some(Err(status))) => break status.to_string(),
                     Ok(Some(Ok(event))) => {
-                        cuts = 0;
-                        let news = seen.take(event);
-                        news.iter().try_for_each(|news| show(news, &mut shown, env))?;
+                        reconnects = 0;
+                        let change = seen.apply(event);
+                        change.iter().try_for_each(|change| show(change, &mut shown, env))?;
                     }
                 }
             },
         };
-        tracing::debug!(%error, revision = seen.revision, "watching again");
-        cuts += 1;
-        tokio::time::sleep(CUT_PAUSE).await;
+        tracing::debug!(%error, revision = seen.revision, "reopening the watch stream");
+        reconnects += 1;
+        tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
-    Err(Failure::new("the control plane could not be watched any more").hint("`tow status`").into())
+    Err(Failure::new("lost the watch stream to the control plane").hint("`tow status`").into())
 }
 
-/// What was printed last of each sandbox, by id.
+/// The last known record of each sandbox, by id.
 #[derive(Debug, Default)]
-struct Seen {
+struct WatchCache {
     revision: u64,
     all: BTreeMap<Vec<u8>, v1::Sandbox>,
-    /// Those that a whole list has not named yet.
-    unnamed: Option<BTreeSet<Vec<u8>>>,
+    /// During a full relist, the known sandboxes that it has not included yet.
+    unlisted: Option<BTreeSet<Vec<u8>>>,
 }
 
 #[derive(Debug, PartialEq)]
-enum News {
+enum Change {
     Changed(Box<v1::Sandbox>),
     Removed(Box<v1::Sandbox>),
 }
 
-impl Seen {
-    /// Gives what is new to who reads it.
-    fn take(&mut self, event: v1::WatchEvent) -> Vec<News> {
+impl WatchCache {
+    /// Applies an event and returns the resulting changes.
+    fn apply(&mut self, event: v1::WatchEvent) -> Vec<Change> {
         match event.event {
             Some(Event::Everything(_)) => {
-                self.unnamed = Some(self.all.keys().cloned().collect());
+                self.unlisted = Some(self.all.keys().cloned().collect());
                 Vec::new()
             }
             Some(Event::Changed(sandbox)) => {
-                if let Some(unnamed) = &mut self.unnamed {
-                    unnamed.remove(&sandbox.id);
+                if let Some(unlisted) = &mut self.unlisted {
+                    unlisted.remove(&sandbox.id);
                 }
                 let before = self.all.insert(sandbox.id.clone(), sandbox.clone());
-                let is_news = before.as_ref() != Some(&sandbox);
-                is_news.then(|| News::Changed(Box::new(sandbox))).into_iter().collect()
+                let is_changed = before.as_ref() != Some(&sandbox);
+                is_changed.then(|| Change::Changed(Box::new(sandbox))).into_iter().collect()
             }
             Some(Event::Removed(id)) => self.remove([id]),
             Some(Event::Bookmark(revision)) => {
                 self.revision = revision;
-                let unnamed = self.unnamed.take().unwrap_or_default();
-                self.remove(unnamed)
+                let unlisted = self.unlisted.take().unwrap_or_default();
+                self.remove(unlisted)
             }
             None => Vec::new(),
         }
     }
 
-    fn remove(&mut self, ids: impl IntoIterator<Item = Vec<u8>>) -> Vec<News> {
+    fn remove(&mut self, ids: impl IntoIterator<Item = Vec<u8>>) -> Vec<Change> {
         let gone = ids.into_iter().filter_map(|id| self.all.remove(&id));
-        gone.map(|sandbox| News::Removed(Box::new(sandbox))).collect()
+        gone.map(|sandbox| Change::Removed(Box::new(sandbox))).collect()
     }
 }
 
-/// Prints an object for each change, or a line where a person sees a difference to the last one.
-fn show(news: &News, shown: &mut BTreeMap<Vec<u8>, Vec<String>>, env: &Env) -> anyhow::Result<()> {
-    let (sandbox, removed) = match news {
-        News::Changed(sandbox) => (sandbox, false),
-        News::Removed(sandbox) => (sandbox, true),
+/// Prints a change as JSON, or as a row if it differs from the sandbox's previous row.
+fn show(
+    change: &Change,
+    shown: &mut BTreeMap<Vec<u8>, Vec<String>>,
+    env: &Env,
+) -> anyhow::Result<()> {
+    let (sandbox, removed) = match change {
+        Change::Changed(sandbox) => (sandbox, false),
+        Change::Removed(sandbox) => (sandbox, true),
     };
     if env.printer.json() {
-        let mut object = json::sandbox(sandbox);
-        object["removed"] = removed.into();
-        return Ok(env.printer.object(&object)?);
+        let entry = Entry { sandbox: sandbox.as_ref().into(), as_of: None, removed: Some(removed) };
+        return Ok(env.printer.view(&entry)?);
     }
     let mut row = row(sandbox);
     if removed {
         "removed".clone_into(&mut row[1]);
     }
-    let lasting: Vec<String> = [&row[..AGE], &row[AGE + 1..]].concat();
-    if shown.insert(sandbox.id.clone(), lasting.clone()) == Some(lasting) {
+    let stable: Vec<String> = [&row[..AGE], &row[AGE + 1..]].concat();
+    if shown.insert(sandbox.id.clone(), stable.clone()) == Some(stable) {
         return Ok(());
     }
     let cells = row.iter().zip(WIDTHS);
@@ -191,13 +212,13 @@ fn show(news: &News, shown: &mut BTreeMap<Vec<u8>, Vec<String>>, env: &Env) -> a
     Ok(env.printer.answer(cells.collect::<Vec<_>>().join("  ").trim_end())?)
 }
 
-/// `stopped (timeout 2h)`: the phase, and why, where that was not what was asked for.
+/// Formats the phase, with the reason for an unrequested stop: `stopped (timeout 2h)`.
 fn status(one: &v1::Sandbox) -> String {
     let (phase, reason) = (json::phase(one), sandbox::reason(one));
     let ended = matches!(sandbox::phase(one), v1::Phase::Stopped | v1::Phase::Failed);
     match reason.as_str() {
         "" | "stopped" => phase,
-        reason if ended => format!("{phase} ({})", human::shortened(reason, REASON_SHOWN)),
+        reason if ended => format!("{phase} ({})", human::shortened(reason, MAX_REASON_CHARS)),
         _ => phase,
     }
 }
@@ -225,30 +246,30 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_old_says_so() {
+    fn stale_results_show_their_revision() {
         let as_of = AsOf { revision: 812, unix_ms: 1 };
-        let text = may_be_old(as_of);
+        let text = staleness_note(as_of);
         assert!(text.contains(" d ago, revision 812"), "{text}");
-        let unsaid = may_be_old(AsOf { unix_ms: 0, ..as_of });
-        assert_eq!(unsaid, "as of revision 812: there may be newer changes");
-        let told = object(&sandbox(1, 5), Some(as_of));
-        assert_eq!(told["as_of"], serde_json::json!({ "revision": 812, "unix_ms": 1 }));
+        let undated = staleness_note(AsOf { unix_ms: 0, ..as_of });
+        assert_eq!(undated, "as of revision 812: there may be newer changes");
+        let printed = object(&sandbox(1, 5), Some(as_of));
+        assert_eq!(printed["as_of"], serde_json::json!({ "revision": 812, "unix_ms": 1 }));
         assert!(object(&sandbox(1, 5), None).get("as_of").is_none());
     }
 
     #[test]
-    fn a_watch_that_was_cut_tells_nothing_twice_and_misses_no_end() {
-        let mut seen = Seen::default();
-        let mut take = |event| seen.take(v1::WatchEvent { event: Some(event) });
+    fn a_resumed_watch_repeats_nothing_and_misses_no_removal() {
+        let mut seen = WatchCache::default();
+        let mut take = |event| seen.apply(v1::WatchEvent { event: Some(event) });
         assert!(take(Event::Everything(true)).is_empty());
         assert_eq!(take(Event::Changed(sandbox(1, 1))).len(), 1);
         assert_eq!(take(Event::Changed(sandbox(2, 1))).len(), 1);
         assert!(take(Event::Bookmark(1)).is_empty());
         assert!(take(Event::Removed(vec![9; 16])).is_empty(), "it was never shown");
-        // Cut for so long that only everything can be told.
+        // The stream was down for so long that the server relists everything.
         take(Event::Everything(true));
-        assert!(take(Event::Changed(sandbox(1, 1))).is_empty(), "it is as it was");
-        assert_eq!(take(Event::Bookmark(7)), [News::Removed(Box::new(sandbox(2, 1)))]);
+        assert!(take(Event::Changed(sandbox(1, 1))).is_empty(), "it is unchanged");
+        assert_eq!(take(Event::Bookmark(7)), [Change::Removed(Box::new(sandbox(2, 1)))]);
         assert_eq!(seen.revision, 7);
     }
 }

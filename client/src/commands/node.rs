@@ -1,4 +1,4 @@
-//! `tow node`: the machines that run sandboxes.
+//! `tow node`: manages the machines that run sandboxes.
 
 mod drain;
 mod label;
@@ -6,39 +6,38 @@ mod label;
 use clap::{Args, Subcommand};
 use towline_proto::v1;
 use towline_sdk::human;
-use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::operator::{Operator, OperatorArgs};
+use crate::operator::OperatorArgs;
 use crate::output::json;
 
-/// Verbs of `tow node`.
+/// Subcommands of `tow node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeVerb {
     /// List nodes
     Ls(NodeLsArgs),
-    /// Say everything known about nodes
+    /// Show detailed information on nodes
     Inspect(NodeInspectArgs),
-    /// Place nothing new on a node; what it has goes on
+    /// Mark a node as unschedulable; its sandboxes keep running
     Cordon(NodeNameArgs),
-    /// Place sandboxes on it again; what is left of a drain is given up
+    /// Mark a node as schedulable and cancel its drain
     Uncordon(NodeNameArgs),
-    /// Give a node labels, for sandboxes that ask for them with `--node-label`
+    /// Update the labels of a node, which `--node-label` selects
     Label(label::NodeLabelArgs),
-    /// Empty nodes for maintenance, some sandboxes at a time
+    /// Drain nodes for maintenance, a few sandboxes at a time
     Drain(drain::NodeDrainArgs),
-    /// Give up a silent node for good, and what was on its disks
+    /// Declare an unresponsive node permanently lost, together with its disks
     Lost(NodeNameArgs),
-    /// Forget a node that is gone and has no sandboxes any more
+    /// Remove a node that is gone and has no sandboxes
     Rm(NodeNameArgs),
 }
 
 /// Arguments of `tow node ls`.
 #[derive(Debug, Args)]
 pub struct NodeLsArgs {
-    /// Print an object per node
+    /// Print one JSON object per node
     #[arg(long)]
     pub json: bool,
 }
@@ -46,18 +45,18 @@ pub struct NodeLsArgs {
 /// Arguments of `tow node inspect`.
 #[derive(Debug, Args)]
 pub struct NodeInspectArgs {
-    /// Nodes, as `tow node ls` names them
+    /// Node names, as shown by `tow node ls`
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Print an object per node
+    /// Print one JSON object per node
     #[arg(long)]
     pub json: bool,
 }
 
-/// Arguments of `tow node cordon` and `uncordon`.
+/// Arguments of `tow node cordon`, `uncordon`, `lost` and `rm`.
 #[derive(Debug, Args)]
 pub struct NodeNameArgs {
-    /// The node, as `tow node ls` names it
+    /// Name of the node, as shown by `tow node ls`
     #[arg(value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
@@ -90,45 +89,26 @@ pub(super) async fn run(verb: NodeVerb, env: &Env) -> Outcome {
 }
 
 async fn cordon(args: NodeNameArgs, env: &Env, cordoned: bool) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
-    let (idempotency_key, name) = (new_key(), args.name);
-    let request = v1::CordonNodeRequest { idempotency_key, name, cordoned };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.cordon_node(request).await }
-    };
-    operator.call(call).await?;
+    let admin = args.operator.connect(env).await?;
+    admin.set_cordoned(&args.name, cordoned).await?;
     Ok(Exit::OK)
 }
 
 async fn declare_lost(args: NodeNameArgs, env: &Env) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
-    let request = v1::DeclareNodeLostRequest { idempotency_key: new_key(), name: args.name };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.declare_node_lost(request).await }
-    };
-    operator.call(call).await?;
+    let admin = args.operator.connect(env).await?;
+    admin.declare_node_lost(&args.name).await?;
     Ok(Exit::OK)
 }
 
 async fn remove(args: NodeNameArgs, env: &Env) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
-    let request = v1::RemoveNodeRequest { idempotency_key: new_key(), name: args.name };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.remove_node(request).await }
-    };
-    operator.call(call).await?;
+    let admin = args.operator.connect(env).await?;
+    admin.remove_node(&args.name).await?;
     Ok(Exit::OK)
 }
 
-/// All nodes of the cluster.
-pub(super) async fn all(env: &Env) -> anyhow::Result<Vec<v1::Node>> {
+async fn all(env: &Env) -> anyhow::Result<Vec<v1::Node>> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let call =
-        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-    Ok(cluster.call(call).await?.nodes)
+    Ok(cluster.list_nodes().await?)
 }
 
 async fn inspect(args: NodeInspectArgs, env: &Env) -> Outcome {
@@ -177,6 +157,6 @@ fn row(node: &v1::Node) -> Vec<String> {
         human::mib(capacity.memory_mib),
         human::mib(reserved.memory_mib),
         super::status::drivers(node),
-        label::told(node),
+        label::describe(node),
     ]
 }

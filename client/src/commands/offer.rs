@@ -1,26 +1,24 @@
-//! `tow offer`: how many sandboxes of a kind there is room for now.
+//! `tow offer`: shows how many sandboxes of a given spec currently fit.
 
 use clap::Args;
-use serde_json::{Value, json};
 use towline_proto::v1;
 use towline_sdk::human;
-use towline_sdk::session::RpcClient;
+use towline_sdk::views::OfferView;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
-use crate::output::json::capacity;
 use crate::spec::SpecArgs;
 use crate::user;
 
 /// Arguments of `tow offer`.
 #[derive(Debug, Args)]
 pub struct OfferArgs {
-    /// Print an object per pool
+    /// Print one JSON object per pool
     #[arg(long)]
     pub json: bool,
-    /// What each should be.
+    /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
 }
@@ -31,37 +29,22 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
     let spec = args.spec.to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let request = v1::ListOffersRequest { spec: Some(spec) };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.list_offers(request).await }
-    };
-    let mut offers = cluster.call(call).await?.offers;
+    let mut offers = cluster.list_offers(spec).await?;
     if let Some(pool) = &args.spec.pool {
         offers.retain(|offer| offer.pool == *pool);
     }
     match env.printer.json() {
-        true => offers.iter().try_for_each(|offer| env.printer.object(&object(offer)))?,
+        true => offers.iter().try_for_each(|offer| env.printer.view(&OfferView::from(offer)))?,
         false => table(&offers).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     if offers.iter().all(|offer| offer.sandboxes == 0) {
-        env.printer.hint("the same flags with `tow why --placement` say what each node lacks");
+        env.printer.hint("`tow why --placement` with the same flags shows why no node fits");
     }
     Ok(Exit::OK)
 }
 
-fn object(offer: &v1::Offer) -> Value {
-    json!({
-        "schema": "towline.offer/1",
-        "pool": offer.pool,
-        "sandboxes": offer.sandboxes,
-        "nodes": offer.nodes,
-        "largest": capacity(offer.largest.unwrap_or_default()),
-    })
-}
-
 fn table(offers: &[v1::Offer]) -> Vec<String> {
-    let heading = ["POOL", "ROOM FOR", "NODES", "MOST FREE ON ONE"];
+    let heading = ["POOL", "CAPACITY", "NODES", "LARGEST FREE NODE"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(offers.iter().map(|offer| {
         let largest = offer.largest.map(|it| {
@@ -89,7 +72,7 @@ mod tests {
             v1::Offer { sandboxes: 30, nodes: 4, largest: Some(largest), ..Default::default() };
         let none = v1::Offer { pool: "gpu".into(), ..Default::default() };
         insta::assert_snapshot!(table(&[some, none]).join("\n"), @r"
-        POOL  ROOM FOR  NODES  MOST FREE ON ONE
+        POOL  CAPACITY  NODES  LARGEST FREE NODE
         -     30        4      12 CPUs, 48 GiB memory, 1 TiB disk
         gpu   0         0      -
         ");

@@ -1,5 +1,5 @@
-//! `tow pause` and `tow resume`: a sandbox is halted with all that it has in memory, and goes on where
-//! it was. Its memory stays reserved meanwhile.
+//! `tow pause` and `tow resume`: suspend and continue a sandbox. Its memory stays reserved while it
+//! is paused.
 
 use clap::Args;
 use towline_proto::v1::Desired;
@@ -13,10 +13,10 @@ use crate::sandbox;
 /// Arguments of `tow pause` and `tow resume`.
 #[derive(Debug, Args)]
 pub struct PauseArgs {
-    /// Names or ids
+    /// Sandbox names or IDs
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Print an object per sandbox
+    /// Print one JSON object per sandbox
     #[arg(long)]
     pub json: bool,
 }

@@ -1,4 +1,4 @@
-//! `tow ports`: what of a sandbox can be reached here, and what listens in it.
+//! `tow ports`: lists, publishes and unpublishes a sandbox's ports.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::stream_open::Kind;
@@ -18,32 +18,32 @@ use crate::commands::run::folder_sandbox;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::output::json as objects;
+use crate::output::json::{SandboxRef, id_text};
 use crate::ports::{self, PortSpec};
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::{sandbox, user};
 
-/// Bound on the guest's answer.
-const LIST_MAX: Duration = Duration::from_secs(10);
+/// Timeout for the guest's list of listening ports.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `tow ports`.
 #[derive(Debug, Args)]
 pub struct PortsArgs {
-    /// Name or id of the sandbox; this folder's when there is none
+    /// Name or ID of the sandbox [default: the current folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
-    /// Publish a port, until it is unpublished or the sandbox is removed
+    /// Publish a port until it is unpublished or the sandbox is removed
     #[arg(long, value_name = "[HOST:]PORT", value_parser = ports::parse)]
     pub publish: Vec<PortSpec>,
-    /// Unpublish a port of the sandbox, or HOSTPORT:PORT
+    /// Unpublish all mappings of a sandbox port, or only HOSTPORT:PORT
     #[arg(long, value_name = "[HOST:]PORT", value_parser = unpublished)]
     pub unpublish: Vec<PortSpec>,
-    /// Print an object per port
+    /// Print one JSON object per port
     #[arg(long)]
     pub json: bool,
 }
 
-/// A port alone means wherever it is published.
+/// Parses `--unpublish`. A port without a host port matches all of its mappings.
 fn unpublished(text: &str) -> Result<PortSpec, String> {
     let mut spec = ports::parse(text)?;
     if !text.contains(':') {
@@ -56,13 +56,13 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = match &args.name {
         Some(name) => sandbox::find(&cluster, name).await?,
-        None => match here(&cluster).await {
+        None => match current_sandbox(&cluster).await {
             Some(found) => found,
             None if args.publish.is_empty() && args.unpublish.is_empty() => {
                 return all(&cluster, env).await;
             }
             None => {
-                return Err(Failure::usage("this folder has no sandbox: whose ports are meant?")
+                return Err(Failure::usage("this folder has no sandbox; specify one by name")
                     .hint("`tow ports NAME`; `tow ls` lists sandboxes")
                     .into());
             }
@@ -85,35 +85,37 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
         Phase::Running => listening(&guest).await?,
         _ => {
             let name = sandbox::name(&found);
-            env.printer.hint(format!("sandbox {name} does not run: nothing listens in it"));
+            env.printer
+                .hint(format!("sandbox {name} is not running, so it has no listening ports"));
             Vec::new()
         }
     };
     show(&found, published, listening, env)
 }
 
-async fn here(cluster: &Cluster) -> Option<v1::Sandbox> {
+async fn current_sandbox(cluster: &Cluster) -> Option<v1::Sandbox> {
     let cwd = std::env::current_dir().ok()?;
     let folder = ProjectFolder::find(&cwd, user::home().as_deref()).ok()?;
     folder_sandbox(cluster, &folder, None).await.ok()?
 }
 
-/// What is published of all sandboxes.
+/// Prints the published ports of all sandboxes.
 async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     let guest = Guest::of(env, cluster.clone(), &v1::Sandbox::default())?;
     let published = guest.daemon().list_ports(ListPorts::default()).await.map_err(open_failed)?;
     if env.printer.json() {
         for port in &published {
-            let object = json!({
-                "schema": "towline.port/1",
-                "sandbox": port.sandbox_name,
-                "sandbox_id": objects::id_text::<SandboxId>(&port.sandbox_id),
-                "port": port.asked.as_ref().map(|asked| asked.port),
-                "protocol": port.asked.as_ref().map(|asked| ports::protocol(asked.udp)),
-                "published": [ports::object(port)],
-                "listening": [],
-            });
-            env.printer.object(&object)?;
+            let sandbox = SandboxRef {
+                sandbox: port.sandbox_name.clone(),
+                sandbox_id: id_text::<SandboxId>(&port.sandbox_id),
+            };
+            env.printer.view(&PortView {
+                sandbox,
+                port: port.asked.as_ref().map(|asked| asked.port),
+                protocol: port.asked.as_ref().map(|asked| ports::protocol(asked.udp)),
+                published: vec![ports::object(port)],
+                listening: Vec::new(),
+            })?;
         }
         return Ok(Exit::OK);
     }
@@ -126,30 +128,30 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Asks the guest agent what listens.
+/// Queries the guest agent for listening ports.
 async fn listening(guest: &Guest<'_>) -> anyhow::Result<Vec<ListeningPort>> {
-    let asking = async {
+    let query = async {
         let open =
             guest.open(Kind::PortList(v1::PortListOpen::default())).await.map_err(open_failed)?;
         let mut reader = open.reader;
-        reader.next().await.context("asking the sandbox which ports it listens on")
+        reader.next().await.context("reading the sandbox's listening ports")
     };
-    let late = || Failure::new("the sandbox did not say in time which ports it listens on");
-    let frame = tokio::time::timeout(LIST_MAX, asking).await.map_err(|_| late())??;
+    let late = || Failure::new("timed out reading the sandbox's listening ports");
+    let frame = tokio::time::timeout(LIST_TIMEOUT, query).await.map_err(|_| late())??;
     match frame {
         Some(frame) if frame.is(FrameKind::PortList) => Ok(frame.decode::<v1::PortList>()?.ports),
         Some(frame) if frame.is(FrameKind::Error) => {
             let error: v1::StreamError = frame.decode()?;
             Err(Failure::new(human::printable(&error.message)).into())
         }
-        _ => Err(Failure::new("the sandbox did not say which ports it listens on").into()),
+        _ => Err(Failure::new("the sandbox did not return its listening ports").into()),
     }
 }
 
-/// A port's number, and whether it is UDP's.
+/// A port number, and whether the protocol is UDP.
 type Number = (u32, bool);
 
-/// One port of the sandbox: where it is here, and who listens there.
+/// A sandbox port with its local mappings and its listening processes.
 #[derive(Debug, Default)]
 struct Port {
     published: Vec<PublishedPort>,
@@ -172,7 +174,7 @@ fn show(
     }
     if env.printer.json() {
         for (number, port) in &by_port {
-            env.printer.object(&object(found, *number, port))?;
+            env.printer.view(&view(found, *number, port))?;
         }
         return Ok(Exit::OK);
     }
@@ -182,24 +184,43 @@ fn show(
     Ok(Exit::OK)
 }
 
-fn object(found: &v1::Sandbox, (number, udp): Number, port: &Port) -> serde_json::Value {
-    json!({
-        "schema": "towline.port/1",
-        "sandbox": sandbox::name(found),
-        "sandbox_id": objects::id_text::<SandboxId>(&found.id),
-        "port": number,
-        "protocol": ports::protocol(udp),
-        "published": port.published.iter().map(ports::object).collect::<Vec<_>>(),
-        "listening": port.listening.iter().map(|one| json!({
-            "address": address(&one.address), "pid": one.pid, "process": one.process,
-        })).collect::<Vec<_>>(),
-    })
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.port/1")]
+struct PortView {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    port: Option<u32>,
+    protocol: Option<&'static str>,
+    published: Vec<serde_json::Value>,
+    listening: Vec<ListenerView>,
+}
+
+#[derive(Serialize)]
+struct ListenerView {
+    address: String,
+    pid: u32,
+    process: String,
+}
+
+fn view(found: &v1::Sandbox, (number, udp): Number, port: &Port) -> PortView {
+    let listener = |one: &ListeningPort| ListenerView {
+        address: address(&one.address),
+        pid: one.pid,
+        process: one.process.clone(),
+    };
+    PortView {
+        sandbox: found.into(),
+        port: Some(number),
+        protocol: Some(ports::protocol(udp)),
+        published: port.published.iter().map(ports::object).collect(),
+        listening: port.listening.iter().map(listener).collect(),
+    }
 }
 
 fn row((number, udp): Number, port: &Port) -> Vec<String> {
     let at: Vec<String> = port.published.iter().flat_map(|p| p.addresses.clone()).collect();
     let connections: u32 = port.published.iter().map(|p| p.connections).sum();
-    let mut who: Vec<String> = port
+    let mut listeners: Vec<String> = port
         .listening
         .iter()
         .map(|one| match one.pid {
@@ -207,12 +228,12 @@ fn row((number, udp): Number, port: &Port) -> Vec<String> {
             pid => format!("{} ({pid})", one.process),
         })
         .collect();
-    who.dedup();
+    listeners.dedup();
     let connections = match port.published.is_empty() {
         true => String::new(),
         false => connections.to_string(),
     };
-    vec![ports::inside(number, udp), at.join(", "), connections, who.join(", ")]
+    vec![ports::inside(number, udp), at.join(", "), connections, listeners.join(", ")]
 }
 
 fn address(bytes: &[u8]) -> String {
@@ -224,8 +245,9 @@ fn address(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::json;
 
-    /// What programs read: a change here is a change of the contract.
+    /// The JSON format is a public interface: a changed snapshot is a breaking change.
     #[test]
     fn a_port_is_printed_as_reviewed() {
         let found = v1::Sandbox {
@@ -246,7 +268,7 @@ mod tests {
         let listening =
             ListeningPort { port: 80, address: vec![0; 4], pid: 12, process: "nginx".into() };
         let port = Port { published: vec![published], listening: vec![listening] };
-        insta::assert_json_snapshot!(object(&found, (80, false), &port));
+        insta::assert_json_snapshot!(json::value(view(&found, (80, false), &port)));
         let text = "80 127.0.0.1:8081, [::1]:8081 2 nginx (12)";
         assert_eq!(row((80, false), &port).join(" "), text);
         assert_eq!(row((53, true), &Port::default())[0], "53/udp");

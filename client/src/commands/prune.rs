@@ -1,18 +1,17 @@
-//! `tow prune`: removes stopped sandboxes and images that nobody uses, and says what that freed.
+//! `tow prune`: removes stopped sandboxes and unused images, and reports the freed space.
 //!
-//! An operator sees every sandbox, but prunes only their own unless `--all-projects` is given.
-//! Asks on a terminal before anything is destroyed, and elsewhere does nothing without `--force`.
-//! Which images are used is the control plane's to say, what a node frees is the node's.
+//! Operators see every sandbox, but prune only their own unless `--all-projects` is given. The
+//! command prompts for confirmation, so without a terminal it requires `--force`. The control plane
+//! determines which images are in use, and each node reports the space that it freed.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Desired, NodeState, Phase, stream_open::Kind};
 use towline_sdk::human;
-use towline_sdk::session::RpcClient;
 
 use crate::cluster::{Cluster, Start};
 use crate::commands::image::names;
@@ -25,24 +24,64 @@ use crate::{commands::rm, sandbox};
 /// Arguments of `tow prune`.
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// Only sandboxes
+    /// Remove only sandboxes
     #[arg(long, conflicts_with = "images")]
     pub sandboxes: bool,
-    /// Only images
+    /// Remove only images
     #[arg(long)]
     pub images: bool,
-    /// Also other users' sandboxes, other projects' images and shared images, if you are an operator
+    /// Include other users' sandboxes, other projects' images and shared images (operators only)
     #[arg(long)]
     pub all_projects: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long, visible_short_alias = 'y')]
     pub force: bool,
-    /// Print an object per thing removed
+    /// Print one JSON object per removed item
     #[arg(long)]
     pub json: bool,
 }
 
-/// What is to be removed.
+/// One line of `--json` output.
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.pruned/1")]
+struct PrunedView<'a> {
+    #[serde(flatten)]
+    item: Pruned<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+enum Pruned<'a> {
+    Sandbox {
+        name: &'a str,
+        id: String,
+        freed_bytes: Option<u64>,
+        owner: &'a str,
+        project: &'a str,
+    },
+    Image {
+        name: &'a str,
+        digest: &'a str,
+    },
+    Cache {
+        node: &'a str,
+        node_id: String,
+        images: u64,
+        files: u64,
+        freed_bytes: u64,
+    },
+    Total {
+        freed_bytes: u64,
+    },
+}
+
+impl Pruned<'_> {
+    fn print(self, env: &Env) -> std::io::Result<()> {
+        env.printer.view(&PrunedView { item: self })
+    }
+}
+
+/// The sandboxes and images to remove.
 #[derive(Debug, Default)]
 struct Plan {
     sandboxes: Vec<v1::Sandbox>,
@@ -51,9 +90,9 @@ struct Plan {
 
 pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let plan = Plan::new(&cluster, &args, env).await?;
+    let plan = Plan::new(&cluster, &args).await?;
     let destroys = !plan.sandboxes.is_empty() || !plan.images.is_empty();
-    if destroys && !args.force && !ask(&plan)? {
+    if destroys && !args.force && !confirm(&plan)? {
         return Ok(Exit::NO);
     }
     let mut freed = 0;
@@ -70,37 +109,35 @@ pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
         exit = if all { Exit::OK } else { Exit::NO };
     }
     match env.printer.json() {
-        true => env.printer.object(&json!({
-            "schema": "towline.pruned/1", "kind": "total", "freed_bytes": freed,
-        }))?,
+        true => Pruned::Total { freed_bytes: freed }.print(env)?,
         false => env.printer.answer(format!("freed {}", human::bytes(freed)))?,
     }
     Ok(exit)
 }
 
 impl Plan {
-    async fn new(cluster: &Cluster, args: &PruneArgs, env: &Env) -> anyhow::Result<Self> {
+    async fn new(cluster: &Cluster, args: &PruneArgs) -> anyhow::Result<Self> {
         let mut plan = Self::default();
         if !args.images {
             plan.sandboxes = cluster.list_sandboxes(None).await?;
             let user = cluster.user();
-            plan.sandboxes.retain(|it| is_at_rest(it) && (args.all_projects || it.owner == user));
+            plan.sandboxes.retain(|it| is_prunable(it) && (args.all_projects || it.owner == user));
         }
         if !args.sandboxes {
-            plan.images = names::prunable(cluster, args.all_projects, env).await?;
+            plan.images = names::prunable(cluster, args.all_projects).await?;
             plan.images.retain(|image| {
                 // The count of a project's name covers only that project's sandboxes.
                 let counted =
                     |it: &&v1::Sandbox| image.project.is_empty() || it.project == image.project;
-                let going = plan.sandboxes.iter().filter(counted).map(objects_image);
-                is_unused(image, &going.collect::<Vec<_>>())
+                let removed = plan.sandboxes.iter().filter(counted).map(image_of);
+                is_unused(image, &removed.collect::<Vec<_>>())
             });
         }
         Ok(plan)
     }
 
     fn describe(&self) -> Vec<String> {
-        let mut lines = vec!["This destroys for good:".to_owned()];
+        let mut lines = vec!["This permanently removes:".to_owned()];
         lines.extend(self.sandboxes.iter().map(|found| {
             let since = human::age(found.since_ms);
             let phase = objects::phase(found);
@@ -121,23 +158,23 @@ impl Plan {
     }
 }
 
-/// What a sandbox was made from, by name and by digest.
-fn objects_image(found: &v1::Sandbox) -> (String, String) {
+/// Returns the name and digest of a sandbox's image.
+fn image_of(found: &v1::Sandbox) -> (String, String) {
     let spec = found.spec.clone().unwrap_or_default();
     let digest = found.observed.clone().unwrap_or_default().image_digest;
     (objects::image(&spec), digest)
 }
 
-/// Whether no sandbox but those that go was made from the image.
-fn is_unused(image: &v1::Image, going: &[(String, String)]) -> bool {
-    let of_it = going.iter().filter(|(name, digest)| {
+/// Returns whether the image is used only by sandboxes that are being removed.
+fn is_unused(image: &v1::Image, removed: &[(String, String)]) -> bool {
+    let of_it = removed.iter().filter(|(name, digest)| {
         *digest == image.digest || digest.is_empty() && *name == image.name
     });
     usize::try_from(image.sandboxes).is_ok_and(|used| used <= of_it.count())
 }
 
-/// Whether it does not run, and nobody has just asked for it to.
-fn is_at_rest(found: &v1::Sandbox) -> bool {
+/// Returns whether the sandbox is not running and has no pending state change.
+fn is_prunable(found: &v1::Sandbox) -> bool {
     let observed = found.observed.clone().unwrap_or_default();
     let current = observed.generation >= found.generation;
     found.desired() != Desired::Deleted
@@ -145,14 +182,14 @@ fn is_at_rest(found: &v1::Sandbox) -> bool {
         && matches!(observed.phase(), Phase::Stopped | Phase::Failed | Phase::Lost)
 }
 
-fn ask(plan: &Plan) -> anyhow::Result<bool> {
+fn confirm(plan: &Plan) -> anyhow::Result<bool> {
     let mut err = std::io::stderr().lock();
     for line in plan.describe() {
         writeln!(err, "{line}")?;
     }
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
-        return Err(Failure::new("nothing was removed: there is no terminal to ask on")
-            .hint("`tow prune --force` does not ask")
+        return Err(Failure::new("nothing was removed: confirmation requires a terminal")
+            .hint("`tow prune --force` skips the confirmation")
             .into());
     }
     write!(err, "Remove them? [y/N] ")?;
@@ -166,12 +203,15 @@ async fn remove_sandbox(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> an
     let freed = rm::remove(cluster, found, env).await?;
     let name = sandbox::name(found);
     match env.printer.json() {
-        true => env.printer.object(&json!({
-            "schema": "towline.pruned/1", "kind": "sandbox", "name": name,
-            "id": objects::id_text::<SandboxId>(&found.id), "freed_bytes": freed,
-            "owner": found.owner, "project": found.project,
-        }))?,
-        false => env.printer.answer(format!("removed {name}{}", rm::lost(found, freed)))?,
+        true => Pruned::Sandbox {
+            name: &name,
+            id: objects::id_text::<SandboxId>(&found.id),
+            freed_bytes: freed,
+            owner: &found.owner,
+            project: &found.project,
+        }
+        .print(env)?,
+        false => env.printer.answer(format!("removed {name}{}", rm::disk_note(found, freed)))?,
     }
     Ok(freed.unwrap_or(0))
 }
@@ -182,48 +222,48 @@ async fn remove_image(
     all_projects: bool,
     env: &Env,
 ) -> anyhow::Result<()> {
-    names::delete(cluster, image, all_projects, env).await?;
+    names::delete(cluster, image, all_projects).await?;
     match env.printer.json() {
-        true => env.printer.object(&json!({
-            "schema": "towline.pruned/1", "kind": "image", "name": image.name,
-            "digest": image.digest,
-        }))?,
+        true => Pruned::Image { name: &image.name, digest: &image.digest }.print(env)?,
         false => env.printer.answer(format!("removed image {}", human::printable(&image.name)))?,
     }
     Ok(())
 }
 
-/// Has each node remove what no image needs any more; returns what that freed, and whether all did.
+/// Garbage-collects each node's image store. Returns the freed bytes and whether all nodes
+/// succeeded.
 async fn collect(cluster: &Cluster, env: &Env) -> anyhow::Result<(u64, bool)> {
-    let call =
-        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
     let (mut freed, mut all) = (0, true);
-    for node in cluster.call(call).await?.nodes {
+    for node in cluster.list_nodes().await? {
         let name = human::printable(&node.name);
         if node.state() != NodeState::Ready {
-            env.printer.warning(format!("node {name} does not answer: its images stay"));
+            env.printer.warning(format!("node {name} does not answer: its images were not pruned"));
             all = false;
             continue;
         }
         let collected = match collect_on(cluster, &node, env).await {
             Ok(collected) => collected,
             Err(error) => {
-                env.printer.warning(format!("node {name} keeps its images: {error:#}"));
+                env.printer
+                    .warning(format!("could not prune the images of node {name}: {error:#}"));
                 all = false;
                 continue;
             }
         };
         freed += collected.bytes;
         match env.printer.json() {
-            true => env.printer.object(&json!({
-                "schema": "towline.pruned/1", "kind": "cache", "node": name,
-                "node_id": objects::id_text::<NodeId>(&node.id), "images": collected.images,
-                "files": collected.files, "freed_bytes": collected.bytes,
-            }))?,
+            true => Pruned::Cache {
+                node: &name,
+                node_id: objects::id_text::<NodeId>(&node.id),
+                images: collected.images,
+                files: collected.files,
+                freed_bytes: collected.bytes,
+            }
+            .print(env)?,
             false if collected.files > 0 => {
                 let (files, bytes) = (collected.files, human::bytes(collected.bytes));
                 env.printer
-                    .answer(format!("node {name}: {files} files of images, {bytes} freed"))?;
+                    .answer(format!("node {name}: {files} image files removed, {bytes} freed"))?;
             }
             false => {}
         }
@@ -236,20 +276,14 @@ async fn collect_on(
     node: &v1::Node,
     env: &Env,
 ) -> anyhow::Result<v1::ImagesCollected> {
-    let request =
-        v1::IssueTicketRequest { node_id: node.id.clone(), collect: true, ..Default::default() };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.issue_ticket(request).await }
-    };
-    let issued = cluster.call(call).await?;
+    let issued = cluster.issue_prune_ticket(node).await?;
     let guest = Guest::image_store(env, cluster.context())?;
     let kind = Kind::ImageCollect(v1::ImageCollectOpen { keep: issued.keep });
     let opened = guest.open_images(node.id.clone(), issued.ticket, kind).await;
     let mut opened = opened.map_err(open_failed)?;
     let broke = |error: Option<std::io::Error>| {
-        let failure = Failure::new("the node went away while it removed images")
-            .hint("`tow prune --images` again is safe");
+        let failure = Failure::new("the connection to the node was lost while it removed images")
+            .hint("it is safe to run `tow prune --images` again");
         match error {
             Some(error) => failure.because(error),
             None => failure,
@@ -281,20 +315,20 @@ mod tests {
     }
 
     #[test]
-    fn only_what_rests_and_is_not_wanted_otherwise_goes() {
-        assert!(is_at_rest(&found(Desired::Stopped, Phase::Stopped, 2)));
-        assert!(is_at_rest(&found(Desired::Running, Phase::Failed, 2)), "it ended by itself");
-        assert!(!is_at_rest(&found(Desired::Running, Phase::Stopped, 1)), "it is being started");
-        assert!(!is_at_rest(&found(Desired::Stopped, Phase::Running, 1)));
+    fn only_stopped_sandboxes_without_pending_changes_are_pruned() {
+        assert!(is_prunable(&found(Desired::Stopped, Phase::Stopped, 2)));
+        assert!(is_prunable(&found(Desired::Running, Phase::Failed, 2)), "it ended by itself");
+        assert!(!is_prunable(&found(Desired::Running, Phase::Stopped, 1)), "it is being started");
+        assert!(!is_prunable(&found(Desired::Stopped, Phase::Running, 1)));
         assert!(
-            !is_at_rest(&found(Desired::Running, Phase::Unknown, 2)),
-            "not heard of is not stopped"
+            !is_prunable(&found(Desired::Running, Phase::Unknown, 2)),
+            "an unknown state does not count as stopped"
         );
-        assert!(!is_at_rest(&found(Desired::Deleted, Phase::Stopped, 2)));
+        assert!(!is_prunable(&found(Desired::Deleted, Phase::Stopped, 2)));
     }
 
     #[test]
-    fn an_image_goes_when_all_its_sandboxes_do() {
+    fn an_image_is_pruned_with_its_last_sandbox() {
         let image =
             v1::Image { name: "a".into(), digest: "d".into(), sandboxes: 2, ..Default::default() };
         let one = ("a".to_owned(), "d".to_owned());

@@ -1,30 +1,29 @@
-//! `tow quota`: what the sandboxes of a project may have together.
+//! `tow quota`: shows and sets the resource limits of projects.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
 use towline_proto::v1::{self, Amounts};
 use towline_sdk::human;
-use towline_sdk::session::{RpcClient, new_key};
+use towline_sdk::views::ProjectView;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::operator::{Operator, OperatorArgs};
+use crate::operator::OperatorArgs;
 use crate::parse;
 
-/// Verbs of `tow quota`.
+/// Subcommands of `tow quota`.
 #[derive(Debug, Subcommand)]
 pub enum QuotaVerb {
-    /// Say what your project has and may have; an operator sees all projects
+    /// Show your project's usage and quota; operators see all projects
     Ls(QuotaLsArgs),
-    /// Bound what the sandboxes of a project have together; what is not named stays
+    /// Set a project's quota; limits that are not given stay unchanged
     Set(QuotaSetArgs),
 }
 
 /// Arguments of `tow quota ls`.
 #[derive(Debug, Args)]
 pub struct QuotaLsArgs {
-    /// Print an object per project
+    /// Print one JSON object per project
     #[arg(long)]
     pub json: bool,
 }
@@ -32,19 +31,19 @@ pub struct QuotaLsArgs {
 /// Arguments of `tow quota set`.
 #[derive(Debug, Args)]
 pub struct QuotaSetArgs {
-    /// The project, as `tow quota ls` names it
+    /// Name of the project, as shown by `tow quota ls`
     #[arg(value_name = "PROJECT")]
     pub project: String,
-    /// Most sandboxes, or `none` for no bound
+    /// Maximum number of sandboxes, or `none` for no limit
     #[arg(long, value_name = "N", value_parser = parse::count_or_none)]
     pub sandboxes: Option<u64>,
-    /// Most CPUs of sandboxes that run
+    /// Maximum total CPUs of running sandboxes
     #[arg(long, value_name = "N", value_parser = parse::count_or_none)]
     pub cpus: Option<u64>,
-    /// Most memory of sandboxes that run, for example 64g
+    /// Maximum total memory of running sandboxes, for example 64g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub memory: Option<u64>,
-    /// Most disk of all sandboxes and images
+    /// Maximum total disk space of sandboxes and images
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub disk: Option<u64>,
     #[command(flatten)]
@@ -66,12 +65,11 @@ pub(super) async fn run(verb: QuotaVerb, env: &Env) -> Outcome {
 
 async fn list(env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let call = |mut client: RpcClient| async move {
-        client.list_projects(v1::ListProjectsRequest {}).await
-    };
-    let projects = cluster.call(call).await?.projects;
+    let projects = cluster.list_projects().await?;
     match env.printer.json() {
-        true => projects.iter().try_for_each(|project| env.printer.object(&object(project)))?,
+        true => {
+            projects.iter().try_for_each(|project| env.printer.view(&ProjectView::from(project)))?
+        }
         false => table(&projects).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     Ok(Exit::OK)
@@ -86,42 +84,21 @@ async fn set(args: QuotaSetArgs, env: &Env) -> Outcome {
         gpus_milli: None,
     };
     if quota == Amounts::default() {
-        let text = "say what is bounded: --sandboxes, --cpus, --memory or --disk";
+        let text = "specify at least one limit: --sandboxes, --cpus, --memory or --disk";
         return Err(Failure::usage(text).into());
     }
-    let operator = Operator::open(env, &args.operator).await?;
-    let (idempotency_key, project) = (new_key(), args.project);
-    let request = v1::SetQuotaRequest { idempotency_key, project, quota: Some(quota) };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.set_quota(request).await }
-    };
-    let project = operator.call(call).await?;
+    let admin = args.operator.connect(env).await?;
+    let project = admin.set_quota(&args.project, quota).await?;
     table(&[project]).iter().try_for_each(|line| env.printer.answer(line))?;
     Ok(Exit::OK)
-}
-
-fn object(project: &v1::Project) -> Value {
-    let amounts = |of: Amounts| {
-        json!({
-            "sandboxes": of.sandboxes, "cpus": of.cpus, "memory_mib": of.memory_mib,
-            "disk_mib": of.disk_mib, "gpus_milli": of.gpus_milli,
-        })
-    };
-    json!({
-        "schema": "towline.project/1",
-        "name": project.name,
-        "used": amounts(project.used.unwrap_or_default()),
-        "quota": amounts(project.quota.unwrap_or_default()),
-    })
 }
 
 fn table(projects: &[v1::Project]) -> Vec<String> {
     let heading = ["PROJECT", "SANDBOXES", "CPUS", "MEMORY", "DISK"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    let of = |used: Option<u64>, most: Option<u64>, say: fn(u64) -> String| {
-        let used = say(used.unwrap_or(0));
-        most.map_or_else(|| used.clone(), |most| format!("{used} of {}", say(most)))
+    let of = |used: Option<u64>, limit: Option<u64>, display: fn(u64) -> String| {
+        let used = display(used.unwrap_or(0));
+        limit.map_or_else(|| used.clone(), |limit| format!("{used} of {}", display(limit)))
     };
     rows.extend(projects.iter().map(|project| {
         let (used, quota) = (project.used.unwrap_or_default(), project.quota.unwrap_or_default());
@@ -142,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_stands_beside_what_may_be() {
+    fn usage_is_shown_next_to_the_limit() {
         let used = Amounts {
             sandboxes: Some(3),
             cpus: Some(12),
@@ -156,10 +133,7 @@ mod tests {
         PROJECT  SANDBOXES  CPUS      MEMORY  DISK
         web      3          12 of 16  6 GiB   60 GiB of 1 TiB
         ");
-        let object = object(&project);
-        assert_eq!(
-            (&object["quota"]["cpus"], &object["quota"]["memory_mib"]),
-            (&16.into(), &Value::Null)
-        );
+        let view = ProjectView::from(&project);
+        assert_eq!((view.quota.cpus, view.quota.memory_mib), (Some(16), None));
     }
 }

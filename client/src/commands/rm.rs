@@ -1,9 +1,8 @@
-//! `tow rm`: removes sandboxes with their disks, and says what was destroyed.
+//! `tow rm`: removes sandboxes with their disks.
 
 use clap::Args;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::human;
-use towline_sync;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -14,13 +13,13 @@ use crate::sandbox;
 /// Arguments of `tow rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Names or ids
+    /// Sandbox names or IDs
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Accepted for habit's sake: what runs is removed anyway.
+    /// Accepted for compatibility with Docker; running sandboxes are always removed
     #[arg(short, long, hide = true)]
     pub force: bool,
-    /// Print an object per sandbox
+    /// Print one JSON object per sandbox
     #[arg(long)]
     pub json: bool,
 }
@@ -37,14 +36,14 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
             true => env.printer.object(&json::sandbox(found))?,
             false => {
                 let name = sandbox::name(found);
-                env.printer.answer(format!("removed {name}{}", lost(found, freed)))?;
+                env.printer.answer(format!("removed {name}{}", disk_note(found, freed)))?;
             }
         }
     }
     Ok(Exit::OK)
 }
 
-/// Removes one and waits until nothing is left of it; returns what that freed, if that is known.
+/// Removes a sandbox and waits until it is gone. Returns the freed bytes, if known.
 pub(super) async fn remove(
     cluster: &Cluster,
     found: &v1::Sandbox,
@@ -56,8 +55,8 @@ pub(super) async fn remove(
     Ok(freed)
 }
 
-/// What was destroyed.
-pub(super) fn lost(found: &v1::Sandbox, freed: Option<u64>) -> String {
+/// Describes the removed disk, as a suffix for `removed NAME`.
+pub(super) fn disk_note(found: &v1::Sandbox, freed: Option<u64>) -> String {
     if let Some(freed) = freed {
         return format!(" and its disk ({} freed)", human::bytes(freed));
     }

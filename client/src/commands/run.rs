@@ -1,7 +1,7 @@
-//! `tow run`: a command in this folder's sandbox, as if it ran here.
+//! `tow run`: runs a command in the current folder's sandbox.
 //!
-//! [`RunArgs`] is what was typed, [`RunPlan`] what it means, [`run`] does it: find or create the
-//! sandbox, bring the folder in, run, bring the folder back. The exit code is the command's.
+//! [`RunArgs`] is validated into a [`RunPlan`]. [`run`] then finds or creates the sandbox, syncs
+//! the folder, runs the command and syncs the changes back. The exit code is the command's.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,8 +20,8 @@ use towline_sdk::ids;
 use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
-use super::back;
-use super::exec::{check, finish, say_news};
+use super::exec::{check, finish, report_failure_cause};
+use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -38,7 +38,7 @@ use crate::{applied_config, sandbox, sync, user};
 /// Arguments of `tow run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// What a new sandbox should be.
+    /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
     /// Terminal flags.
@@ -50,39 +50,39 @@ pub struct RunArgs {
     /// Port flags.
     #[command(flatten)]
     pub ports: PortArgs,
-    /// The flag against ports that appear.
+    /// Automatic port forwarding flags.
     #[command(flatten)]
     pub appear: AppearArgs,
-    /// Forward flags.
+    /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
-    /// Make a new sandbox even if this folder has one
+    /// Create a new sandbox even if this folder has one
     #[arg(long)]
     pub new: bool,
-    /// Make a new sandbox and remove it afterwards, unless it has changes that did not sync
+    /// Create a new sandbox and remove it on exit, unless it has unsynced changes
     #[arg(long, conflicts_with = "detach")]
     pub rm: bool,
-    /// User to run as, instead of the sandbox's: root, UID or UID:GID
+    /// Run as this user instead of the sandbox's default: root, UID or UID:GID
     #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
     pub user: Option<v1::User>,
     /// Working directory in the sandbox
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<OsString>,
-    /// Bring no files in or back
+    /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
-    /// Leave the command running; prints the sandbox's name
+    /// Run the command in the background and print the sandbox's name
     #[arg(short, long)]
     pub detach: bool,
-    /// With -d, print the sandbox as an object
+    /// With -d, print the sandbox as JSON
     #[arg(long)]
     pub json: bool,
-    /// The command
+    /// Command and arguments
     #[arg(value_name = "CMD", last = true)]
     pub command: Vec<OsString>,
 }
 
-/// What was meant.
+/// The validated arguments, merged with the folder's configuration.
 #[derive(Debug)]
 struct RunPlan {
     args: SpecArgs,
@@ -92,7 +92,7 @@ struct RunPlan {
     start: v1::ExecStart,
     tty: TtyArgs,
     ports: Vec<v1::PortMapping>,
-    ports_appear: bool,
+    auto_forward: bool,
     forward: ForwardArgs,
     always_new: bool,
     remove: bool,
@@ -110,8 +110,8 @@ impl RunPlan {
         let config =
             folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
         let always_new = args.new || args.rm;
-        // Without files, the folder is only how a sandbox is found again: a new one needs none,
-        // and starts where its image says.
+        // Without sync, the folder only serves to find the sandbox again. A new sandbox needs none,
+        // and starts in its image's working directory.
         let folder = folder.filter(|_| !(args.no_sync && always_new));
         let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
         spec.remove_on_exit = args.rm;
@@ -130,13 +130,13 @@ impl RunPlan {
         check(&start)?;
         forward::refuse_detached(&args.forward, args.detach)?;
         if start.argv.is_empty() && spec.user.is_some() {
-            return Err(Failure::usage("a local image has no command of its own")
+            return Err(Failure::usage("the local image has no default command")
                 .hint("`tow run -- CMD…`, or `tow shell`")
                 .into());
         }
         Ok(Self {
             ports: args.ports.wanted(&config)?,
-            ports_appear: !args.detach && !args.appear.no_auto_publish,
+            auto_forward: !args.detach && !args.appear.no_auto_publish,
             forward: args.forward,
             args: args.spec,
             spec,
@@ -151,7 +151,8 @@ impl RunPlan {
     }
 }
 
-/// Where the command starts: as said, else where `tow` was typed in the folder.
+/// Returns the command's working directory: `--workdir`, else the current one if it is in the
+/// folder.
 fn workdir(typed: Option<OsString>, folder: Option<&ProjectFolder>, cwd: PathBuf) -> Vec<u8> {
     if let Some(dir) = typed {
         return dir.into_vec();
@@ -168,35 +169,37 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     plan.forward.check().await?;
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;
-    let mut signals = Termination::listen().context("listening to signals")?;
+    let mut signals = Termination::listen().context("installing signal handlers")?;
     let mut disposal = Disposal::REMOVE;
     let ended =
         Box::pin(run_in(&cluster, &plan, env, found.clone(), &mut signals, &mut disposal)).await;
     if plan.remove {
         let signalled = matches!(ended, Ok((Ended::Signalled(_), _)));
-        disposal.carry_out(&cluster, &found, env, &mut signals, signalled).await;
+        disposal.apply(&cluster, &found, env, &mut signals, signalled).await;
     }
     drop(signals);
     let (ended, published) = ended?;
     let name = sandbox::name(&found);
     if plan.start.detached && matches!(ended, Ended::Left | Ended::Exited(_)) {
-        say_started(&cluster, &found, &published, env).await?;
+        print_started(&cluster, &found, &published, env).await?;
         return Ok(Exit::OK);
     }
     Ok(finish(env, &ended, &format!("tow attach {name}")))
 }
 
-/// The outcome of `--rm` for a sandbox, unless a final sync shows that all of its changes are here.
-fn disposal_without_sync(fate: Fate, is_given_up: bool, has_folder: bool) -> Disposal {
+/// Returns the outcome of `--rm` that applies unless a final sync shows that all changes are
+/// synced.
+fn disposal_without_sync(fate: Fate, is_abandoned: bool, has_folder: bool) -> Disposal {
     match fate {
         Fate::NeverBegan => Disposal::REMOVE,
-        Fate::MayRun if !is_given_up => Disposal::Keep(Reason::Running),
+        Fate::MayRun if !is_abandoned => Disposal::Keep(Reason::Running),
         Fate::MayRun | Fate::Over if has_folder => Disposal::Keep(Reason::Unsynced),
         Fate::MayRun | Fate::Over => Disposal::REMOVE,
     }
 }
 
-/// Runs the command. However that ends, `disposal` says afterwards what `--rm` may do.
+/// Runs the command. On any outcome, including an error, leaves the decision for `--rm` in
+/// `disposal`.
 async fn run_in(
     cluster: &Cluster,
     plan: &RunPlan,
@@ -211,8 +214,8 @@ async fn run_in(
         let running = sandbox::ensure_running(cluster, found, &env.printer).await?;
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let synced = folder.map(|folder| (&running, folder));
-        let kept = back::bring_in(&guest, synced, env).await?;
-        // Those of a command in the foreground live as long as it does.
+        let kept = sync_hooks::sync_before(&guest, synced, env).await?;
+        // The ports of a foreground command are published only while it runs.
         let (leased, published) = match plan.start.detached {
             true => (None, ports::keep(guest.daemon(), &running, &plan.ports, env).await?),
             false => {
@@ -235,19 +238,19 @@ async fn run_in(
     let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(start));
     let follow = forwarding.during(async {
         let followed = exec::follow(&guest, client, io).await;
-        // The signals until now were the command's.
+        // Discard earlier signals, which were forwarded to the command.
         if let Ok(fresh) = Termination::listen() {
             *signals = fresh;
         }
         followed
     });
     let given = plan.forward.ports_here();
-    let follow = ports::appear_around(plan.ports_appear, &guest, env, given, follow);
+    let follow = ports::appear_around(plan.auto_forward, &guest, env, given, follow);
     let ((ended, fate), blocked) =
         Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
-    // Whoever ends `tow` by a signal, or no longer reads, has no use for the command any more.
-    let is_given_up = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
-    *disposal = disposal_without_sync(fate, is_given_up, folder.is_some());
+    // The command is abandoned if a signal terminated `tow` or its output was closed.
+    let is_abandoned = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
+    *disposal = disposal_without_sync(fate, is_abandoned, folder.is_some());
     let final_sync = Box::pin(async {
         match folder {
             Some(folder) if plan.remove => {
@@ -261,7 +264,7 @@ async fn run_in(
     });
     let ended = match ended {
         Ok(ended @ (Ended::Exited(_) | Ended::OutputClosed)) if folder.is_some() => {
-            back::wait(final_sync, signals).await.end(ended, &env.printer)
+            sync_hooks::wait(final_sync, signals).await.end(ended, &env.printer)
         }
         Ok(Ended::Signalled(_)) if plan.remove && fate != Fate::NeverBegan => {
             // After a failure or a timeout the sandbox is kept, and that is reported.
@@ -271,13 +274,13 @@ async fn run_in(
         ended => ended,
     };
     if let Ok(ended) = &ended {
-        say_news(&guest, &running, ended, env).await;
+        report_failure_cause(&guest, &running, ended, env).await;
     }
     blocked.iter().for_each(|line| env.printer.hint(line));
     Ok((ended?, published))
 }
 
-async fn say_started(
+async fn print_started(
     cluster: &Cluster,
     found: &v1::Sandbox,
     published: &[v1::PublishedPort],
@@ -292,23 +295,23 @@ async fn say_started(
     let name = sandbox::name(found);
     env.printer.answer(&name)?;
     env.printer
-        .hint(format!("`tow logs -f {name}` shows its output, `tow attach {name}` takes it up"));
+        .hint(format!("`tow logs -f {name}` shows its output, `tow attach {name}` attaches to it"));
     Ok(())
 }
 
-/// Finds the folder's sandbox or makes one. Two `tow` in one folder take turns, so that they end
-/// up in the same sandbox.
+/// Finds or creates the folder's sandbox. A lock makes concurrent runs in one folder share a
+/// sandbox.
 async fn find_or_create(
     cluster: &Cluster,
     plan: &RunPlan,
     env: &Env,
 ) -> anyhow::Result<v1::Sandbox> {
-    // Before our turn, which others wait for: a pull may take long.
+    // Pull before taking the lock: a pull can take long, and other runs would have to wait.
     if super::image::pull::may_need(&plan.spec) && existing(cluster, plan).await?.is_none() {
         super::image::pull::ensure(cluster, &plan.spec, env).await?;
     }
-    let _turn = match &plan.folder {
-        Some(folder) => Some(turn(folder).await?),
+    let _lock = match &plan.folder {
+        Some(folder) => Some(lock_folder(folder).await?),
         None => None,
     };
     if let Some(found) = existing(cluster, plan).await? {
@@ -317,7 +320,7 @@ async fn find_or_create(
             let text = format!("this folder's sandbox {name} has {difference}");
             return Err(Failure::new(text)
                 .hint(format!(
-                    "`--new` makes another one; `tow resize {name}` changes CPUs and memory, and \
+                    "`--new` creates another one; `tow resize {name}` changes CPUs and memory, and \
                      `tow rm {name}` removes this one"
                 ))
                 .code(crate::error::TOWLINE_FAILED)
@@ -340,16 +343,17 @@ async fn find_or_create(
             sync::fork::mark_no_sync(&created)?;
         }
     }
-    env.printer.hint(format!("made sandbox {}", sandbox::name(&created)));
+    env.printer.hint(format!("created sandbox {}", sandbox::name(&created)));
     if let Some(folder) = &plan.folder
         && let Some(repository) = folder.repository_elsewhere()
     {
         env.printer.notice(format!(
-            "git does not work in it: this folder's repository is `{}`, outside of the folder",
+            "git does not work in the sandbox: the repository `{}` is outside the folder",
             repository.display()
         ));
         let first = folder.to_have_git(&repository);
-        env.printer.notice(format!("to have git in a sandbox, type `{first}` and the same again"));
+        env.printer
+            .notice(format!("to use git in a sandbox, run `{first}` and repeat the command"));
     }
     for notice in plan.folder.iter().flat_map(|folder| git::notices(&folder.path)) {
         env.printer.notice(notice);
@@ -372,14 +376,14 @@ async fn existing(cluster: &Cluster, plan: &RunPlan) -> anyhow::Result<Option<v1
     }
 }
 
-/// Returns the newest sandbox of a folder (of this name, if one was said).
+/// Returns the folder's newest sandbox, optionally restricted to one name.
 pub(super) async fn folder_sandbox(
     cluster: &Cluster,
     folder: &ProjectFolder,
     name: Option<&str>,
 ) -> anyhow::Result<Option<v1::Sandbox>> {
     let all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
-    // A fork is entered by name only.
+    // A fork is selected only by name.
     let named = |s: &v1::Sandbox| match name {
         Some(name) => s.spec.as_ref().is_some_and(|spec| spec.name == name),
         None => !sync::fork::is_fork(s),
@@ -387,8 +391,8 @@ pub(super) async fn folder_sandbox(
     Ok(all.into_iter().filter(usable).filter(named).max_by_key(|s| (s.created_ms, s.id.clone())))
 }
 
-/// Finds the sandbox that was named, else this folder's.
-pub(super) async fn named_or_here(
+/// Returns the named sandbox, or the current folder's.
+pub(super) async fn named_or_current(
     cluster: &Cluster,
     name: Option<&str>,
 ) -> anyhow::Result<v1::Sandbox> {
@@ -399,27 +403,28 @@ pub(super) async fn named_or_here(
     let found = folder_sandbox(cluster, &folder, None).await?;
     found.ok_or_else(|| {
         let text = format!("there is no sandbox for the folder `{}`", folder.path.display());
-        Failure::new(text).hint("`tow run -- CMD` makes one; `tow ls` lists all").into()
+        Failure::new(text).hint("`tow run -- CMD` creates one; `tow ls` lists all").into()
     })
 }
 
-/// Whether `tow run` may enter it: not one that is on its way out.
+/// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by
+/// `--rm`.
 fn usable(found: &v1::Sandbox) -> bool {
     let throwaway = found.spec.as_ref().is_some_and(|spec| spec.remove_on_exit);
     found.desired() != Desired::Deleted && !throwaway
 }
 
-/// How long another `tow` may take to find or make the folder's sandbox.
-const TURN_MAX: Duration = Duration::from_secs(60);
+/// Timeout for another `tow run` to find or create the folder's sandbox.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for our turn with this folder; dropping the file gives it to the next.
-async fn turn(folder: &ProjectFolder) -> anyhow::Result<File> {
+/// Takes the folder's lock. Dropping the file releases it.
+async fn lock_folder(folder: &ProjectFolder) -> anyhow::Result<File> {
     let key = blake3::hash(folder.path.as_os_str().as_bytes()).to_hex();
     let name = format!("folder-{}.lock", &key.as_str()[..16]);
     let path = RuntimeDir::discover()?.lock().with_file_name(name);
     let file = File::options().create(true).append(true).open(&path);
     let file = file.with_context(|| format!("could not open `{}`", path.display()))?;
-    let deadline = Instant::now() + TURN_MAX;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
@@ -427,9 +432,10 @@ async fn turn(folder: &ProjectFolder) -> anyhow::Result<File> {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             Err(Errno::WOULDBLOCK) => {
-                let text =
-                    "another `tow run` has been looking for this folder's sandbox for a minute";
-                return Err(Failure::new(text).hint("see what it waits for: `tow ls`").into());
+                let text = "timed out after a minute waiting for another `tow run` in this folder";
+                return Err(Failure::new(text)
+                    .hint("`tow ls` shows the state of its sandbox")
+                    .into());
             }
             Err(error) => return Err(error).context("waiting for another `tow` in this folder"),
         }
@@ -441,7 +447,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_is_removed_only_where_nothing_is_lost_with_it() {
+    fn a_sandbox_is_removed_only_if_no_work_is_lost() {
         let cases = [
             (Fate::NeverBegan, true, true, Disposal::REMOVE),
             (Fate::MayRun, false, false, Disposal::Keep(Reason::Running)),
@@ -450,9 +456,9 @@ mod tests {
             (Fate::Over, false, true, Disposal::Keep(Reason::Unsynced)),
             (Fate::Over, false, false, Disposal::REMOVE),
         ];
-        for (fate, is_given_up, has_folder, expected) in cases {
-            let disposal = disposal_without_sync(fate, is_given_up, has_folder);
-            assert_eq!(disposal, expected, "{fate:?} {is_given_up} {has_folder}");
+        for (fate, is_abandoned, has_folder, expected) in cases {
+            let disposal = disposal_without_sync(fate, is_abandoned, has_folder);
+            assert_eq!(disposal, expected, "{fate:?} {is_abandoned} {has_folder}");
         }
     }
 }

@@ -1,12 +1,11 @@
-//! `tow save`: makes an image of a running sandbox: the image that it is of, and one layer more with
-//! what it changed; or one layer of all that it has.
+//! `tow save`: creates an image from a running sandbox, either by adding one layer of changes to
+//! its base image or as a single squashed layer.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use serde_json::json;
-use towline_proto::ids::SandboxId;
+use serde::Serialize;
 use towline_proto::v1::{
     self, AllowedSecret, ArgumentList, ImageImported, ImageSettings, LayerCompression, SaveOpen,
     SaveSecrets, Saved,
@@ -21,41 +20,41 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::output::json as objects;
+use crate::output::json::SandboxRef;
 use crate::tunnel::guest::Guest;
 use crate::{sandbox, sync};
 
 /// Arguments of `tow save`.
 #[derive(Debug, Args)]
 pub struct SaveArgs {
-    /// Name or id of the sandbox
+    /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// What the image is to be called, for example web:2
+    /// Name of the new image, for example web:2
     #[arg(value_name = "REF")]
     pub image: String,
     /// Publish the name to all projects (operators only)
     #[arg(long)]
     pub shared: bool,
-    /// How the new layer is packed; gzip is for docker before 23
+    /// Compression of the new layer; use gzip for Docker before version 23
     #[arg(long, value_enum, default_value_t = Packing::Zstd, value_name = "HOW")]
     pub compression: Packing,
-    /// Make one layer of all that the sandbox has, instead of one more on top of its image's
+    /// Squash the whole filesystem into one layer instead of adding a layer to the base image
     #[arg(long)]
     pub squash: bool,
-    /// Take the project folder into the image, at its place, with every edit made here until now
+    /// Include the project folder, after syncing the latest local edits
     #[arg(long)]
     pub with_folder: bool,
-    /// Seconds since 1970 that later times become, instead of when the sandbox's image was made
+    /// Clamp file times to this Unix timestamp [default: the base image's creation time]
     #[arg(long, value_name = "SECONDS", conflicts_with = "keep_times")]
     pub timestamp: Option<u64>,
-    /// Leave times as they are: the same state is another image later
+    /// Preserve file times, which makes the image's digest not reproducible
     #[arg(long)]
     pub keep_times: bool,
-    /// What the image runs: a list in JSON, or a line for /bin/sh
+    /// Default command of the image: a JSON array, or a command line for /bin/sh
     #[arg(long, value_name = "COMMAND")]
     pub cmd: Option<String>,
-    /// What the image always starts: a list in JSON, or a line for /bin/sh
+    /// Entrypoint of the image: a JSON array, or a command line for /bin/sh
     #[arg(long, value_name = "COMMAND")]
     pub entrypoint: Option<String>,
     /// Set an environment variable of the image
@@ -70,42 +69,42 @@ pub struct SaveArgs {
     /// Set a label of the image
     #[arg(long, value_name = "NAME=VALUE")]
     pub label: Vec<String>,
-    /// What to say in the image's history
+    /// Message for the image's history
     #[arg(short, long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     pub message: String,
-    /// Let the secrets in this file or directory into the image
+    /// Allow secrets in this file or directory to be included in the image
     #[arg(long, value_name = "PATH", requires = "reason")]
     pub allow_secret: Vec<String>,
-    /// Why; it is written into the image
+    /// Justification for --allow-secret, recorded in the image
     #[arg(long, value_name = "TEXT", requires = "allow_secret")]
     pub reason: Option<String>,
-    /// Write the image, too: a name that ends in .tar for an archive, else a new folder
+    /// Also export the image: to an archive if PATH ends in .tar, otherwise to a new directory
     #[arg(long, value_name = "PATH")]
     pub output: Option<PathBuf>,
-    /// Push the image to the registry that its name says, too
+    /// Also push the image to the registry in its name
     #[arg(long)]
     pub push: bool,
-    /// Allow plain HTTP for it, which anybody on the way can read and change
+    /// Allow pushing over plain HTTP, which is neither encrypted nor authenticated
     #[arg(long, requires = "push")]
     pub insecure: bool,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
 
-/// `--compression`.
+/// The values of `--compression`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Packing {
-    /// Small and quick
+    /// Smaller and faster
     Zstd,
-    /// Read by everything
+    /// Supported by all tools
     Gzip,
 }
 
 pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     image::check_name(&args.image)?;
     let open = args.open()?;
-    // What cannot go where it should is not made at all.
+    // Validate the destinations before creating the image.
     let output = args.output.as_deref().map(destination).transpose()?;
     let registry = match args.push {
         true => Some(image::push::destination(&args.image)?),
@@ -128,7 +127,7 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     let saved = match outcome {
         towline_sdk::images::SaveOutcome::Saved(saved) => saved,
         towline_sdk::images::SaveOutcome::Secrets(secrets) => {
-            return Err(refused(&secrets, &args, env)?.into());
+            return Err(report_secrets(&secrets, &args, env)?.into());
         }
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
@@ -138,39 +137,38 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     let copy = second_copy::wait(&cluster, &image, &found.node_id, env).await;
     if matches!(copy, SecondCopy::NoNode) && cluster.context() != EMBEDDED {
         env.printer.warning(format!(
-            "{} is on one node only: no other node is ready to keep a second copy",
+            "{} is on one node only: no other node is ready to store a second copy",
             args.image
         ));
     }
     if !saved.one_instant {
         env.printer.warning(
-            "the files in the image are not all of one instant: the sandbox, or the sync of its \
-             folder, went on while it was saved",
+            "the image is not a point-in-time snapshot: the sandbox, or the sync of its \
+             folder, kept running during the save",
         );
     }
     match env.printer.json() {
         true => {
-            let mut object = object(&found, &args.image, &saved);
-            object["second_copy"] = matches!(copy, SecondCopy::Confirmed).into();
-            env.printer.object(&object)?;
+            let second_copy = Some(matches!(copy, SecondCopy::Confirmed));
+            env.printer.view(&SavedView { second_copy, ..view(&found, &args.image, &saved) })?;
         }
         false => env.printer.answer(&saved.digest)?,
     }
-    env.printer.hint(said(&args.image, args.squash, &saved));
-    let is_kept = || format!("{} is saved all the same; `tow image ls` lists it", args.image);
+    env.printer.hint(summary(&args.image, args.squash, &saved));
+    let saved_anyway = || format!("{} was saved anyway; `tow image ls` lists it", args.image);
     if let Some(output) = output {
-        image::export::write(&cluster, &image, &output, env).await.with_context(is_kept)?;
+        image::export::write(&cluster, &image, &output, env).await.with_context(saved_anyway)?;
     }
     if let Some(registry) = registry {
         let (_, images) = image::list(env).await?;
         let to = (&args.image[..], &registry);
         let pushed = image::push::send(&cluster, (&image, &images), to, args.insecure, env);
-        env.printer.hint(image::push::said(&pushed.await.with_context(is_kept)?));
+        env.printer.hint(image::push::summary(&pushed.await.with_context(saved_anyway)?));
     }
     if let SecondCopy::Unconfirmed(why) = copy {
         let text =
             format!("{} is saved, but its second copy is not confirmed: {why:#}", args.image);
-        let hint = "the image can be used, and copying goes on; `tow node ls` shows the nodes";
+        let hint = "the image can be used, and copying continues; `tow node ls` shows the nodes";
         return Err(Failure::new(text).hint(hint).into());
     }
     Ok(Exit::OK)
@@ -178,8 +176,10 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
 
 fn destination(path: &Path) -> anyhow::Result<Destination> {
     if path == Path::new("-") {
-        let text = "the image's digest goes to stdout: the image cannot go there too";
-        return Err(Failure::usage(text).hint("`tow image export NAME -` writes it there").into());
+        let text = "cannot write both the image and its digest to stdout";
+        return Err(Failure::usage(text)
+            .hint("`tow image export NAME -` writes the image to stdout")
+            .into());
     }
     Ok(Destination::at(path)?)
 }
@@ -193,13 +193,15 @@ impl SaveArgs {
         }
         if let Some(workdir) = self.workdir.as_ref().filter(|workdir| !workdir.starts_with('/')) {
             let text = format!("`{workdir}` is not absolute");
-            return Err(Failure::usage(text).hint("a working directory begins with /").into());
+            return Err(Failure::usage(text)
+                .hint("the working directory must start with /")
+                .into());
         }
         let reason = self.reason.clone().unwrap_or_default();
         let allowed = |path: &String| match path.starts_with('/') {
             true => Ok(AllowedSecret { path: path.clone().into(), reason: reason.clone() }),
             false => Err(Failure::usage(format!("`{path}` is not absolute"))
-                .hint("name the path as it was told, beginning with /")),
+                .hint("use the path from the warning, starting with /")),
         };
         let compression = match self.compression {
             Packing::Zstd => LayerCompression::Zstd,
@@ -226,44 +228,43 @@ impl SaveArgs {
 }
 
 impl SaveArgs {
-    /// As typed, or as builds are told.
+    /// Returns `--timestamp`, or else `SOURCE_DATE_EPOCH`.
     fn timestamp_s(&self) -> anyhow::Result<Option<u64>> {
         if self.timestamp.is_some() || self.keep_times {
             return Ok(self.timestamp);
         }
         let Some(text) = env_vars::get(env_vars::SOURCE_DATE_EPOCH) else { return Ok(None) };
         let seconds = text.to_str().and_then(|text| text.parse().ok()).ok_or_else(|| {
-            let text = format!("SOURCE_DATE_EPOCH is {text:?}: no number of seconds");
+            let text = format!("SOURCE_DATE_EPOCH is {text:?}, which is not a number of seconds");
             Failure::usage(text).hint("unset it, or use `--timestamp`")
         })?;
         Ok(Some(seconds))
     }
 }
 
-/// As in a Dockerfile: a list, or a line for the shell.
+/// Parses a command as in a Dockerfile: exec form (a JSON array) or shell form.
 fn arguments(typed: &str) -> anyhow::Result<ArgumentList> {
     if !typed.trim_start().starts_with('[') {
         let line = ["/bin/sh", "-c", typed].map(str::to_owned).to_vec();
         return Ok(ArgumentList { arguments: line });
     }
     let arguments = serde_json::from_str(typed).map_err(|error| {
-        Failure::usage(format!("`{typed}` is no list of texts: {error}"))
+        Failure::usage(format!("`{typed}` is not a JSON array of strings: {error}"))
             .hint(r#"for example '["python3", "app.py"]'"#)
     })?;
     Ok(ArgumentList { arguments })
 }
 
-/// Tells what was found, never the secrets themselves.
-fn refused(secrets: &SaveSecrets, args: &SaveArgs, env: &Env) -> anyhow::Result<Failure> {
+/// Prints the location of each secret, never its value, and returns the error.
+fn report_secrets(secrets: &SaveSecrets, args: &SaveArgs, env: &Env) -> anyhow::Result<Failure> {
     for finding in &secrets.findings {
         let place = human::printable(&String::from_utf8_lossy(&finding.place));
         match env.printer.json() {
-            true => env.printer.object(&json!({
-                "schema": "towline.secret-finding/1",
-                "place": place,
-                "line": (finding.line > 0).then_some(finding.line),
-                "rule": finding.rule,
-            }))?,
+            true => env.printer.view(&FindingView {
+                place: &place,
+                line: (finding.line > 0).then_some(finding.line),
+                rule: &finding.rule,
+            })?,
             false => {
                 let line = match finding.line {
                     0 => String::new(),
@@ -275,16 +276,15 @@ fn refused(secrets: &SaveSecrets, args: &SaveArgs, env: &Env) -> anyhow::Result<
     }
     let more = if secrets.more { "more than " } else { "" };
     let text = format!(
-        "there is no image: it would give away {more}{} secrets of {}",
+        "no image was created: it would expose {more}{} secrets of {}",
         secrets.findings.len(),
         args.name
     );
-    let hint = "remove them from the sandbox, or add `--allow-secret PATH --reason TEXT` where it \
-                is none";
+    let hint = "remove them from the sandbox, or add `--allow-secret PATH --reason TEXT` for a false positive";
     Ok(Failure::new(text).hint(hint))
 }
 
-fn said(name: &str, squash: bool, saved: &Saved) -> String {
+fn summary(name: &str, squash: bool, saved: &Saved) -> String {
     if saved.layer_bytes == 0 {
         return format!("{name} has the layers of the sandbox's image: no file has changed");
     }
@@ -300,30 +300,59 @@ fn said(name: &str, squash: bool, saved: &Saved) -> String {
     )
 }
 
-fn object(found: &v1::Sandbox, name: &str, saved: &Saved) -> serde_json::Value {
-    json!({
-        "schema": "towline.saved-image/1",
-        "sandbox": sandbox::name(found),
-        "sandbox_id": objects::id_text::<SandboxId>(&found.id),
-        "name": name,
-        "digest": saved.digest,
-        "bytes": saved.bytes,
-        "layers": saved.layers,
-        "changes": saved.entries,
-        "layer_bytes": saved.layer_bytes,
-        "layer_unpacked_bytes": saved.layer_unpacked_bytes,
-        "sockets_left_out": saved.sockets,
-        "volatile_left_out": saved.volatile,
-        "one_instant": saved.one_instant,
-    })
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.secret-finding/1")]
+struct FindingView<'a> {
+    place: &'a str,
+    line: Option<u64>,
+    rule: &'a str,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.saved-image/1")]
+struct SavedView<'a> {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    name: &'a str,
+    digest: &'a str,
+    bytes: u64,
+    layers: u32,
+    changes: u64,
+    layer_bytes: u64,
+    layer_unpacked_bytes: u64,
+    sockets_left_out: u64,
+    volatile_left_out: u64,
+    one_instant: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    second_copy: Option<bool>,
+}
+
+fn view<'a>(found: &v1::Sandbox, name: &'a str, saved: &'a Saved) -> SavedView<'a> {
+    SavedView {
+        sandbox: found.into(),
+        name,
+        digest: &saved.digest,
+        bytes: saved.bytes,
+        layers: saved.layers,
+        changes: saved.entries,
+        layer_bytes: saved.layer_bytes,
+        layer_unpacked_bytes: saved.layer_unpacked_bytes,
+        sockets_left_out: saved.sockets,
+        volatile_left_out: saved.volatile,
+        one_instant: saved.one_instant,
+        second_copy: None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::ids::SandboxId;
+
     use super::*;
+    use crate::output::json;
 
     #[test]
-    fn commands_are_lists_or_lines_of_a_shell() {
+    fn commands_are_parsed_in_exec_or_shell_form() {
         let of = |text: &str| arguments(text).map(|list| list.arguments);
         assert_eq!(of("make run").unwrap(), ["/bin/sh", "-c", "make run"]);
         assert_eq!(of(r#" ["a b","c"]"#).unwrap(), ["a b", "c"]);
@@ -331,7 +360,7 @@ mod tests {
         assert!(of(r#"["a", 1]"#).is_err());
     }
 
-    /// What programs read: a change here is a change of the contract.
+    /// The JSON format is a public interface: a changed snapshot is a breaking change.
     #[test]
     fn saved_images_are_printed_as_reviewed() {
         let found = v1::Sandbox {
@@ -350,9 +379,9 @@ mod tests {
             ..Saved::default()
         };
         assert_eq!(
-            said("web:2", false, &saved),
+            summary("web:2", false, &saved),
             "web:2: one layer of 7 changes, 1 MiB (2 MiB unpacked), on top of the sandbox's image"
         );
-        insta::assert_json_snapshot!(object(&found, "web:2", &saved));
+        insta::assert_json_snapshot!(json::value(view(&found, "web:2", &saved)));
     }
 }

@@ -1,12 +1,12 @@
-//! `tow shell`: the user's shell in a sandbox, this folder's unless one is named.
+//! `tow shell`: opens a login shell in the named sandbox, or in the current folder's.
 
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::ids;
 
-use super::back;
 use super::exec::{apply_config, finish, start_and_follow};
-use super::run::named_or_here;
+use super::run::named_or_current;
+use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::Outcome;
@@ -28,19 +28,19 @@ pub struct ShellArgs {
     /// Environment flags.
     #[command(flatten)]
     pub env: EnvArgs,
-    /// The flag against ports that appear.
+    /// Automatic port forwarding flags.
     #[command(flatten)]
     pub appear: AppearArgs,
-    /// Forward flags.
+    /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
-    /// User to run as, instead of the sandbox's: root, UID or UID:GID
+    /// Run as this user instead of the sandbox's default: root, UID or UID:GID
     #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
     pub user: Option<v1::User>,
-    /// Bring no files in or back
+    /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
-    /// Name or id of the sandbox; this folder's when there is none
+    /// Name or ID of the sandbox [default: the current folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
 }
@@ -48,7 +48,7 @@ pub struct ShellArgs {
 pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     args.forward.check().await?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_here(&cluster, args.name.as_deref()).await?;
+    let found = named_or_current(&cluster, args.name.as_deref()).await?;
     let terminal = args.tty.terminal();
     let mut start = v1::ExecStart {
         argv: shell(&found),
@@ -67,19 +67,19 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     let folder = folder.filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
-    let _kept = back::bring_in(&guest, synced, env).await?;
+    let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
     let exec_id = ids::exec_id();
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
     let given = args.forward.ports_here();
     let appear = !args.appear.no_auto_publish;
     let ended = Box::pin(ports::appear_around(appear, &guest, env, given, follow)).await?;
-    let ended = back::bring_back(&guest, synced, ended, env).await?;
+    let ended = sync_hooks::sync_after(&guest, synced, ended, env).await?;
     super::exec::stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
 }
 
-/// The user's own shell with a local image; else the best there is in any image.
+/// Returns the user's own shell for the local image, and otherwise bash with a fallback to sh.
 fn shell(found: &v1::Sandbox) -> Vec<Vec<u8>> {
     let user = found.spec.as_ref().and_then(|spec| spec.user.as_ref());
     match user.map(|user| user.shell.clone()).filter(|shell| !shell.is_empty()) {

@@ -1,4 +1,4 @@
-//! `tow start`: starts stopped sandboxes and waits until they run.
+//! `tow start`: starts stopped sandboxes and waits until they are running.
 
 use clap::Args;
 
@@ -11,10 +11,10 @@ use crate::sandbox;
 /// Arguments of `tow start`.
 #[derive(Debug, Args)]
 pub struct StartArgs {
-    /// Names or ids
+    /// Sandbox names or IDs
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Print an object per sandbox
+    /// Print one JSON object per sandbox
     #[arg(long)]
     pub json: bool,
 }

@@ -1,12 +1,12 @@
-//! `tow status`: how the cluster is. Exit code 1 when sandboxes cannot be placed.
+//! `tow status`: shows the cluster's health. Exits with 1 if no node is ready.
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use towline_link::relay::Relayed;
 use towline_proto::v1;
 use towline_sdk::config::{Config, EMBEDDED};
 use towline_sdk::human;
-use towline_sdk::session::RpcClient;
+use towline_sdk::views::{ClusterView, NodeView};
 
 use crate::cluster::{Cluster, Start};
 use crate::embedded::{self, Holder, Layout};
@@ -17,12 +17,12 @@ use crate::output::json as objects;
 /// Arguments of `tow status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
 
-/// What is known, whoever said it.
+/// The status, collected from the configuration, the supervisor and the control plane.
 struct Status {
     context: Option<String>,
     endpoint: Option<String>,
@@ -35,7 +35,7 @@ struct Status {
 pub(super) async fn run(_: StatusArgs, env: &Env) -> Outcome {
     let status = collect(env).await?;
     match env.printer.json() {
-        true => env.printer.object(&object(&status))?,
+        true => env.printer.view(&view(&status))?,
         false => text(&status).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     Ok(if ready(&status) { Exit::OK } else { Exit::NO })
@@ -57,17 +57,20 @@ async fn collect(env: &Env) -> anyhow::Result<Status> {
         problem: None,
     };
     let embedded = status.context.as_deref().is_none_or(|name| name == EMBEDDED);
-    let asked =
-        if embedded { ask_embedded(&mut status).await } else { ask(env, &mut status).await };
-    if let Err(error) = asked {
+    let result = if embedded {
+        query_embedded(&mut status).await
+    } else {
+        query_remote(env, &mut status).await
+    };
+    if let Err(error) = result {
         status.problem = Some(format!("{error:#}"));
     }
     Ok(status)
 }
 
-/// The embedded cluster is asked over its own socket: that works also without a certificate, and
-/// asking starts nothing.
-async fn ask_embedded(status: &mut Status) -> anyhow::Result<()> {
+/// Queries the embedded cluster over its admin socket, which needs no certificate and starts
+/// nothing.
+async fn query_embedded(status: &mut Status) -> anyhow::Result<()> {
     let layout = Layout::new()?;
     status.supervisor = Holder::find(&layout.lock())?.map(|holder| holder.pid);
     if status.supervisor.is_none() {
@@ -80,37 +83,35 @@ async fn ask_embedded(status: &mut Status) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn ask(env: &Env, status: &mut Status) -> anyhow::Result<()> {
+async fn query_remote(env: &Env, status: &mut Status) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let asking = |mut client: RpcClient| async move {
-        client.get_cluster_status(v1::GetClusterStatusRequest {}).await
-    };
-    status.cluster = Some(cluster.call(asking).await?);
-    let asking =
-        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-    status.nodes = cluster.call(asking).await?.nodes;
+    status.cluster = Some(cluster.cluster_status().await?);
+    status.nodes = cluster.list_nodes().await?;
     Ok(())
 }
 
-fn object(status: &Status) -> serde_json::Value {
-    json!({
-        "schema": "towline.status/1",
-        "ready": ready(status),
-        "context": status.context,
-        "endpoint": status.endpoint,
-        "supervisor_pid": status.supervisor,
-        "problem": status.problem,
-        "cluster": status.cluster.as_ref().map(|cluster| json!({
-            "id": cluster.cluster_id,
-            "version": cluster.version,
-            "members": cluster.members,
-            "leader": cluster.leader,
-            "term": cluster.term,
-            "commit_index": cluster.commit_index,
-            "applied_index": cluster.applied_index,
-        })),
-        "nodes": status.nodes.iter().map(objects::node).collect::<Vec<_>>(),
-    })
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.status/1")]
+struct StatusView<'a> {
+    ready: bool,
+    context: Option<&'a str>,
+    endpoint: Option<&'a str>,
+    supervisor_pid: Option<u32>,
+    problem: Option<&'a str>,
+    cluster: Option<ClusterView>,
+    nodes: Vec<NodeView>,
+}
+
+fn view(status: &Status) -> StatusView<'_> {
+    StatusView {
+        ready: ready(status),
+        context: status.context.as_deref(),
+        endpoint: status.endpoint.as_deref(),
+        supervisor_pid: status.supervisor,
+        problem: status.problem.as_deref(),
+        cluster: status.cluster.as_ref().map(Into::into),
+        nodes: status.nodes.iter().map(Into::into).collect(),
+    }
 }
 
 fn text(status: &Status) -> Vec<String> {
@@ -148,13 +149,13 @@ fn text(status: &Status) -> Vec<String> {
     lines
 }
 
-/// Says by which relays links come to a node that is not dialled itself: they are slower.
+/// Describes the relays of a node that cannot be dialled directly. Relayed links are slower.
 fn relays(node: &v1::Node) -> String {
     let Some(relayed) = Relayed::read(&node.link_endpoint) else { return String::new() };
     format!(", reached through {}", human::printable(&relayed.relays.join(" or ")))
 }
 
-/// Says how a node runs sandboxes, and plainly when that is no security boundary.
+/// Describes a node's drivers, and flags emulation, which is not a security boundary.
 pub(super) fn drivers(node: &v1::Node) -> String {
     let one = |driver: &v1::Driver| match driver.accel.as_str() {
         "tcg" => format!("{} emulated (not a security boundary)", driver.name),
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nodes_relay_is_told() {
+    fn relays_are_listed() {
         let node = |at: &str| v1::Node { link_endpoint: at.into(), ..v1::Node::default() };
         assert_eq!(relays(&node("gpu1.corp:7443")), "");
         assert_eq!(relays(&node("n1@a:1,b:1")), ", reached through a:1 or b:1");

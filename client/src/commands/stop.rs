@@ -1,4 +1,4 @@
-//! `tow stop`: stops sandboxes; their disks are kept.
+//! `tow stop`: stops sandboxes and preserves their disks.
 
 use clap::Args;
 use towline_proto::v1::{Desired, Phase};
@@ -12,10 +12,10 @@ use crate::sandbox;
 /// Arguments of `tow stop`.
 #[derive(Debug, Args)]
 pub struct StopArgs {
-    /// Names or ids
+    /// Sandbox names or IDs
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Print an object per sandbox
+    /// Print one JSON object per sandbox
     #[arg(long)]
     pub json: bool,
 }

@@ -1,4 +1,5 @@
-//! `tow sync`: what does not pass between a folder and its sandbox, and why; and what the user lets pass.
+//! `tow sync`: syncs a folder with its sandbox, explains unsynced paths, and accepts held changes
+//! or resolves conflicts.
 
 mod database;
 
@@ -9,7 +10,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::json;
+use serde::Serialize;
 use towline_filesync::TreePath;
 use towline_filesync::reconcile::groups::database_of;
 use towline_proto::v1;
@@ -20,78 +21,78 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::output::json as objects;
+use crate::output::json::{self, SandboxRef};
 use crate::tunnel::guest::Guest;
 use crate::{sandbox, sync, user};
 
-const TO_RESOLVE: &str = "`tow sync resolve PATH --keep mine` (theirs, both) settles a conflict";
+const RESOLVE_HINT: &str = "`tow sync resolve PATH --keep mine` (theirs, both) resolves a conflict";
 
 /// Arguments of `tow sync`.
 #[derive(Debug, Args)]
 pub struct SyncArgs {
-    /// What to do; without it, what `status` does
+    /// The subcommand; defaults to `status`.
     #[command(subcommand)]
     pub verb: Option<SyncVerb>,
-    /// The sandbox, if several of this folder run; a fork is merged with this folder once
+    /// Sandbox to sync with, if this folder has several; a fork is merged with this folder once
     #[arg(short, long, value_name = "NAME", global = true)]
     pub sandbox: Option<String>,
-    /// Print an object
+    /// Print JSON
     #[arg(long, global = true)]
     pub json: bool,
 }
 
-/// What `tow sync` does.
+/// Subcommands of `tow sync`.
 #[derive(Debug, Subcommand)]
 pub enum SyncVerb {
-    /// Make both sides the same now, and say what does not pass
+    /// Sync now and list the paths that were not synced
     Status,
-    /// Make both sides the same now; exit with 1 where something is held or could not be synced
+    /// Sync now; exit with 1 if a path is held or could not be synced
     Flush,
-    /// List what both sides changed and nobody has settled; needs no sandbox
+    /// List unresolved conflicts; does not need a running sandbox
     Conflicts,
-    /// Say why a path is, or is not, the same on both sides
+    /// Explain the sync state of a path
     Why {
-        /// A path in the folder
+        /// Path in the project folder
         #[arg(value_name = "PATH")]
         path: PathBuf,
     },
-    /// Take over what the sandbox changed and this machine holds: look at it first
+    /// Accept held changes from the sandbox; review them first
     Accept {
-        /// Held paths, or directories above them
+        /// Held paths, or their parent directories
         #[arg(value_name = "PATH", required = true)]
         paths: Vec<PathBuf>,
     },
-    /// Settle a conflict
+    /// Resolve a conflict
     Resolve {
-        /// The path that both sides changed
+        /// Path that changed on both sides
         #[arg(value_name = "PATH")]
         path: PathBuf,
-        /// Whose version stays
+        /// Version to keep
         #[arg(long, value_name = "WHOSE")]
         keep: Keep,
     },
-    /// Leave both sides as they are, also before and after commands, until `tow sync resume`
+    /// Pause syncing, including before and after commands, until `tow sync resume`
     Pause,
-    /// Make both sides the same again, and keep them so
+    /// Resume syncing
     Resume,
 }
 
-/// Whose version of a conflict stays.
+/// The version to keep when resolving a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Keep {
-    /// This machine's
+    /// The local version
     Mine,
-    /// The sandbox's
+    /// The sandbox's version
     Theirs,
-    /// This machine's, with the sandbox's beside it as `NAME.sandbox`
+    /// The local version, with the sandbox's saved as `NAME.sandbox`
     Both,
 }
 
 pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let cwd = std::env::current_dir().context("finding the working directory")?;
     let folder = ProjectFolder::find(&cwd, user::home().as_deref())?;
-    let below = |path: &Path| below(&folder.path, &cwd, path);
-    let mut wish = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
+    let relative_path = |path: &Path| relative_path(&folder.path, &cwd, path);
+    let mut request = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
     let merges_fork = matches!(
         args.verb,
         None | Some(SyncVerb::Flush | SyncVerb::Accept { .. } | SyncVerb::Resolve { .. })
@@ -102,17 +103,17 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     match verb {
         SyncVerb::Status | SyncVerb::Flush | SyncVerb::Pause | SyncVerb::Resume => {}
         SyncVerb::Conflicts => return list(&conflicts(&folder.path)?, env),
-        SyncVerb::Why { path } => wish.why = below(&path)?.into_encoded_bytes(),
+        SyncVerb::Why { path } => request.why = relative_path(&path)?.into_encoded_bytes(),
         SyncVerb::Accept { paths } => {
-            let paths = paths.iter().map(|path| Ok(below(path)?.into_encoded_bytes()));
-            wish.accept = paths.collect::<anyhow::Result<_>>()?;
+            let paths = paths.iter().map(|path| Ok(relative_path(path)?.into_encoded_bytes()));
+            request.accept = paths.collect::<anyhow::Result<_>>()?;
         }
-        SyncVerb::Resolve { path, keep } => resolve(&folder.path, &below(&path)?, keep)?,
+        SyncVerb::Resolve { path, keep } => resolve(&folder.path, &relative_path(&path)?, keep)?,
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = choose(&cluster, &folder, args.sandbox.as_deref()).await?;
     let guest = Guest::of(env, cluster, &found)?;
-    let asked_why = OsString::from_vec(wish.why.clone());
+    let why_path = OsString::from_vec(request.why.clone());
     if pauses {
         sync::pause(&guest, &found, &folder, env).await?;
     } else if resumes {
@@ -122,24 +123,25 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let mut synced = if paused {
         v1::FolderSynced::default()
     } else if merges_fork && sync::fork::is_fork(&found) {
-        sync::fork::merge(&guest, &found, &folder, env, wish).await?
+        sync::fork::merge(&guest, &found, &folder, env, request).await?
     } else {
-        sync::ask(&guest, &found, &folder, env, wish).await?
+        sync::ask(&guest, &found, &folder, env, request).await?
     };
     let conflicts = conflicts(&folder.path)?;
-    // The daemon has given the sandbox this machine's version, and no longer knows of the conflict.
+    // The daemon has already sent the local version to the sandbox and no longer tracks the
+    // conflict.
     let is_stuck = ["held", "not synced"].iter().any(|label| synced.why.starts_with(label));
-    if let Some(conflict) = versions_of(&conflicts, &asked_why).last().filter(|_| !is_stuck) {
+    if let Some(conflict) = versions_of(&conflicts, &why_path).last().filter(|_| !is_stuck) {
         synced.why = format!("conflict: {}", conflict_reason(&conflict.kept));
     }
     if env.printer.json() {
-        env.printer.object(&object(&found, &synced, &conflicts, paused))?;
+        env.printer.view(&view(&found, &synced, &conflicts, paused))?;
     } else if paused {
-        env.printer.answer("paused: `tow sync resume` makes both sides the same again")?;
-    } else if !asked_why.is_empty() {
+        env.printer.answer("paused: `tow sync resume` resumes syncing")?;
+    } else if !why_path.is_empty() {
         env.printer.answer(human::printable(&synced.why))?;
     } else {
-        say(&synced, &conflicts, env)?;
+        print_status(&synced, &conflicts, env)?;
     }
     let differs = paused || !synced.held.is_empty() || !sync::is_whole(&synced);
     Ok(if flushes && differs { Exit::NO } else { Exit::OK })
@@ -148,15 +150,11 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
 fn list(conflicts: &[Aside], env: &Env) -> Outcome {
     for conflict in conflicts {
         match env.printer.json() {
-            true => {
-                let mut object = conflict_object(conflict);
-                object["schema"] = "towline.conflict/1".into();
-                env.printer.object(&object)?;
-            }
+            true => env.printer.view(&ConflictEntry { conflict: conflict.into() })?,
             false => env.printer.answer(conflict_line(conflict))?,
         }
     }
-    env.printer.hint(if conflicts.is_empty() { "there is no conflict" } else { TO_RESOLVE });
+    env.printer.hint(if conflicts.is_empty() { "no conflicts" } else { RESOLVE_HINT });
     Ok(Exit::OK)
 }
 
@@ -166,14 +164,30 @@ fn conflict_line(conflict: &Aside) -> String {
     format!("conflict  {path}  (the sandbox's version is in {kept})")
 }
 
-fn conflict_object(conflict: &Aside) -> serde_json::Value {
-    json!({
-        "path": objects::bytes(conflict.path.as_os_str().as_bytes()),
-        "kept": objects::bytes(conflict.kept.as_os_str().as_bytes()),
-    })
+#[derive(Serialize)]
+struct ConflictView {
+    path: String,
+    kept: String,
 }
 
-/// The running sandbox that is meant.
+impl From<&Aside> for ConflictView {
+    fn from(conflict: &Aside) -> Self {
+        Self {
+            path: json::bytes(conflict.path.as_os_str().as_bytes()),
+            kept: json::bytes(conflict.kept.as_os_str().as_bytes()),
+        }
+    }
+}
+
+/// One line of `tow sync conflicts --json`.
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.conflict/1")]
+struct ConflictEntry {
+    #[serde(flatten)]
+    conflict: ConflictView,
+}
+
+/// Returns the named sandbox, or the folder's only running one.
 async fn choose(
     cluster: &Cluster,
     folder: &ProjectFolder,
@@ -182,8 +196,8 @@ async fn choose(
     if let Some(name) = name {
         let found = sandbox::find(cluster, name).await?;
         if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(folder) {
-            let text = format!("sandbox {name} is of another folder");
-            return Err(Failure::new(text).hint("`tow ls` names the folders").into());
+            let text = format!("sandbox {name} belongs to another folder");
+            return Err(Failure::new(text).hint("`tow ls` shows each sandbox's folder").into());
         }
         sandbox::must_run(&found, "synchronised")?;
         return Ok(found);
@@ -192,20 +206,20 @@ async fn choose(
     running.retain(|found| sandbox::phase(found) == v1::Phase::Running);
     running.retain(|found| !sync::fork::is_fork(found));
     match &running[..] {
-        [] => Err(Failure::new("no sandbox of this folder runs")
+        [] => Err(Failure::new("this folder has no running sandbox")
             .hint("`tow run -- CMD…` starts one")
             .into()),
         [found] => Ok(found.clone()),
         several => {
             let names: Vec<String> = several.iter().map(sandbox::name).collect();
-            let text = format!("several sandboxes of this folder run: {}", names.join(", "));
+            let text = format!("this folder has several running sandboxes: {}", names.join(", "));
             Err(Failure::usage(text).hint("name one with `--sandbox`").into())
         }
     }
 }
 
-/// A typed path as one below the folder. Nothing has to be there.
-fn below(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsString> {
+/// Converts a path argument to a path relative to the folder. The path need not exist.
+fn relative_path(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsString> {
     let real = fs::canonicalize(cwd).unwrap_or_else(|_| cwd.to_owned());
     let mut path = PathBuf::new();
     for component in real.join(typed).components() {
@@ -223,7 +237,7 @@ fn below(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsString> {
     Ok(inside.ok_or_else(outside)?.as_os_str().to_owned())
 }
 
-/// The sandbox's versions of all conflicts that nobody has settled.
+/// Returns the saved sandbox versions of all unresolved conflicts.
 fn conflicts(folder: &Path) -> anyhow::Result<Vec<Aside>> {
     let mut found = Vec::new();
     let mut directories = vec![PathBuf::from(CONFLICTS)];
@@ -246,7 +260,8 @@ fn conflicts(folder: &Path) -> anyhow::Result<Vec<Aside>> {
     Ok(found)
 }
 
-/// The kept versions of a path or, for a sidecar file that has none, of its database; the latest last.
+/// Returns the saved versions of a path, oldest first. A sidecar file without any gets its
+/// database's.
 fn versions_of(conflicts: &[Aside], path: &OsString) -> Vec<Aside> {
     let of = |path: &Path| conflicts.iter().filter(|it| it.path == path).cloned().collect();
     let own: Vec<Aside> = of(Path::new(path));
@@ -260,22 +275,22 @@ fn resolve(folder: &Path, path: &OsString, keep: Keep) -> anyhow::Result<()> {
     let mut versions = versions_of(&conflicts(folder)?, path);
     let shown = Path::new(path).display().to_string();
     let Some(latest) = versions.last() else {
-        let text = format!("there is no conflict over `{shown}`");
+        let text = format!("`{shown}` has no conflict");
         return Err(Failure::new(text).hint("`tow sync conflicts` lists them").into());
     };
-    let place = match keep {
+    let target = match keep {
         Keep::Mine => None,
         Keep::Theirs => Some(folder.join(&latest.path)),
-        Keep::Both => Some(beside(&folder.join(&latest.path))),
+        Keep::Both => Some(unused_sibling(&folder.join(&latest.path))),
     };
-    if let Some(place) = place {
+    if let Some(target) = target {
         let kept = folder.join(&latest.kept);
-        let is_database = !latest.is_link && database::check(folder, &kept, &place)?;
+        let is_database = !latest.is_link && database::check(folder, &kept, &target)?;
         let done = match is_database {
-            true => database::put(&kept, &place),
-            false => put(&kept, latest.is_link, &place),
+            true => database::restore(&kept, &target),
+            false => restore(&kept, latest.is_link, &target),
         };
-        done.with_context(|| format!("putting the sandbox's version at `{}`", place.display()))?;
+        done.with_context(|| format!("moving the sandbox's version to `{}`", target.display()))?;
         versions.pop();
     }
     for version in versions {
@@ -287,42 +302,42 @@ fn resolve(folder: &Path, path: &OsString, keep: Keep) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Puts a version that was kept aside in its place: it can be run if what was there could.
-fn put(kept: &Path, is_link: bool, place: &Path) -> io::Result<()> {
-    if let Some(parent) = place.parent() {
+/// Moves a saved version to `target`, preserving the permissions of the file that it replaces.
+fn restore(kept: &Path, is_link: bool, target: &Path) -> io::Result<()> {
+    if let Some(parent) = target.parent() {
         fs::create_dir_all(parent)?;
     }
     if !is_link {
-        if let Some(before) = place.symlink_metadata().ok().filter(fs::Metadata::is_file) {
+        if let Some(before) = target.symlink_metadata().ok().filter(fs::Metadata::is_file) {
             fs::set_permissions(kept, before.permissions())?;
         }
-        return fs::rename(kept, place);
+        return fs::rename(kept, target);
     }
     let target = OsString::from_vec(fs::read(kept)?);
     let link = kept.with_extension("new");
     let _ = fs::remove_file(&link);
     std::os::unix::fs::symlink(target, &link)?;
-    fs::rename(&link, place)?;
+    fs::rename(&link, target)?;
     fs::remove_file(kept)
 }
 
-/// The first free one of `PATH.sandbox`, `PATH.sandbox.2` and so on.
-fn beside(path: &Path) -> PathBuf {
+/// Returns the first unused name among `PATH.sandbox`, `PATH.sandbox.2` and so on.
+fn unused_sibling(path: &Path) -> PathBuf {
     let named = |end: &str| {
         let mut name = path.as_os_str().to_owned();
         name.push(end);
         PathBuf::from(name)
     };
-    let mut place = named(".sandbox");
+    let mut target = named(".sandbox");
     let mut number = 2;
-    while place.symlink_metadata().is_ok() || database::has_sidecars(&place) {
-        place = named(&format!(".sandbox.{number}"));
+    while target.symlink_metadata().is_ok() || database::has_sidecars(&target) {
+        target = named(&format!(".sandbox.{number}"));
         number += 1;
     }
-    place
+    target
 }
 
-fn say(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> anyhow::Result<()> {
+fn print_status(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> anyhow::Result<()> {
     for held in &synced.held {
         let path = human::printable(&String::from_utf8_lossy(&held.path));
         env.printer.answer(format!("held      {path}  ({})", held.reason))?;
@@ -333,42 +348,59 @@ fn say(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> anyhow::Res
     if synced.held.is_empty() && conflicts.is_empty() && sync::is_whole(synced) {
         env.printer.answer("both sides are the same")?;
     }
-    let told = |line: &&String| !line.starts_with("held: ") && !line.starts_with("conflict: ");
-    for line in synced.lines.iter().filter(told) {
+    let is_unreported =
+        |line: &&String| !line.starts_with("held: ") && !line.starts_with("conflict: ");
+    for line in synced.lines.iter().filter(is_unreported) {
         env.printer.warning(human::printable(line));
     }
     if !synced.ignored.is_empty() {
         env.printer.hint(human::printable(&synced.ignored));
     }
     if !synced.held.is_empty() {
-        env.printer.hint("`tow sync accept PATH` takes over what is held, once");
+        env.printer.hint("`tow sync accept PATH` accepts a held change, once");
     }
     if !conflicts.is_empty() {
-        env.printer.hint(TO_RESOLVE);
+        env.printer.hint(RESOLVE_HINT);
     }
     Ok(())
 }
 
-fn object(
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.sync/1")]
+struct SyncView<'a> {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    paused: bool,
+    held: Vec<HeldView<'a>>,
+    conflicts: Vec<ConflictView>,
+    notes: &'a [String],
+    why: &'a str,
+}
+
+#[derive(Serialize)]
+struct HeldView<'a> {
+    path: String,
+    reason: &'a str,
+}
+
+fn view<'a>(
     found: &v1::Sandbox,
-    synced: &v1::FolderSynced,
+    synced: &'a v1::FolderSynced,
     conflicts: &[Aside],
     paused: bool,
-) -> serde_json::Value {
+) -> SyncView<'a> {
     let held = synced
         .held
         .iter()
-        .map(|held| json!({ "path": objects::bytes(&held.path), "reason": held.reason }));
-    json!({
-        "schema": "towline.sync/1",
-        "sandbox": sandbox::name(found),
-        "sandbox_id": objects::id_text::<towline_proto::ids::SandboxId>(&found.id),
-        "paused": paused,
-        "held": held.collect::<Vec<_>>(),
-        "conflicts": conflicts.iter().map(conflict_object).collect::<Vec<_>>(),
-        "notes": synced.lines,
-        "why": synced.why,
-    })
+        .map(|held| HeldView { path: json::bytes(&held.path), reason: &held.reason });
+    SyncView {
+        sandbox: found.into(),
+        paused,
+        held: held.collect(),
+        conflicts: conflicts.iter().map(Into::into).collect(),
+        notes: &synced.lines,
+        why: &synced.why,
+    }
 }
 
 #[cfg(test)]
@@ -378,18 +410,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typed_paths_are_those_of_the_folder_or_refused() {
-        let below = |typed: &str| below(Path::new("/p"), Path::new("/p/src"), Path::new(typed));
-        assert_eq!(below("main.rs").unwrap(), "src/main.rs");
-        assert_eq!(below("../.envrc").unwrap(), ".envrc");
-        assert_eq!(below("/p/./a").unwrap(), "a");
+    fn path_arguments_must_be_inside_the_folder() {
+        let relative_path =
+            |typed: &str| relative_path(Path::new("/p"), Path::new("/p/src"), Path::new(typed));
+        assert_eq!(relative_path("main.rs").unwrap(), "src/main.rs");
+        assert_eq!(relative_path("../.envrc").unwrap(), ".envrc");
+        assert_eq!(relative_path("/p/./a").unwrap(), "a");
         for outside in ["../..", "/etc/passwd", "..", "/p"] {
-            assert!(below(outside).is_err(), "{outside}");
+            assert!(relative_path(outside).is_err(), "{outside}");
         }
     }
 
     #[test]
-    fn a_conflict_is_settled_for_either_side() {
+    fn a_conflict_is_resolved_for_either_side() {
         let folder = tempfile::tempdir().unwrap();
         let at = |path: &str| folder.path().join(path);
         fs::create_dir_all(at(".tow/conflicts/src")).unwrap();

@@ -1,9 +1,8 @@
-//! `tow ttl`: when a sandbox is stopped by itself. A timeout stops and never removes.
+//! `tow ttl`: shows or sets a sandbox's timeout, which stops the sandbox and never removes it.
 
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::human;
-use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -14,13 +13,14 @@ use crate::{parse, sandbox};
 /// Arguments of `tow ttl`.
 #[derive(Debug, Args)]
 pub struct TtlArgs {
-    /// Name or id of the sandbox
+    /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Stop it so long after now, and after each later start; `never` for no timeout
+    /// Stop the sandbox this long after now and after each later start; `never` disables the
+    /// timeout
     #[arg(value_name = "DURATION", value_parser = parse::timeout_s)]
     pub duration: Option<u64>,
-    /// Print the sandbox as an object
+    /// Print the sandbox as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -29,13 +29,7 @@ pub(super) async fn run(args: TtlArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut found = sandbox::find(&cluster, &args.name).await?;
     if let Some(ttl_s) = args.duration {
-        let (idempotency_key, id) = (new_key(), found.id.clone());
-        let request = v1::SetExpiryRequest { idempotency_key, id, ttl_s };
-        let call = |mut client: RpcClient| {
-            let request = request.clone();
-            async move { client.set_expiry(request).await }
-        };
-        found = cluster.call(call).await?;
+        found = cluster.set_ttl(&found, ttl_s).await?;
     }
     match env.printer.json() {
         true => env.printer.object(&json::sandbox(&found))?,

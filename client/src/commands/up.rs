@@ -1,4 +1,4 @@
-//! `tow up`: starts the embedded cluster, in front of the user or behind.
+//! `tow up`: starts the embedded cluster in the foreground or in the background.
 
 use clap::Args;
 
@@ -9,10 +9,10 @@ use crate::error::{Exit, Failure, Outcome};
 /// Arguments of `tow up`.
 #[derive(Debug, Args)]
 pub struct UpArgs {
-    /// Return when the cluster is ready and leave it running
+    /// Run the cluster in the background and return once it is ready
     #[arg(short, long)]
     pub detach: bool,
-    /// Be the background process of `--detach`.
+    /// Run as the background supervisor of `--detach`
     #[arg(long, hide = true)]
     pub supervise: bool,
 }
@@ -52,12 +52,13 @@ async fn foreground(layout: &Layout, env: &Env) -> Outcome {
     match ran {
         true => Ok(Exit::OK),
         false => Err(Failure::new("the embedded cluster is up already")
-            .hint("`tow status` says how it is, `tow down` stops it")
+            .hint("`tow status` shows its health, `tow down` stops it")
             .into()),
     }
 }
 
-/// The supervisor behind `--detach`: what happens to it before it is ready is told on stdout.
+/// Runs the supervisor for `--detach`. Until the cluster is ready, it reports to its parent on
+/// stdout.
 async fn background(layout: &Layout) -> Outcome {
     embedded::own_session()?;
     let reporter = Reporter { to_stdout: true };

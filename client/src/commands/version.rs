@@ -1,7 +1,7 @@
-//! `tow version`.
+//! `tow version`: prints the client's version.
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -9,15 +9,21 @@ use crate::error::{Exit, Outcome};
 /// Arguments of `tow version`.
 #[derive(Debug, Args)]
 pub struct VersionArgs {
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.version/1")]
+struct VersionView {
+    tow: &'static str,
 }
 
 pub(super) fn run(_: &VersionArgs, env: &Env) -> Outcome {
     let version = env!("CARGO_PKG_VERSION");
     match env.printer.json() {
-        true => env.printer.object(&json!({ "schema": "towline.version/1", "tow": version }))?,
+        true => env.printer.view(&VersionView { tow: version })?,
         false => env.printer.answer(format!("tow {version}"))?,
     }
     Ok(Exit::OK)

@@ -1,24 +1,24 @@
-//! `tow why`: what a sandbox is doing and why, what keeps it, and what its network policy blocked,
-//! by which rule and what would allow it. Of one that could not be created: what each node lacks.
+//! `tow why`: explains a sandbox's state, node, running commands, timeout and blocked connections,
+//! or why a new sandbox does not fit.
 //!
-//! What cannot be asked now (a stopped guest's commands, a silent node's feed) is said to be unknown,
-//! never left out as if there were none.
+//! Information that cannot be fetched, such as an unresponsive node's feed, is shown as unknown and
+//! never as empty.
 
-mod place;
+mod node_choice;
 mod placement;
 
 use std::time::Duration;
 
 use clap::Args;
 use prost::Message as _;
-use serde_json::{Value, json};
+use serde::Serialize;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, EgressDecision, Phase, stream_open::Kind};
-use towline_sdk::session::RpcClient;
+use towline_sdk::views::{EgressView, SandboxView};
 use towline_sdk::{feed, human};
 
-use super::run::named_or_here;
+use super::run::named_or_current;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -27,91 +27,88 @@ use crate::sandbox;
 use crate::spec::SpecArgs;
 use crate::tunnel::guest::{Guest, open_failed};
 
-/// Bound on asking the guest for its commands.
-const EXECS_MAX: Duration = Duration::from_secs(10);
-/// The newest blocked connections that a person is shown.
-const SHOWN_MAX: usize = 20;
+/// Timeout for listing the guest's commands.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of blocked connections in the text output, newest first.
+const MAX_BLOCKED_SHOWN: usize = 20;
 
 /// Arguments of `tow why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Name or id of the sandbox; this folder's when there is none
+    /// Name or ID of the sandbox [default: the current folder's]
     #[arg(value_name = "NAME")]
     pub sandbox: Option<String>,
-    /// Instead of a sandbox that exists: say node by node whether a new one would fit. Implied by the
-    /// flags that follow
+    /// Show for each node whether a new sandbox would fit. Implied by the flags that follow
     #[arg(long, conflicts_with = "sandbox")]
     pub placement: bool,
-    /// What the new one should be.
+    /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
 }
 
-/// What is known about one sandbox.
+/// The collected information on one sandbox.
 #[derive(Debug)]
 struct Why {
     sandbox: v1::Sandbox,
-    /// Where it is; `None` when the control plane could not say.
+    /// The sandbox's node; `None` if the control plane did not return it.
     node: Option<v1::Node>,
-    /// Running commands; `None` when the guest could not be asked.
+    /// Running commands; `None` if the guest did not respond.
     execs: Option<Vec<v1::ExecInfo>>,
-    /// What was blocked, newest last; `None` when the node could not be asked.
+    /// Blocked connections, newest last; `None` if the node did not respond.
     blocked: Option<Vec<(u64, EgressDecision)>>,
 }
 
 pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
-    let asks_for_new = args.spec != SpecArgs::default();
-    if args.placement || asks_for_new {
+    let has_spec_flags = args.spec != SpecArgs::default();
+    if args.placement || has_spec_flags {
         if args.sandbox.is_some() {
-            let text = "a sandbox that exists has its place: these flags are of a new one";
-            return Err(Failure::usage(text).hint("leave NAME or the other flags away").into());
+            let text = "these flags describe a new sandbox and cannot be combined with NAME";
+            return Err(Failure::usage(text).hint("omit NAME or the flags").into());
         }
         return placement::run(&args.spec, env).await;
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_here(&cluster, args.sandbox.as_deref()).await?;
+    let found = named_or_current(&cluster, args.sandbox.as_deref()).await?;
     let node = node_of(&cluster, &found).await;
     let guest = Guest::of(env, cluster, &found)?;
     let execs = async {
         if sandbox::phase(&found) != Phase::Running {
             return Some(Vec::new());
         }
-        let asked = tokio::time::timeout(EXECS_MAX, execs(&guest)).await;
-        asked.map_err(anyhow::Error::from).and_then(|asked| asked).map_err(logged).ok()
+        let listed = tokio::time::timeout(LIST_TIMEOUT, execs(&guest)).await;
+        listed.map_err(anyhow::Error::from).and_then(|listed| listed).map_err(logged).ok()
     };
     let entries = async { feed::read(&guest, 0).await.map_err(|error| logged(error.into())).ok() };
     let (execs, entries) = tokio::join!(execs, entries);
     let blocked = entries.map(|entries| events::blocked(&entries));
     let why = Why { sandbox: found, node, execs, blocked };
     match env.printer.json() {
-        true => env.printer.object(&object(&why))?,
+        true => env.printer.view(&view(&why))?,
         false => lines(&why).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     Ok(Exit::OK)
 }
 
 fn logged(error: anyhow::Error) -> anyhow::Error {
-    tracing::debug!(%error, "not known");
+    tracing::debug!(%error, "lookup failed");
     error
 }
 
 async fn node_of(cluster: &Cluster, found: &v1::Sandbox) -> Option<v1::Node> {
-    let call =
-        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-    let nodes = cluster.call(call).await.map_err(logged).ok()?.nodes;
+    let nodes = cluster.list_nodes().await.map_err(|error| logged(error.into())).ok()?;
     nodes.into_iter().find(|node| node.id == found.node_id)
 }
 
-/// The commands that run.
+/// Returns the running commands.
 async fn execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
     let all = all_execs(guest).await?;
     Ok(all.into_iter().filter(|exec| exec.exited.is_none()).collect())
 }
 
-/// The commands that the guest knows, in order of start.
+/// Returns all commands that the guest tracks, oldest first.
 pub(super) async fn all_execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
     let open = Kind::ExecList(v1::ExecListOpen {});
     let mut opened = guest.open(open).await.map_err(open_failed)?;
@@ -121,61 +118,101 @@ pub(super) async fn all_execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecI
     Ok(v1::ExecList::decode(frame.body)?.execs)
 }
 
-fn object(why: &Why) -> Value {
-    let sandbox = json::sandbox(&why.sandbox);
-    let spec = why.sandbox.spec.clone().unwrap_or_default();
-    let exec = |exec: &v1::ExecInfo| {
-        let argv: Vec<String> = exec.argv.iter().map(|word| json::bytes(word)).collect();
-        json!({
-            "id": json::id_text::<ExecId>(&exec.exec_id), "argv": argv, "pid": exec.pid,
-            "main": exec.main, "detached": exec.detached, "started_ms": exec.started_unix_ms,
-        })
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.why/1")]
+struct WhyView {
+    id: String,
+    name: String,
+    node: Option<node_choice::ChoiceView>,
+    phase: String,
+    desired: String,
+    reason: String,
+    desired_reason: String,
+    on_node_loss: &'static str,
+    since_ms: u64,
+    policy: String,
+    kept_by: LifetimeView,
+    blocked: Option<Vec<BlockedView>>,
+}
+
+#[derive(Serialize)]
+struct LifetimeView {
+    running: Option<Vec<ExecView>>,
+    expires_ms: Option<u64>,
+    remove_on_exit: bool,
+}
+
+#[derive(Serialize)]
+struct ExecView {
+    id: String,
+    argv: Vec<String>,
+    pid: u32,
+    main: bool,
+    detached: bool,
+    started_ms: u64,
+}
+
+#[derive(Serialize)]
+struct BlockedView {
+    #[serde(flatten)]
+    decision: EgressView,
+    unix_ms: u64,
+}
+
+fn view(why: &Why) -> WhyView {
+    let sandbox = SandboxView::from(&why.sandbox);
+    let exec = |exec: &v1::ExecInfo| ExecView {
+        id: json::id_text::<ExecId>(&exec.exec_id),
+        argv: exec.argv.iter().map(|word| json::bytes(word)).collect(),
+        pid: exec.pid,
+        main: exec.main,
+        detached: exec.detached,
+        started_ms: exec.started_unix_ms,
     };
-    let blocked = |(unix_ms, decision): &(u64, EgressDecision)| {
-        let mut object = events::decision(decision);
-        object["unix_ms"] = (*unix_ms).into();
-        object
+    let blocked = |(unix_ms, decision): &(u64, EgressDecision)| BlockedView {
+        decision: decision.into(),
+        unix_ms: *unix_ms,
     };
-    json!({
-        "schema": "towline.why/1",
-        "id": sandbox["id"],
-        "name": spec.name,
-        "node": why.node.as_ref().map(|node| place::object(node, &why.sandbox)),
-        "phase": sandbox["phase"],
-        "desired": sandbox["desired"],
-        "reason": sandbox["reason"],
-        "desired_reason": sandbox["desired_reason"],
-        "on_node_loss": sandbox["on_node_loss"],
-        "since_ms": why.sandbox.since_ms,
-        "policy": spec.policy,
-        "kept_by": {
-            "running": why.execs.as_ref().map(|all| all.iter().map(exec).collect::<Vec<_>>()),
-            "expires_ms": (why.sandbox.expires_ms != 0).then_some(why.sandbox.expires_ms),
-            "remove_on_exit": spec.remove_on_exit,
-        },
-        "blocked": why.blocked.as_ref().map(|all| all.iter().map(blocked).collect::<Vec<_>>()),
-    })
+    let kept_by = LifetimeView {
+        running: why.execs.as_ref().map(|all| all.iter().map(exec).collect()),
+        expires_ms: (sandbox.expires_ms != 0).then_some(sandbox.expires_ms),
+        remove_on_exit: why.sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_exit),
+    };
+    WhyView {
+        id: sandbox.id,
+        name: sandbox.name,
+        node: why.node.as_ref().map(|node| node_choice::view(node, &why.sandbox)),
+        phase: sandbox.phase,
+        desired: sandbox.desired,
+        reason: sandbox.reason,
+        desired_reason: sandbox.desired_reason,
+        on_node_loss: sandbox.on_node_loss,
+        since_ms: sandbox.since_ms,
+        policy: sandbox.policy,
+        kept_by,
+        blocked: why.blocked.as_ref().map(|all| all.iter().map(blocked).collect()),
+    }
 }
 
 fn lines(why: &Why) -> Vec<String> {
     let spec = why.sandbox.spec.clone().unwrap_or_default();
     let mut all = vec![state(&why.sandbox)];
-    all.extend(why.node.as_ref().map(|node| place::line(node, &why.sandbox)));
-    all.extend(kept(why, &spec));
+    all.extend(why.node.as_ref().map(|node| node_choice::line(node, &why.sandbox)));
+    all.extend(lifetime(why, &spec));
     all.push(match spec.policy.as_str() {
         "public" => {
-            "network policy `public`: the public internet, and what the node's operator allows"
+            "network policy `public`: the public internet, plus destinations allowed by the node's operator"
                 .into()
         }
-        "none" => "network policy `none`: nothing is reached".into(),
+        "none" => "network policy `none`: all outbound traffic is blocked".into(),
         other => format!("network policy `{}`", human::printable(other)),
     });
     match &why.blocked {
-        None => all.push("blocked connections: unknown, its node could not be asked".into()),
+        None => all.push("blocked connections: unknown, the node did not respond".into()),
         Some(blocked) if blocked.is_empty() => all.push("blocked connections: none".into()),
         Some(blocked) => {
-            all.push("blocked connections, the newest first:".into());
-            let newest = blocked.iter().rev().take(SHOWN_MAX);
+            all.push("blocked connections, newest first:".into());
+            let newest = blocked.iter().rev().take(MAX_BLOCKED_SHOWN);
             all.extend(newest.flat_map(|(unix_ms, decision)| blocked_lines(*unix_ms, decision)));
         }
     }
@@ -189,7 +226,7 @@ fn state(found: &v1::Sandbox) -> String {
         text.push_str(&format!(" for {}", human::age(found.since_ms)));
     }
     if phase != desired {
-        text.push_str(&format!(", wanted {desired}"));
+        text.push_str(&format!(", desired {desired}"));
     }
     match sandbox::reason(found) {
         reason if reason.is_empty() => text,
@@ -197,16 +234,16 @@ fn state(found: &v1::Sandbox) -> String {
     }
 }
 
-/// What keeps it there, and what will end it.
-fn kept(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
+/// Describes the running commands and the conditions that will stop or remove the sandbox.
+fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
     let mut all = Vec::new();
     match &why.execs {
-        None => all.push("running commands: unknown, the guest could not be asked".into()),
+        None => all.push("running commands: unknown, the guest did not respond".into()),
         Some(execs) if execs.is_empty() => {
             if sandbox::phase(&why.sandbox) == Phase::Running {
                 let name = sandbox::name(&why.sandbox);
                 all.push(format!(
-                    "no command runs in it; it stays until `tow stop {name}` or `tow rm {name}`"
+                    "no command is running; the sandbox runs until `tow stop {name}` or `tow rm {name}`"
                 ));
             }
         }
@@ -215,24 +252,25 @@ fn kept(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
     if why.sandbox.expires_ms != 0 {
         let name = sandbox::name(&why.sandbox);
         let left = human::until(why.sandbox.expires_ms);
-        all.push(format!("it is stopped {left}; `tow ttl {name} never` keeps it"));
+        all.push(format!("it will be stopped {left}; `tow ttl {name} never` disables the timeout"));
     }
     if !why.sandbox.desired_reason.is_empty() {
         all.push(human::printable(&why.sandbox.desired_reason));
     }
     if spec.on_node_loss() == v1::OnNodeLoss::Replace {
-        let what = "if its node is lost, it is started anew on another one, from its image";
+        let what = "if its node is lost, it is recreated from its image on another node";
         all.push(what.into());
     }
     if spec.remove_on_exit {
         all.push(
-            "`tow run --rm` made it, and removes it on exit unless it has unsynced changes".into(),
+            "`tow run --rm` created it, and removes it on exit unless it has unsynced changes"
+                .into(),
         );
     }
     all
 }
 
-/// A command that runs, as a person reads it.
+/// Formats a running command as one line.
 pub(super) fn exec_line(exec: &v1::ExecInfo) -> String {
     let argv: Vec<String> =
         exec.argv.iter().map(|word| human::printable(&json::bytes(word))).collect();
@@ -301,21 +339,21 @@ mod tests {
     }
 
     #[test]
-    fn a_person_reads_what_keeps_it_and_what_was_blocked() {
+    fn text_output() {
         insta::assert_snapshot!(lines(&why()).join("\n"));
     }
 
     #[test]
-    fn a_program_reads_the_same() {
-        insta::assert_json_snapshot!(object(&why()));
+    fn json_output() {
+        insta::assert_json_snapshot!(json::value(view(&why())));
     }
 
     #[test]
-    fn what_cannot_be_asked_is_unknown_and_not_nothing() {
+    fn unavailable_information_is_shown_as_unknown() {
         let why = Why { execs: None, blocked: None, ..why() };
         let text = lines(&why).join("\n");
         assert!(text.contains("running commands: unknown"), "{text}");
         assert!(text.contains("blocked connections: unknown"), "{text}");
-        assert!(object(&why)["blocked"].is_null());
+        assert!(view(&why).blocked.is_none());
     }
 }

@@ -1,63 +1,31 @@
-//! What happened to a sandbox, as lines for people and as objects for programs.
+//! Formatting of sandbox events as text and JSON.
 //!
-//! Texts come from a node and a guest's names are in them: shown without control characters.
+//! The strings come from a node and include names chosen by the guest, so control characters are
+//! replaced.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use towline_proto::v1::{self, EgressDecision, EgressProtocol, FeedEntry, feed_entry::What};
+use towline_sdk::human::{self, printable};
+use towline_sdk::views::{EgressView, EventView};
 
-use super::human::{self, printable};
 use super::json;
 
 /// Returns an entry as `tow events --json` and `tow logs --json` print it.
 pub fn entry(entry: &FeedEntry) -> Value {
-    let (kind, mut object) = match &entry.what {
-        Some(What::Egress(decision)) => ("egress", self::decision(decision)),
-        Some(What::Note(text)) => ("note", json!({ "text": text })),
-        None => ("unknown", json!({})),
-    };
-    object["schema"] = "towline.event/1".into();
-    object["kind"] = kind.into();
-    object["sequence"] = entry.sequence.into();
-    object["unix_ms"] = entry.unix_ms.into();
-    object
+    json::value(EventView::from(entry))
 }
 
-/// Returns a change that the control plane told.
+/// Returns the sandbox's latest phase change as an event.
 pub fn phase(sandbox: &v1::Sandbox) -> Value {
-    json!({
-        "schema": "towline.event/1",
-        "kind": "phase",
-        "unix_ms": sandbox.since_ms,
-        "phase": json::phase(sandbox),
-        "desired": json::desired(sandbox),
-        "reason": sandbox.observed.as_ref().map_or("", |observed| &observed.reason),
-    })
+    json::value(EventView::phase_change(sandbox))
 }
 
 /// Returns a decision of the network policy.
 pub fn decision(decision: &EgressDecision) -> Value {
-    json!({
-        "protocol": protocol(decision),
-        "target": decision.target,
-        "port": decision.port,
-        "address": decision.address,
-        "allowed": decision.allowed,
-        "rule": decision.rule,
-        "hint": decision.hint,
-        "count": decision.count,
-    })
+    json::value(EgressView::from(decision))
 }
 
-fn protocol(decision: &EgressDecision) -> &'static str {
-    match decision.protocol() {
-        EgressProtocol::Tcp => "tcp",
-        EgressProtocol::Udp => "udp",
-        // A name that was only asked for.
-        EgressProtocol::Unspecified => "lookup",
-    }
-}
-
-/// Returns `connect to mirror.example:443 (10.0.0.1)`.
+/// Describes the attempted operation, such as `connect to mirror.example:443 (10.0.0.1)`.
 pub fn what(decision: &EgressDecision) -> String {
     let target = match decision.target.contains(':') {
         true => format!("[{}]", printable(&decision.target)),
@@ -75,7 +43,7 @@ pub fn what(decision: &EgressDecision) -> String {
     format!("{verb} {target}:{}{address}", decision.port)
 }
 
-/// Returns one line for an entry; its time is the caller's to show.
+/// Formats an entry as one line, without its timestamp.
 pub fn line(entry: &FeedEntry) -> String {
     match &entry.what {
         Some(What::Egress(decision)) => {
@@ -84,7 +52,7 @@ pub fn line(entry: &FeedEntry) -> String {
             format!("{word}: {} by rule `{rule}`{}", what(decision), times(decision.count))
         }
         Some(What::Note(text)) => printable(text),
-        None => "something that this version of tow does not know".into(),
+        None => "unknown event from a newer version".into(),
     }
 }
 
@@ -92,7 +60,7 @@ fn times(count: u32) -> String {
     if count > 1 { format!(", {count} times") } else { String::new() }
 }
 
-/// What was blocked, each once with its count, in the order of the newest.
+/// Returns the blocked connections with duplicates merged, ordered by their latest occurrence.
 pub fn blocked(entries: &[FeedEntry]) -> Vec<(u64, EgressDecision)> {
     let mut all: Vec<(u64, EgressDecision)> = Vec::new();
     for entry in entries {
@@ -113,7 +81,7 @@ pub fn blocked(entries: &[FeedEntry]) -> Vec<(u64, EgressDecision)> {
     all
 }
 
-/// A line for each distinct connection that was blocked, with what would allow it.
+/// Formats each distinct blocked connection as a line, with a hint on allowing it.
 pub fn blocked_lines(entries: &[FeedEntry]) -> Vec<String> {
     let line = |(_, decision): &(u64, EgressDecision)| {
         let (rule, hint) = (printable(&decision.rule), printable(&decision.hint));
@@ -123,13 +91,13 @@ pub fn blocked_lines(entries: &[FeedEntry]) -> Vec<String> {
     blocked(entries).iter().map(line).collect()
 }
 
-/// Returns `14:03:07` of the day in UTC.
+/// Formats the time of day in UTC, such as `14:03:07Z`.
 pub fn clock(unix_ms: u64) -> String {
     let s = unix_ms / 1000 % 86_400;
     format!("{:02}:{:02}:{:02}Z", s / 3600, s / 60 % 60, s % 60)
 }
 
-/// Returns `5 s ago`.
+/// Formats a relative time, such as `5 s ago`.
 pub fn ago(unix_ms: u64) -> String {
     match human::age(unix_ms) {
         age if age.is_empty() => "at an unknown time".into(),
@@ -156,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_is_one_line_with_its_count_and_shows_no_control_characters() {
+    fn duplicates_are_merged_and_control_characters_replaced() {
         let entries = [
             blocked_entry(1, "10.0.0.1", 1),
             blocked_entry(2, "mirror.example", 1),
@@ -178,7 +146,7 @@ mod tests {
         );
     }
 
-    /// What programs read: a change here is a change of the contract.
+    /// The JSON format is a public interface: a changed snapshot is a breaking change.
     #[test]
     fn events_are_printed_as_reviewed() {
         let note = FeedEntry { sequence: 2, unix_ms: 5, what: Some(What::Note("running".into())) };

@@ -1,13 +1,13 @@
-//! One line on stderr that says what is being waited for, and for how long already.
+//! A spinner on stderr with the current operation and its elapsed time.
 //!
-//! Hidden unless a person watches; always gone before a command's own output begins.
+//! It appears only on a terminal, and is cleared before a command's own output begins.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use towline_sdk::{human, sandboxes, v1};
 
-/// A line of progress; dropping it removes it.
+/// A progress line. Dropping it clears the line.
 #[derive(Debug)]
 pub struct Progress(Option<ProgressBar>);
 
@@ -25,7 +25,7 @@ impl Progress {
         Self(Some(bar))
     }
 
-    /// Says what is being waited for now.
+    /// Replaces the message.
     pub fn set(&self, text: impl Into<String>) {
         if let Some(bar) = &self.0 {
             bar.set_message(text.into());

@@ -1,8 +1,8 @@
-//! What `tow doctor --fix` can mend by itself: the user's own folders, sockets, processes and
-//! certificate, and an embedded cluster that died.
+//! Automatic fixes for `tow doctor --fix`: the user's own directories, sockets, processes and
+//! certificate, and a crashed embedded cluster.
 //!
-//! It never becomes another user and removes nothing that holds somebody's work. Each fix may be
-//! made twice. Left to `doctor`: finding out what is wrong.
+//! Fixes are idempotent, never switch user and never delete user data. The parent module runs the
+//! checks.
 
 use std::fs;
 use std::io;
@@ -15,34 +15,34 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use crate::embedded::{self, Layout};
 use crate::output::Printer;
 
-/// Something that can be done about a failed check.
+/// A repair for a failed check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fix {
-    /// Give a folder of ours the mode that it must have.
+    /// Sets the mode of a directory that the user owns.
     Mode(PathBuf, u32),
-    /// Remove a socket that nobody listens on.
+    /// Removes a stale socket.
     Socket(PathBuf),
-    /// Start the embedded cluster, which died.
+    /// Restarts the crashed embedded cluster.
     Start,
-    /// Get a new certificate from the embedded cluster.
+    /// Gets a new certificate from the embedded cluster.
     Renew,
-    /// End VMs whose folder was removed.
-    End(Vec<i32>),
+    /// Kills VMs whose directory was removed.
+    Kill(Vec<i32>),
 }
 
 impl Fix {
-    /// What it would do, for people.
+    /// Describes the fix for the user.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Mode(path, mode) => format!("set the mode of `{}` to {mode:04o}", path.display()),
             Self::Socket(path) => format!("remove `{}`", path.display()),
             Self::Start => "start the embedded cluster".into(),
             Self::Renew => "get a new certificate from the embedded cluster".into(),
-            Self::End(pids) => format!("end the processes {pids:?}"),
+            Self::Kill(pids) => format!("kill the processes {pids:?}"),
         }
     }
 
-    /// Does it; says what was done.
+    /// Applies the fix and returns a description of the change.
     pub(super) async fn apply(&self, layout: &Layout, printer: &Printer) -> anyhow::Result<String> {
         match self {
             Self::Mode(path, mode) => {
@@ -54,7 +54,7 @@ impl Fix {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     Err(error).with_context(|| format!("could not remove `{}`", path.display()))
                 }
-                _ => Ok(format!("removed `{}`, which nobody listened on", path.display())),
+                _ => Ok(format!("removed the stale socket `{}`", path.display())),
             },
             Self::Start => {
                 embedded::ensure_started(layout, printer).await?;
@@ -64,19 +64,19 @@ impl Fix {
                 embedded::renew_user(layout).await?;
                 Ok("got a new certificate".into())
             }
-            Self::End(pids) => {
-                let strays = strays(layout);
-                let ended = pids.iter().filter(|pid| strays.contains(pid) && kill(**pid)).count();
-                Ok(format!("ended {ended} processes"))
+            Self::Kill(pids) => {
+                let orphans = orphans(layout);
+                let killed = pids.iter().filter(|pid| orphans.contains(pid) && kill(**pid)).count();
+                Ok(format!("killed {killed} processes"))
             }
         }
     }
 }
 
-/// A folder that we must be able to write to: what is wrong with it, and what would mend it.
+/// Checks that a directory is writable. On failure, returns the problem and a fix if there is one.
 pub(super) fn folder(path: &Path) -> Result<(), (String, Option<Fix>)> {
     let meta = match fs::metadata(path) {
-        // Whoever needs it makes it.
+        // A missing directory is created on first use.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err((format!("`{}`: {error}", path.display()), None)),
         Ok(meta) => meta,
@@ -95,17 +95,17 @@ pub(super) fn folder(path: &Path) -> Result<(), (String, Option<Fix>)> {
     }
     match tempfile::Builder::new().prefix(".tow-doctor-").tempfile_in(path) {
         Ok(_) => Ok(()),
-        Err(error) => Err((format!("`{}` cannot be written to: {error}", path.display()), None)),
+        Err(error) => Err((format!("`{}` is not writable: {error}", path.display()), None)),
     }
 }
 
-/// VMs of this embedded node whose folder is gone: nobody else will end them while no node agent
-/// is started.
-pub(super) fn strays(layout: &Layout) -> Vec<i32> {
+/// Returns the embedded node's VMs whose directory was removed. Only a running node agent would
+/// otherwise kill them.
+pub(super) fn orphans(layout: &Layout) -> Vec<i32> {
     let sandboxes = layout.node().join("sandboxes");
     let parent = fs::canonicalize(&layout.data).unwrap_or_else(|_| layout.data.clone());
     let real = parent.join("node/sandboxes");
-    let is_stray = |pid: &i32| {
+    let is_orphan = |pid: &i32| {
         let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();
         let program =
             link("exe").and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
@@ -115,7 +115,7 @@ pub(super) fn strays(layout: &Layout) -> Vec<i32> {
         vmm && gone.is_some_and(|dir| dir.starts_with(&real) || dir.starts_with(&sandboxes))
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_stray).collect()
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_orphan).collect()
 }
 
 fn kill(pid: i32) -> bool {
@@ -128,10 +128,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_lost_its_rights_is_mended() {
+    fn a_directory_without_write_permission_is_fixed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cache");
-        assert_eq!(folder(&path), Ok(()), "what is missing is made when needed");
+        assert_eq!(folder(&path), Ok(()), "a missing directory is created on first use");
         fs::create_dir(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o500)).unwrap();
         let (_, fix) = folder(&path).unwrap_err();

@@ -32,7 +32,7 @@ pub(in crate::commands) async fn report(guest: &Guest<'_>, ended: &Ended, env: &
     }
 }
 
-/// Why the cluster is stopping or moving the sandbox now.
+/// Returns the reason why the cluster is currently stopping or rescheduling the sandbox.
 fn stop_reason(record: &v1::Sandbox) -> Option<&str> {
     let observed = record.observed.as_ref()?;
     let reason = match (record.desired(), observed.phase()) {
@@ -41,7 +41,7 @@ fn stop_reason(record: &v1::Sandbox) -> Option<&str> {
         | (Desired::Running, Phase::Placed | Phase::Preparing | Phase::Booting) => {
             &record.desired_reason
         }
-        // Still on the node that it leaves.
+        // Still on the node that is being vacated.
         (Desired::Running, Phase::Stopping) => &observed.reason,
         (Desired::Running, Phase::Running) if observed.generation < record.generation => {
             &observed.reason

@@ -1,4 +1,4 @@
-//! `tow image export`: an image of the cluster as an archive or a folder, for other tools.
+//! `tow image export`: writes an image as an archive or an OCI layout for other tools.
 
 use std::path::{Path, PathBuf};
 
@@ -15,16 +15,16 @@ use crate::output::json;
 /// Arguments of `tow image export`.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// The image
+    /// Name or digest of the image
     pub name: String,
-    /// A name that ends in .tar for an archive, - for the same on stdout, else a new folder
+    /// Output: a path ending in .tar for an archive, - for stdout, otherwise a new directory
     pub path: PathBuf,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
 
-/// Writes an image that is in the cluster; returns the archive's bytes.
+/// Exports an image and returns the size of the archive.
 pub(in crate::commands) async fn write(
     cluster: &Cluster,
     image: &v1::Image,
@@ -33,7 +33,7 @@ pub(in crate::commands) async fn write(
 ) -> anyhow::Result<u64> {
     let progress = env.printer.progress(format!("exporting {}", image.name));
     let show = |step: &_| progress.set(super::describe("exporting", &image.name, step));
-    super::where_it_is(cluster, env, async |guest| {
+    super::on_node_with_image(cluster, env, async |guest| {
         Ok(export::run(guest, &image.digest, &image.name, to, &show).await?)
     })
     .await
@@ -41,8 +41,8 @@ pub(in crate::commands) async fn write(
 
 pub(super) async fn run(args: ExportArgs, env: &Env) -> Outcome {
     if args.json && args.path == Path::new("-") {
-        let failure = Failure::usage("the archive and an object cannot both go to stdout");
-        return Err(failure.hint("name a file, or leave out --json").into());
+        let failure = Failure::usage("cannot write both the archive and JSON to stdout");
+        return Err(failure.hint("specify a file, or omit --json").into());
     }
     let to = Destination::at(&args.path)?;
     let (cluster, images) = super::list(env).await?;

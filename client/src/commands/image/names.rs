@@ -3,27 +3,23 @@
 //! Only operators change shared names. The owner of an embedded cluster is enrolled as a user and is its
 //! operator over the admin socket, so these calls use that socket there.
 
-use tonic::{Response, Status};
 use towline_proto::v1;
-use towline_rpc::status::RpcError;
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::human;
-use towline_sdk::session::{RpcClient, new_key};
 
 use crate::cluster::Cluster;
 use crate::env::Env;
-use crate::error::Failure;
-use crate::operator::{Operator, OperatorArgs};
+use crate::operator;
 
-/// The images that the caller's project can use, or every image.
+/// Lists the images that the caller's project can use, or those of all projects.
 pub(in crate::commands) async fn list(
     cluster: &Cluster,
     all_projects: bool,
-    env: &Env,
 ) -> anyhow::Result<Vec<v1::Image>> {
-    let request = v1::ListImagesRequest { all_projects };
-    let list = |mut client: RpcClient| async move { client.list_images(request).await };
-    Ok(call(cluster, all_projects, env, list).await?.images)
+    match all_projects {
+        true => Ok(operator::admin(cluster).await?.list_images().await?),
+        false => Ok(cluster.list_images().await?),
+    }
 }
 
 /// Points a name at an image: in the caller's project, or for all projects if `shared`.
@@ -33,21 +29,14 @@ pub(in crate::commands) async fn put(
     imported: &v1::ImageImported,
     env: &Env,
 ) -> anyhow::Result<v1::Image> {
-    let visible = list(cluster, false, env).await?.into_iter().find(|image| image.name == name);
+    let visible = cluster.list_images().await?.into_iter().find(|image| image.name == name);
     // The owner of an embedded cluster updates a shared name in place, as every operator does.
     let embedded = cluster.context() == EMBEDDED;
     let updates_shared = embedded && visible.as_ref().is_some_and(is_shared);
-    let (digest, bytes) = (imported.digest.clone(), imported.bytes);
-    let request = v1::PutImageRequest {
-        idempotency_key: new_key(),
-        image: Some(v1::Image { name: name.to_owned(), digest, bytes, ..Default::default() }),
-        shared: shared || updates_shared,
+    let image = match shared || updates_shared {
+        true => operator::admin(cluster).await?.share_image(name, imported).await?,
+        false => cluster.tag_image(name, imported).await?,
     };
-    let put = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.put_image(request).await }
-    };
-    let image = call(cluster, request.shared, env, put).await?;
     if is_shared(&image) && !shared && !embedded {
         env.printer.warning(format!("{name} is a shared name: every project can use this image"));
     }
@@ -59,41 +48,32 @@ pub(in crate::commands) async fn put(
     Ok(image)
 }
 
-/// Removes exactly this name, and never one that it shadows. `any_project`: it may be another project's.
+/// Removes exactly this name, never one that it shadows. With `any_project`, the name may belong to
+/// another project.
 pub(in crate::commands) async fn delete(
     cluster: &Cluster,
     image: &v1::Image,
     any_project: bool,
-    env: &Env,
 ) -> anyhow::Result<()> {
-    let request = v1::DeleteImageRequest {
-        idempotency_key: new_key(),
-        name: image.name.clone(),
-        project: Some(image.project.clone()),
-    };
-    let delete = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.delete_image(request).await }
-    };
-    call(cluster, any_project || is_shared(image), env, delete).await.map(drop)
+    match any_project || is_shared(image) {
+        true => Ok(operator::admin(cluster).await?.delete_image(image).await?),
+        false => Ok(cluster.delete_image(image).await?),
+    }
 }
 
-/// The names that `tow prune` considers. Shared ones are included only for an operator with `all_projects`, or in an
-/// embedded cluster with a single project, where they are the owner's.
+/// Returns the names that `tow prune` considers. Shared names are included only for an operator
+/// with `all_projects`, or in an embedded cluster with a single project, where they are the
+/// owner's.
 pub(in crate::commands) async fn prunable(
     cluster: &Cluster,
     all_projects: bool,
-    env: &Env,
 ) -> anyhow::Result<Vec<v1::Image>> {
-    let projects = |mut client: RpcClient| async move {
-        client.list_projects(v1::ListProjectsRequest {}).await
-    };
     let all = if cluster.context() == EMBEDDED {
-        all_projects || call(cluster, true, env, projects).await?.projects.len() == 1
+        all_projects || operator::admin(cluster).await?.list_projects().await?.len() == 1
     } else {
         all_projects && cluster.is_operator()
     };
-    let mut images = list(cluster, all, env).await?;
+    let mut images = list(cluster, all).await?;
     images.retain(|image| all || !is_shared(image));
     Ok(images)
 }
@@ -102,26 +82,7 @@ pub(super) fn is_shared(image: &v1::Image) -> bool {
     image.project.is_empty()
 }
 
-/// The owner of a name, for tables and previews.
+/// Formats the owner of a name for tables and previews.
 pub(in crate::commands) fn owner(image: &v1::Image) -> String {
     if is_shared(image) { "(shared)".to_owned() } else { human::printable(&image.project) }
-}
-
-async fn call<T, F, Fut>(
-    cluster: &Cluster,
-    needs_operator: bool,
-    env: &Env,
-    call: F,
-) -> anyhow::Result<T>
-where
-    F: FnMut(RpcClient) -> Fut,
-    Fut: Future<Output = Result<Response<T>, Status>>,
-{
-    if needs_operator && cluster.context() == EMBEDDED {
-        return Operator::open(env, &OperatorArgs { admin_socket: None }).await?.call(call).await;
-    }
-    cluster.try_call(call).await.map_err(|error| match error {
-        RpcError::Unauthenticated(reason) if needs_operator => Failure::new(reason).into(),
-        error => cluster.explain(error),
-    })
 }

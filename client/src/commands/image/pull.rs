@@ -1,7 +1,7 @@
-//! `tow image pull`, and the same before a sandbox is made of an image that nobody brought in yet.
+//! `tow image pull`, and the implicit pull when a new sandbox's image is missing.
 //!
-//! The name that was typed is the name that the project gets; pulling again moves it to what the
-//! registry has by then. Sandboxes keep the image that they were made with.
+//! The reference becomes the image's name in the project. Pulling again points it at the registry's
+//! current version. Existing sandboxes keep their image.
 
 use clap::Args;
 use oci_spec::distribution::Reference;
@@ -18,16 +18,16 @@ use crate::tunnel::guest::Guest;
 /// Arguments of `tow image pull`.
 #[derive(Debug, Args)]
 pub struct PullArgs {
-    /// The image, for example debian:12 or ghcr.io/owner/name@sha256:…
+    /// Image reference, for example debian:12 or ghcr.io/owner/name@sha256:…
     #[arg(value_name = "REF")]
     pub name: String,
-    /// Allow plain HTTP, which anybody on the way can read and change
+    /// Allow plain HTTP, which is neither encrypted nor authenticated
     #[arg(long)]
     pub insecure: bool,
     /// Publish the name to all projects (operators only)
     #[arg(long)]
     pub shared: bool,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -45,7 +45,7 @@ pub(super) async fn run(args: PullArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// The image that a sandbox's spec names, unless it is the machine's own system.
+/// Returns the spec's OCI reference, or `None` for the local image.
 fn named(spec: &v1::SandboxSpec) -> Option<&str> {
     match spec.image.as_ref()?.source.as_ref()? {
         Source::Oci(name) => Some(name),
@@ -53,7 +53,7 @@ fn named(spec: &v1::SandboxSpec) -> Option<&str> {
     }
 }
 
-/// Whether a spec's image could be one to pull.
+/// Returns whether the spec's image could need a pull.
 pub(in crate::commands) fn may_need(spec: &v1::SandboxSpec) -> bool {
     named(spec).is_some()
 }
@@ -65,15 +65,15 @@ pub(in crate::commands) async fn ensure(
     env: &Env,
 ) -> anyhow::Result<()> {
     let Some(name) = named(spec) else { return Ok(()) };
-    let known = names::list(cluster, false, env).await?;
+    let known = names::list(cluster, false).await?;
     let latest = format!("{name}:latest");
     let is_known =
         |image: &v1::Image| image.name == name || image.name == latest || image.digest == name;
-    // A bare digest says nothing of where it could come from: the control plane has its words.
+    // A bare digest names no registry. The control plane reports it as missing.
     if known.iter().any(is_known) || name.starts_with("sha256:") {
         return Ok(());
     }
-    env.printer.hint(format!("no image {name} here yet, pulling it"));
+    env.printer.hint(format!("image {name} not found in the cluster; pulling it"));
     let imported = fetch(name, false, cluster.context(), env).await?;
     names::put(cluster, (name, false), &imported, env).await?;
     Ok(())
@@ -94,7 +94,7 @@ async fn fetch(
     Ok(towline_sdk::images::pull(&guest, open, &show).await?)
 }
 
-/// What was typed, as docker reads it.
+/// Parses an image reference as Docker does.
 pub(super) fn reference(name: &str) -> anyhow::Result<Reference> {
     name.parse().map_err(|error| {
         Failure::usage(format!("`{name}` is not an image reference: {error}"))
@@ -103,7 +103,7 @@ pub(super) fn reference(name: &str) -> anyhow::Result<Reference> {
     })
 }
 
-/// This user's login to an image's registry; what of it cannot be read is said.
+/// Returns the user's credentials for the image's registry, and warns about unreadable ones.
 pub(in crate::commands) async fn login(
     reference: &Reference,
     env: &Env,

@@ -1,7 +1,7 @@
-//! `tow image push`: an image of the cluster to a registry.
+//! `tow image push`: uploads an image to a registry.
 //!
-//! The node sends it; the login is this user's, as for a pull. Layers that came from the same
-//! registry need not be sent: it is told where it has them.
+//! A node sends the image with this user's credentials. Layers that came from the same registry are
+//! mounted across repositories instead of uploaded.
 
 use clap::Args;
 use oci_spec::distribution::Reference;
@@ -14,20 +14,20 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 
-/// Names that a registry is told as places where it may have layers.
-const MOUNT_FROM_MAX: usize = 8;
+/// Maximum number of repositories offered as sources for cross-repository mounts.
+const MAX_MOUNT_SOURCES: usize = 8;
 
 /// Arguments of `tow image push`.
 #[derive(Debug, Args)]
 pub struct PushArgs {
-    /// The image
+    /// Name or digest of the image
     pub name: String,
-    /// Where it goes, for example ghcr.io/owner/name:tag; the image's own name unless given
+    /// Target reference, for example ghcr.io/owner/name:tag [default: the image's name]
     pub target: Option<String>,
-    /// Allow plain HTTP, which anybody on the way can read and change
+    /// Allow plain HTTP, which is neither encrypted nor authenticated
     #[arg(long)]
     pub insecure: bool,
-    /// Print an object
+    /// Print JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -42,12 +42,12 @@ pub(super) async fn run(args: PushArgs, env: &Env) -> Outcome {
         env.printer.object(&json::image_pushed(&image.name, &pushed))?;
     } else {
         env.printer.answer(human::printable(&pushed.digest))?;
-        env.printer.hint(said(&pushed));
+        env.printer.hint(summary(&pushed));
     }
     Ok(Exit::OK)
 }
 
-/// Sends an image that is in the cluster, among these.
+/// Pushes `image`. The other `images` are candidates for cross-repository mounts.
 pub(in crate::commands) async fn send(
     cluster: &Cluster,
     (image, images): (&v1::Image, &[v1::Image]),
@@ -65,23 +65,23 @@ pub(in crate::commands) async fn send(
     };
     let progress = env.printer.progress(format!("pushing {target}"));
     let show = |step: &_| progress.set(super::describe("pushing", target, step));
-    super::where_it_is(cluster, env, async |guest| {
+    super::on_node_with_image(cluster, env, async |guest| {
         Ok(towline_sdk::images::push(guest, open.clone(), &show).await?)
     })
     .await
 }
 
-pub(in crate::commands) fn said(pushed: &v1::ImagePushed) -> String {
-    let (there, mounted) = (pushed.blobs_there, pushed.blobs_mounted);
+pub(in crate::commands) fn summary(pushed: &v1::ImagePushed) -> String {
+    let (present, mounted) = (pushed.blobs_there, pushed.blobs_mounted);
     let sent = human::bytes(pushed.bytes_sent);
     let reference = human::printable(&pushed.reference);
     format!(
-        "pushed {reference}: {} parts sent ({sent}), {there} there already, {mounted} taken over",
+        "pushed {reference}: {} blobs uploaded ({sent}), {present} already present, {mounted} mounted",
         pushed.blobs_sent
     )
 }
 
-/// Where an image goes.
+/// Parses the target of a push.
 pub(in crate::commands) fn destination(target: &str) -> anyhow::Result<Reference> {
     if target.starts_with("sha256:") {
         let failure = Failure::usage("an image that is named by its digest needs a TARGET");
@@ -90,7 +90,7 @@ pub(in crate::commands) fn destination(target: &str) -> anyhow::Result<Reference
     pull::reference(target)
 }
 
-/// Images of the same registry, those that are the same image first.
+/// Returns the names in other repositories of the same registry, those with the same digest first.
 fn mount_from(to: &Reference, image: &v1::Image, images: &[v1::Image]) -> Vec<String> {
     let is_near = |other: &&v1::Image| {
         other.name.parse::<Reference>().is_ok_and(|other| {
@@ -99,7 +99,7 @@ fn mount_from(to: &Reference, image: &v1::Image, images: &[v1::Image]) -> Vec<St
     };
     let mut near: Vec<_> = images.iter().filter(is_near).collect();
     near.sort_by_key(|other| other.digest != image.digest);
-    near.into_iter().take(MOUNT_FROM_MAX).map(|other| other.name.clone()).collect()
+    near.into_iter().take(MAX_MOUNT_SOURCES).map(|other| other.name.clone()).collect()
 }
 
 #[cfg(test)]
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layers_are_taken_over_within_one_registry_only() {
+    fn layers_are_mounted_within_one_registry_only() {
         let image = |name: &str, digest: &str| v1::Image {
             name: name.into(),
             digest: digest.into(),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_no_destination() {
+    fn a_digest_is_not_a_valid_target() {
         let error = destination(&format!("sha256:{}", "a".repeat(64))).unwrap_err();
         assert!(error.to_string().contains("needs a TARGET"), "{error}");
     }

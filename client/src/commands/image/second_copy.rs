@@ -1,7 +1,8 @@
-//! Waits until a second node has an image, so that it survives the loss of the node that made it.
+//! Waits until a second node has an image, so that it survives the loss of the node that created
+//! it.
 //!
-//! The control plane assigns each named image to two nodes, which fetch it in the background. Only those nodes
-//! know when they have it, so they are asked.
+//! The control plane assigns each named image to two nodes, which fetch it in the background. Only
+//! those nodes know when the copy is complete, so this module polls them.
 
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use tokio::time::{sleep, timeout};
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::images::export;
-use towline_sdk::session::RpcClient;
 
 use super::names;
 use crate::cluster::Cluster;
@@ -17,17 +17,17 @@ use crate::env::Env;
 use crate::error::Failure;
 use crate::tunnel::guest::Guest;
 
-/// Bound on the whole wait.
+/// Timeout for the whole wait.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
-/// Bound on one node's answer.
+/// Timeout for one node's response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Consecutive rounds without any node's answer after which the wait ends.
+/// Consecutive rounds without a response from any node after which the wait fails.
 const FAILED_ROUNDS_MAX: u32 = 3;
-/// Nodes that are asked when the control plane does not name the holders.
+/// Maximum number of nodes to probe when the control plane does not list the holders.
 const CANDIDATES_MAX: usize = 16;
 
-/// How the wait ended.
+/// The outcome of the wait.
 #[derive(Debug)]
 pub(in crate::commands) enum SecondCopy {
     /// Another node has the whole image.
@@ -38,7 +38,7 @@ pub(in crate::commands) enum SecondCopy {
     Unconfirmed(anyhow::Error),
 }
 
-/// Waits for a copy of the image on another node than `source`.
+/// Waits for a copy of the image on a node other than `source`.
 pub(in crate::commands) async fn wait(
     cluster: &Cluster,
     image: &v1::Image,
@@ -62,11 +62,9 @@ async fn poll(
     let progress = env.printer.progress(format!("copying {} to a second node", image.name));
     let mut failed_rounds = 0;
     loop {
-        // Asked anew in each round: nodes fail, and the image is then assigned to others.
-        let call =
-            |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-        let nodes = cluster.call(call).await?.nodes;
-        let listed = names::list(cluster, false, env).await?;
+        // Refresh in each round: when a node fails, the image is assigned to another.
+        let nodes = cluster.list_nodes().await?;
+        let listed = names::list(cluster, false).await?;
         let listed = listed.into_iter().find(|other| other.digest == image.digest);
         let holders = listed.map(|image| image.holders).unwrap_or_default();
         let candidates = candidates(&nodes, &holders, source);
@@ -79,7 +77,7 @@ async fn poll(
                 Ok(Ok(true)) => return Ok(SecondCopy::Confirmed),
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => {
-                    errors.push(anyhow::Error::from(error).context(format!("asking node {name}")));
+                    errors.push(anyhow::Error::from(error).context(format!("probing node {name}")));
                 }
                 Err(_) => errors.push(Failure::new(format!("node {name} does not answer")).into()),
             }
@@ -93,7 +91,8 @@ async fn poll(
     }
 }
 
-/// The ready nodes, other than `source`, that are to fetch the image. An older control plane names no holders.
+/// Returns the ready nodes, other than `source`, that should fetch the image. An older control
+/// plane lists no holders.
 fn candidates<'a>(nodes: &'a [v1::Node], holders: &[Vec<u8>], source: &[u8]) -> Vec<&'a v1::Node> {
     let others = nodes.iter().filter(|node| node.id != source && !node.embedded);
     let ready = others.filter(|node| node.state() == v1::NodeState::Ready);

@@ -1,80 +1,83 @@
-//! `tow node drain`: empties nodes, and shows how far that is.
+//! `tow node drain`: starts a drain and shows its progress.
 //!
-//! The control plane does the work, whether anybody watches or not. What may be started anew elsewhere
-//! moves, a few at a time; all else is waited for, by name.
+//! The control plane drains the nodes even if the client disconnects. It reschedules replaceable
+//! sandboxes a few at a time and waits for the others to stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use towline_proto::v1;
-use towline_sdk::human;
-use towline_sdk::session::{RpcClient, new_key};
+use towline_sdk::admin::DrainOptions;
+use towline_sdk::{Admin, human};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::operator::{Operator, OperatorArgs};
+use crate::operator::OperatorArgs;
 use crate::output::json as output;
 use crate::{parse, sandbox};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(500);
-/// Sandboxes that are named.
-const NAMED_MAX: usize = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of sandboxes named in a message.
+const MAX_LISTED: usize = 5;
 
 /// Arguments of `tow node drain`.
 #[derive(Debug, Args)]
 pub struct NodeDrainArgs {
-    /// The nodes, as `tow node ls` names them
+    /// Node names, as shown by `tow node ls`
     #[arg(value_name = "NAME", required_unless_present = "pool", conflicts_with = "pool")]
     pub names: Vec<String>,
-    /// All nodes that are in this pool now
+    /// Drain all nodes that are currently in this pool
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,
-    /// Most sandboxes that are on their way to other nodes at once
+    /// Maximum number of sandboxes to reschedule concurrently
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub at_once: u32,
-    /// Stop what cannot move after so long, for example 1h; without it, its end is waited for
+    /// Stop sandboxes that cannot be rescheduled after this time, for example 1h [default: wait for
+    /// them]
     #[arg(long, value_name = "D", value_parser = parse::timeout_s)]
     pub stop_after: Option<u64>,
-    /// Say what would move and what would be waited for, and change nothing
+    /// Show which sandboxes would be rescheduled or waited for, without draining
     #[arg(long, conflicts_with_all = ["detach", "stop_after"])]
     pub dry_run: bool,
-    /// Return at once; `tow node ls` shows how far it is
+    /// Return immediately; `tow node ls` shows the progress
     #[arg(long)]
     pub detach: bool,
-    /// Print an object per node, once it is drained
+    /// Print one JSON object per node once it is drained
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     operator: OperatorArgs,
 }
 
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.drain_plan/1")]
+struct PlanView<'a> {
+    name: &'a str,
+    moves: usize,
+    waits_for: &'a [String],
+}
+
 pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
+    let admin = args.operator.connect(env).await?;
     if args.dry_run {
-        return tell(&operator, &args, env).await;
+        return dry_run(&admin, &args, env).await;
     }
-    let request = v1::DrainNodesRequest {
-        idempotency_key: new_key(),
+    let options = DrainOptions {
         names: args.names.clone(),
-        pool: args.pool.clone().unwrap_or_default(),
+        pool: args.pool.clone(),
         at_once: args.at_once,
-        stop_after_s: args.stop_after.unwrap_or(0),
+        stop_after_s: args.stop_after,
     };
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.drain_nodes(request).await }
-    };
-    operator.call(call).await?;
-    let mut nodes = nodes(&operator, |node| match &args.pool {
+    admin.drain_nodes(options).await?;
+    let mut nodes = nodes(&admin, |node| match &args.pool {
         Some(pool) => node.pool == *pool && node.drain.is_some(),
         None => args.names.contains(&node.name),
     })
     .await?;
     if !args.detach {
-        nodes = until_drained(&operator, &nodes, &args, env).await?;
+        nodes = until_drained(&admin, &nodes, &args, env).await?;
     }
     if args.json {
         nodes.iter().try_for_each(|node| env.printer.object(&output::node(node)))?;
@@ -82,9 +85,9 @@ pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Says what a drain would do now.
-async fn tell(operator: &Operator, args: &NodeDrainArgs, env: &Env) -> Outcome {
-    let nodes = nodes(operator, |node| match &args.pool {
+/// Prints the plan of a drain without starting it.
+async fn dry_run(admin: &Admin, args: &NodeDrainArgs, env: &Env) -> Outcome {
+    let nodes = nodes(admin, |node| match &args.pool {
         Some(pool) => node.pool == *pool,
         None => args.names.contains(&node.name),
     })
@@ -94,13 +97,11 @@ async fn tell(operator: &Operator, args: &NodeDrainArgs, env: &Env) -> Outcome {
         let text = format!("there is no node `{}`", human::printable(name));
         return Err(Failure::new(text).hint("`tow node ls` lists them").into());
     }
-    let mut there = there(operator, &nodes.iter().collect::<Vec<_>>()).await?;
+    let mut by_node = evictions(admin, &nodes.iter().collect::<Vec<_>>()).await?;
     for node in &nodes {
-        let Leaving { moving, staying } = there.remove(&node.id).unwrap_or_default();
+        let Evictions { moving, staying } = by_node.remove(&node.id).unwrap_or_default();
         if args.json {
-            env.printer.object(&json!({
-                "schema": "towline.drain_plan/1", "name": node.name, "moves": moving, "waits_for": staying,
-            }))?;
+            env.printer.view(&PlanView { name: &node.name, moves: moving, waits_for: &staying })?;
             continue;
         }
         let waits = match staying.as_slice() {
@@ -114,17 +115,17 @@ async fn tell(operator: &Operator, args: &NodeDrainArgs, env: &Env) -> Outcome {
 }
 
 async fn until_drained(
-    operator: &Operator,
+    admin: &Admin,
     which: &[v1::Node],
     args: &NodeDrainArgs,
     env: &Env,
 ) -> anyhow::Result<Vec<v1::Node>> {
     let progress = env.printer.progress("draining");
-    let mut told = false;
-    // One may be in service again while others are still drained.
+    let mut notified = false;
+    // A node may be uncordoned again while others are still draining.
     let mut drained = BTreeSet::new();
     loop {
-        let nodes = nodes(operator, |node| which.iter().any(|it| it.id == node.id)).await?;
+        let nodes = nodes(admin, |node| which.iter().any(|it| it.id == node.id)).await?;
         drained
             .extend(nodes.iter().filter(|node| output::is_drained(node)).map(|it| it.id.clone()));
         let left: Vec<_> = nodes.iter().filter(|node| !drained.contains(&node.id)).collect();
@@ -133,77 +134,63 @@ async fn until_drained(
         }
         if left.iter().all(|node| node.drain.is_none()) {
             let names = left.iter().map(|node| human::printable(&node.name)).collect::<Vec<_>>();
-            let text =
-                format!("taken into service again before it was empty: {}", names.join(", "));
-            return Err(Failure::new(text).hint("`tow node drain` begins anew").into());
+            let text = format!("uncordoned before the drain finished: {}", names.join(", "));
+            return Err(Failure::new(text).hint("`tow node drain` restarts the drain").into());
         }
-        let there = there(operator, &left).await?;
-        let moving: usize = there.values().map(|leaving| leaving.moving).sum();
+        let by_node = evictions(admin, &left).await?;
+        let moving: usize = by_node.values().map(|evictions| evictions.moving).sum();
         let staying: Vec<String> =
-            there.into_values().flat_map(|leaving| leaving.staying).collect();
-        progress.set(format!("draining: {moving} to move, {} to end", staying.len()));
-        if !told && moving == 0 && !staying.is_empty() {
-            told = true;
-            let names = staying.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-            let more = staying.len().saturating_sub(NAMED_MAX);
+            by_node.into_values().flat_map(|evictions| evictions.staying).collect();
+        progress.set(format!("draining: {moving} to move, {} to stop", staying.len()));
+        if !notified && moving == 0 && !staying.is_empty() {
+            notified = true;
+            let names = staying.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
+            let more = staying.len().saturating_sub(MAX_LISTED);
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            env.printer.notice(format!("cannot move, and are waited for: {names}{more}"));
+            env.printer
+                .notice(format!("waiting for sandboxes that cannot be rescheduled: {names}{more}"));
             if args.stop_after.is_none() {
-                env.printer.hint("`--stop-after 1h` stops them then; Ctrl-C ends only the waiting");
+                env.printer.hint(
+                    "`--stop-after 1h` stops them after an hour; Ctrl-C does not cancel the drain",
+                );
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn nodes(
-    operator: &Operator,
-    wanted: impl Fn(&v1::Node) -> bool,
-) -> anyhow::Result<Vec<v1::Node>> {
-    let call =
-        |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-    let mut nodes = operator.call(call).await?.nodes;
+async fn nodes(admin: &Admin, wanted: impl Fn(&v1::Node) -> bool) -> anyhow::Result<Vec<v1::Node>> {
+    let mut nodes = admin.list_nodes().await?;
     nodes.retain(wanted);
     Ok(nodes)
 }
 
-/// What leaves a node.
+/// The sandboxes that must leave a node.
 #[derive(Debug, Default, PartialEq)]
-struct Leaving {
-    /// How many sandboxes will move.
+struct Evictions {
+    /// Number of sandboxes that will be rescheduled.
     moving: usize,
-    /// Names of those that have to end there.
+    /// Names of the sandboxes that cannot be rescheduled and must stop.
     staying: Vec<String>,
 }
 
-/// By the node's id.
-type There = BTreeMap<Vec<u8>, Leaving>;
+/// Evictions by node id.
+type ByNode = BTreeMap<Vec<u8>, Evictions>;
 
-/// What leaves each of these nodes: all sandboxes are listed once, however many nodes there are.
-async fn there(operator: &Operator, nodes: &[&v1::Node]) -> anyhow::Result<There> {
-    let mut there: There = nodes.iter().map(|node| (node.id.clone(), Leaving::default())).collect();
-    let mut page = Vec::new();
-    loop {
-        let request = v1::ListSandboxesRequest { page, ..Default::default() };
-        let call = |mut client: RpcClient| {
-            let request = request.clone();
-            async move { client.list_sandboxes(request).await }
-        };
-        let answer = operator.call(call).await?;
-        add(&mut there, &answer.sandboxes);
-        if answer.next_page.is_empty() {
-            return Ok(there);
-        }
-        page = answer.next_page;
-    }
+/// Returns the evictions of each node. Lists the sandboxes once, regardless of the number of nodes.
+async fn evictions(admin: &Admin, nodes: &[&v1::Node]) -> anyhow::Result<ByNode> {
+    let mut by_node: ByNode =
+        nodes.iter().map(|node| (node.id.clone(), Evictions::default())).collect();
+    add(&mut by_node, &admin.list_sandboxes().await?);
+    Ok(by_node)
 }
 
-fn add(there: &mut There, sandboxes: &[v1::Sandbox]) {
+fn add(by_node: &mut ByNode, sandboxes: &[v1::Sandbox]) {
     for found in sandboxes.iter().filter(|found| found.desired().is_up()) {
-        let Some(leaving) = there.get_mut(&found.node_id) else { continue };
+        let Some(evictions) = by_node.get_mut(&found.node_id) else { continue };
         match found.spec.as_ref().map(v1::SandboxSpec::on_node_loss) {
-            Some(v1::OnNodeLoss::Replace) => leaving.moving += 1,
-            _ => leaving.staying.push(human::printable(&sandbox::name(found))),
+            Some(v1::OnNodeLoss::Replace) => evictions.moving += 1,
+            _ => evictions.staying.push(human::printable(&sandbox::name(found))),
         }
     }
 }
@@ -234,13 +221,13 @@ mod tests {
             sandbox("elsewhere", 3, waits),
             stopped,
         ];
-        let mut there = There::from([1, 2].map(|node| (vec![node], Leaving::default())));
-        add(&mut there, &all);
+        let mut by_node = ByNode::from([1, 2].map(|node| (vec![node], Evictions::default())));
+        add(&mut by_node, &all);
         let of = |moving, staying: &[&str]| {
             let staying = staying.iter().map(|name| (*name).to_owned()).collect();
-            Leaving { moving, staying }
+            Evictions { moving, staying }
         };
         let wanted = [(vec![1], of(1, &["a"])), (vec![2], of(1, &[]))];
-        assert_eq!(there, There::from(wanted));
+        assert_eq!(by_node, ByNode::from(wanted));
     }
 }

@@ -1,36 +1,35 @@
-//! `tow node label`: what operators say of a node, beside its own configuration.
+//! `tow node label`: sets operator labels, which override those in a node's configuration.
 
 use clap::Args;
 use towline_proto::{labels, v1};
-use towline_sdk::session::{RpcClient, new_key};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::operator::{Operator, OperatorArgs};
+use crate::operator::OperatorArgs;
 use crate::output::json;
 
 /// Arguments of `tow node label`.
 #[derive(Debug, Args)]
 pub struct NodeLabelArgs {
-    /// The node, as `tow node ls` names it
+    /// Name of the node, as shown by `tow node ls`
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// `zone=a` gives it a label, or another value; `zone-` takes the label away again
+    /// `KEY=VALUE` sets a label, `KEY-` removes it
     #[arg(required = true, value_name = "LABEL", value_parser = change)]
     pub labels: Vec<Change>,
-    /// Print the node as an object
+    /// Print the node as JSON
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     operator: OperatorArgs,
 }
 
-/// One thing to say of a node.
+/// A change to a node's labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// A label that it has from now on.
+    /// Sets this `key=value` label.
     Given(String),
-    /// The key of one that is taken away.
+    /// Removes the label with this key.
     Gone(String),
 }
 
@@ -44,33 +43,28 @@ fn change(text: &str) -> Result<Change, String> {
 }
 
 pub(super) async fn run(args: NodeLabelArgs, env: &Env) -> Outcome {
-    let operator = Operator::open(env, &args.operator).await?;
-    let mut request =
-        v1::LabelNodeRequest { idempotency_key: new_key(), name: args.name, ..Default::default() };
+    let admin = args.operator.connect(env).await?;
+    let (mut set, mut removed_keys) = (Vec::new(), Vec::new());
     for change in args.labels {
         match change {
-            Change::Given(label) => request.labels.push(label),
-            Change::Gone(key) => request.removed_keys.push(key),
+            Change::Given(label) => set.push(label),
+            Change::Gone(key) => removed_keys.push(key),
         }
     }
-    let call = |mut client: RpcClient| {
-        let request = request.clone();
-        async move { client.label_node(request).await }
-    };
-    let node = operator.call(call).await?;
+    let node = admin.label_node(&args.name, set, removed_keys).await?;
     if args.json {
         env.printer.object(&json::node(&node))?;
     }
     Ok(Exit::OK)
 }
 
-/// The labels of a node for a person, who sees which of them operators gave it.
-pub(super) fn told(node: &v1::Node) -> String {
-    let told = |label: &str| match node.operator_labels.iter().any(|given| given == label) {
+/// Formats a node's labels, marking those that an operator set.
+pub(super) fn describe(node: &v1::Node) -> String {
+    let describe = |label: &str| match node.operator_labels.iter().any(|given| given == label) {
         true => format!("{label} (operator)"),
         false => label.to_owned(),
     };
-    let all: Vec<String> = labels::of(node).map(told).collect();
+    let all: Vec<String> = labels::of(node).map(describe).collect();
     if all.is_empty() { "-".to_owned() } else { all.join(", ") }
 }
 
@@ -79,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_is_given_or_taken_away() {
+    fn label_changes_are_parsed() {
         assert_eq!(change("zone=a-"), Ok(Change::Given("zone=a-".into())));
         assert_eq!(change("zone-"), Ok(Change::Gone("zone".into())));
         for bad in ["zone", "-", "zone=", "a b-"] {
@@ -88,14 +82,14 @@ mod tests {
     }
 
     #[test]
-    fn people_and_programs_see_whose_labels_a_node_has() {
+    fn operator_labels_are_distinguished_in_text_and_json() {
         let node = v1::Node {
             labels: vec!["disk=hdd".into(), "zone=a".into()],
             operator_labels: vec!["disk=nvme".into()],
             ..Default::default()
         };
-        assert_eq!(told(&node), "disk=nvme (operator), zone=a");
-        assert_eq!(told(&v1::Node::default()), "-");
+        assert_eq!(describe(&node), "disk=nvme (operator), zone=a");
+        assert_eq!(describe(&v1::Node::default()), "-");
         let object = json::node(&node);
         assert_eq!(object["labels"], serde_json::json!(["disk=nvme", "zone=a"]));
         assert_eq!(object["operator_labels"], serde_json::json!(["disk=nvme"]));

@@ -1,4 +1,4 @@
-//! Settles a conflict over a database: its sidecar files are moved or removed with it.
+//! Conflict resolution for databases, whose sidecar files are moved or removed with them.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -30,14 +30,14 @@ pub(super) fn remove_sidecars(database: &Path) -> io::Result<()> {
     sidecars(database).iter().filter(|path| is_file(path)).try_for_each(fs::remove_file)
 }
 
-/// Whether a kept version and its place are to be treated as a database. Fails if that is in use.
-pub(super) fn check(folder: &Path, kept: &Path, place: &Path) -> anyhow::Result<bool> {
+/// Returns whether a saved version and its target are a database. Fails if that database is in use.
+pub(super) fn check(folder: &Path, kept: &Path, target: &Path) -> anyhow::Result<bool> {
     let root = Root::open(folder)?;
-    let below = |path: &Path| -> anyhow::Result<TreePath> {
+    let relative = |path: &Path| -> anyhow::Result<TreePath> {
         Ok(TreePath::from_bytes(path.strip_prefix(folder)?.as_os_str().as_bytes())?)
     };
-    let paths = [below(place)?, below(kept)?];
-    if !(has_sidecars(kept) || has_sidecars(place) && root.may_be_database(&paths[0])) {
+    let paths = [relative(target)?, relative(kept)?];
+    if !(has_sidecars(kept) || has_sidecars(target) && root.may_be_database(&paths[0])) {
         return Ok(false);
     }
     if let Some(open) = paths.iter().find(|path| root.is_group_open(path)) {
@@ -47,11 +47,12 @@ pub(super) fn check(folder: &Path, kept: &Path, place: &Path) -> anyhow::Result<
     Ok(true)
 }
 
-/// Replaces a database and all of its sidecar files. At no moment does a log lie beside the wrong database.
-pub(super) fn put(kept: &Path, place: &Path) -> io::Result<()> {
-    remove_sidecars(place)?;
-    super::put(kept, false, place)?;
-    let mut moves = sidecars(kept).into_iter().zip(sidecars(place));
+/// Replaces a database and all of its sidecar files. A log is never next to the wrong database,
+/// even briefly.
+pub(super) fn restore(kept: &Path, target: &Path) -> io::Result<()> {
+    remove_sidecars(target)?;
+    super::restore(kept, false, target)?;
+    let mut moves = sidecars(kept).into_iter().zip(sidecars(target));
     moves.try_for_each(|(from, to)| if is_file(&from) { fs::rename(from, to) } else { Ok(()) })
 }
 
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn resolve_settles_the_whole_group() {
+    fn resolve_handles_the_database_and_its_sidecars() {
         let both = "a.db-journal=mine a.db.sandbox-wal=theirs a.db.sandbox=theirs a.db=mine";
         for (path, keep, wanted) in [
             ("a.db", Keep::Mine, "a.db-journal=mine a.db=mine"),

@@ -1,11 +1,11 @@
-//! Where a sandbox is, and why there: what it asked of its node, and how the node was chosen.
+//! Explains why the scheduler placed a sandbox on its node.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use towline_proto::labels;
 use towline_proto::v1::{self, image_ref::Source};
 use towline_sdk::human::printable;
 
-/// As a line for a person.
+/// Formats the node and the reason as one line.
 pub(super) fn line(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
     let pool = match node.pool.as_str() {
         "" => String::new(),
@@ -14,12 +14,21 @@ pub(super) fn line(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
     format!("it is on node `{}`{pool}: {}", printable(&node.name), because(node, sandbox))
 }
 
-/// For a program.
-pub(super) fn object(node: &v1::Node, sandbox: &v1::Sandbox) -> Value {
-    let labels: Vec<&str> = labels::of(node).collect();
-    json!({
-        "name": node.name, "pool": node.pool, "labels": labels, "because": because(node, sandbox),
-    })
+#[derive(Serialize)]
+pub(super) struct ChoiceView {
+    name: String,
+    pool: String,
+    labels: Vec<String>,
+    because: String,
+}
+
+pub(super) fn view(node: &v1::Node, sandbox: &v1::Sandbox) -> ChoiceView {
+    ChoiceView {
+        name: node.name.clone(),
+        pool: node.pool.clone(),
+        labels: labels::of(node).map(str::to_owned).collect(),
+        because: because(node, sandbox),
+    }
 }
 
 fn because(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
@@ -60,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_says_where_and_what_was_asked_for() {
+    fn the_line_names_the_node_and_the_requirements() {
         let node = v1::Node { name: "g1".into(), pool: "gpu".into(), ..Default::default() };
         let spec = v1::SandboxSpec {
             gpus: Some(v1::GpuRequest { models: vec!["h100".into()], ..Default::default() }),
@@ -72,7 +81,7 @@ mod tests {
         let begin =
             "it is on node `g1` of pool `gpu`: it asked for 1 × GPU (h100) and the label `zone=a`";
         assert!(text.starts_with(begin), "{text}");
-        assert_eq!(object(&node, &sandbox)["name"], "g1");
+        assert_eq!(view(&node, &sandbox).name, "g1");
         let any =
             line(&v1::Node { name: "n1".into(), ..Default::default() }, &v1::Sandbox::default());
         assert!(any.starts_with("it is on node `n1`: of the nodes that had room"), "{any}");
@@ -81,6 +90,9 @@ mod tests {
         let sandbox = v1::Sandbox { spec: Some(spec), ..Default::default() };
         let own = v1::Node { embedded: true, ..Default::default() };
         assert!(line(&own, &sandbox).contains("its image is the system of that machine"));
-        assert!(!line(&node, &sandbox).contains("that machine"), "lent, any will do");
+        assert!(
+            !line(&node, &sandbox).contains("that machine"),
+            "an exported local image runs on any node"
+        );
     }
 }

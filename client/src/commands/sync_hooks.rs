@@ -1,7 +1,6 @@
-//! Around a command: the folder goes in before, and what the command changed comes back after. A
-//! failure of that does not hide how it ended.
+//! Folder sync before and after a command. A failed sync never hides a non-zero exit code.
 //!
-//! Leaves the work, and for how long it is tried, to `sync.rs`.
+//! [`crate::sync`] performs the sync and decides how long to retry.
 
 use anyhow::Context as _;
 use towline_proto::v1;
@@ -15,13 +14,13 @@ use crate::sync::{self, Leased};
 use crate::tunnel::exec::Ended;
 use crate::tunnel::guest::Guest;
 
-/// A sandbox and its folder on this machine, where files are to go in and come back.
-pub(super) type Synced<'a> = Option<(&'a v1::Sandbox, &'a ProjectFolder)>;
+/// A sandbox and its local folder, or `None` if sync is disabled.
+pub(super) type SyncTarget<'a> = Option<(&'a v1::Sandbox, &'a ProjectFolder)>;
 
-/// Makes the command see what is in the folder now, and what is edited while the lease lives.
-pub(super) async fn bring_in(
+/// Syncs the folder to the sandbox. Later edits are synced for as long as the returned lease lives.
+pub(super) async fn sync_before(
     guest: &Guest<'_>,
-    synced: Synced<'_>,
+    synced: SyncTarget<'_>,
     env: &Env,
 ) -> anyhow::Result<Option<Leased>> {
     match synced {
@@ -30,10 +29,10 @@ pub(super) async fn bring_in(
     }
 }
 
-/// Brings back what a command changed that has `ended`, and says how `tow` ends.
-pub(super) async fn bring_back(
+/// Syncs the command's changes back, and returns the final outcome for `tow`.
+pub(super) async fn sync_after(
     guest: &Guest<'_>,
-    synced: Synced<'_>,
+    synced: SyncTarget<'_>,
     ended: Ended,
     env: &Env,
 ) -> anyhow::Result<Ended> {
@@ -46,7 +45,7 @@ pub(super) async fn bring_back(
     }
 }
 
-/// As [`bring_back`], by `work`. A command that may run on is left alone.
+/// Like [`sync_after`], with `work` as the sync. Skips it if the command may still be running.
 pub(super) async fn after(
     ended: Ended,
     work: impl Future<Output = anyhow::Result<bool>>,
@@ -54,60 +53,58 @@ pub(super) async fn after(
 ) -> anyhow::Result<Ended> {
     match ended {
         Ended::Exited(_) => {
-            let mut signals = Termination::listen().context("listening to signals")?;
+            let mut signals = Termination::listen().context("installing signal handlers")?;
             wait(work, &mut signals).await.end(ended, printer)
         }
         Ended::Left | Ended::Signalled(_) | Ended::GaveUp(_) | Ended::OutputClosed => Ok(ended),
     }
 }
 
-/// How the way back went.
+/// The result of syncing a command's changes back.
 #[derive(Debug)]
-pub(super) enum Back {
-    /// All is here that should be.
-    Whole,
-    /// Some is only in the sandbox, as was said.
-    Partly,
-    /// The same: a signal ended the waiting.
+pub(super) enum SyncResult {
+    /// All changes were synced.
+    Complete,
+    /// Some changes exist only in the sandbox, and were already reported.
+    Partial,
+    /// A signal interrupted the sync.
     Signalled(i32),
-    /// The same: it could not be brought.
+    /// The sync failed.
     Failed(anyhow::Error),
 }
 
-/// Waits for `work`, which brings back what a command changed and says whether that is all, or for
-/// whoever has had enough of it.
+/// Waits for `work` or a termination signal. `work` returns whether all changes were synced.
 pub(super) async fn wait(
     work: impl Future<Output = anyhow::Result<bool>>,
     signals: &mut Termination,
-) -> Back {
+) -> SyncResult {
     match signals.or(work).await {
-        Ok(Ok(true)) => Back::Whole,
-        Ok(Ok(false)) => Back::Partly,
-        Ok(Err(error)) => Back::Failed(error),
-        Err(signal) => Back::Signalled(signal),
+        Ok(Ok(true)) => SyncResult::Complete,
+        Ok(Ok(false)) => SyncResult::Partial,
+        Ok(Err(error)) => SyncResult::Failed(error),
+        Err(signal) => SyncResult::Signalled(signal),
     }
 }
 
-impl Back {
-    /// How `tow` ends after a command that has `ended` so: as that did, unless it went well and we
-    /// have failed, or the user waits no longer.
+impl SyncResult {
+    /// Returns the command's outcome, unless a signal interrupted the sync, or the command
+    /// succeeded and the sync failed.
     pub(super) fn end(self, ended: Ended, printer: &Printer) -> anyhow::Result<Ended> {
         match self {
-            Self::Whole | Self::Partly => Ok(ended),
+            Self::Complete | Self::Partial => Ok(ended),
             Self::Signalled(signal) => {
                 printer.warning(
-                    "interrupted while bringing changes back: some are only in the sandbox; \
-                     `tow sync` tries again",
+                    "interrupted while syncing changes back: some exist only in the sandbox; \
+                     `tow sync` retries",
                 );
                 Ok(Ended::Signalled(signal))
             }
             Self::Failed(error) if ended.exit() == Exit::OK => Err(error.context(
-                "the command went well, but not all that it changed came back; `tow sync` tries \
-                     again",
+                "the command succeeded, but not all of its changes were synced; `tow sync` retries",
             )),
             Self::Failed(error) => {
                 printer.warning(format!(
-                    "not all that the command changed came back: {error:#}; `tow sync` tries again"
+                    "not all of the command's changes were synced: {error:#}; `tow sync` retries"
                 ));
                 Ok(ended)
             }
@@ -123,25 +120,28 @@ mod tests {
     use crate::output::Style;
 
     #[test]
-    fn our_failure_hides_no_exit_code_but_that_of_success() {
+    fn a_failed_sync_only_overrides_exit_code_zero() {
         let printer = Printer::new(Style::default());
-        let exit = |back: Back, code| {
+        let exit = |back: SyncResult, code| {
             let how = Some(v1::exit_status::How::Code(code));
             let ended = Ended::Exited(v1::ExitStatus { how, ..Default::default() });
             back.end(ended, &printer).ok().map(|ended| ended.exit().0)
         };
-        let failed = || Back::Failed(anyhow::anyhow!("no link"));
+        let failed = || SyncResult::Failed(anyhow::anyhow!("no link"));
         assert_eq!((exit(failed(), 3), exit(failed(), 0)), (Some(3), None));
-        assert_eq!((exit(Back::Partly, 3), exit(Back::Whole, 0)), (Some(3), Some(0)));
-        assert_eq!(exit(Back::Signalled(Signal::TERM.as_raw()), 0), Some(143));
+        assert_eq!(
+            (exit(SyncResult::Partial, 3), exit(SyncResult::Complete, 0)),
+            (Some(3), Some(0))
+        );
+        assert_eq!(exit(SyncResult::Signalled(Signal::TERM.as_raw()), 0), Some(143));
     }
 
     #[tokio::test]
-    async fn nothing_is_waited_for_after_a_command_that_may_run_on() {
+    async fn sync_is_skipped_if_the_command_may_still_run() {
         let printer = Printer::new(Style::default());
         for ended in [Ended::Left, Ended::GaveUp(2), Ended::Signalled(2), Ended::OutputClosed] {
             let code = ended.exit();
-            let work = after(ended, async { panic!("files were brought back") }, &printer);
+            let work = after(ended, async { panic!("the sync ran") }, &printer);
             assert_eq!(work.await.unwrap().exit(), code);
         }
     }

@@ -1,0 +1,76 @@
+//! Image names in the control plane.
+//!
+//! A name belongs to one project or is shared by all. A project's name shadows a shared one.
+
+use towline_proto::v1;
+
+use crate::rpc::{ControlPlane, call};
+use crate::session::new_key;
+use crate::{Admin, Client, Result};
+
+impl Client {
+    /// Lists the images that the caller's project can use: its own and the shared ones.
+    pub async fn list_images(&self) -> Result<Vec<v1::Image>> {
+        list(self.control_plane(), false).await
+    }
+
+    /// Points a name at an image in a node's store.
+    ///
+    /// The name belongs to the caller's project, unless an operator updates a shared name.
+    pub async fn tag_image(&self, name: &str, image: &v1::ImageImported) -> Result<v1::Image> {
+        put(self.control_plane(), name, image, false).await
+    }
+
+    /// Deletes exactly this name, never one that it shadows. Sandboxes keep their image.
+    pub async fn delete_image(&self, image: &v1::Image) -> Result<()> {
+        self.admin().delete_image(image).await
+    }
+
+    /// Issues a ticket to garbage-collect a node's image store, with the digests to retain.
+    pub async fn issue_prune_ticket(&self, node: &v1::Node) -> Result<v1::IssueTicketResponse> {
+        let request = v1::IssueTicketRequest {
+            node_id: node.id.clone(),
+            collect: true,
+            ..Default::default()
+        };
+        call!(self.control_plane(), issue_ticket, request).await
+    }
+}
+
+impl Admin {
+    /// Lists the images of every project, and the shared ones.
+    pub async fn list_images(&self) -> Result<Vec<v1::Image>> {
+        list(self.control_plane(), true).await
+    }
+
+    /// Points a shared name at an image in a node's store.
+    pub async fn share_image(&self, name: &str, image: &v1::ImageImported) -> Result<v1::Image> {
+        put(self.control_plane(), name, image, true).await
+    }
+
+    /// Deletes a shared name or a name of any project.
+    pub async fn delete_image(&self, image: &v1::Image) -> Result<()> {
+        let request = v1::DeleteImageRequest {
+            idempotency_key: new_key(),
+            name: image.name.clone(),
+            project: Some(image.project.clone()),
+        };
+        call!(self.control_plane(), delete_image, request).await.map(drop)
+    }
+}
+
+async fn list(control_plane: ControlPlane, all_projects: bool) -> Result<Vec<v1::Image>> {
+    Ok(call!(control_plane, list_images, v1::ListImagesRequest { all_projects }).await?.images)
+}
+
+async fn put(
+    control_plane: ControlPlane,
+    name: &str,
+    image: &v1::ImageImported,
+    shared: bool,
+) -> Result<v1::Image> {
+    let (digest, bytes) = (image.digest.clone(), image.bytes);
+    let image = Some(v1::Image { name: name.to_owned(), digest, bytes, ..Default::default() });
+    let request = v1::PutImageRequest { idempotency_key: new_key(), image, shared };
+    call!(control_plane, put_image, request).await
+}

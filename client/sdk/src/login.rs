@@ -1,0 +1,52 @@
+//! Logging in: enrolling with a join token and storing the credentials as a context.
+
+use towline_rpc::enroll::{self, EnrollError};
+use towline_rpc::identity::check_name;
+
+use crate::config::{self, Config, EMBEDDED};
+use crate::session::store_enrolled;
+use crate::{Error, ErrorKind, Result};
+
+pub use towline_rpc::enroll::JoinToken;
+
+/// Fails unless `name` is valid for a new context.
+pub fn check_context_name(name: &str) -> Result<()> {
+    if check_name(name).is_err() || name == EMBEDDED {
+        return Err(Error::new(ErrorKind::InvalidInput, format!("invalid context name `{name}`")));
+    }
+    Ok(())
+}
+
+/// Enrolls as `user` at one of `members` (`host:port`), stores the credentials as `context` in the
+/// user's configuration and makes it the current one. Returns the name in the new certificate.
+///
+/// Fails with [`ErrorKind::Refused`] if the token is rejected, and with [`ErrorKind::Unreachable`]
+/// if no member of the token's cluster completes the enrollment.
+pub async fn login(
+    context: &str,
+    members: &[String],
+    token: &JoinToken,
+    user: &str,
+) -> Result<String> {
+    check_context_name(context)?;
+    let enrolled = enroll::enroll_at_leader(members, token, user).await;
+    let (endpoint, enrolled) = enrolled.map_err(|error| convert(error, &members.join(", ")))?;
+    let dir = config::login_dir(context)?;
+    let stored = store_enrolled(&dir, &endpoint, &enrolled)
+        .map_err(|error| Error::io(format!("could not write to `{}`", dir.display()), error))?;
+    let mut config = Config::load()?;
+    config.context.insert(context.to_owned(), stored);
+    config.current = Some(context.to_owned());
+    config.store()?;
+    Ok(enrolled.identity.name().to_owned())
+}
+
+fn convert(error: EnrollError, members: &str) -> Error {
+    match error {
+        EnrollError::Refused(error) if !error.may_retry() => Error::from_rpc(members, error, None),
+        error => {
+            let message = format!("could not join the cluster at {members}");
+            Error::new(ErrorKind::Unreachable, message).with_source(error)
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Serialisable views of the API's records, with JSON schemas.
+//!
+//! A top-level view has a `schema` field that names its kind and version. Within a version, fields
+//! are added but never changed. Bytes that are not UTF-8 become replacement characters.
+
+mod cluster;
+mod event;
+mod node;
+mod sandbox;
+
+pub use cluster::{
+    AccessView, AmountsView, ClusterView, MemberView, NewTokenView, ProjectView, TokenView,
+    token_role,
+};
+pub use event::{EgressView, EventKind, EventView};
+pub use node::{
+    CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained, node_state,
+};
+pub use sandbox::{
+    ExitStatusView, ImageView, NodeFitView, OfferView, PlacementView, SandboxView, ShapeView,
+    UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
+};
+
+/// Converts a protobuf enum name such as `PHASE_RUNNING` to `running`.
+fn enum_name(name: &str, prefix: &str) -> String {
+    name.strip_prefix(prefix).unwrap_or(name).to_ascii_lowercase()
+}
+
+fn lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+fn non_zero(number: u64) -> Option<u64> {
+    (number != 0).then_some(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use schemars::{JsonSchema, schema_for};
+    use serde::Serialize;
+    use serde_json::Value;
+    use towline_proto::v1;
+
+    use super::*;
+
+    fn assert_same_keys<T: Serialize + JsonSchema>(view: &T) {
+        let keys = |object: &Value| -> BTreeSet<String> {
+            object.as_object().unwrap().keys().cloned().collect()
+        };
+        let schema = schema_for!(T).to_value();
+        assert_eq!(keys(&schema["properties"]), keys(&serde_json::to_value(view).unwrap()));
+    }
+
+    #[test]
+    fn schemas_list_the_serialised_keys() {
+        assert_same_keys(&SandboxView::from(&v1::Sandbox::default()));
+        assert_same_keys(&NodeView::from(&v1::Node::default()));
+        assert_same_keys(&ImageView::from(&v1::Image::default()));
+        assert_same_keys(&MemberView::from(&v1::Member::default()));
+        assert_same_keys(&TokenView::from(&v1::Token::default()));
+        assert_same_keys(&ProjectView::from(&v1::Project::default()));
+    }
+}

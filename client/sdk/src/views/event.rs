@@ -1,0 +1,113 @@
+//! Views of sandbox events.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use towline_proto::v1::{self, EgressProtocol, feed_entry::What};
+
+/// An entry of a node's event feed, or a phase change that the control plane committed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct EventView {
+    /// Always `towline.event/1`.
+    pub schema: &'static str,
+    /// The position in the feed. Absent for phase changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
+    /// Unix time of the event.
+    pub unix_ms: u64,
+    /// The kind of event and its fields.
+    #[serde(flatten)]
+    pub kind: EventKind,
+}
+
+/// The payload of an event.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum EventKind {
+    /// A decision of the network policy.
+    Egress(EgressView),
+    /// A message from the node.
+    Note {
+        /// The message.
+        text: String,
+    },
+    /// A change of the sandbox's state.
+    Phase {
+        /// The observed phase.
+        phase: String,
+        /// The desired state.
+        desired: String,
+        /// The node's explanation of the phase; may be empty.
+        reason: String,
+    },
+    /// An event that a newer node added.
+    Unknown,
+}
+
+impl EventView {
+    const SCHEMA: &str = "towline.event/1";
+
+    /// Returns the sandbox's latest phase change as an event.
+    pub fn phase_change(sandbox: &v1::Sandbox) -> Self {
+        let reason = sandbox.observed.as_ref().map(|observed| observed.reason.clone());
+        let kind = EventKind::Phase {
+            phase: super::phase(sandbox),
+            desired: super::desired(sandbox),
+            reason: reason.unwrap_or_default(),
+        };
+        Self { schema: Self::SCHEMA, sequence: None, unix_ms: sandbox.since_ms, kind }
+    }
+}
+
+impl From<&v1::FeedEntry> for EventView {
+    fn from(entry: &v1::FeedEntry) -> Self {
+        let kind = match &entry.what {
+            Some(What::Egress(decision)) => EventKind::Egress(decision.into()),
+            Some(What::Note(text)) => EventKind::Note { text: text.clone() },
+            None => EventKind::Unknown,
+        };
+        Self { schema: Self::SCHEMA, sequence: Some(entry.sequence), unix_ms: entry.unix_ms, kind }
+    }
+}
+
+/// A decision of the network policy about outbound traffic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct EgressView {
+    /// `tcp`, `udp`, or `lookup` for a DNS query.
+    pub protocol: &'static str,
+    /// The destination's host name or address.
+    pub target: String,
+    /// The destination port.
+    pub port: u32,
+    /// The address that the host name resolved to; may be empty.
+    pub address: String,
+    /// Whether the traffic was allowed.
+    pub allowed: bool,
+    /// The rule that matched.
+    pub rule: String,
+    /// A change that would allow the traffic.
+    pub hint: String,
+    /// Number of identical decisions that this one represents.
+    pub count: u32,
+}
+
+impl From<&v1::EgressDecision> for EgressView {
+    fn from(decision: &v1::EgressDecision) -> Self {
+        Self {
+            protocol: match decision.protocol() {
+                EgressProtocol::Tcp => "tcp",
+                EgressProtocol::Udp => "udp",
+                EgressProtocol::Unspecified => "lookup",
+            },
+            target: decision.target.clone(),
+            port: decision.port,
+            address: decision.address.clone(),
+            allowed: decision.allowed,
+            rule: decision.rule.clone(),
+            hint: decision.hint.clone(),
+            count: decision.count,
+        }
+    }
+}

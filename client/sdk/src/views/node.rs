@@ -1,0 +1,230 @@
+//! Views of nodes and pools.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use towline_proto::ids::NodeId;
+use towline_proto::{labels, v1};
+
+use super::{enum_name, non_zero};
+use crate::ids::id_text;
+
+/// A machine that runs sandboxes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct NodeView {
+    /// Always `towline.node/1`.
+    pub schema: &'static str,
+    /// The immutable id.
+    pub id: String,
+    /// The name.
+    pub name: String,
+    /// The liveness state, such as `ready`.
+    pub state: String,
+    /// Whether the node is unschedulable.
+    pub cordoned: bool,
+    /// Whether an operator declared the node permanently lost.
+    pub declared_lost: bool,
+    /// The pool; empty for none.
+    pub pool: String,
+    /// The effective labels. Operator labels override the node's own.
+    pub labels: Vec<String>,
+    /// Labels set by operators.
+    pub operator_labels: Vec<String>,
+    /// Labels from the node's configuration.
+    pub own_labels: Vec<String>,
+    /// The current drain.
+    pub drain: Option<DrainView>,
+    /// The node's fencing number.
+    pub epoch: u64,
+    /// Resources available to sandboxes.
+    pub capacity: CapacityView,
+    /// Resources reserved by sandboxes.
+    pub reserved: CapacityView,
+    /// The address that clients connect to.
+    pub link_endpoint: String,
+    /// Whether the node belongs to an embedded cluster.
+    pub embedded: bool,
+    /// The node agent's version.
+    pub version: String,
+    /// The available sandbox drivers.
+    pub drivers: Vec<DriverView>,
+    /// The GPUs that are present.
+    pub gpus: Vec<GpuView>,
+}
+
+impl From<&v1::Node> for NodeView {
+    fn from(node: &v1::Node) -> Self {
+        Self {
+            schema: "towline.node/1",
+            id: id_text::<NodeId>(&node.id),
+            name: node.name.clone(),
+            state: node_state(node),
+            cordoned: node.cordoned,
+            declared_lost: node.declared_lost,
+            pool: node.pool.clone(),
+            labels: labels::of(node).map(str::to_owned).collect(),
+            operator_labels: node.operator_labels.clone(),
+            own_labels: node.labels.clone(),
+            drain: node.drain.as_ref().map(|drain| DrainView {
+                done: is_drained(node),
+                at_once: drain.at_once,
+                stop_at_ms: non_zero(drain.stop_at_ms),
+            }),
+            epoch: node.epoch,
+            capacity: node.capacity.unwrap_or_default().into(),
+            reserved: node.reserved.unwrap_or_default().into(),
+            link_endpoint: node.link_endpoint.clone(),
+            embedded: node.embedded,
+            version: node.version.clone(),
+            drivers: node.drivers.iter().map(Into::into).collect(),
+            gpus: node.gpus.iter().filter(|gpu| !gpu.gone).map(Into::into).collect(),
+        }
+    }
+}
+
+/// The progress of a node's drain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct DrainView {
+    /// Whether no sandbox is left running.
+    pub done: bool,
+    /// Maximum number of sandboxes that are rescheduled concurrently.
+    pub at_once: u32,
+    /// Unix time at which the remaining sandboxes are stopped.
+    pub stop_at_ms: Option<u64>,
+}
+
+/// An amount of node resources.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct CapacityView {
+    /// Number of CPUs.
+    pub cpus: u32,
+    /// Memory size.
+    pub memory_mib: u64,
+    /// Disk space.
+    pub disk_mib: u64,
+}
+
+impl From<v1::Capacity> for CapacityView {
+    fn from(capacity: v1::Capacity) -> Self {
+        Self { cpus: capacity.cpus, memory_mib: capacity.memory_mib, disk_mib: capacity.disk_mib }
+    }
+}
+
+impl CapacityView {
+    fn accumulate(&mut self, other: v1::Capacity) {
+        self.cpus = self.cpus.saturating_add(other.cpus);
+        self.memory_mib = self.memory_mib.saturating_add(other.memory_mib);
+        self.disk_mib = self.disk_mib.saturating_add(other.disk_mib);
+    }
+}
+
+/// A sandbox driver and its capabilities.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct DriverView {
+    /// The name, such as `qemu`.
+    pub name: String,
+    /// The accelerator, such as `kvm` or `tcg`; may be empty.
+    pub accel: String,
+    /// Whether the driver supports VM snapshots.
+    pub snapshot: bool,
+    /// Whether the driver supports hotplug.
+    pub hotplug: bool,
+    /// Whether the driver supports GPUs.
+    pub gpu: bool,
+    /// Whether the driver can fork sandboxes.
+    pub fork: bool,
+}
+
+impl From<&v1::Driver> for DriverView {
+    fn from(driver: &v1::Driver) -> Self {
+        Self {
+            name: driver.name.clone(),
+            accel: driver.accel.clone(),
+            snapshot: driver.snapshot,
+            hotplug: driver.hotplug,
+            gpu: driver.gpu,
+            fork: driver.fork,
+        }
+    }
+}
+
+/// A GPU of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct GpuView {
+    /// The device's id on its node.
+    pub id: String,
+    /// The model name.
+    pub model: String,
+    /// Whether sandboxes can share the device.
+    pub shared: bool,
+    /// The reserved share, in thousandths.
+    pub reserved_milli: u32,
+}
+
+impl From<&v1::Gpu> for GpuView {
+    fn from(gpu: &v1::Gpu) -> Self {
+        Self {
+            id: gpu.id.clone(),
+            model: gpu.model.clone(),
+            shared: gpu.shared,
+            reserved_milli: gpu.reserved_milli,
+        }
+    }
+}
+
+/// The totals of a pool's nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct PoolView {
+    /// Always `towline.pool/1`.
+    pub schema: &'static str,
+    /// The name; empty for nodes without a pool.
+    pub name: String,
+    /// Number of nodes.
+    pub nodes: usize,
+    /// Number of nodes that are ready and not cordoned.
+    pub open_nodes: usize,
+    /// Resources available to sandboxes.
+    pub capacity: CapacityView,
+    /// Resources reserved by sandboxes.
+    pub reserved: CapacityView,
+}
+
+impl PoolView {
+    /// Groups nodes by pool. The result is sorted by name.
+    pub fn aggregate(nodes: &[v1::Node]) -> Vec<Self> {
+        let mut pools = BTreeMap::new();
+        for node in nodes {
+            let pool = pools.entry(&node.pool).or_insert_with(|| Self {
+                schema: "towline.pool/1",
+                name: node.pool.clone(),
+                nodes: 0,
+                open_nodes: 0,
+                capacity: v1::Capacity::default().into(),
+                reserved: v1::Capacity::default().into(),
+            });
+            pool.nodes += 1;
+            pool.open_nodes += usize::from(node.state() == v1::NodeState::Ready && !node.cordoned);
+            pool.capacity.accumulate(node.capacity.unwrap_or_default());
+            pool.reserved.accumulate(node.reserved.unwrap_or_default());
+        }
+        pools.into_values().collect()
+    }
+}
+
+/// Returns the name of a node's liveness state.
+pub fn node_state(node: &v1::Node) -> String {
+    enum_name(node.state().as_str_name(), "NODE_STATE_")
+}
+
+/// Returns whether a draining node runs no sandboxes. Disks of stopped sandboxes remain on it.
+pub fn is_drained(node: &v1::Node) -> bool {
+    let reserved = node.reserved.unwrap_or_default();
+    node.drain.is_some() && reserved.cpus == 0 && reserved.memory_mib == 0
+}
