@@ -313,10 +313,10 @@ fn restore(kept: &Path, is_link: bool, target: &Path) -> io::Result<()> {
         }
         return fs::rename(kept, target);
     }
-    let target = OsString::from_vec(fs::read(kept)?);
+    let link_target = OsString::from_vec(fs::read(kept)?);
     let link = kept.with_extension("new");
     let _ = fs::remove_file(&link);
-    std::os::unix::fs::symlink(target, &link)?;
+    std::os::unix::fs::symlink(link_target, &link)?;
     fs::rename(&link, target)?;
     fs::remove_file(kept)
 }

@@ -173,10 +173,10 @@ impl From<&v1::User> for UserView {
 pub struct ExitStatusView {
     /// The exit code, if the process exited.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub code: Option<u32>,
+    pub code: Option<i32>,
     /// The signal, if one killed the process.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub signal: Option<u32>,
+    pub signal: Option<i32>,
     /// An explanation, such as `out of memory`; may be empty.
     pub reason: String,
     /// Resource usage, if measured.

@@ -11,7 +11,7 @@ pub(super) fn line(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
         "" => String::new(),
         pool => format!(" of pool `{}`", printable(pool)),
     };
-    format!("it is on node `{}`{pool}: {}", printable(&node.name), because(node, sandbox))
+    format!("placed on node `{}`{pool}: {}", printable(&node.name), because(node, sandbox))
 }
 
 #[derive(Serialize)]
@@ -34,20 +34,20 @@ pub(super) fn view(node: &v1::Node, sandbox: &v1::Sandbox) -> ChoiceView {
 fn because(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
     let spec = sandbox.spec.clone().unwrap_or_default();
     if sandbox.forked_from.is_some() {
-        return "what it is a copy of is there".into();
+        return "it was forked from a sandbox on that node".into();
     }
     let is_local = matches!(spec.image.and_then(|image| image.source), Some(Source::Local(_)));
     if is_local && node.embedded {
-        return "its image is the system of that machine".into();
+        return "it uses the local image of that machine".into();
     }
     let gpus = spec.gpus.as_ref().map(gpus);
     let labels = spec.node_labels.iter().map(|label| format!("the label `{}`", printable(label)));
     let asked: Vec<String> = gpus.into_iter().chain(labels).collect();
     match asked.as_slice() {
-        [] => "of the nodes that had room, the one that has its image or is fullest".into(),
+        [] => "chosen among the nodes with capacity by image locality and bin packing".into(),
         asked => format!(
-            "it asked for {}; of the nodes that had that and room, the one where it takes least from \
-             others",
+            "it requested {}; chosen among the matching nodes with capacity to minimise \
+             fragmentation",
             asked.join(" and ")
         ),
     }
@@ -79,17 +79,20 @@ mod tests {
         let sandbox = v1::Sandbox { spec: Some(spec), ..Default::default() };
         let text = line(&node, &sandbox);
         let begin =
-            "it is on node `g1` of pool `gpu`: it asked for 1 × GPU (h100) and the label `zone=a`";
+            "placed on node `g1` of pool `gpu`: it requested 1 × GPU (h100) and the label `zone=a`";
         assert!(text.starts_with(begin), "{text}");
         assert_eq!(view(&node, &sandbox).name, "g1");
         let any =
             line(&v1::Node { name: "n1".into(), ..Default::default() }, &v1::Sandbox::default());
-        assert!(any.starts_with("it is on node `n1`: of the nodes that had room"), "{any}");
+        assert!(
+            any.starts_with("placed on node `n1`: chosen among the nodes with capacity"),
+            "{any}"
+        );
         let image = v1::ImageRef { source: Some(Source::Local(v1::LocalImage::default())) };
         let spec = v1::SandboxSpec { image: Some(image), ..Default::default() };
         let sandbox = v1::Sandbox { spec: Some(spec), ..Default::default() };
         let own = v1::Node { embedded: true, ..Default::default() };
-        assert!(line(&own, &sandbox).contains("its image is the system of that machine"));
+        assert!(line(&own, &sandbox).contains("it uses the local image of that machine"));
         assert!(
             !line(&node, &sandbox).contains("that machine"),
             "an exported local image runs on any node"
