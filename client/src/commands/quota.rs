@@ -68,7 +68,9 @@ async fn list(env: &Env) -> Outcome {
     let projects = cluster.list_projects().await?;
     match env.printer.json() {
         true => {
-            projects.iter().try_for_each(|project| env.printer.view(&ProjectView::from(project)))?
+            projects
+                .iter()
+                .try_for_each(|project| env.printer.view(&ProjectView::from(project)))?;
         }
         false => table(&projects).iter().try_for_each(|line| env.printer.answer(line))?,
     }

@@ -1,7 +1,7 @@
 //! Image names in the control plane: those of the caller's project, and the shared ones.
 //!
 //! Only operators change shared names. The owner of an embedded cluster is enrolled as a user and is its
-//! operator over the admin socket, so these calls use that socket there.
+//! operator over the admin socket, so those calls use that socket.
 
 use towline_proto::v1;
 use towline_sdk::config::EMBEDDED;
