@@ -332,6 +332,11 @@ pub fn dot_git_held(path: &TreePath) -> Option<Held> {
     is_dot_git(&fold(path.name())).then_some(Held::Git)
 }
 
+/// Returns the reason to hold a path if the synced folder itself is a bare repository.
+pub(crate) fn guarded_in_bare_root(path: &TreePath) -> Option<Held> {
+    guarded_in_git(&path.components().map(fold).collect::<Vec<_>>())
+}
+
 fn in_bare_repository(
     path: &TreePath,
     names: &[String],

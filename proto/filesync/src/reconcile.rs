@@ -213,7 +213,8 @@ impl Trees<'_> {
         // Git periodically rewrites this file with the same content.
         let is_renewed =
             path.name() == b"gitdir" && guest.is_some() && self.laptop.contains_key(path);
-        let by_name = guard::guarded(path, |directory| self.is_git_directory(directory))
+        let by_name = guard::guarded(path, |directory| self.is_git_directory(Some(directory)))
+            .or_else(|| self.is_git_directory(None).then(|| guard::guarded_in_bare_root(path))?)
             .filter(|_| !self.is_of_worktree(path))
             .map(|held| if is_renewed { Held::UpOnly } else { held });
         let by_kind = match guest.map(|node| &node.what) {
@@ -230,14 +231,14 @@ impl Trees<'_> {
     /// Returns whether this is a new `objects` beside a `HEAD` on the laptop. The directory was not
     /// guarded without it, so the guest may have written the config that git would then read.
     fn completes_repository(&self, path: &TreePath) -> bool {
-        let has_head = |directory: TreePath| {
-            let head = directory.join(b"HEAD").ok().and_then(|head| self.laptop.get(&head));
+        let has_head = || {
+            let head = self.laptop_child(path.parent().as_ref(), b"HEAD");
             head.is_some_and(|node| node.what != NodeKind::Directory)
         };
         path.name().eq_ignore_ascii_case(b"objects")
             && !self.laptop.contains_key(path)
             && !path.components().any(|name| name == b".git")
-            && path.parent().is_some_and(has_head)
+            && has_head()
     }
 
     /// Holds a `.git` that is not a directory, which redirects git, and a new `HEAD`, which turns a
@@ -260,10 +261,18 @@ impl Trees<'_> {
     }
 
     /// Returns whether this directory is a bare repository on the client.
-    fn is_git_directory(&self, directory: &TreePath) -> bool {
-        let has =
-            |name: &[u8]| directory.join(name).is_ok_and(|path| self.laptop.contains_key(&path));
+    fn is_git_directory(&self, directory: Option<&TreePath>) -> bool {
+        let has = |name: &[u8]| self.laptop_child(directory, name).is_some();
         has(b"HEAD") && has(b"objects")
+    }
+
+    /// Returns the laptop's entry `name` in a directory; `None` stands for the folder's root.
+    fn laptop_child(&self, directory: Option<&TreePath>, name: &[u8]) -> Option<&Node> {
+        let path = match directory {
+            Some(directory) => directory.join(name),
+            None => TreePath::from_components(&[name]),
+        };
+        self.laptop.get(&path.ok()?)
     }
 
     /// Returns the only direction in which a path syncs; `None` for both.

@@ -1,7 +1,7 @@
 //! Enrolled and revoked identities.
 //!
 //! Issued certificates are not recorded. Each one carries its identity and issue time, so a
-//! revocation only stores a name and a cutoff time, which `towline-link` enforces. The record stays
+//! revocation only stores a name and a cutoff time, which `towline-rpc` enforces. The record stays
 //! after the identity enrolls again, because an older certificate may still exist.
 
 use std::collections::BTreeMap;

@@ -377,6 +377,21 @@ fn a_directory_replaced_by_a_held_symlink_keeps_the_laptops_files() {
 }
 
 #[test]
+fn config_is_guarded_when_the_folder_is_a_bare_repository() {
+    let laptop: Model =
+        [(path("HEAD"), Some(1)), (path("config"), Some(2)), (path("objects"), None)].into();
+    let mut guest = laptop.clone();
+    for file in ["config", "objects/1"] {
+        apply_edit(&mut guest, &Edit::Write(path(file), 3));
+    }
+    let (laptop, guest) = (nodes(&laptop), nodes(&guest));
+    for steps in [plan(&laptop, &laptop, &guest), plan_in_part(&laptop, &laptop, &guest)] {
+        assert_eq!(steps[&path("config")], Step::Held(Held::Git));
+        assert_eq!(steps[&path("objects/1")], Step::ToLaptop(0o644));
+    }
+}
+
+#[test]
 fn objects_that_complete_a_bare_repository_are_guarded() {
     // The guest has removed `objects` and then written `config`, which was no longer guarded.
     let laptop: Model =
