@@ -121,7 +121,7 @@ soak: tools test-guests ## Run the long forms: 200 kills, 30 minutes of fault in
 	TOWLINE_LONG=1 TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
 	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 TOWLINE_SAVE_FOLDERS=100 \
 	  cargo nextest run --profile soak --workspace \
-	  -E 'package(towline-simulator) or package(towline-end-to-end) or test(/kill|siege|random_work|^(conformance|vm_boot|vmm_faults)::/)'
+	  -E 'package(towline-simulator) or package(towline-end-to-end) or test(/kill|siege|random_work|one_barrier_syncs_modes|many_files_round_trip|^(conformance|vm_boot|vmm_faults)::/)'
 
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}

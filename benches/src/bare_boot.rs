@@ -5,13 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use towline_node_agent::guest_link::GuestLink;
-use towline_node_agent::hypervisor::cloud_hypervisor::{
-    self, CloudHypervisor, CloudHypervisorConfig,
-};
-use towline_node_agent::hypervisor::qemu::{AccelChoice, Qemu, QemuConfig};
-use towline_node_agent::hypervisor::{DiskLimits, Hypervisor, Starter, VmSpec};
-use towline_node_agent::{initramfs, kernel};
+use towline_node_agent::vm::cloud_hypervisor::{self, CloudHypervisor, CloudHypervisorConfig};
+use towline_node_agent::vm::guest_link::GuestLink;
+use towline_node_agent::vm::qemu::{AccelChoice, Qemu, QemuConfig};
+use towline_node_agent::vm::{DiskLimits, Hypervisor, Starter, VmSpec, initramfs, kernel};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -19,8 +19,8 @@ use clap::ValueEnum;
 use tonic::transport::Channel;
 use towline_end_to_end::cluster::SHORT;
 use towline_end_to_end::{Cluster, Fleet, On};
-use towline_link::rpc::{self, ControlPlaneClient};
 use towline_proto::v1;
+use towline_rpc::grpc::{self, ControlPlaneClient};
 
 use crate::{Row, report};
 
@@ -87,8 +87,8 @@ fn members(bin_dir: &Path) -> anyhow::Result<Fleet> {
 async fn leader(fleet: &Fleet) -> anyhow::Result<(&'static str, ControlPlaneClient<Channel>)> {
     let began = Instant::now();
     for member in MEMBERS.into_iter().cycle() {
-        if let Ok(channel) = rpc::connect_unix(&fleet.admin_socket(member)).await {
-            let mut client = rpc::control_plane(channel);
+        if let Ok(channel) = grpc::connect_unix(&fleet.admin_socket(member)).await {
+            let mut client = grpc::control_plane(channel);
             if client.get_cluster_status(v1::GetClusterStatusRequest {}).await.is_ok() {
                 return Ok((member, client));
             }

@@ -26,14 +26,15 @@ use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, ForwardOpen, PortListener, SshAgentListener, StreamErrorCode};
 use towline_sdk::network::ReconnectBackoff;
 use towline_sdk::{env_vars, human, ids};
-use towline_streams::{FrameReader, FrameWriter, Memory};
+use towline_streams::{FrameReader, FrameWriter, MemoryBudget};
 
-#[doc(hidden)]
-pub use crate::compat::forward::*;
 use crate::error::Failure;
 use crate::output::Printer;
 use crate::tunnel::guest::{Guest, Opener, open_failed};
 use datagrams::Datagrams;
+
+#[doc(hidden)]
+pub use crate::compat::forward::*;
 
 /// The variable that locates the SSH agent, on the client and in the sandbox.
 const SSH_AUTH_SOCK: &str = "SSH_AUTH_SOCK";
@@ -272,7 +273,7 @@ async fn listen(
 /// Serves connections until the task is dropped, reopening the stream when it breaks.
 async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut stream: ListenerStream) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let memory = Memory::new(BUFFERED_MAX);
+    let memory = MemoryBudget::new(BUFFERED_MAX);
     let mut connections = JoinSet::new();
     loop {
         while let Ok(Some(frame)) = stream.reader.next().await {
@@ -320,7 +321,7 @@ async fn reopen_listener(opener: &Opener, open: &ForwardOpen, service: Service) 
     }
 }
 
-async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &Arc<Memory>) {
+async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &Arc<MemoryBudget>) {
     let id = ids::random();
     let target = Target::Announced(connection);
     let refused = |error: &dyn std::fmt::Display| {

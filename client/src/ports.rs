@@ -421,18 +421,33 @@ pub fn report(ports: &[PublishedPort], env: &Env) {
 /// Returns the JSON representation of a published port.
 pub fn object(port: &PublishedPort) -> Value {
     let asked = port.asked.clone().unwrap_or_default();
-    json!({
-        "port": asked.port,
-        "protocol": protocol(asked.udp),
-        "host_port": port.host_port,
-        "asked_port": asked.host_port,
-        "addresses": port.addresses,
-        "connections": port.connections,
-        "problem": port.problem,
-        "leased": port.leased,
-        "sandbox": port.sandbox_name,
-        "sandbox_id": objects::id_text::<SandboxId>(&port.sandbox_id),
+    json!(PortView {
+        port: asked.port,
+        protocol: protocol(asked.udp),
+        host_port: port.host_port,
+        asked_port: asked.host_port,
+        addresses: &port.addresses,
+        connections: port.connections,
+        problem: &port.problem,
+        leased: port.leased,
+        sandbox: &port.sandbox_name,
+        sandbox_id: objects::id_text::<SandboxId>(&port.sandbox_id),
     })
+}
+
+/// The `--json` form of a published port.
+#[derive(serde::Serialize)]
+struct PortView<'a> {
+    port: u32,
+    protocol: &'a str,
+    host_port: u32,
+    asked_port: u32,
+    addresses: &'a [String],
+    connections: u32,
+    problem: &'a str,
+    leased: bool,
+    sandbox: &'a str,
+    sandbox_id: String,
 }
 
 #[cfg(test)]

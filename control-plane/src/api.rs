@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use tonic::{Request, Status};
 use towline_control_core::{Caller, Role};
-use towline_link::identity::Role as LinkRole;
-use towline_link::peer::Peer;
+use towline_rpc::identity::Role as LinkRole;
+use towline_rpc::peer::Peer;
 
 use crate::driver::Handle;
 use crate::keys::Keys;
@@ -81,10 +81,10 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     use tonic::Code;
-    use towline_link::identity::Identity;
-    use towline_link::revoked::Revoked;
-    use towline_link::rpc::ControlPlane as _;
     use towline_proto::v1::{self, TokenRole};
+    use towline_rpc::grpc::ControlPlane as _;
+    use towline_rpc::identity::Identity;
+    use towline_rpc::revoked::Revoked;
 
     use super::*;
 

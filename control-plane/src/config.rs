@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use towline_link::config_file;
+use towline_rpc::config_file;
 
 /// Maximum length of `data_dir`: Linux's limit for a Unix socket path, less the socket's name.
 const SOCKET_DIR_MAX: usize = 107 - "/admin.sock".len();
@@ -71,7 +71,7 @@ impl Config {
              which clients, nodes and other members reach this member",
             self.listen
         );
-        towline_link::identity::check_name(&self.member_name).context("in member_name")
+        towline_rpc::identity::check_name(&self.member_name).context("in member_name")
     }
 
     /// Returns the path of the admin socket, on which the machine's owner is an operator.

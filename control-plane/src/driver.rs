@@ -13,22 +13,23 @@ use towline_control_core::{
     Answer, Caller, ControlPlane, Effect, Input, Metrics, Now, Refusal, Request, RequestId,
     SessionId, WatchId,
 };
-use towline_link::identity::Identity;
-use towline_link::peer::Peer;
-use towline_link::revoked::{self, Revoked};
-use towline_link::trace;
 use towline_proto::reason::Reason;
 use towline_proto::v1::{self, MemberRole, SnapshotRecord, node_directive::Directive};
+use towline_rpc::identity::Identity;
+use towline_rpc::peer::Peer;
+use towline_rpc::revoked::{self, Revoked};
+use towline_telemetry::trace;
 use tracing::{debug, error, info, warn};
 
 use crate::api::status::{StatusExt as _, refused, unavailable};
-#[doc(hidden)]
-pub use crate::compat::Watched;
 use crate::keys::unix_ms;
 use crate::log_store::{LogStore, Write, Written};
 use crate::metrics::Durations;
 use crate::peers::Peers;
 use crate::traces::Traces;
+
+#[doc(hidden)]
+pub use crate::compat::Watched;
 
 /// The interval of Raft's tick.
 const TICK: Duration = Duration::from_millis(100);
@@ -189,7 +190,7 @@ impl Handle {
 
     /// Waits until the peer is revoked.
     pub async fn wait_until_revoked(&self, peer: &Peer) {
-        revoked::refusal(self.revoked.clone(), peer).await;
+        revoked::wait_until_revoked(self.revoked.clone(), peer).await;
     }
 
     /// Fills in the revocation list of a directive, just before it is sent to a node.

@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use towline_link::authority::{CaCertificate, CertificateAuthority, write_private};
-use towline_link::config_file;
-use towline_link::enroll::{self, JoinToken};
-use towline_link::identity::Role;
-use towline_link::leader::ask_leader;
-use towline_link::members::Members;
-use towline_link::retry::RetryPolicy;
-use towline_link::rpc;
-use towline_link::tls::{ALPN_H2, CertStore, Trust, client_config};
 use towline_proto::v1;
+use towline_rpc::authority::{CaCertificate, CertificateAuthority, write_private};
+use towline_rpc::enroll::{self, JoinToken};
+use towline_rpc::identity::Role;
+use towline_rpc::leader::call_leader;
+use towline_rpc::members::Members;
+use towline_rpc::retry::RetryPolicy;
+use towline_rpc::tls::{ALPN_H2, CertStore, Trust, client_config};
+use towline_rpc::{config_file, grpc};
 use tracing::info;
 
 use crate::config::Config;
@@ -90,9 +89,9 @@ async fn send_join(
     let mut members = Members::new(first, others.iter().cloned());
     let call = |channel| {
         let request = request.clone();
-        async move { rpc::replication(channel).join(request).await }
+        async move { grpc::replication(channel).join(request).await }
     };
-    let joined = ask_leader(&mut members, &tls, JOIN_RETRY, call).await;
+    let joined = call_leader(&mut members, &tls, JOIN_RETRY, call).await;
     joined.with_context(|| format!("sending the join request (last tried `{}`)", members.current()))
 }
 
@@ -110,7 +109,7 @@ impl Candidate {
     fn request(&self, config: &Config, address: &str) -> Result<v1::JoinRequest> {
         let path = self.dir.join("request");
         if !path.exists() {
-            let key = towline_link::identity::hex(&random::<16>()?);
+            let key = towline_rpc::identity::hex(&random::<16>()?);
             write_private(&path, &format!("{key} {address}"))?;
         }
         let text = std::fs::read_to_string(&path).context("reading the saved join request")?;

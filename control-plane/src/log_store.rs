@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use towline_control_core::raft::snapshot::Unencoded;
 use towline_control_core::raft::wal::{Disk, DiskError, Wal, WalError, write_snapshot};
-use towline_link::metrics::Histogram;
 use towline_proto::v1::{HardState, LogEntry, SnapshotRecord, WalRecord};
+use towline_telemetry::metrics::Histogram;
 
 /// Capacity of the write queue. The driver blocks when it is full.
 const QUEUE_MAX: usize = 1024;

@@ -80,7 +80,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(&anyhow::Error::new(error).context("starting the runtime")),
     };
     let (result, telemetry) = runtime.block_on(async {
-        let telemetry = towline_link::telemetry::init("towline-control-plane");
+        let telemetry = towline_telemetry::logging::init("towline-control-plane");
         (run(args).await, telemetry)
     });
     telemetry.shutdown();

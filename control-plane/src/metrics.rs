@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::net::TcpListener;
 use towline_control_core::{Metrics, Resources};
-use towline_link::metrics::{self, Condition, Histogram, Outcomes, histogram, resources};
 use towline_proto::v1;
+use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
 use crate::driver::Handle;
 
@@ -44,18 +44,18 @@ pub(crate) async fn serve(
     metrics::serve(listener, ask, stop).await.context("serving metrics")
 }
 
-async fn condition(core: &Handle) -> Result<Condition, String> {
+async fn condition(core: &Handle) -> Result<Report, String> {
     let figures = core.metrics().await.map_err(|status| status.message().to_owned())?;
     let unwell = (!figures.has_leader).then(|| "no leader".to_owned());
-    Ok(Condition { unwell, figures: named(&figures, core.durations()) })
+    Ok(Report { unwell, figures: named(&figures, core.durations()) })
 }
 
-fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
-    let mut all = metrics::Figures::default();
-    all.one("leader", "Whether this member is the leader", figures.leads.into());
-    all.one("raft_term", "Current Raft term", figures.term);
-    all.one("raft_committed_index", "Raft commit index", figures.committed);
-    all.one("raft_applied_index", "Raft applied index", figures.applied);
+fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
+    let mut all = metrics::Metrics::default();
+    all.gauge("leader", "Whether this member is the leader", figures.leads.into());
+    all.gauge("raft_term", "Current Raft term", figures.term);
+    all.gauge("raft_committed_index", "Raft commit index", figures.committed);
+    all.gauge("raft_applied_index", "Raft applied index", figures.applied);
 
     let members = |value: fn(&v1::Member) -> u64| {
         let named = figures.members.iter().map(|member| {
@@ -66,11 +66,21 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
     };
     if figures.leads {
         let (answer, behind) = (members(|it| it.answers.into()), members(|it| it.behind));
-        all.by("member_answers", "Whether a member responds to the leader", "member", answer);
-        all.by("member_behind_entries", "Committed entries that a member lacks", "member", behind);
+        all.gauge_family(
+            "member_answers",
+            "Whether a member responds to the leader",
+            "member",
+            answer,
+        );
+        all.gauge_family(
+            "member_behind_entries",
+            "Committed entries that a member lacks",
+            "member",
+            behind,
+        );
     }
-    all.by("nodes", "Nodes by state", "state", figures.nodes.clone());
-    all.by("sandboxes", "Sandboxes by phase", "phase", figures.sandboxes.clone());
+    all.gauge_family("nodes", "Nodes by state", "state", figures.nodes.clone());
+    all.gauge_family("sandboxes", "Sandboxes by phase", "phase", figures.sandboxes.clone());
     let amounts = |of: Resources, gpus_milli: u64| {
         let mut amounts = resources(of.cpus, of.memory_mib, of.disk_mib);
         amounts.push(("gpu_thousandths".to_owned(), gpus_milli));
@@ -78,8 +88,8 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Figures {
     };
     let offered = amounts(figures.offered, figures.gpus_offered_milli);
     let reserved = amounts(figures.reserved, figures.gpus_reserved_milli);
-    all.by("offered", "Total capacity of all nodes", "resource", offered);
-    all.by("reserved", "Resources reserved by sandboxes", "resource", reserved);
+    all.gauge_family("offered", "Total capacity of all nodes", "resource", offered);
+    all.gauge_family("reserved", "Resources reserved by sandboxes", "resource", reserved);
 
     all.outcomes("request", "Request latency", &durations.requests);
     all.durations("log_sync", "Log sync latency", &durations.syncs);

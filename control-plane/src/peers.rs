@@ -13,22 +13,23 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
-use towline_link::authority::CaCertificate;
-use towline_link::identity::Role;
-use towline_link::members::Members;
-use towline_link::retry::{Backoff, RetryPolicy};
-use towline_link::rpc::{self, RpcTransportError};
-use towline_link::status::RpcError;
-use towline_link::tls::{ALPN_H2, CertStore, ClientConfig, TlsError, Trust, client_config};
 use towline_proto::v1::carry_request::Cargo;
 use towline_proto::v1::{CarryHello, CarryRequest, MemberRecord, RaftMessage};
+use towline_rpc::authority::CaCertificate;
+use towline_rpc::grpc::{self, RpcTransportError};
+use towline_rpc::identity::Role;
+use towline_rpc::members::Members;
+use towline_rpc::retry::{RetryPolicy, RetrySchedule};
+use towline_rpc::status::RpcError;
+use towline_rpc::tls::{ALPN_H2, CertStore, ClientConfig, TlsError, Trust, client_config};
 use tracing::{debug, info, warn};
 
-#[doc(hidden)]
-pub use crate::compat::Own;
 use crate::driver::Handle;
 use crate::join;
 use snapshots::{SNAPSHOT_TIMEOUT, Snapshots};
+
+#[doc(hidden)]
+pub use crate::compat::Own;
 
 /// Capacity of one member's send queue.
 const QUEUE_MAX: usize = 1024;
@@ -197,11 +198,11 @@ struct PeerSender {
 
 impl PeerSender {
     async fn run(self) {
-        let mut backoff = Backoff::new(RECONNECT);
+        let mut backoff = RetrySchedule::new(RECONNECT);
         loop {
             let address = lock(&self.addresses).current().to_owned();
             match self.carry(&address).await {
-                Ok(()) => backoff = Backoff::new(RECONNECT),
+                Ok(()) => backoff = RetrySchedule::new(RECONNECT),
                 Err(error) => {
                     debug!(address, %error, "cannot reach member");
                     lock(&self.addresses).failed(&RpcError::Unreachable(error.to_string()));
@@ -214,7 +215,7 @@ impl PeerSender {
 
     /// Streams queued messages until the peer closes the call.
     async fn carry(&self, address: &str) -> Result<(), SendError> {
-        let channel = rpc::connect_closely(address, Arc::clone(&self.tls)).await?;
+        let channel = grpc::connect_with_fast_keepalive(address, Arc::clone(&self.tls)).await?;
         let mut queue = Arc::clone(&self.waiting).lock_owned().await;
         while queue.try_recv().is_ok() {} // Messages queued before connecting are stale.
         let (member, address) = self.own.clone();
@@ -224,7 +225,7 @@ impl PeerSender {
         });
         let cargo = stream::iter([hello]).chain(messages);
         let cargo = cargo.map(|cargo| CarryRequest { cargo: Some(cargo) });
-        rpc::replication(channel).carry(cargo).await?;
+        grpc::replication(channel).carry(cargo).await?;
         Ok(())
     }
 }

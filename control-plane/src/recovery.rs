@@ -15,8 +15,8 @@ use towline_control_core::Recovered;
 use towline_control_core::raft::command::VERSION;
 use towline_control_core::raft::snapshot;
 use towline_control_core::raft::wal::Wal;
-use towline_link::authority::write_private;
 use towline_proto::v1::{ConfState, HardState, MemberRecord, SnapshotRecord, WalRecord};
+use towline_rpc::authority::write_private;
 
 use crate::config::Config;
 use crate::disk::{FileDisk, lock};

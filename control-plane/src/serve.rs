@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 use towline_control_core::raft::wal::Wal;
 use towline_control_core::{Config as CoreConfig, ControlPlane};
-use towline_link::rpc::{self, Listener, Routes};
-use towline_link::tls::{ALPN_H2, CertStore, ClientAuth, server_config};
+use towline_rpc::grpc::{self, Listener, Routes};
+use towline_rpc::tls::{ALPN_H2, CertStore, ClientAuth, server_config};
 use tracing::{info, warn};
 
 use crate::api::Service;
@@ -85,7 +85,7 @@ pub async fn start(config: Config) -> Result<Running> {
     peers.set(&keys.member.peers.iter().cloned().map(Into::into).collect::<Vec<_>>());
     // Write the endpoint before binding the admin socket, so that its clients never read a stale
     // one.
-    towline_link::authority::write_private(
+    towline_rpc::authority::write_private(
         &config.data_dir.join(ENDPOINT_FILE),
         &format!("{address}\n"),
     )?;
@@ -168,9 +168,9 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
 fn routes(service: &Service) -> Routes {
     let interceptor = RevocationInterceptor(service.core.clone());
     let (clients, nodes, members) = (
-        rpc::control_plane_server(service.clone()),
-        rpc::node_uplink_server(service.clone()),
-        rpc::replication_server(service.clone()),
+        grpc::control_plane_server(service.clone()),
+        grpc::node_uplink_server(service.clone()),
+        grpc::replication_server(service.clone()),
     );
     Routes::new(WithDetails(InterceptedService::new(clients, interceptor.clone())))
         .add_service(WithDetails(InterceptedService::new(nodes, interceptor.clone())))
@@ -188,7 +188,7 @@ fn bind_admin(path: &Path) -> Result<UnixListener> {
 }
 
 async fn serve(listener: Listener, routes: Routes, stopped: watch::Receiver<bool>) -> Result<()> {
-    let serving = rpc::serve(listener, routes, until(stopped.clone()));
+    let serving = grpc::serve(listener, routes, until(stopped.clone()));
     let too_long = async {
         until(stopped).await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;

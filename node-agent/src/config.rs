@@ -10,15 +10,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
-use towline_link::config_file::{self, CONFIG_BYTES_MAX, shorten};
-use towline_link::identity::check_name;
 use towline_link::relay::RELAYS_MAX;
 use towline_proto::labels;
+use towline_rpc::config_file::{self, CONFIG_BYTES_MAX, shorten};
+use towline_rpc::identity::check_name;
 
 use crate::egress::rules::{self, OperatorRules, RuleText};
 use crate::vm::DiskLimits;
 use crate::vm::cloud_hypervisor;
 use crate::vm::qemu::AccelChoice;
+
 pub use relay::RelayChoice;
 
 /// Environment variable with the path of the static guest agent, if the file sets none.

@@ -25,8 +25,8 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
-use towline_images::local::{self, Kept, Manifest, Server};
-use towline_images::registry::Private;
+use towline_images::local::{self, BlockCache, Manifest, Server};
+use towline_images::registry::PrivateRegistries;
 use towline_images::{Collected, Digest, ImageConfig, ImageError, Store, collect, prepare};
 use towline_node_core::{Assignment, Failure};
 use towline_proto::v1::StreamErrorCode;
@@ -68,12 +68,12 @@ pub struct Images {
     /// The root of local images: `/`, except in tests.
     root: PathBuf,
     embedded: bool,
-    private_registries: Private,
+    private_registries: PrivateRegistries,
     /// Manifests in use, shared between sandboxes of the same image.
     manifests: Mutex<BTreeMap<String, Weak<Manifest>>>,
     /// The clients that export their system to sandboxes, and the cache of their content.
     image_exports: HostImageExports,
-    remote_cache: Arc<Kept>,
+    remote_cache: Arc<BlockCache>,
     /// A lock file that every node agent using the cache holds in shared mode.
     users: fs::File,
     scan_lock: ScanLock,
@@ -134,7 +134,7 @@ impl Images {
         cache: &Path,
         root: &Path,
         embedded: bool,
-        private_registries: Private,
+        private_registries: PrivateRegistries,
     ) -> Result<Self, ImageError> {
         let store = Store::open(cache)?;
         let (cache, root) = (cache.to_owned(), root.to_owned());
@@ -145,7 +145,7 @@ impl Images {
         })?;
         let (manifests, image_exports, scan_lock) = Default::default();
         let remote_cache =
-            Arc::new(Kept::new(cache.join("images/laptops"), remote_cache_max(&cache)));
+            Arc::new(BlockCache::new(cache.join("images/laptops"), remote_cache_max(&cache)));
         Ok(Self {
             store,
             cache,
@@ -166,7 +166,7 @@ impl Images {
     }
 
     /// Returns the registries that may have private addresses.
-    pub(crate) fn private_registries(&self) -> &Private {
+    pub(crate) fn private_registries(&self) -> &PrivateRegistries {
         &self.private_registries
     }
 
@@ -247,8 +247,8 @@ impl Images {
         let sandbox = assignment.sandbox;
         let cache = match assignment.project.as_str() {
             // An older control plane names no project, so the sandbox gets a cache of its own.
-            "" => self.remote_cache.of_project(&format!("none but {sandbox}")),
-            project => self.remote_cache.of_project(project),
+            "" => self.remote_cache.for_project(&format!("none but {sandbox}")),
+            project => self.remote_cache.for_project(project),
         };
         Some(RemoteImage {
             export: self.image_exports.of(sandbox),
@@ -266,7 +266,7 @@ impl Images {
     ) -> Result<(), Failure> {
         let own = dir.local_manifest();
         // A clone inherits its source's manifest.
-        let has_one = own.exists() || assignment.copies().is_some();
+        let has_one = own.exists() || assignment.pending_fork().is_some();
         let Some(remote) = self.remote(assignment).filter(|_| !has_one) else { return Ok(()) };
         if self.bytes_of_manifests() > MANIFESTS_MAX {
             let reason =

@@ -7,11 +7,11 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
-use towline_link::telemetry;
 use towline_node_agent::config::{Config, default_cache};
 use towline_node_agent::doctor::{self, Check, Grade};
 use towline_node_agent::vm::kernel;
 use towline_node_agent::{memory, prepare, start};
+use towline_telemetry::logging;
 
 /// Runs sandboxes as microVMs on this machine.
 #[derive(Debug, Parser)]
@@ -66,7 +66,7 @@ fn report(error: &anyhow::Error) {
 }
 
 async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let telemetry = telemetry::init("towline-node-agent");
+    let telemetry = logging::init("towline-node-agent");
     let config = arguments.config.map(|path| Config::load(&path)).transpose()?;
     let result = match arguments.verb {
         Some(Verb::Prepare) => {

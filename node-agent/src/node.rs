@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::Context;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use towline_images::registry::Private;
-use towline_node_core::bounds::PING_EVERY;
+use towline_images::registry::PrivateRegistries;
+use towline_node_core::bounds::PING_INTERVAL;
 use towline_node_core::{Input, NodeAgent};
 use towline_node_helper::client::Helper;
 use towline_proto::v1::Isolation;
@@ -38,9 +38,10 @@ use crate::tunnel::chunks::Chunks;
 use crate::vm::Hypervisors;
 use crate::vm::template_queue::{self, TemplateQueue};
 use crate::{crashes, host};
-pub use drivers::prepare;
 use join::Join;
 use metrics::MetricsSource;
+
+pub use drivers::prepare;
 
 /// Time allowed at shutdown for ready guests to exit. It expires only if one cannot be killed.
 const READY_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,7 +114,8 @@ pub async fn run(
     let source =
         MetricsSource { core: stats, tunnel: Arc::clone(&tunnel), starts: executor.starts.clone() };
     let driver = Driver::new(Parts {
-        core: NodeAgent::new(capacity).pinging_every(config.guest_ping.unwrap_or(PING_EVERY)),
+        core: NodeAgent::new(capacity)
+            .with_ping_interval(config.guest_ping.unwrap_or(PING_INTERVAL)),
         machine: Arc::clone(&executor),
         gates: Arc::clone(&executor.gates),
         tunnel: Arc::clone(&tunnel),
@@ -172,8 +174,8 @@ fn executor(
     templates: TemplateQueue,
 ) -> anyhow::Result<Arc<EffectExecutor>> {
     let private = match config.embedded {
-        true => Private::Any,
-        false => Private::Only(config.private_registries.clone()),
+        true => PrivateRegistries::Any,
+        false => PrivateRegistries::Only(config.private_registries.clone()),
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
     Ok(Arc::new(EffectExecutor {

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use towline_link::trace::{self, Step};
 use towline_proto::ids::SandboxId;
+use towline_telemetry::trace::{self, Span};
 
 /// The parent span (`traceparent`) of each sandbox's start, for the sandbox's lifetime. Empty if
 /// tracing is off.
@@ -24,13 +24,13 @@ impl Traces {
 
     /// Begins a span of the sandbox's start. Without a parent, the first span becomes the parent of
     /// later ones.
-    pub fn step(&self, name: &str, sandbox: SandboxId) -> Step {
+    pub fn step(&self, name: &str, sandbox: SandboxId) -> Span {
         if !trace::is_recorded() {
-            return Step::default();
+            return Span::default();
         }
         let mut traces = self.lock();
         let asked = traces.get(&sandbox).map_or("", String::as_str);
-        let step = Step::asked(name, asked).with("sandbox", sandbox);
+        let step = Span::with_remote_parent(name, asked).with_attribute("sandbox", sandbox);
         traces.entry(sandbox).or_insert_with(|| step.traceparent());
         step
     }

@@ -18,19 +18,19 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use towline_images::Collected;
 use towline_link::endpoint::{CLOSE_REFUSED, LinkConnection, LinkServer};
-use towline_link::identity::Role;
-use towline_link::revoked::{self, Revoked};
 use towline_link::stream::{LinkStream, Priority};
-use towline_link::ticket::{
-    CheckedTicket, TicketContext, TicketTarget, TicketVerifier, keep_digest,
-};
-use towline_link::trace::{self, Step};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::image_ref::Source;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{ImagesCollected, LayerOpen, NodeRegistered, StreamErrorCode, StreamOpen};
+use towline_rpc::identity::Role;
+use towline_rpc::revoked::{self, Revoked};
+use towline_rpc::ticket::{
+    CheckedTicket, TicketContext, TicketTarget, TicketVerifier, keep_digest,
+};
 use towline_streams::{FrameReader, FrameWriter, splice};
+use towline_telemetry::trace::{self, Span};
 
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
@@ -47,8 +47,9 @@ use crate::store::Store;
 use crate::streams;
 use crate::tunnel::chunks::{Access, Chunks};
 use stalled::Stalled;
-pub use traffic::Bytes;
 use traffic::Traffic;
+
+pub use traffic::Bytes;
 
 /// Maximum concurrent client connections.
 const CONNECTIONS_MAX: usize = 1024;
@@ -168,7 +169,7 @@ impl Tunnel {
         let (revocations, laptop) = (self.revoked.subscribe(), connection.clone());
         tokio::select! {
             biased;
-            () = revoked::refusal(revocations, laptop.peer()) => {
+            () = revoked::wait_until_revoked(revocations, laptop.peer()) => {
                 let identity = laptop.peer().identity.as_ref().map(ToString::to_string);
                 tracing::info!(?identity, "link closed: the client was revoked");
                 laptop.close(CLOSE_REFUSED, "this identity was revoked");
@@ -422,7 +423,7 @@ impl Tunnel {
         // The guest exports no spans, so the node records the exec's duration.
         let _step = match open.kind {
             Some(Kind::Exec(_)) => follow("guest exec", &mut open),
-            _ => Step::default(),
+            _ => Span::default(),
         };
         let chunks = match &open.kind {
             Some(Kind::Files(files)) if files.chunks => self.chunks_of(sandbox, ticket),
@@ -494,11 +495,11 @@ impl Tunnel {
 
 /// Begins a span in the stream's trace and makes it the parent for the next hop. Untraced streams
 /// get none, because forwarded connections come by the hundred.
-fn follow(name: &str, open: &mut StreamOpen) -> Step {
+fn follow(name: &str, open: &mut StreamOpen) -> Span {
     if open.traceparent.is_empty() || !trace::is_recorded() {
-        return Step::default();
+        return Span::default();
     }
-    let step = Step::asked(name, &open.traceparent);
+    let step = Span::with_remote_parent(name, &open.traceparent);
     open.traceparent = step.traceparent();
     step
 }

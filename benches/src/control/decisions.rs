@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use towline_control_core::fragmentation::Demand;
-use towline_control_core::placement::{View, Want};
-use towline_control_core::ranking::Ranking;
+use towline_control_core::scheduler::fragmentation::Demand;
+use towline_control_core::scheduler::placement::{Requirements, View};
+use towline_control_core::scheduler::ranking::Ranking;
 use towline_control_core::{Resources, State};
 use towline_proto::v1::{self, Command, CommandBatch, Isolation, command::What};
 
@@ -64,8 +64,8 @@ fn shape(cpus: u32, gib: u64) -> v1::Shape {
     v1::Shape { cpus, memory_mib: gib << 10, disk_mib: 1 << 10, processes_max: 0 }
 }
 
-fn want(shape: v1::Shape) -> Want {
-    Want { shape, isolation: Isolation::Vm, ..Want::default() }
+fn want(shape: v1::Shape) -> Requirements {
+    Requirements { shape, isolation: Isolation::Vm, ..Requirements::default() }
 }
 
 /// Returns the placement rate. The cluster is emptied whenever it fills, which is not timed.

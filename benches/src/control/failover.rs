@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt as _;
 use towline_end_to_end::Fleet;
-use towline_link::rpc;
 use towline_proto::v1::{self, watch_event::Event};
+use towline_rpc::grpc;
 
 use super::hollow::Hollow;
 use super::{MEMBERS, create, key, leader, members, put_image};
@@ -79,8 +79,8 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
 async fn until_write_succeeds(fleet: &Fleet) -> anyhow::Result<()> {
     let (request, began) = (create(), Instant::now());
     for member in MEMBERS.into_iter().cycle() {
-        if let Ok(channel) = rpc::connect_unix(&fleet.admin_socket(member)).await {
-            let mut client = rpc::control_plane(channel);
+        if let Ok(channel) = grpc::connect_unix(&fleet.admin_socket(member)).await {
+            let mut client = grpc::control_plane(channel);
             let call = client.create_sandbox(request.clone());
             if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_secs(1), call).await {
                 return Ok(());

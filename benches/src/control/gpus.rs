@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use towline_control_core::fragmentation::Demand;
-use towline_control_core::placement::{View, Want};
-use towline_control_core::ranking::Ranking;
+use towline_control_core::scheduler::fragmentation::Demand;
+use towline_control_core::scheduler::placement::{Requirements, View};
+use towline_control_core::scheduler::ranking::Ranking;
 use towline_control_core::{Resources, State};
 use towline_proto::v1::{self, CommandBatch, Isolation};
 
@@ -28,7 +28,7 @@ const COPIES: usize = 4;
 /// A task of the trace. CPUs are in millicores, as in the trace.
 #[derive(Clone)]
 struct Task {
-    want: Want,
+    want: Requirements,
     milli: u64,
 }
 
@@ -118,11 +118,11 @@ fn tasks() -> anyhow::Result<Vec<Task>> {
         let gpus = v1::GpuRequest { count: whole, share_milli, models: models.collect() };
         let milli = if whole == 0 { share_milli } else { whole * 1000 };
         Ok(Task {
-            want: Want {
+            want: Requirements {
                 shape: v1::Shape { cpus, memory_mib, disk_mib: 1, processes_max: 0 },
                 isolation: Isolation::Vm,
                 gpus: (count != 0).then_some(gpus),
-                ..Want::default()
+                ..Requirements::default()
             },
             milli: if count == 0 { 0 } else { milli.into() },
         })

@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use tokio::time::{interval_at, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use towline_link::rpc;
 use towline_proto::limits::HEARTBEAT_INTERVAL;
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
+use towline_rpc::grpc;
 
 /// Number of nodes that share a connection to each member.
 const NODES_PER_CONNECTION: usize = 100;
@@ -39,7 +39,7 @@ impl Hollow {
             if number % NODES_PER_CONNECTION == 0 {
                 channels.clear();
                 for socket in sockets {
-                    channels.push(rpc::connect_unix(socket).await?);
+                    channels.push(grpc::connect_unix(socket).await?);
                 }
             }
             let mut node = JoinSet::new();
@@ -81,7 +81,7 @@ async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<(
     let (up, outgoing) = mpsc::channel(16);
     let wrap = |report: Report| v1::NodeReport { report: Some(report) };
     up.send(wrap(Report::Register(register(name)))).await?;
-    let mut uplink = rpc::node_uplink(member);
+    let mut uplink = grpc::node_uplink(member);
     let mut down = uplink.session(ReceiverStream::new(outgoing)).await?.into_inner();
     // Stagger the heartbeats.
     let first = Duration::from_millis(number as u64 * 7 % 1000);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::fs::fdatasync;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
-use towline_link::rpc;
+use towline_rpc::grpc;
 
 use super::etcd::{self, Etcd, Put};
 use super::hollow::Hollow;
@@ -52,7 +52,7 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
         until_registered(&mut first, NODES).await?;
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for number in 0..CONNECTIONS {
-            ours.push(rpc::connect_unix(&fleet.admin_socket(name)).await?);
+            ours.push(grpc::connect_unix(&fleet.admin_socket(name)).await?);
             theirs.push(etcd.connect(number).await?);
         }
         let mut results = Results::default();
@@ -76,7 +76,7 @@ async fn round(
     let rate = |calls: usize| calls as f64 / ROUND.as_secs_f64();
 
     let calls = drive(BATCHES, ROUND, |caller| {
-        let client = rpc::control_plane(at(ours, caller));
+        let client = grpc::control_plane(at(ours, caller));
         move || {
             let mut client = client.clone();
             async move { create_many(&mut client, BATCH).await.map(drop) }
@@ -85,7 +85,7 @@ async fn round(
     results.batched.push(rate(calls.await?.len() * BATCH));
 
     let one = |caller: usize| {
-        let client = rpc::control_plane(at(ours, caller));
+        let client = grpc::control_plane(at(ours, caller));
         move || {
             let mut client = client.clone();
             async move { Ok(client.create_sandbox(create()).await.map(drop)?) }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt as _;
-use towline_link::rpc;
 use towline_proto::v1::{self, watch_event::Event};
+use towline_rpc::grpc;
 
 use super::hollow::Hollow;
 use super::load::{drive, resident_mib};
@@ -98,7 +98,7 @@ pub(crate) fn measure(
 
 /// Returns a member's revision, once it has reached `minimum_revision`.
 async fn revision(socket: &Path, minimum_revision: Option<u64>) -> anyhow::Result<u64> {
-    let mut client = rpc::control_plane(rpc::connect_unix(socket).await?);
+    let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
     let page = v1::ListSandboxesRequest { limit: 1, minimum_revision, ..Default::default() };
     Ok(client.list_sandboxes(page).await?.into_inner().revision)
 }
@@ -115,7 +115,7 @@ type Timestamps = Arc<Mutex<BTreeMap<Vec<u8>, Instant>>>;
 /// Creates sandboxes one at a time under a watch. Returns the delay from each response to its
 /// event, and the latency of each call.
 async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> {
-    let mut client = rpc::control_plane(rpc::connect_unix(socket).await?);
+    let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
     // Watch from the current revision, so that existing sandboxes are not replayed.
     let after_revision = revision(socket, None).await?;
     let status = client.get_cluster_status(v1::GetClusterStatusRequest {}).await?.into_inner();
@@ -130,9 +130,9 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
             }
         }
     });
-    let channel = rpc::connect_unix(socket).await?;
+    let channel = grpc::connect_unix(socket).await?;
     let call = |_| {
-        let client = rpc::control_plane(channel.clone());
+        let client = grpc::control_plane(channel.clone());
         let answered = Arc::clone(&answered);
         move || {
             let (mut client, answered) = (client.clone(), Arc::clone(&answered));

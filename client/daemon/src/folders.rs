@@ -24,7 +24,8 @@ use towline_proto::v1::{
 };
 use towline_sdk::transport::TransportError;
 use towline_sync::{
-    Asker, Direction, Live, NoStream, Opener, State, Stream, SyncError, Target, Wish,
+    Direction, OpenError, Opener, State, Stream, SyncError, SyncHandle, SyncRequest, SyncSession,
+    Target,
 };
 
 use super::clusters::Clusters;
@@ -57,7 +58,7 @@ pub(super) struct Folders {
 struct FolderSession {
     scope: Scope,
     target: Target,
-    live: Live,
+    live: SyncSession,
 }
 
 impl Folders {
@@ -183,7 +184,7 @@ impl Folders {
             self.asker(&scope, &target, true).await;
             return Ok(State::default());
         }
-        let wish = Wish {
+        let wish = SyncRequest {
             direction: if wanted.after { Direction::Down } else { Direction::Up },
             accept: wanted.accept.iter().map(|path| tree_path(path)).collect::<Result<_, _>>()?,
             why: (!wanted.why.is_empty()).then(|| tree_path(&wanted.why)).transpose()?,
@@ -194,7 +195,7 @@ impl Folders {
         });
         for _ in 0..BARRIER_ATTEMPTS_MAX {
             if let Some(asker) = self.asker(&scope, &target, false).await
-                && let Some(state) = asker.ask(wish.clone(), progress.clone()).await
+                && let Some(state) = asker.request(wish.clone(), progress.clone()).await
             {
                 if towline_sync::is_fork(&target.state) {
                     // The session ends when its last handle is dropped.
@@ -223,13 +224,13 @@ impl Folders {
     ///
     /// With `background`, the session starts without waiting for a barrier. That returns `None` if
     /// the folder is paused, the sandbox is a fork or the daemon is shutting down.
-    async fn asker(&self, scope: &Scope, target: &Target, background: bool) -> Option<Asker> {
+    async fn asker(&self, scope: &Scope, target: &Target, background: bool) -> Option<SyncHandle> {
         let mut all = self.sessions.lock().await;
         all.retain(|session| !session.live.has_ended());
         if let Some(session) =
             all.iter().find(|session| session.scope == *scope && session.target == *target)
         {
-            return Some(session.live.asker());
+            return Some(session.live.handle());
         }
         // Pause and shutdown set their flag before ending sessions, so no new session escapes.
         if background && (target.is_paused() || self.is_shut_down.load(Ordering::Relaxed)) {
@@ -240,8 +241,8 @@ impl Folders {
             return None;
         }
         let opener = SandboxOpener { clusters: Arc::clone(&self.clusters), scope: scope.clone() };
-        let live = Live::start(target.clone(), opener, background);
-        let asker = live.asker();
+        let live = SyncSession::start(target.clone(), opener, background);
+        let asker = live.handle();
         all.push(FolderSession { scope: scope.clone(), target: target.clone(), live });
         Some(asker)
     }
@@ -303,11 +304,11 @@ impl Opener for SandboxOpener {
         &self,
         open: FilesOpen,
         refresh: bool,
-    ) -> Result<Stream<LinkRecv, LinkSend>, NoStream> {
+    ) -> Result<Stream<LinkRecv, LinkSend>, OpenError> {
         let none = |failure: TransportError| {
             // A cluster stopped by `tow down` does not come back on its own.
             let retry = failure.retry && !towline_sdk::config::is_down(&self.scope.context);
-            NoStream { retry, error: failure.into() }
+            OpenError { retry, error: failure.into() }
         };
         let open = StreamOpen { kind: Some(Kind::Files(open)), ..Default::default() };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await;

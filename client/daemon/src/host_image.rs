@@ -269,7 +269,7 @@ where
         }
         async move {
             let wanted = wanted?;
-            let content = spawn_blocking(move || server.lend(wanted)).await.ok()?;
+            let content = spawn_blocking(move || server.export_block(wanted)).await.ok()?;
             Some(Frame::message(FrameKind::LocalContent, &content))
         }
     };

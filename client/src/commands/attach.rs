@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Failure, Outcome};
 use crate::folder::ProjectFolder;
-use crate::ports::{self, AppearArgs};
+use crate::ports::{self, AutoPublishArgs};
 use crate::sync;
 use crate::tunnel::exec::{self, Dialer as _, Io};
 use crate::tunnel::guest::Guest;
@@ -44,7 +44,7 @@ pub struct AttachArgs {
     pub exec: Option<ExecId>,
     /// Automatic port forwarding flags.
     #[command(flatten)]
-    pub appear: AppearArgs,
+    pub appear: AutoPublishArgs,
     /// Name or ID of the sandbox [default: the current folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
@@ -80,7 +80,7 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     let known = known.ok().and_then(Result::ok).flatten();
     let follow = exec::run(&guest, ExecClient::new(exec_id, ExecMode::Attach(resume)), io);
     let appear = !args.appear.no_auto_publish;
-    let follow = ports::appear_around(appear, &guest, env, BTreeSet::new(), follow);
+    let follow = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), follow);
     let ended = Box::pin(follow).await?;
     let ended =
         sync_hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;

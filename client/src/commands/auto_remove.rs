@@ -45,7 +45,7 @@ impl Disposal {
             Self::Keep(Reason::Held)
         } else if synced.lines.iter().any(|line| line.starts_with("conflict: ")) {
             Self::Keep(Reason::Conflict)
-        } else if synced.only_there || !sync::is_whole(&synced) {
+        } else if synced.only_there || !sync::is_complete(&synced) {
             Self::Keep(Reason::Unsynced)
         } else {
             Self::Remove { ignored: synced.ignored }

@@ -65,11 +65,11 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
         applied_config::store(&created, &config)?;
     }
     match args.no_wait {
-        true => local_image::lend(&cluster, from_ref(&created), &env.printer).await?,
+        true => local_image::export(&cluster, from_ref(&created), &env.printer).await?,
         false => created = sandbox::wait_running(&cluster, &created, &env.printer).await?,
     }
     let guest = Guest::of(env, cluster, &created)?;
-    let published = ports::keep(guest.daemon(), &created, &wanted, env).await?;
+    let published = ports::publish(guest.daemon(), &created, &wanted, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::sandbox_with_ports(&created, &published))?,
         false => env.printer.answer(sandbox::name(&created))?,
@@ -85,7 +85,7 @@ pub(super) async fn print_when_running(
     env: &Env,
 ) -> Outcome {
     // Serve the local image before waiting for any sandbox, because they all start concurrently.
-    local_image::lend(cluster, made, &env.printer).await?;
+    local_image::export(cluster, made, &env.printer).await?;
     let mut failed = None;
     for sandbox in made {
         let running = match no_wait {

@@ -18,7 +18,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{self, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
-use crate::ports::{self, AppearArgs};
+use crate::ports::{self, AutoPublishArgs};
 use crate::spec::{self, EnvArgs};
 use crate::tunnel::exec::{self, Dialer as _, Ended, Io};
 use crate::tunnel::guest::Guest;
@@ -36,7 +36,7 @@ pub struct ExecArgs {
     pub env: EnvArgs,
     /// Automatic port forwarding flags.
     #[command(flatten)]
-    pub appear: AppearArgs,
+    pub appear: AutoPublishArgs,
     /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
@@ -91,7 +91,7 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     // other programs may need the local ports.
     let appear = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
     let given = args.forward.ports_here();
-    let follow = ports::appear_around(appear, &guest, env, given, follow);
+    let follow = ports::with_auto_publish(appear, &guest, env, given, follow);
     let (ended, blocked) =
         Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
     let ended = ended?;
@@ -185,7 +185,7 @@ pub(super) async fn report_failure_cause(
     if ended.exit() == Exit::OK || !status.reason.is_empty() {
         return;
     }
-    if let Some(news) = guest.news(before).await {
+    if let Some(news) = guest.changed_reason(before).await {
         env.printer.warning(news);
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
             v1::UnpublishPorts { sandbox_id: found.id.clone(), ports: mappings(&args.unpublish) };
         daemon.unpublish(request).await.map_err(open_failed)?;
     }
-    ports::keep(daemon, &found, &mappings(&args.publish), env).await?;
+    ports::publish(daemon, &found, &mappings(&args.publish), env).await?;
     let request = ListPorts { sandbox_id: found.id.clone() };
     let published = daemon.list_ports(request).await.map_err(open_failed)?;
     let listening = match sandbox::phase(&found) {
@@ -121,7 +121,7 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     }
     let mut rows = vec![["SANDBOX", "PORT", "AT", "CONNECTIONS"].map(str::to_owned).to_vec()];
     rows.extend(published.iter().map(|port| {
-        let (inside, at) = (ports::asked_inside(port), port.addresses.join(", "));
+        let (inside, at) = (ports::sandbox_port(port), port.addresses.join(", "));
         vec![port.sandbox_name.clone(), inside, at, port.connections.to_string()]
     }));
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;

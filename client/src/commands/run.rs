@@ -27,10 +27,10 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
-use crate::ports::{self, AppearArgs, PortArgs};
+use crate::ports::{self, AutoPublishArgs, PortArgs};
 use crate::signal::Termination;
 use crate::spec::{self, EnvArgs, SpecArgs};
-use crate::tunnel::exec::{self, Ended, Fate};
+use crate::tunnel::exec::{self, CommandState, Ended};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
 use crate::{applied_config, sandbox, sync, user};
@@ -52,7 +52,7 @@ pub struct RunArgs {
     pub ports: PortArgs,
     /// Automatic port forwarding flags.
     #[command(flatten)]
-    pub appear: AppearArgs,
+    pub appear: AutoPublishArgs,
     /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
@@ -189,12 +189,12 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
 
 /// Returns the outcome of `--rm` that applies unless a final sync shows that all changes are
 /// synced.
-fn disposal_without_sync(fate: Fate, is_abandoned: bool, has_folder: bool) -> Disposal {
+fn disposal_without_sync(fate: CommandState, is_abandoned: bool, has_folder: bool) -> Disposal {
     match fate {
-        Fate::NeverBegan => Disposal::REMOVE,
-        Fate::MayRun if !is_abandoned => Disposal::Keep(Reason::Running),
-        Fate::MayRun | Fate::Over if has_folder => Disposal::Keep(Reason::Unsynced),
-        Fate::MayRun | Fate::Over => Disposal::REMOVE,
+        CommandState::NeverBegan => Disposal::REMOVE,
+        CommandState::MayRun if !is_abandoned => Disposal::Keep(Reason::Running),
+        CommandState::MayRun | CommandState::Over if has_folder => Disposal::Keep(Reason::Unsynced),
+        CommandState::MayRun | CommandState::Over => Disposal::REMOVE,
     }
 }
 
@@ -217,7 +217,7 @@ async fn run_in(
         let kept = sync_hooks::sync_before(&guest, synced, env).await?;
         // The ports of a foreground command are published only while it runs.
         let (leased, published) = match plan.start.detached {
-            true => (None, ports::keep(guest.daemon(), &running, &plan.ports, env).await?),
+            true => (None, ports::publish(guest.daemon(), &running, &plan.ports, env).await?),
             false => {
                 let leased = ports::lease(guest.daemon(), &running, &plan.ports, env).await?;
                 (Some(leased), Vec::new())
@@ -245,7 +245,7 @@ async fn run_in(
         followed
     });
     let given = plan.forward.ports_here();
-    let follow = ports::appear_around(plan.auto_forward, &guest, env, given, follow);
+    let follow = ports::with_auto_publish(plan.auto_forward, &guest, env, given, follow);
     let ((ended, fate), blocked) =
         Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
     // The command is abandoned if a signal terminated `tow` or its output was closed.
@@ -266,7 +266,7 @@ async fn run_in(
         Ok(ended @ (Ended::Exited(_) | Ended::OutputClosed)) if folder.is_some() => {
             sync_hooks::wait(final_sync, signals).await.end(ended, &env.printer)
         }
-        Ok(Ended::Signalled(_)) if plan.remove && fate != Fate::NeverBegan => {
+        Ok(Ended::Signalled(_)) if plan.remove && fate != CommandState::NeverBegan => {
             // After a failure or a timeout the sandbox is kept, and that is reported.
             let _ = tokio::time::timeout(CLEANUP_TIMEOUT, final_sync).await;
             ended
@@ -449,12 +449,12 @@ mod tests {
     #[test]
     fn a_sandbox_is_removed_only_if_no_work_is_lost() {
         let cases = [
-            (Fate::NeverBegan, true, true, Disposal::REMOVE),
-            (Fate::MayRun, false, false, Disposal::Keep(Reason::Running)),
-            (Fate::MayRun, true, true, Disposal::Keep(Reason::Unsynced)),
-            (Fate::MayRun, true, false, Disposal::REMOVE),
-            (Fate::Over, false, true, Disposal::Keep(Reason::Unsynced)),
-            (Fate::Over, false, false, Disposal::REMOVE),
+            (CommandState::NeverBegan, true, true, Disposal::REMOVE),
+            (CommandState::MayRun, false, false, Disposal::Keep(Reason::Running)),
+            (CommandState::MayRun, true, true, Disposal::Keep(Reason::Unsynced)),
+            (CommandState::MayRun, true, false, Disposal::REMOVE),
+            (CommandState::Over, false, true, Disposal::Keep(Reason::Unsynced)),
+            (CommandState::Over, false, false, Disposal::REMOVE),
         ];
         for (fate, is_abandoned, has_folder, expected) in cases {
             let disposal = disposal_without_sync(fate, is_abandoned, has_folder);

@@ -12,7 +12,7 @@ use crate::env::Env;
 use crate::error::Outcome;
 use crate::folder::ProjectFolder;
 use crate::forward::ForwardArgs;
-use crate::ports::{self, AppearArgs};
+use crate::ports::{self, AutoPublishArgs};
 use crate::spec::EnvArgs;
 use crate::tunnel::exec::Dialer as _;
 use crate::tunnel::guest::Guest;
@@ -30,7 +30,7 @@ pub struct ShellArgs {
     pub env: EnvArgs,
     /// Automatic port forwarding flags.
     #[command(flatten)]
-    pub appear: AppearArgs,
+    pub appear: AutoPublishArgs,
     /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
@@ -73,7 +73,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
     let given = args.forward.ports_here();
     let appear = !args.appear.no_auto_publish;
-    let ended = Box::pin(ports::appear_around(appear, &guest, env, given, follow)).await?;
+    let ended = Box::pin(ports::with_auto_publish(appear, &guest, env, given, follow)).await?;
     let ended = sync_hooks::sync_after(&guest, synced, ended, env).await?;
     super::exec::stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))

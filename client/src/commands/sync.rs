@@ -15,7 +15,7 @@ use towline_filesync::TreePath;
 use towline_filesync::reconcile::groups::database_of;
 use towline_proto::v1;
 use towline_sdk::human;
-use towline_sync::{Aside, CONFLICTS, conflict_reason};
+use towline_sync::{CONFLICTS, ConflictCopy, conflict_reason};
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -125,7 +125,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     } else if merges_fork && sync::fork::is_fork(&found) {
         sync::fork::merge(&guest, &found, &folder, env, request).await?
     } else {
-        sync::ask(&guest, &found, &folder, env, request).await?
+        sync::sync_once(&guest, &found, &folder, env, request).await?
     };
     let conflicts = conflicts(&folder.path)?;
     // The daemon has already sent the local version to the sandbox and no longer tracks the
@@ -143,11 +143,11 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     } else {
         print_status(&synced, &conflicts, env)?;
     }
-    let differs = paused || !synced.held.is_empty() || !sync::is_whole(&synced);
+    let differs = paused || !synced.held.is_empty() || !sync::is_complete(&synced);
     Ok(if flushes && differs { Exit::NO } else { Exit::OK })
 }
 
-fn list(conflicts: &[Aside], env: &Env) -> Outcome {
+fn list(conflicts: &[ConflictCopy], env: &Env) -> Outcome {
     for conflict in conflicts {
         match env.printer.json() {
             true => env.printer.view(&ConflictEntry { conflict: conflict.into() })?,
@@ -158,7 +158,7 @@ fn list(conflicts: &[Aside], env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-fn conflict_line(conflict: &Aside) -> String {
+fn conflict_line(conflict: &ConflictCopy) -> String {
     let path = human::printable(&conflict.path.to_string_lossy());
     let kept = human::printable(&conflict.kept.to_string_lossy());
     format!("conflict  {path}  (the sandbox's version is in {kept})")
@@ -170,8 +170,8 @@ struct ConflictView {
     kept: String,
 }
 
-impl From<&Aside> for ConflictView {
-    fn from(conflict: &Aside) -> Self {
+impl From<&ConflictCopy> for ConflictView {
+    fn from(conflict: &ConflictCopy) -> Self {
         Self {
             path: json::bytes(conflict.path.as_os_str().as_bytes()),
             kept: json::bytes(conflict.kept.as_os_str().as_bytes()),
@@ -238,7 +238,7 @@ fn relative_path(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsSt
 }
 
 /// Returns the saved sandbox versions of all unresolved conflicts.
-fn conflicts(folder: &Path) -> anyhow::Result<Vec<Aside>> {
+fn conflicts(folder: &Path) -> anyhow::Result<Vec<ConflictCopy>> {
     let mut found = Vec::new();
     let mut directories = vec![PathBuf::from(CONFLICTS)];
     while let Some(directory) = directories.pop() {
@@ -252,7 +252,7 @@ fn conflicts(folder: &Path) -> anyhow::Result<Vec<Aside>> {
             if entry.file_type()?.is_dir() {
                 directories.push(kept);
             } else {
-                found.extend(Aside::at(kept));
+                found.extend(ConflictCopy::at(kept));
             }
         }
     }
@@ -262,9 +262,9 @@ fn conflicts(folder: &Path) -> anyhow::Result<Vec<Aside>> {
 
 /// Returns the saved versions of a path, oldest first. A sidecar file without any gets its
 /// database's.
-fn versions_of(conflicts: &[Aside], path: &OsString) -> Vec<Aside> {
+fn versions_of(conflicts: &[ConflictCopy], path: &OsString) -> Vec<ConflictCopy> {
     let of = |path: &Path| conflicts.iter().filter(|it| it.path == path).cloned().collect();
-    let own: Vec<Aside> = of(Path::new(path));
+    let own: Vec<ConflictCopy> = of(Path::new(path));
     match TreePath::from_bytes(path.as_bytes()).ok().as_ref().and_then(database_of) {
         Some(database) if own.is_empty() => of(database.as_path()),
         _ => own,
@@ -337,7 +337,11 @@ fn unused_sibling(path: &Path) -> PathBuf {
     target
 }
 
-fn print_status(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> anyhow::Result<()> {
+fn print_status(
+    synced: &v1::FolderSynced,
+    conflicts: &[ConflictCopy],
+    env: &Env,
+) -> anyhow::Result<()> {
     for held in &synced.held {
         let path = human::printable(&String::from_utf8_lossy(&held.path));
         env.printer.answer(format!("held      {path}  ({})", held.reason))?;
@@ -345,7 +349,7 @@ fn print_status(synced: &v1::FolderSynced, conflicts: &[Aside], env: &Env) -> an
     for conflict in conflicts {
         env.printer.answer(conflict_line(conflict))?;
     }
-    if synced.held.is_empty() && conflicts.is_empty() && sync::is_whole(synced) {
+    if synced.held.is_empty() && conflicts.is_empty() && sync::is_complete(synced) {
         env.printer.answer("both sides are the same")?;
     }
     let is_unreported =
@@ -386,7 +390,7 @@ struct HeldView<'a> {
 fn view<'a>(
     found: &v1::Sandbox,
     synced: &'a v1::FolderSynced,
-    conflicts: &[Aside],
+    conflicts: &[ConflictCopy],
     paused: bool,
 ) -> SyncView<'a> {
     let held = synced

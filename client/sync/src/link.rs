@@ -20,7 +20,7 @@ use towline_filesync::tree::Listing;
 use towline_filesync::wire::{self, FilesKind, PAGE_ENTRIES_MAX, WireError};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{self, StreamError, StreamErrorCode};
-use towline_streams::{Alarm, FrameReader, FrameWriter};
+use towline_streams::{FrameReader, FrameWriter, ReadinessNotifier};
 
 use super::live::PendingRequest;
 
@@ -151,7 +151,7 @@ pub(super) struct Receiver {
     inputs: mpsc::Receiver<Input>,
     /// A sender for `inputs` that does not keep the channel open.
     changes: mpsc::WeakSender<Input>,
-    alarm: Option<Alarm>,
+    alarm: Option<ReadinessNotifier>,
     decompressor: Option<Decompressor>,
     /// Barrier requests that arrived during another wait.
     requests: VecDeque<PendingRequest>,
@@ -383,13 +383,13 @@ impl Receiver {
     /// Subscribes to the inotify events of a freshly refreshed listing.
     pub(super) fn watch(&mut self, local: &Listing) -> Result<(), SyncError> {
         if let Some(alarm) = &self.alarm {
-            alarm.seen_to(Duration::ZERO);
+            alarm.rearm(Duration::ZERO);
             return Ok(());
         }
         let Some(descriptor) = local.descriptor() else { return Ok(()) };
         let changes = self.changes.clone();
         let _inside = self.handle.enter();
-        let alarm = Alarm::new(descriptor, DEBOUNCE, move || {
+        let alarm = ReadinessNotifier::new(descriptor, DEBOUNCE, move || {
             let changes = changes.upgrade();
             async move {
                 if let Some(changes) = changes {
@@ -404,7 +404,7 @@ impl Receiver {
     /// Schedules another change event, to retry a file that is open.
     pub(super) fn recheck_soon(&self) {
         if let Some(alarm) = &self.alarm {
-            alarm.ring_again(CLOSE_TIMEOUT);
+            alarm.recheck(CLOSE_TIMEOUT);
         }
     }
 

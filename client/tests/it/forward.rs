@@ -14,7 +14,7 @@ use towline_guest_agent::forward::Forwards;
 use towline_guest_agent::tcp::{TcpTable, serve};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{StreamError, StreamErrorCode, TcpConnected, TcpOpen, tcp_open::How};
-use towline_streams::{FrameReader, FrameWriter, Memory};
+use towline_streams::{FrameReader, FrameWriter, MemoryBudget};
 
 /// Timeout that turns a hang into a failure.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -102,7 +102,7 @@ async fn open(links: &Arc<Links>, port: u16) -> (TcpStream, tokio::task::JoinHan
     let mut id = [0; 16];
     id[..8].copy_from_slice(&NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes());
     let forwarding = tokio::spawn(async move {
-        let memory = Memory::new(64 << 20);
+        let memory = MemoryBudget::new(64 << 20);
         let target = Target::Port(port);
         tcp::forward(&*links, id, &target, accepted, &memory).await
     });
@@ -246,7 +246,7 @@ async fn the_first_bytes_travel_with_the_open() {
     ours.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
     accepted.readable().await.unwrap();
     let recording = Recording(std::sync::Mutex::default());
-    let memory = Memory::new(1 << 20);
+    let memory = MemoryBudget::new(1 << 20);
     tcp::forward(&recording, [1; 16], &Target::Port(80), accepted, &memory).await;
     let open = recording.0.lock().unwrap().remove(0);
     let Some(How::Connect(connect)) = open.how else { panic!("{open:?}") };
@@ -282,7 +282,7 @@ async fn bytes_after_the_open_do_not_wait_for_its_response() {
         }
     }
     let (ours, accepted) = local().await;
-    let (late, memory) = (Late(tokio::sync::Mutex::new(ours)), Memory::new(1 << 20));
+    let (late, memory) = (Late(tokio::sync::Mutex::new(ours)), MemoryBudget::new(1 << 20));
     let target = Target::Port(80);
     let forwarding = tcp::forward(&late, [1; 16], &target, accepted, &memory);
     let ended = tokio::time::timeout(TIMEOUT, forwarding).await.expect("an answer in time");
@@ -332,7 +332,7 @@ async fn a_hostile_guest_is_disconnected_and_buffering_is_bounded() {
     for script in scripts {
         // The application reads nothing, so no data is drained.
         let (_ours, accepted) = local().await;
-        let (hostile, memory) = (Hostile(script.clone()), Memory::new(1 << 20));
+        let (hostile, memory) = (Hostile(script.clone()), MemoryBudget::new(1 << 20));
         let target = Target::Port(80);
         let forwarding = tcp::forward(&hostile, [1; 16], &target, accepted, &memory);
         let bounded = tokio::time::timeout(Duration::from_secs(3), forwarding).await;

@@ -8,12 +8,12 @@ use futures_util::Stream;
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Request, Response, Status};
 use towline_control_core::{Answer, Caller, Request as CoreRequest};
-use towline_link::identity::check_name;
-use towline_link::rpc::ControlPlane;
-use towline_link::ticket::keep_digest;
 use towline_proto::ids::TicketId;
 use towline_proto::limits::TICKET_LIFE_MAX;
 use towline_proto::v1::{self, create_outcome::Outcome};
+use towline_rpc::grpc::ControlPlane;
+use towline_rpc::identity::check_name;
+use towline_rpc::ticket::keep_digest;
 
 use super::revoked::until_revoked;
 use super::status::{permission_denied, refused, unavailable};

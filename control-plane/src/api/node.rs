@@ -8,10 +8,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use towline_control_core::scheduler::gpus::GPUS_MAX;
 use towline_control_core::{Input, Role, SessionId};
-use towline_link::peer::Peer;
-use towline_link::rpc::NodeUplink;
 use towline_proto::limits::NODE_LEASE;
 use towline_proto::v1::{self, node_report::Report};
+use towline_rpc::grpc::NodeUplink;
+use towline_rpc::peer::Peer;
 use tracing::{debug, info};
 
 use super::status::permission_denied;
@@ -111,10 +111,10 @@ async fn register(
             return Err(permission_denied(is_authenticated, "only a node may open a node session"));
         }
     }
-    towline_link::identity::check_name(&node.name)
+    towline_rpc::identity::check_name(&node.name)
         .map_err(|error| Status::invalid_argument(format!("the node's name: {error}")))?;
     if !node.pool.is_empty() {
-        towline_link::identity::check_name(&node.pool)
+        towline_rpc::identity::check_name(&node.pool)
             .map_err(|error| Status::invalid_argument(format!("the node's pool: {error}")))?;
     }
     towline_proto::labels::check_all(&node.labels).map_err(Status::invalid_argument)?;

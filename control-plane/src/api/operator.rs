@@ -4,18 +4,18 @@ use std::time::SystemTime;
 
 use tonic::{Code, Status};
 use towline_control_core::{Answer, Caller, Request, Role};
-use towline_link::enroll::JoinToken;
-use towline_link::identity::{
-    CertificateInfo, Identity, Role as LinkRole, check_name, csr_spki_sha256,
-};
-use towline_link::peer::Peer;
-use towline_link::revoked::renew_at;
-use towline_link::tls;
 use towline_proto::ids::TokenId;
-use towline_proto::limits::{LEAF_LIFE, LEAF_RETURN_MAX};
+use towline_proto::limits::{LEAF_LIFE, LEAF_RENEWAL_GRACE};
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole};
+use towline_rpc::enroll::JoinToken;
+use towline_rpc::identity::{
+    CertificateInfo, Identity, Role as LinkRole, check_name, csr_spki_sha256,
+};
+use towline_rpc::peer::Peer;
+use towline_rpc::revoked::renew_at;
+use towline_rpc::tls;
 use tracing::info;
 
 use super::status::StatusExt as _;
@@ -94,7 +94,7 @@ impl Service {
         }
         // A certificate from another cluster, or for another key, proves nothing.
         let ca = self.keys.authority.certificate();
-        let Ok(former) = tls::former(pem, &request.csr_pem, ca) else { return Ok(false) };
+        let Ok(former) = tls::verify_expired(pem, &request.csr_pem, ca) else { return Ok(false) };
         let identity = former.identity;
         let is_same_node = identity.role() == LinkRole::Node && identity.name() == request.name;
         let (identity, not_before) = (Some(identity), Some(former.not_before));
@@ -111,11 +111,11 @@ impl Service {
         let ca = self.keys.authority.certificate();
         let former = match request.former_pem.len() {
             0 | PEM_BYTES_MAX.. => None,
-            _ => tls::former(&request.former_pem, &request.csr_pem, ca).ok(),
+            _ => tls::verify_expired(&request.former_pem, &request.csr_pem, ca).ok(),
         };
         let is_recent = |former: &CertificateInfo| {
             let over = SystemTime::now().duration_since(former.not_after).unwrap_or_default();
-            over <= LEAF_RETURN_MAX && former.identity.role() != LinkRole::Member
+            over <= LEAF_RENEWAL_GRACE && former.identity.role() != LinkRole::Member
         };
         let former = former.filter(is_recent).ok_or_else(|| {
             Status::unauthenticated("the certificate expired too long ago: join again with a token")

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use tonic::{Request, Response, Status, Streaming};
 use towline_control_core::{Answer, Caller, Input, Request as CoreRequest, Role};
-use towline_link::identity::Role as LinkRole;
-use towline_link::rpc::Replication;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, carry_request::Cargo, snapshot_piece::Piece};
+use towline_rpc::grpc::Replication;
+use towline_rpc::identity::Role as LinkRole;
 use tracing::{info, warn};
 
 use super::status::{StatusExt as _, permission_denied};

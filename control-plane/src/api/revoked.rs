@@ -5,10 +5,10 @@ use std::pin::Pin;
 use futures_util::{Stream, StreamExt as _};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
-use towline_link::identity::Role;
-use towline_link::peer::Peer;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
+use towline_rpc::identity::Role;
+use towline_rpc::peer::Peer;
 
 use super::status::StatusExt as _;
 use crate::driver::Handle;

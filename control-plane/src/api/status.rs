@@ -10,10 +10,10 @@ use tonic::codegen::{BoxFuture, Context, Poll, Service, http};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 use towline_control_core::{Refusal, RefusalKind};
-use towline_link::details::ErrorDetails;
-use towline_link::status::RpcError;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
+use towline_rpc::details::ErrorDetails;
+use towline_rpc::status::RpcError;
 
 /// The retry delay suggested for temporary refusals.
 const RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(200);

@@ -11,12 +11,12 @@ use futures_util::stream;
 use tokio::task::JoinSet;
 use tonic::Code;
 use towline_control_core::Input;
-use towline_link::members::Members;
-use towline_link::retry::Backoff;
-use towline_link::rpc;
-use towline_link::tls::ClientConfig;
 use towline_proto::v1::snapshot_piece::Piece;
 use towline_proto::v1::{RaftMessage, SnapshotLabel, SnapshotPiece};
+use towline_rpc::grpc;
+use towline_rpc::members::Members;
+use towline_rpc::retry::RetrySchedule;
+use towline_rpc::tls::ClientConfig;
 use tracing::{debug, info, warn};
 
 use super::{RECONNECT, SendError, lock};
@@ -95,7 +95,7 @@ impl Snapshot {
 
     /// Retries until the snapshot is delivered or refused.
     async fn carry(&self) -> Result<(), SendError> {
-        let mut backoff = Backoff::new(RECONNECT);
+        let mut backoff = RetrySchedule::new(RECONNECT);
         loop {
             let address = lock(&self.addresses).current().to_owned();
             let Err(error) = self.resume(&address).await else { return Ok(()) };
@@ -113,7 +113,7 @@ impl Snapshot {
     /// that of the message connection, because a snapshot can delay pings on a slow link by
     /// seconds.
     async fn resume(&self, address: &str) -> Result<(), SendError> {
-        let mut member = rpc::replication(rpc::connect(address, Arc::clone(&self.tls)).await?);
+        let mut member = grpc::replication(grpc::connect(address, Arc::clone(&self.tls)).await?);
         let arrived = match member.ask_snapshot(self.label).await {
             Ok(arrived) => arrived.into_inner().bytes,
             // Older builds cannot resume.

@@ -3,13 +3,13 @@
 
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use towline_link::details::ErrorDetails;
-use towline_link::identity::Role;
-use towline_link::rpc::{self, ControlPlaneClient};
-use towline_link::tls::{ALPN_H2, Trust, client_config};
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole};
+use towline_rpc::details::ErrorDetails;
+use towline_rpc::grpc::{self, ControlPlaneClient};
+use towline_rpc::identity::Role;
+use towline_rpc::tls::{ALPN_H2, Trust, client_config};
 
 use crate::common::{FakeNode, Server, key, spec};
 use crate::service::{enrolled, wait_for_node};
@@ -70,7 +70,7 @@ async fn forbidden_and_not_logged_in_share_a_code_but_not_a_reason() {
     assert_error(&forbidden, Code::Unauthenticated, Reason::Forbidden);
 
     let tls = client_config(None, Trust::Ca(ada.ca), Role::Member, &[ALPN_H2]).unwrap();
-    let mut anonymous = rpc::control_plane(rpc::connect(&server.endpoint(), tls).await.unwrap());
+    let mut anonymous = grpc::control_plane(grpc::connect(&server.endpoint(), tls).await.unwrap());
     let refused = anonymous.list_tokens(v1::ListTokensRequest {}).await.unwrap_err();
     assert_error(&refused, Code::Unauthenticated, Reason::NotLoggedIn);
     assert_eq!(remedy_of(&refused), Some(Remedy::LogIn));

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::{FakeNode, Server, TEST_TIMEOUT, client, key, list, set, spec};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use towline_link::rpc::ControlPlaneClient;
 use towline_proto::v1::{self, Desired};
+use towline_rpc::grpc::ControlPlaneClient;
+
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, client, key, list, set, spec};
 
 const CLIENTS: usize = 8;
 

@@ -5,12 +5,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, spec};
 use rustix::process::Signal;
 use tonic::transport::Channel;
-use towline_link::rpc::{self, ControlPlaneClient};
-use towline_link::status::RpcError;
 use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
+use towline_rpc::grpc::{self, ControlPlaneClient};
+use towline_rpc::status::RpcError;
+
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, spec};
 
 /// Interval between checks of an awaited condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -76,8 +77,8 @@ impl Group {
     ) -> Result<T, RpcError> {
         let ask = async {
             for member in self.members.iter().cycle() {
-                if let Ok(channel) = rpc::connect_unix(&member.socket()).await {
-                    match call(rpc::control_plane(channel)).await.map_err(RpcError::from) {
+                if let Ok(channel) = grpc::connect_unix(&member.socket()).await {
+                    match call(grpc::control_plane(channel)).await.map_err(RpcError::from) {
                         Err(error) if error.may_retry() => {}
                         answer => return answer.map(tonic::Response::into_inner),
                     }

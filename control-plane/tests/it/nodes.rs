@@ -4,13 +4,14 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::common::{Server, TEST_TIMEOUT, key, register};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use towline_link::authority::CertificateAuthority;
-use towline_link::identity::{Identity, LeafKey, Role};
-use towline_link::{enroll, rpc};
 use towline_proto::v1::{self, TokenRole, node_directive::Directive};
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::identity::{Identity, LeafKey, Role};
+use towline_rpc::{enroll, grpc};
+
+use crate::common::{Server, TEST_TIMEOUT, key, register};
 
 /// The session of `node-1`.
 struct Session {
@@ -22,7 +23,7 @@ impl Session {
     async fn open(server: &Server) -> Self {
         let (reports, outgoing) = mpsc::channel(4);
         reports.send(register(1024)).await.unwrap();
-        let mut uplink = rpc::node_uplink(rpc::connect_unix(&server.socket()).await.unwrap());
+        let mut uplink = grpc::node_uplink(grpc::connect_unix(&server.socket()).await.unwrap());
         let directives = uplink.session(ReceiverStream::new(outgoing)).await.unwrap().into_inner();
         let mut session = Self { directives, _reports: reports };
         session.next(|directive| matches!(directive, Directive::Registered(_)).then_some(())).await;
@@ -95,7 +96,7 @@ async fn removed_node_gets_rejoin_instructions() {
     let (own, day) = (LeafKey::generate().unwrap(), Duration::from_secs(24 * 3600));
     let (csr, pem, past) = (own.csr_pem().unwrap(), own.to_pem(), SystemTime::now() - 3 * day);
     let former = authority.issue(&csr, &identity, past, day).unwrap();
-    let refused = enroll::renew_ended(&server.endpoint(), ca, &pem, &former).await.unwrap_err();
+    let refused = enroll::renew_expired(&server.endpoint(), ca, &pem, &former).await.unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("`gone` was removed from the cluster"), "{text}");
     assert!(text.contains("new join token"), "{text}");

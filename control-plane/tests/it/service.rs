@@ -4,19 +4,20 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, set, spec, until};
-use crate::errors::{reason_of, remedy_of};
 use tonic::Code;
-use towline_link::authority::CertificateAuthority;
-use towline_link::enroll::{self, JoinToken};
-use towline_link::identity::{CertificateInfo, Identity, LeafKey, Role};
-use towline_link::rpc;
-use towline_link::ticket::{TicketContext, TicketVerifier};
-use towline_link::tls::{ALPN_H2, Trust, client_config};
 use towline_proto::ids::NodeId;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, TokenRole};
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::enroll::{self, JoinToken};
+use towline_rpc::grpc;
+use towline_rpc::identity::{CertificateInfo, Identity, LeafKey, Role};
+use towline_rpc::ticket::{TicketContext, TicketVerifier};
+use towline_rpc::tls::{ALPN_H2, Trust, client_config};
+
+use crate::common::{FakeNode, Server, TEST_TIMEOUT, by_id, key, list, set, spec, until};
+use crate::errors::{reason_of, remedy_of};
 
 const GIB: u64 = 1024;
 
@@ -25,7 +26,9 @@ fn create(name: &str) -> v1::CreateSandboxRequest {
 }
 
 /// Waits until the node has registered.
-pub(crate) async fn wait_for_node(client: &mut rpc::ControlPlaneClient<tonic::transport::Channel>) {
+pub(crate) async fn wait_for_node(
+    client: &mut grpc::ControlPlaneClient<tonic::transport::Channel>,
+) {
     let wait = async {
         while client
             .list_nodes(v1::ListNodesRequest {})
@@ -173,7 +176,7 @@ pub(crate) async fn enrolled(
     server: &Server,
     role: TokenRole,
     name: &str,
-) -> (enroll::Enrolled, rpc::ControlPlaneClient<tonic::transport::Channel>) {
+) -> (enroll::Enrolled, grpc::ControlPlaneClient<tonic::transport::Channel>) {
     let mut admin = server.client().await;
     let request = v1::CreateTokenRequest {
         idempotency_key: key(),
@@ -193,8 +196,8 @@ pub(crate) async fn enrolled(
     let store = enrolled.store().unwrap();
     let trust = Trust::Ca(enrolled.ca.clone());
     let tls = client_config(Some(&store), trust, Role::Member, &[ALPN_H2]).unwrap();
-    let channel = rpc::connect(&server.endpoint(), tls).await.unwrap();
-    (enrolled, rpc::control_plane(channel))
+    let channel = grpc::connect(&server.endpoint(), tls).await.unwrap();
+    (enrolled, grpc::control_plane(channel))
 }
 
 #[tokio::test]
@@ -233,8 +236,8 @@ async fn users_see_their_own_and_get_tickets_for_it() {
         .step_by(2)
         .map(|at| u8::from_str_radix(&key_file[at..at + 2], 16).unwrap())
         .collect();
-    let signer = towline_link::ticket::TicketSigner::from_pkcs8(&bytes).unwrap();
-    let spki = towline_link::identity::spki_sha256(&ada.certificate_pem).unwrap();
+    let signer = towline_rpc::ticket::TicketSigner::from_pkcs8(&bytes).unwrap();
+    let spki = towline_rpc::identity::spki_sha256(&ada.certificate_pem).unwrap();
     let context = TicketContext {
         cluster_id: ada.identity.cluster(),
         node_id: NodeId::try_from(ticket.node_id.as_slice()).unwrap(),
@@ -298,18 +301,20 @@ async fn expired_certificate_is_renewable_for_a_month() {
     let over_for =
         |days: u32| authority.issue(&csr, &ada, SystemTime::now() - (days + 1) * day, day).unwrap();
     let endpoint = server.endpoint();
-    let (renewed, _) = enroll::renew_ended(&endpoint, ca, &pem, &over_for(3)).await.unwrap();
+    let (renewed, _) = enroll::renew_expired(&endpoint, ca, &pem, &over_for(3)).await.unwrap();
     let info = CertificateInfo::from_pem(&renewed).unwrap();
     assert!(info.identity == ada && info.not_after > SystemTime::now());
 
     let other = LeafKey::generate().unwrap().to_pem();
-    enroll::renew_ended(&endpoint, ca, &other, &over_for(3)).await.expect_err("another's key");
-    let refused = enroll::renew_ended(&endpoint, ca, &pem, &over_for(40)).await.unwrap_err();
+    enroll::renew_expired(&endpoint, ca, &other, &over_for(3)).await.expect_err("another's key");
+    let refused = enroll::renew_expired(&endpoint, ca, &pem, &over_for(40)).await.unwrap_err();
     assert!(refused.to_string().contains("join again with a token"), "{refused}");
     let (role, name) = (TokenRole::User.into(), "ada".to_owned());
     let revoke = v1::RevokeAccessRequest { idempotency_key: key(), role, name, force: true };
     admin.revoke_access(revoke).await.unwrap();
-    enroll::renew_ended(&endpoint, ca, &pem, &over_for(3)).await.expect_err("the user is revoked");
+    enroll::renew_expired(&endpoint, ca, &pem, &over_for(3))
+        .await
+        .expect_err("the user is revoked");
 }
 
 #[tokio::test]

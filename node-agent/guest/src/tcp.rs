@@ -15,7 +15,9 @@ use tokio::sync::watch;
 use towline_proto::frame::FrameKind;
 use towline_proto::limits::{TCP_FIRST_BYTES_MAX, TCP_STREAMS_MAX};
 use towline_proto::v1::{StreamErrorCode, TcpConnected, TcpOpen, tcp_open::How};
-use towline_streams::{Attachment, FrameReader, FrameWriter, Memory, Over, Pipe, Socket};
+use towline_streams::{
+    Attachment, DetachReason, FrameReader, FrameWriter, MemoryBudget, Pipe, Socket,
+};
 
 use crate::dial::Dialler;
 use crate::forward::{Forwards, Pending};
@@ -33,7 +35,7 @@ type Key = [u8; 16];
 #[derive(Debug)]
 pub struct TcpTable {
     entries: Mutex<BTreeMap<Key, Arc<Entry>>>,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryBudget>,
     forwards: Arc<Forwards>,
     dialler: Arc<Dialler>,
 }
@@ -57,7 +59,7 @@ impl Entry {
 impl TcpTable {
     /// Creates an empty table through which the connections announced by `forwards` can be claimed.
     pub fn new(forwards: Arc<Forwards>) -> Arc<Self> {
-        let (memory, dialler) = (Memory::new(BUFFERED_MAX), Arc::default());
+        let (memory, dialler) = (MemoryBudget::new(BUFFERED_MAX), Arc::default());
         Arc::new(Self { entries: Mutex::default(), memory, forwards, dialler })
     }
 
@@ -209,18 +211,21 @@ where
     })?;
     let over = carry(&entry, attachment, reader, writer).await;
     match over {
-        Over::Complete | Over::Reset => table.forget(&key, &entry),
-        Over::TakenOver => {}
-        Over::Cut => table.expire(key, &entry),
-        Over::Refused(_) | Over::Broken(_) => {
+        DetachReason::Complete | DetachReason::Reset => table.forget(&key, &entry),
+        DetachReason::TakenOver => {}
+        DetachReason::Cut => table.expire(key, &entry),
+        DetachReason::Refused(_) | DetachReason::Broken(_) => {
             table.forget(&key, &entry);
             entry.pipe.abandon();
         }
     }
     match over {
-        Over::Broken(error) => Err(protocol(error)),
-        Over::TakenOver => Err(taken_over()),
-        Over::Complete | Over::Reset | Over::Cut | Over::Refused(_) => Ok(()),
+        DetachReason::Broken(error) => Err(protocol(error)),
+        DetachReason::TakenOver => Err(taken_over()),
+        DetachReason::Complete
+        | DetachReason::Reset
+        | DetachReason::Cut
+        | DetachReason::Refused(_) => Ok(()),
     }
 }
 
@@ -233,7 +238,7 @@ async fn carry<R, W>(
     attachment: Attachment,
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
-) -> Over
+) -> DetachReason
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,

@@ -7,13 +7,13 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use towline_link::authority::{CaCertificate, write_private};
-use towline_link::config_file::{self, TOKEN_BYTES_MAX};
-use towline_link::enroll::{self, EnrollError, JoinToken};
-use towline_link::identity::{CertificateInfo, Identity, LeafKey, Role};
-use towline_link::retry::{Backoff, RetryPolicy};
-use towline_link::rpc;
-use towline_link::tls::{self, ALPN_H2, CertStore, Trust};
+use towline_rpc::authority::{CaCertificate, write_private};
+use towline_rpc::config_file::{self, TOKEN_BYTES_MAX};
+use towline_rpc::enroll::{self, EnrollError, JoinToken};
+use towline_rpc::grpc;
+use towline_rpc::identity::{CertificateInfo, Identity, LeafKey, Role};
+use towline_rpc::retry::{RetryPolicy, RetrySchedule};
+use towline_rpc::tls::{self, ALPN_H2, CertStore, Trust};
 
 use crate::config::Config;
 use crate::error::chain;
@@ -77,7 +77,7 @@ impl Membership {
         let deadline = ENROLL_TIMEOUT;
         let policy =
             RetryPolicy { longest: Duration::from_secs(3), deadline, ..RetryPolicy::default() };
-        let mut backoff = Backoff::new(policy);
+        let mut backoff = RetrySchedule::new(policy);
         loop {
             for endpoint in &config.control_plane {
                 let refused = match Self::renew_expired(config, endpoint, &dir).await {
@@ -168,7 +168,7 @@ impl Membership {
             return None;
         }
         let key_pem = key.to_pem();
-        let work = enroll::renew_ended(endpoint, &ca, &key_pem, &former);
+        let work = enroll::renew_expired(endpoint, &ca, &key_pem, &former);
         match tokio::time::timeout(ATTEMPT_TIMEOUT, work).await.ok()? {
             Ok((certificate, _)) => persist(dir, "node.pem", &certificate).ok()?,
             Err(error) => return Some(Err(error)),
@@ -211,12 +211,14 @@ impl Membership {
         let (certificate, _) = if self.store.info().not_after <= SystemTime::now() {
             let former = std::fs::read_to_string(self.dir.join("node.pem"));
             let former = former.map_err(|e| MembershipError::Keep(e.into()))?;
-            enroll::renew_ended(endpoint, &self.ca, &self.key_pem, &former).await.map_err(enroll)?
+            enroll::renew_expired(endpoint, &self.ca, &self.key_pem, &former)
+                .await
+                .map_err(enroll)?
         } else {
             let trust = Trust::Ca(self.ca.clone());
             let tls = tls::client_config(Some(&self.store), trust, Role::Member, &[ALPN_H2])
                 .map_err(|e| enroll(e.into()))?;
-            let channel = rpc::connect(endpoint, tls).await.map_err(|e| enroll(e.into()))?;
+            let channel = grpc::connect(endpoint, tls).await.map_err(|e| enroll(e.into()))?;
             enroll::renew(channel, &self.key_pem).await.map_err(enroll)?
         };
         let checked = self.store.replace(&certificate, &self.key_pem, &self.ca);

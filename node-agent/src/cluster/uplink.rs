@@ -12,13 +12,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use towline_link::identity::Role;
-use towline_link::members::Members;
-use towline_link::retry::{Backoff, RetryPolicy};
-use towline_link::revoked::Revoked;
-use towline_link::rpc;
-use towline_link::status::RpcError;
-use towline_link::tls::{self, ALPN_H2, Trust};
 use towline_node_core::{Assignment, Input, Session};
 use towline_proto::ids::NodeId;
 use towline_proto::limits::{HEARTBEAT_INTERVAL, NODE_LEASE};
@@ -27,6 +20,13 @@ use towline_proto::v1::node_report::Report;
 use towline_proto::v1::{
     Desired, Heartbeat, NodeDirective, NodeRegistered, NodeReport, RegisterNode,
 };
+use towline_rpc::grpc;
+use towline_rpc::identity::Role;
+use towline_rpc::members::Members;
+use towline_rpc::retry::{RetryPolicy, RetrySchedule};
+use towline_rpc::revoked::Revoked;
+use towline_rpc::status::RpcError;
+use towline_rpc::tls::{self, ALPN_H2, Trust};
 
 use crate::cluster::membership::Membership;
 use crate::error::chain;
@@ -90,7 +90,7 @@ enum SessionError {
     #[error(transparent)]
     Tls(#[from] tls::TlsError),
     #[error(transparent)]
-    Transport(#[from] rpc::RpcTransportError),
+    Transport(#[from] grpc::RpcTransportError),
     #[error("{0}")]
     Status(#[from] tonic::Status),
     #[error("no answer within {} s", REGISTER_TIMEOUT.as_secs())]
@@ -121,7 +121,7 @@ impl SessionError {
 impl Uplink {
     /// Maintains a session, reconnecting as needed. Runs until it is dropped or the driver is gone.
     pub async fn run(mut self, mut reports: mpsc::Receiver<Outgoing>) {
-        let mut backoff = Backoff::new(RECONNECT_POLICY);
+        let mut backoff = RetrySchedule::new(RECONNECT_POLICY);
         let mut session = 0;
         loop {
             session += 1;
@@ -141,7 +141,7 @@ impl Uplink {
                 if self.inputs.send(Input::Disconnected { session }).await.is_err() {
                     return;
                 }
-                backoff = Backoff::new(RECONNECT_POLICY);
+                backoff = RetrySchedule::new(RECONNECT_POLICY);
             } else {
                 tracing::debug!(endpoint, reason, "no session with the control plane");
             }
@@ -216,12 +216,12 @@ impl Uplink {
         let trust = Trust::Ca(self.membership.ca.clone());
         let store = Some(&self.membership.store);
         let tls = tls::client_config(store, trust, Role::Member, &[ALPN_H2])?;
-        let channel = rpc::connect(endpoint, tls).await?;
+        let channel = grpc::connect(endpoint, tls).await?;
         let (up, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let register = Report::Register(self.register.borrow().clone());
         up.try_send(NodeReport { report: Some(register) }).map_err(|_| SessionError::Ended)?;
         let stream = ReceiverStream::new(outgoing);
-        let down = rpc::node_uplink(channel).session(stream).await?.into_inner();
+        let down = grpc::node_uplink(channel).session(stream).await?.into_inner();
         Ok((up, down))
     }
 

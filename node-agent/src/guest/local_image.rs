@@ -17,10 +17,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinError;
 use tokio_stream::wrappers::ReceiverStream;
 use towline_images::Digest;
-use towline_images::local::{BLOCK, Manifest, Part, ProjectKept, Server, unpack};
+use towline_images::local::{BLOCK, Manifest, ProjectCache, ReadRange, Server, unpack};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::LocalContentWanted;
-use towline_streams::{FrameReader, FrameWriter, answer_each};
+use towline_streams::{FrameReader, FrameWriter, serve_requests};
 
 use crate::crashes::spawn_blocking;
 use crate::guest::remote_image::{ExportUnavailable, HostImageExport};
@@ -48,7 +48,7 @@ pub struct LocalImage {
 #[derive(Debug)]
 pub(crate) struct RemoteImage {
     pub(crate) export: Arc<HostImageExport>,
-    pub(crate) cache: ProjectKept,
+    pub(crate) cache: ProjectCache,
     /// The client's user. Cache entries from other users' clients are not trusted.
     pub(crate) owner: String,
 }
@@ -100,7 +100,7 @@ pub(crate) async fn serve<R, W>(
     let fetch = |wanted| image.prefetch(wanted);
     let answer = |frame| answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame);
     tokio::select! {
-        _ = answer_each(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer) => {}
+        _ = serve_requests(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer) => {}
         () = ReceiverStream::new(wanted).for_each_concurrent(PREFETCH_MAX, fetch) => {}
     }
 }
@@ -112,20 +112,21 @@ async fn answer(
     request: Frame,
 ) -> Option<Frame> {
     let remote = image.remote.as_ref();
-    let answer = match remote.and_then(|remote| Some((remote, image.server.part(&request.body)?))) {
-        Some((remote, part)) => {
-            for next in
-                part.blocks().flat_map(|read| remote.export.prefetch_after(&image.server, read))
-            {
-                let _ = ahead.try_send(next);
+    let answer =
+        match remote.and_then(|remote| Some((remote, image.server.read_range(&request.body)?))) {
+            Some((remote, part)) => {
+                for next in
+                    part.blocks().flat_map(|read| remote.export.prefetch_after(&image.server, read))
+                {
+                    let _ = ahead.try_send(next);
+                }
+                Some(remote.read(&image.server, &part).await)
             }
-            Some(remote.read(&image.server, &part).await)
-        }
-        None => {
-            let image = Arc::clone(&image);
-            spawn_blocking(move || image.server.handle(&request.body)).await.ok()?
-        }
-    };
+            None => {
+                let image = Arc::clone(&image);
+                spawn_blocking(move || image.server.handle(&request.body)).await.ok()?
+            }
+        };
     // Publish the notice first, so that the user sees it before the guest's command fails.
     if let Some(newest) = image.server.take_messages().pop() {
         notices.send_replace(newest);
@@ -141,8 +142,8 @@ impl LocalImage {
     /// Caches a block before it is read. Errors are ignored here and surface on the actual read.
     async fn prefetch(&self, wanted: LocalContentWanted) {
         let Some(remote) = &self.remote else { return };
-        let (name, cache) = (self.server.name_of(&remote.owner, wanted), remote.cache.clone());
-        if !spawn_blocking(move || cache.knows(&name)).await.unwrap_or_default() {
+        let (name, cache) = (self.server.block_key(&remote.owner, wanted), remote.cache.clone());
+        if !spawn_blocking(move || cache.contains_key(&name)).await.unwrap_or_default() {
             let _ = remote.block(&self.server, wanted).await;
         }
     }
@@ -150,12 +151,12 @@ impl LocalImage {
 
 impl RemoteImage {
     /// Answers a guest's read request.
-    async fn read(&self, server: &Server, part: &Part) -> Vec<u8> {
+    async fn read(&self, server: &Server, part: &ReadRange) -> Vec<u8> {
         let blocks = part.blocks().map(|wanted| self.block(server, wanted));
-        match try_join_all(blocks).await.map(|blocks| part.answer(&blocks.concat())) {
+        match try_join_all(blocks).await.map(|blocks| part.reply(&blocks.concat())) {
             Ok(Some(answer)) => answer,
-            Ok(None) => server.failed(part, "is shorter than it should be"),
-            Err(problem) => server.failed(part, &problem.to_string()),
+            Ok(None) => server.error_reply(part, "is shorter than it should be"),
+            Err(problem) => server.error_reply(part, &problem.to_string()),
         }
     }
 
@@ -165,16 +166,16 @@ impl RemoteImage {
         server: &Server,
         wanted: LocalContentWanted,
     ) -> Result<Vec<u8>, BlockError> {
-        let name = server.name_of(&self.owner, wanted);
+        let name = server.block_key(&self.owner, wanted);
         let cache = self.cache.clone();
-        if let Ok(Some(bytes)) = spawn_blocking(move || cache.known(&name)).await {
+        if let Ok(Some(bytes)) = spawn_blocking(move || cache.get_by_key(&name)).await {
             return Ok(bytes);
         }
         let content = self.export.fetch(server.manifest().digest(), wanted).await?;
         let (len, cache) = (server.block_len(wanted), self.cache.clone());
         let keep = spawn_blocking(move || {
             let bytes = unpack(&content, Some(len)).map_err(BlockError::Content)?;
-            if let Err(error) = cache.put_as(&name, &bytes) {
+            if let Err(error) = cache.put_with_key(&name, &bytes) {
                 // The block will be fetched again on the next read.
                 tracing::warn!(%error, "could not cache a block of a local image");
             }

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use towline_images::Digest;
-use towline_images::local::{Ahead, Server};
+use towline_images::local::{Prefetcher, Server};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::SandboxId;
@@ -69,7 +69,7 @@ struct Streams {
 #[derive(Debug)]
 struct ExportStream {
     manifest: Digest,
-    ahead: Mutex<Ahead>,
+    ahead: Mutex<Prefetcher>,
     requests: mpsc::Sender<BlockRequest>,
 }
 
@@ -172,7 +172,7 @@ impl HostImageExport {
         let stream = streams.open.iter().rfind(|stream| stream.manifest == manifest);
         let Some(stream) = stream else { return Vec::new() };
         let mut ahead = stream.ahead.lock().unwrap_or_else(PoisonError::into_inner);
-        ahead.after(read, |wanted| server.block_len(wanted))
+        ahead.next_blocks(read, |wanted| server.block_len(wanted))
     }
 
     /// Fetches a block of this manifest.
@@ -220,7 +220,7 @@ impl HostImageExport {
         W: AsyncWrite + Unpin,
     {
         let (requests, mut waiting) = mpsc::channel(IN_FLIGHT_MAX);
-        let ahead = Mutex::new(Ahead::new(profile));
+        let ahead = Mutex::new(Prefetcher::new(profile));
         self.streams.send_modify(|streams| {
             streams.open.push(ExportStream { manifest, ahead, requests: requests.clone() });
         });
@@ -313,7 +313,7 @@ mod tests {
                 if request == times {
                     return;
                 }
-                let content = server.lend(frame.decode().unwrap());
+                let content = server.export_block(frame.decode().unwrap());
                 writer.send_message(FrameKind::LocalContent, &content).await.unwrap();
             }
         };

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use tonic::{Code, Response, Status};
 use towline_images::Store;
-use towline_link::identity::{Identity, Role};
-use towline_link::rpc;
-use towline_link::status::RpcError;
 use towline_proto::v1::{AuthorizeImageReadRequest, RecordImageUploadRequest, StreamErrorCode};
+use towline_rpc::grpc;
+use towline_rpc::identity::{Identity, Role};
+use towline_rpc::status::RpcError;
 
 use crate::gates::Refused;
 use crate::image::peers::Peers;
@@ -44,7 +44,7 @@ impl ImageAccess {
         let request = AuthorizeImageReadRequest { user: user.clone(), digest: digest.to_owned() };
         let call = |channel| {
             let request = request.clone();
-            async move { if_known(rpc::control_plane(channel).authorize_image_read(request).await) }
+            async move { if_known(grpc::control_plane(channel).authorize_image_read(request).await) }
         };
         Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
     }
@@ -56,7 +56,7 @@ impl ImageAccess {
         let request = RecordImageUploadRequest { user, digest, bytes };
         let call = |channel| {
             let request = request.clone();
-            async move { if_known(rpc::control_plane(channel).record_image_upload(request).await) }
+            async move { if_known(grpc::control_plane(channel).record_image_upload(request).await) }
         };
         Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
     }

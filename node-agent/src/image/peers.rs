@@ -13,22 +13,22 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use towline_images::{Digest, Progress, Store, import};
 use towline_link::endpoint::LinkClient;
-use towline_link::identity::Role;
-use towline_link::leader::ask_leader;
-use towline_link::members::Members;
-use towline_link::retry::RetryPolicy;
-use towline_link::rpc;
-use towline_link::status::RpcError;
 use towline_link::stream::{LinkStream, Priority};
-use towline_link::tls::{ALPN_H2, Trust, client_config};
-use towline_link::trace;
 use towline_node_core::Failure;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{
     ImageExportOpen, IssueTicketRequest, IssueTicketResponse, StreamError, StreamOpen,
     stream_open::Kind,
 };
+use towline_rpc::grpc;
+use towline_rpc::identity::Role;
+use towline_rpc::leader::call_leader;
+use towline_rpc::members::Members;
+use towline_rpc::retry::RetryPolicy;
+use towline_rpc::status::RpcError;
+use towline_rpc::tls::{ALPN_H2, Trust, client_config};
 use towline_streams::archive_reader;
+use towline_telemetry::trace;
 
 use crate::cluster::membership::Membership;
 use crate::error::chain;
@@ -163,7 +163,7 @@ impl Peers {
         let trust = Trust::Ca(membership.ca.clone());
         let tls = client_config(Some(&membership.store), trust, Role::Member, &[ALPN_H2]);
         let tls = tls.map_err(|error| invalid(error.to_string()))?;
-        let answer = ask_leader(&mut members, &tls, RetryPolicy::default(), call).await;
+        let answer = call_leader(&mut members, &tls, RetryPolicy::default(), call).await;
         // The next call starts at the member that answered.
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
         answer
@@ -181,7 +181,7 @@ impl Peers {
         };
         let call = |channel| {
             let request = request.clone();
-            async move { rpc::control_plane(channel).issue_ticket(request).await }
+            async move { grpc::control_plane(channel).issue_ticket(request).await }
         };
         self.call_control_plane(call).await
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, watch};
-use towline_images::registry::{Credentials, Pace, PullError, PullRequest, Puller};
+use towline_images::registry::{Credentials, PullError, PullRequest, Puller, RetryPolicy};
 use towline_images::{ImageError, Progress};
 use towline_link::stream::{LinkSend, LinkStream};
 use towline_proto::frame::FrameKind;
@@ -36,7 +36,7 @@ impl Pulls {
     /// CPUs.
     pub(crate) fn new(images: &Images, turns: Arc<Semaphore>) -> Pulls {
         let (store, private) = (images.store().clone(), images.private_registries().clone());
-        let puller = Puller { store, turns, private, pace: Pace::default() };
+        let puller = Puller { store, turns, private, pace: RetryPolicy::default() };
         Pulls { puller, slots: Semaphore::new(PULLS_MAX) }
     }
 

@@ -7,7 +7,7 @@
 use tokio::sync::{Semaphore, watch};
 use towline_images::Progress;
 use towline_images::digest::BadDigest;
-use towline_images::registry::{Pace, PushError, PushRequest, Pushed, Pusher};
+use towline_images::registry::{PushError, PushRequest, Pushed, Pusher, RetryPolicy};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{ImagePushOpen, ImagePushed, StreamErrorCode};
@@ -31,7 +31,7 @@ pub(crate) struct Pushes {
 impl Pushes {
     pub(crate) fn new(images: &Images) -> Pushes {
         let (store, private) = (images.store().clone(), images.private_registries().clone());
-        let pusher = Pusher { store, private, pace: Pace::default() };
+        let pusher = Pusher { store, private, pace: RetryPolicy::default() };
         Pushes { pusher, slots: Semaphore::new(PUSHES_MAX) }
     }
 

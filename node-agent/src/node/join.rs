@@ -6,10 +6,10 @@ use std::sync::Arc;
 use anyhow::Context;
 use tokio::sync::{mpsc, watch};
 use towline_link::endpoint::LinkServer;
-use towline_link::members::Members;
 use towline_link::relay::Relayed;
-use towline_link::revoked::Revoked;
 use towline_proto::v1::{Capacity, Driver as DriverInfo, NodeRegistered, RegisterNode};
+use towline_rpc::members::Members;
+use towline_rpc::revoked::Revoked;
 
 use crate::cluster::membership::Membership;
 use crate::cluster::uplink::{Outgoing, Uplink};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::Context;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
-use towline_link::metrics::{self, Condition, Histogram, Outcomes, histogram, resources};
-use towline_node_core::Figures;
+use towline_node_core::Metrics;
+use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
 use crate::host::boottime;
 use crate::sandbox::driver::StatsRequest;
@@ -48,7 +48,7 @@ pub(crate) async fn serve(address: SocketAddr, source: MetricsSource) -> anyhow:
 }
 
 impl MetricsSource {
-    async fn condition(&self) -> Result<Condition, String> {
+    async fn condition(&self) -> Result<Report, String> {
         let stopping = || "the node agent is stopping".to_owned();
         let (request, figures) = oneshot::channel();
         self.core.send(request).await.map_err(|_| stopping())?;
@@ -58,27 +58,32 @@ impl MetricsSource {
         let carried = self.tunnel.carried();
         let carried =
             [("received".to_owned(), carried.received), ("sent".to_owned(), carried.sent)];
-        named.sums_by("node_link_bytes", "Bytes transferred over links", "direction", carried);
+        named.counter_family(
+            "node_link_bytes",
+            "Bytes transferred over links",
+            "direction",
+            carried,
+        );
         named.outcomes(
             "node_vm_start",
             "Time from the start of a VM until its guest is configured",
             &self.starts,
         );
-        Ok(Condition { unwell, figures: named })
+        Ok(Report { unwell, figures: named })
     }
 }
 
-fn named(figures: &Figures, now: Duration) -> metrics::Figures {
-    let mut all = metrics::Figures::default();
+fn named(figures: &Metrics, now: Duration) -> metrics::Metrics {
+    let mut all = metrics::Metrics::default();
     let session = figures.has_session.into();
-    all.one("node_session", "Whether the node has a session with the control plane", session);
+    all.gauge("node_session", "Whether the node has a session with the control plane", session);
     let lease = figures.lease.saturating_sub(now).as_secs();
-    all.one("node_lease_seconds", "Remaining time of the node's lease", lease);
+    all.gauge("node_lease_seconds", "Remaining time of the node's lease", lease);
     let phases = figures.sandboxes.iter().map(|(phase, count)| {
         (phase.as_str_name().trim_start_matches("PHASE_").to_lowercase(), *count)
     });
-    all.by("node_sandboxes", "Sandboxes on the node, by phase", "phase", phases);
-    all.one("node_silent_guests", "Running guests that do not respond", figures.unanswered);
+    all.gauge_family("node_sandboxes", "Sandboxes on the node, by phase", "phase", phases);
+    all.gauge("node_silent_guests", "Running guests that do not respond", figures.unanswered);
     let (offered, promised) = (figures.offered, figures.promised);
     let free = resources(
         u64::from(offered.cpus).saturating_sub(promised.cpus),
@@ -86,7 +91,7 @@ fn named(figures: &Figures, now: Duration) -> metrics::Figures {
         offered.disk_mib.saturating_sub(promised.disk_mib),
     );
     let reserved = resources(promised.cpus, promised.memory_mib, promised.disk_mib);
-    all.by("node_free", "Resources available to new sandboxes", "resource", free);
-    all.by("node_reserved", "Resources reserved by sandboxes", "resource", reserved);
+    all.gauge_family("node_free", "Resources available to new sandboxes", "resource", free);
+    all.gauge_family("node_reserved", "Resources reserved by sandboxes", "resource", reserved);
     all
 }

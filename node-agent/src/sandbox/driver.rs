@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use towline_node_core::{Effect, Figures, Found, Input, NodeAgent, Record, Session, Watcher};
+use towline_node_core::{
+    Effect, Found, Input, InvariantChecker, Metrics, NodeAgent, Record, Session,
+};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{NodeRegistered, Observed, ObservedBatch, Phase, node_report::Report};
 
@@ -29,13 +31,13 @@ pub const INPUTS_MAX: usize = 1024;
 const RECORDS_MAX: usize = 1024;
 
 /// A request for the core's statistics: the channel that receives them.
-pub type StatsRequest = oneshot::Sender<Figures>;
+pub type StatsRequest = oneshot::Sender<Metrics>;
 
 /// The event loop around the core.
 #[derive(Debug)]
 pub struct Driver {
     core: NodeAgent,
-    watcher: Watcher,
+    watcher: InvariantChecker,
     executor: Arc<EffectExecutor>,
     gates: Arc<Gates>,
     tunnel: Arc<Tunnel>,
@@ -83,7 +85,7 @@ impl Driver {
         let (records, waiting) = mpsc::channel(RECORDS_MAX);
         let writer = write_records(Arc::clone(&executor.store), waiting, executor.inputs.clone());
         let _writer = Task(tokio::spawn(writer));
-        let watcher = Watcher::new();
+        let watcher = InvariantChecker::new();
         let work = BTreeMap::new();
         Self {
             core,
@@ -121,7 +123,7 @@ impl Driver {
                 biased;
                 () = &mut stop => return Ok(()),
                 Some(request) = self.askers.recv() => {
-                    let _ = request.send(self.core.figures());
+                    let _ = request.send(self.core.metrics());
                     continue;
                 }
                 input = inputs.recv() => input.expect("the executor holds a sender"),

@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use towline_link::metrics::Outcomes;
 use towline_node_core::{Assignment, Failure, FoundVm, Input, Record, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
@@ -28,6 +27,7 @@ use towline_proto::v1::{
     stream_open,
 };
 use towline_streams::Priority;
+use towline_telemetry::metrics::Outcomes;
 
 use crate::egress::Egress;
 use crate::error::{chain, permanent};

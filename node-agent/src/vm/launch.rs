@@ -15,7 +15,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use towline_node_helper::client::Helper;
 use towline_node_helper::confine::{self, Files, Limits};
-use towline_node_helper::protocol::{Access, Bounds, Given, Name, Spawn};
+use towline_node_helper::protocol::{Access, Bounds, Mount, Name, Spawn};
 
 use super::handle::{HelperProcess, LOG_FILE, remove_stale};
 use super::{HypervisorError, Vm, VmSpec, Vmm, handle, utf8};
@@ -212,7 +212,7 @@ fn start_own(launch: Launch<'_>, log: File) -> Result<Vm, HypervisorError> {
     confine::apply(&mut command, rules, launch.limits);
     match launch.life {
         Lifetime::Detached => {}
-        Lifetime::Bound => confine::end_with_starter(&mut command),
+        Lifetime::Bound => confine::kill_with_parent(&mut command),
         Lifetime::Background => confine::in_background(&mut command),
     }
     if let Some(fd) = launch.inherited {
@@ -279,7 +279,7 @@ fn start_with_helper(
 }
 
 /// Opens the files to pass to a VMM. The helper opens nothing by path.
-fn open_files(files: &Files) -> Result<(Vec<Given>, Vec<OwnedFd>), HypervisorError> {
+fn open_files(files: &Files) -> Result<(Vec<Mount>, Vec<OwnedFd>), HypervisorError> {
     let of = |paths: &[PathBuf], access: Access| {
         paths.iter().map(|path| (path.clone(), access)).collect::<Vec<_>>()
     };
@@ -291,7 +291,7 @@ fn open_files(files: &Files) -> Result<(Vec<Given>, Vec<OwnedFd>), HypervisorErr
         let mut options = File::options();
         let opened = options.read(true).custom_flags(libc::O_PATH).open(&path);
         fds.push(opened.map_err(HypervisorError::io("open", &path))?.into());
-        given.push(Given { path: utf8(&path)?, access });
+        given.push(Mount { path: utf8(&path)?, access });
     }
     Ok((given, fds))
 }

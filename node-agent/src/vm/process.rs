@@ -84,7 +84,7 @@ impl Process {
             own_kernel: false,
             disk_limit: true,
             memory_limit: cgroups.limits("memory"),
-            memory_limit_ends_commands: cgroups.limits_within(),
+            memory_limit_ends_commands: cgroups.can_limit_commands(),
             process_limit: cgroups.limits("pids"),
             missing: cgroups.missing(),
         };

@@ -17,16 +17,17 @@ mod warm;
 
 use std::time::Duration;
 
-use guest::{
-    BOOT_TIMEOUT, Guest, SECRET, cloud_hypervisor, frame, message, process, qemu, read_until,
-    run_async, start, vm_dir, wait_for_exit,
-};
-use towline_node_agent::guest_link::GuestLink;
-use towline_node_agent::hypervisor::Hypervisor;
+use towline_node_agent::vm::Hypervisor;
+use towline_node_agent::vm::guest_link::GuestLink;
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::{
     ExecOpen, ExecSignal, ExecStart, ExecStarted, GuestCommand, GuestEvent, PingOpen, Shutdown,
     StreamErrorCode, Terminal, exec_open::How, guest_command, guest_event, stream_open::Kind,
+};
+
+use guest::{
+    BOOT_TIMEOUT, Guest, SECRET, cloud_hypervisor, frame, message, process, qemu, read_until,
+    run_async, start, vm_dir, wait_for_exit,
 };
 
 #[test]

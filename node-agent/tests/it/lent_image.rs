@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node_support::{Laptop, TestNode, WAIT_TIMEOUT, desired};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use towline_images::local::{self, Server};
@@ -15,7 +14,9 @@ use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{Desired, FuseOpen, LocalContentWanted, LocalImageOpen, Phase, StreamOpen};
-use towline_streams::answer_each;
+use towline_streams::serve_requests;
+
+use crate::node_support::{Laptop, TestNode, WAIT_TIMEOUT, desired};
 
 /// Builds the client's image: four programs, each containing its own path.
 fn system(root: &Path) -> Arc<Server> {
@@ -58,11 +59,11 @@ async fn lend(
             let server = Arc::clone(server);
             requests.send_modify(|requests| requests.push(frame.decode().unwrap()));
             async move {
-                let content = server.lend(frame.decode().unwrap());
+                let content = server.export_block(frame.decode().unwrap());
                 Some(Frame::message(FrameKind::LocalContent, &content))
             }
         };
-        answer_each(&mut reader, &mut writer, FrameKind::LocalContentWanted, 8, answer).await;
+        serve_requests(&mut reader, &mut writer, FrameKind::LocalContentWanted, 8, answer).await;
         // The node may not know the sandbox yet.
         sleep(Duration::from_millis(20)).await;
     }

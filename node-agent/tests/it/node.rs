@@ -3,16 +3,13 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::node_support::{Template, TestNode, WAIT_TIMEOUT, desired, sandbox, store};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use towline_images::fixture::{Layer, Layout};
 use towline_link::endpoint::{LinkClient, LinkServer};
-use towline_link::identity::Role;
 use towline_link::stream::LinkStream;
-use towline_link::ticket::keep_digest;
-use towline_node_agent::hypervisor::VmShape;
+use towline_node_agent::vm::VmShape;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
@@ -21,6 +18,10 @@ use towline_proto::v1::{
     ImagesCollected, LookupAnswer, LookupOpen, Phase, StreamError, StreamErrorCode, StreamOpen,
     Ticket, egress_open, feed_entry, image_ref,
 };
+use towline_rpc::identity::Role;
+use towline_rpc::ticket::keep_digest;
+
+use crate::node_support::{Template, TestNode, WAIT_TIMEOUT, desired, sandbox, store};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sandbox_is_started_stopped_and_deleted() {

@@ -7,9 +7,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::node_support::{Template, TestNode, WAIT_TIMEOUT, desired, sandbox};
-use towline_node_agent::hypervisor::{Hypervisor, VmSpec};
+use towline_node_agent::vm::{Hypervisor, VmSpec};
 use towline_proto::v1::{Desired, DesiredSandbox, Phase};
+
+use crate::node_support::{Template, TestNode, WAIT_TIMEOUT, desired, sandbox};
 
 /// Waits until `holds` returns true.
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {

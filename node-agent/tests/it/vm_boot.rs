@@ -12,14 +12,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use towline_node_agent::vm::guest_link::{GuestLink, GuestLinkError};
+use towline_node_agent::vm::qemu::{AccelChoice, Qemu};
+use towline_node_agent::vm::{Accel, Hypervisor, LAYER_DISKS_MAX, VmSpec, disks};
+use towline_streams::{MuxHandle, Priority};
+
 use crate::form::short_or_long;
 use crate::vm_support::{BOOT_TIMEOUT, SECRET, cache_dir, config, driver, run_async, vm_dir};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use towline_node_agent::disks;
-use towline_node_agent::guest_link::{GuestLink, GuestLinkError};
-use towline_node_agent::hypervisor::qemu::{AccelChoice, Qemu};
-use towline_node_agent::hypervisor::{Accel, Hypervisor, LAYER_DISKS_MAX, VmSpec};
-use towline_streams::{MuxHandle, Priority};
 
 /// The variable that passes the VM's directory to the child process that acts as the node agent.
 const CHILD_DIR: &str = "TOWLINE_TEST_VM_CHILD_DIR";

@@ -7,11 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use towline_node_agent::hypervisor::cloud_hypervisor::{CloudHypervisor, CloudHypervisorConfig};
-use towline_node_agent::hypervisor::{
-    DiskLimits, Hypervisor, HypervisorError, Starter, Vm, VmSpec,
-};
-use towline_node_agent::kernel::Kernel;
+use towline_node_agent::vm::cloud_hypervisor::{CloudHypervisor, CloudHypervisorConfig};
+use towline_node_agent::vm::kernel::Kernel;
+use towline_node_agent::vm::{DiskLimits, Hypervisor, HypervisorError, Starter, Vm, VmSpec};
 
 use crate::form::short_or_long;
 
@@ -69,7 +67,7 @@ async fn start(fault: &str) -> (String, Vec<String>) {
     let error = driver.boot(&spec).await.expect_err(fault);
     assert!(driver.adopt(&spec.dir).unwrap().is_none(), "{fault}: the VMM is still running");
     let received = std::fs::read_to_string(spec.dir.join("told")).unwrap_or_default();
-    (towline_node_agent::chain(&error), received.lines().map(str::to_owned).collect())
+    (towline_node_agent::error::chain(&error), received.lines().map(str::to_owned).collect())
 }
 
 #[test]

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use towline_filesync::copy::{Place, unpack};
+use towline_filesync::copy::{Destination, unpack};
 use towline_filesync::tree::Root;
-use towline_node_helper::decide::{Table, Vmm};
+use towline_node_helper::policy::{Table, Vmm};
 use towline_node_helper::protocol::{Malformed, Request};
 use towline_proto::durable::Durable;
 use towline_proto::frame;
@@ -59,7 +59,7 @@ pub fn guest_messages(bytes: &[u8]) {
             }
         }
     }
-    towline_node_agent::guests::fuzz_control(bytes);
+    towline_node_agent::guest::fuzz_control(bytes);
 }
 
 /// Fuzzes the preamble reply. A guest knows the marker and nonce, and chooses its own terms.
@@ -195,7 +195,7 @@ pub fn copy_archives(bytes: &[u8]) {
         Root::open(&inner)
     });
     let Ok(root) = made else { return };
-    let place = Place { root, only: None, directory_only: false };
+    let place = Destination { root, only: None, directory_only: false };
     drop(unpack(bytes, &place, None));
     let beside = std::fs::read_dir(outer.path()).into_iter().flatten().count();
     assert_eq!(beside, 1, "nothing is created outside the destination");

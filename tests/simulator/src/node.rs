@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use towline_node_core::{
-    Effect, Failure, Found, FoundVm, Gate, Input, NodeAgent, Record, Run, Watcher,
+    Effect, Failure, Found, FoundVm, Gate, Input, InvariantChecker, NodeAgent, Record, Run,
 };
 use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{self, Capacity, Desired};
@@ -28,7 +28,7 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) life: u64,
     pub(crate) agent: Option<NodeAgent>,
-    watcher: Watcher,
+    watcher: InvariantChecker,
     pub(crate) session: Option<u64>,
     records: BTreeMap<SandboxId, Record>,
     /// Live VMs and their memory sizes.
@@ -70,7 +70,7 @@ impl Node {
             name: node_name(number),
             life: 0,
             agent: None,
-            watcher: Watcher::new(),
+            watcher: InvariantChecker::new(),
             session: None,
             records: BTreeMap::new(),
             vms: BTreeMap::new(),
@@ -113,8 +113,8 @@ impl Node {
 
     /// Starts the node agent and returns its first input, the state that its predecessor left.
     pub(crate) fn start(&mut self) -> Input {
-        self.agent = Some(NodeAgent::new(CAPACITY).pinging_every(PING_INTERVAL));
-        self.watcher = Watcher::new();
+        self.agent = Some(NodeAgent::new(CAPACITY).with_ping_interval(PING_INTERVAL));
+        self.watcher = InvariantChecker::new();
         let found = self.records.iter().map(|(id, record)| Found::Known {
             record: Box::new(record.clone()),
             vm: if self.vms.contains_key(id) {
@@ -198,7 +198,7 @@ impl Node {
             }
             Effect::Prepare { run, assignment } => {
                 let sandbox = assignment.sandbox;
-                if let Some(fork) = assignment.copies()
+                if let Some(fork) = assignment.pending_fork()
                     && !self.forks.contains(&fork.id)
                 {
                     if !self.vms.contains_key(&fork.source) || self.halted.contains(&fork.source) {
@@ -212,7 +212,7 @@ impl Node {
             }
             Effect::StartVm { run, assignment } => {
                 let sandbox = assignment.sandbox;
-                if let Some(fork) = assignment.copies() {
+                if let Some(fork) = assignment.pending_fork() {
                     if !self.forks.contains(&fork.id) {
                         let reason = "the fork snapshot is gone".to_owned();
                         let failure = Failure { reason, transient: false };

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, split};
-use towline_node_agent::chunks::{Chunks, FOLDER};
+use towline_node_agent::tunnel::chunks::{Chunks, FOLDER};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::FilesOpen;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use towline_proto::limits::{LEAF_LIFE, LEAF_RETURN_MAX};
+use towline_proto::limits::{LEAF_LIFE, LEAF_RENEWAL_GRACE};
 use towline_proto::reason::Reason;
 use towline_proto::v1::{self, Access, Revocation, TokenRole};
 
@@ -17,7 +17,7 @@ use crate::refusal::{Refusal, RefusalKind};
 const REVOKED_MAX: usize = 10_000;
 /// Age at which a revocation can be dropped: all earlier certificates have expired and cannot be
 /// renewed, even with clock skew.
-const RETENTION_MS: u64 = (LEAF_RETURN_MAX.as_secs() + 2 * LEAF_LIFE.as_secs()) * 1000;
+const RETENTION_MS: u64 = (LEAF_RENEWAL_GRACE.as_secs() + 2 * LEAF_LIFE.as_secs()) * 1000;
 
 /// Revocations, indexed by identity.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use towline_link::rpc::{self, ControlPlaneClient};
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
+use towline_rpc::grpc::{self, ControlPlaneClient};
 
 /// Deadline for every wait. Only a hang reaches it.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -118,8 +118,8 @@ impl Drop for Server {
 pub(crate) async fn client(socket: PathBuf) -> ControlPlaneClient<Channel> {
     let connect = async {
         loop {
-            if let Ok(channel) = rpc::connect_unix(&socket).await {
-                return rpc::control_plane(channel);
+            if let Ok(channel) = grpc::connect_unix(&socket).await {
+                return grpc::control_plane(channel);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -222,7 +222,7 @@ type Has = Arc<std::sync::Mutex<BTreeMap<Vec<u8>, v1::DesiredSandbox>>>;
 
 async fn live(sockets: Vec<PathBuf>, memory_mib: u64, has: Has) {
     for socket in sockets.iter().cycle() {
-        if let Ok(channel) = rpc::connect_unix(socket).await {
+        if let Ok(channel) = grpc::connect_unix(socket).await {
             session(channel, memory_mib, &has).await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -258,7 +258,7 @@ pub(crate) fn report(report: Report) -> v1::NodeReport {
 async fn session(channel: Channel, memory_mib: u64, has: &Has) {
     let (reports, outgoing) = mpsc::channel(64);
     reports.send(register(memory_mib)).await.unwrap();
-    let mut uplink = rpc::node_uplink(channel);
+    let mut uplink = grpc::node_uplink(channel);
     let Ok(directives) = uplink.session(ReceiverStream::new(outgoing)).await else { return };
     let mut directives = directives.into_inner();
     let mut named: Option<Vec<Vec<u8>>> = Some(Vec::new());

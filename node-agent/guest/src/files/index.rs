@@ -101,7 +101,7 @@ impl Index {
 
     /// Returns whether the watcher may miss changes.
     pub(super) fn is_watcher_degraded(&self) -> bool {
-        self.listing.is_blind()
+        self.listing.watcher_degraded()
     }
 
     /// Forces a full listing for older states if the tree is not watched.
@@ -121,7 +121,7 @@ impl Index {
     ) -> io::Result<()> {
         self.listing.set_layout(layout);
         if thorough {
-            self.listing.doubt();
+            self.listing.invalidate();
         }
         let changed = self.listing.refresh(root, options, &|_| true)?;
         if changed.len() > CHANGES_MAX {

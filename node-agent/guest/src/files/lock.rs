@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use towline_filesync::tree::{PARTS_KEPT_MAX, Part, Parts, Stage};
+use towline_filesync::tree::{PARTIAL_FILE_TIMEOUT, Part, Parts, Stage};
 use towline_filesync::{Stamp, TreePath};
 use towline_proto::v1::StreamErrorCode;
 
@@ -52,7 +52,7 @@ impl TreeLock {
         let Ok(index) = self.index() else { return };
         index.parts.keep(path, stamp, part, stage);
         let forget = Handle::current().spawn(async move {
-            tokio::time::sleep(PARTS_KEPT_MAX).await;
+            tokio::time::sleep(PARTIAL_FILE_TIMEOUT).await;
             tree.lock().await.parts = Parts::default();
         });
         if let Some(earlier) = index.parts_expiry.replace(forget.abort_handle()) {

@@ -11,12 +11,12 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
-use towline_filesync::packed::WINDOW_LOG;
 use towline_filesync::tree::{
-    LISTED_MAX, Part, Parts, Reading, Root, Scan, ScanOptions, Stage, content_of,
+    FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
 };
-use towline_filesync::wire::{self, Beginning, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX};
+use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry};
 use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
@@ -291,7 +291,7 @@ impl Session {
         }
         if self.live && small.len() <= PUSHED_CONTENTS_MAX {
             for path in small {
-                let reading = Reading::open(&self.root, &path);
+                let reading = FileReader::open(&self.root, &path);
                 page.content(content(reading, &path, no_stream)?, &send_page)?;
             }
         }
@@ -373,7 +373,7 @@ impl Session {
         let request: v1::FilesLookup = wire::expect(frame, FilesKind::Lookup, "LOOKUP")?;
         let mut found = v1::FilesFound::default();
         for path in wire::paths(request.paths)? {
-            let looked = self.root.look(&path);
+            let looked = self.root.stat(&path);
             let mut entry =
                 looked.map_err(|error| Refusal::io(format!("inspecting `{path}`"), &error))?;
             if let Some(entry) =
@@ -382,7 +382,7 @@ impl Session {
                 let waiting = (self.live && entry.stamp.size > LARGE_FILE_BYTES).then_some(wire);
                 let read =
                     with_keepalive(waiting, FilesKind::News, || content_of(&self.root, &path));
-                entry.learn(read.ok().flatten().filter(|_| self.root.is_still(&path, entry)));
+                entry.learn(read.ok().flatten().filter(|_| self.root.is_unchanged(&path, entry)));
             }
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
         }
@@ -394,7 +394,7 @@ impl Session {
         let mut found = v1::FilesFound::default();
         for path in wire::paths(request.paths)? {
             let is_open = self.root.is_open_for_writing(&path);
-            let entry = is_open.then(|| self.root.look(&path).ok().flatten()).flatten();
+            let entry = is_open.then(|| self.root.stat(&path).ok().flatten()).flatten();
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
         }
         wire.send(FilesKind::Found, &found)
@@ -402,7 +402,7 @@ impl Session {
 
     fn get(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesGet = wire::expect(frame, FilesKind::Get, "GET")?;
-        let (paths, parts) = (wire::paths(request.paths)?, wire::beginnings(request.parts)?);
+        let (paths, parts) = (wire::paths(request.paths)?, wire::received_prefixes(request.parts)?);
         let alone = paths.len() <= FLUSH_EACH_MAX;
         if !alone && !self.flushed && !self.live {
             // Content that the client receives must survive a guest crash, or its loss would look
@@ -470,8 +470,8 @@ fn with_keepalive<T>(waiting: Option<&Wire>, kind: FilesKind, work: impl FnOnce(
 }
 
 /// Opens a file and skips the prefix that the client already has.
-fn open(root: &Root, path: &TreePath, has: Option<&Beginning>) -> io::Result<Reading> {
-    let mut reading = Reading::open(root, path)?;
+fn open(root: &Root, path: &TreePath, has: Option<&ReceivedPrefix>) -> io::Result<FileReader> {
+    let mut reading = FileReader::open(root, path)?;
     if let Some(has) = has {
         reading.pass_over(has, |_| {})?;
     }
@@ -480,7 +480,7 @@ fn open(root: &Root, path: &TreePath, has: Option<&Beginning>) -> io::Result<Rea
 
 /// Reads one file. A large file's blocks go to `streamed`; a small file is returned inline.
 fn content(
-    reading: io::Result<Reading>,
+    reading: io::Result<FileReader>,
     path: &TreePath,
     mut streamed: impl FnMut(&Entry, u64, &[u8]) -> Result<(), Fault>,
 ) -> Result<v1::FilesContent, Fault> {

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use tokio::sync::mpsc;
-use towline_filesync::packed::{Packer, Unpacker};
+use towline_filesync::compression::{Compressor, Decompressor};
 use towline_filesync::wire::{self, FilesKind};
 use towline_proto::frame::Frame;
-use towline_streams::Alarm;
+use towline_streams::ReadinessNotifier;
 
 use super::session::Fault;
 use crate::refusal::Refusal;
@@ -40,10 +40,10 @@ pub(super) struct Wire {
     incoming: mpsc::Receiver<Input>,
     changes: mpsc::WeakSender<Input>,
     outgoing: mpsc::Sender<Frame>,
-    unpacker: Option<Unpacker>,
+    unpacker: Option<Decompressor>,
     /// Locked while a frame is sent, because compressed frames must stay in order.
-    packer: Mutex<Option<Packer>>,
-    alarm: Option<Alarm>,
+    packer: Mutex<Option<Compressor>>,
+    alarm: Option<ReadinessNotifier>,
     unfinished: Unfinished,
     /// Duration of the last scan.
     took: Duration,
@@ -86,14 +86,14 @@ impl Wire {
         };
         let unpacker = match self.unpacker.take() {
             Some(unpacker) => unpacker,
-            None => Unpacker::new().map_err(no_memory)?,
+            None => Decompressor::new().map_err(no_memory)?,
         };
-        Ok(Some(Input::Frame(self.unpacker.insert(unpacker).unpack(&frame)?)))
+        Ok(Some(Input::Frame(self.unpacker.insert(unpacker).decompress(&frame)?)))
     }
 
     /// Enables compression for subsequent frames.
     pub(super) fn pack(&self, window_log: u32) -> Result<(), Fault> {
-        let packer = Packer::new(window_log).map_err(no_memory)?;
+        let packer = Compressor::new(window_log).map_err(no_memory)?;
         *self.packer.lock().unwrap_or_else(PoisonError::into_inner) = Some(packer);
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Wire {
     pub(super) fn send_frame(&self, frame: Frame) -> Result<(), Fault> {
         let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
         let frame = match &mut *packer {
-            Some(packer) => packer.pack(&frame).map_err(no_memory)?,
+            Some(packer) => packer.compress(&frame).map_err(no_memory)?,
             None => frame,
         };
         self.outgoing.blocking_send(frame).map_err(|_| Fault::Disconnected)
@@ -120,7 +120,7 @@ impl Wire {
     pub(super) fn watch(&mut self, tree: OwnedFd) -> io::Result<()> {
         let changes = self.changes.clone();
         let _inside = tokio::runtime::Handle::current().enter();
-        self.alarm = Some(Alarm::new(tree, DEBOUNCE, move || {
+        self.alarm = Some(ReadinessNotifier::new(tree, DEBOUNCE, move || {
             let changes = changes.upgrade();
             async move {
                 if let Some(changes) = changes {
@@ -134,7 +134,7 @@ impl Wire {
     /// Schedules another notification soon, for a file that is still open.
     pub(super) fn schedule_rescan(&self) {
         if let Some(alarm) = &self.alarm {
-            alarm.ring_again(CLOSE_TIMEOUT);
+            alarm.recheck(CLOSE_TIMEOUT);
         }
     }
 
@@ -147,7 +147,7 @@ impl Wire {
         let rest = if unfinished { self.unfinished.found(Instant::now()) } else { Duration::ZERO };
         let usual = std::mem::replace(&mut self.took, took).min(took);
         if let Some(alarm) = &self.alarm {
-            alarm.seen_to(usual.max(rest));
+            alarm.rearm(usual.max(rest));
         }
     }
 }

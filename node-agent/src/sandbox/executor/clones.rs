@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use towline_link::trace::Step;
 use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::ids::{ForkId, SandboxId};
+use towline_telemetry::trace::Span;
 
 use super::EffectExecutor;
 use super::pause::VMM_COMMAND_TIMEOUT;
@@ -33,7 +33,7 @@ impl EffectExecutor {
         assignment: &Assignment,
         driver: &Arc<dyn Hypervisor>,
     ) -> Result<Option<ForkSnapshot>, Failure> {
-        let Some(fork) = assignment.copies() else { return Ok(None) };
+        let Some(fork) = assignment.pending_fork() else { return Ok(None) };
         let (sandbox, text) = (assignment.sandbox, format!("saving {}", fork.source));
         let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
         let guest = self.source_guest(fork.source).await;
@@ -67,7 +67,7 @@ impl EffectExecutor {
         fork: ForkId,
         snapshot: &ForkSnapshot,
     ) -> Result<(), Failure> {
-        let _part = Step::here("guest");
+        let _part = Span::child_of_current("guest");
         let handshake = async {
             let (vm, secret) = (&supervisor.vm, supervisor.secret);
             let link = GuestLink::connect_copy(vm, secret, snapshot.secret, HELLO_TIMEOUT).await;

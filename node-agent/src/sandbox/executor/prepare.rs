@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use towline_link::trace::Step;
 use towline_node_core::{Assignment, Failure, Input, Run};
+use towline_telemetry::trace::Span;
 
 use super::EffectExecutor;
 use crate::crashes;
@@ -35,7 +35,7 @@ impl EffectExecutor {
         let input = match result {
             Ok(image_digest) => Input::Prepared { sandbox, run, image_digest },
             Err(failure) => {
-                step.failed(&failure.reason);
+                step.set_error(&failure.reason);
                 tracing::warn!(%sandbox, run, reason = failure.reason, "preparation failed");
                 Input::PrepareFailed { sandbox, run, failure }
             }
@@ -49,7 +49,7 @@ impl EffectExecutor {
         &self,
         run: Run,
         assignment: &Assignment,
-        step: &Step,
+        step: &Span,
     ) -> Result<(), Failure> {
         let sandbox = assignment.sandbox;
         let notify = |text: String| {
@@ -60,8 +60,8 @@ impl EffectExecutor {
             let dir = self.store.sandbox(sandbox);
             return self.images.fetch_manifest(assignment, &dir, notify).await;
         };
-        let part = step.part("fetch image");
-        part.of(self.neighbours.fetch(self.images.store(), digest, notify)).await
+        let part = step.child("fetch image");
+        part.instrument(self.neighbours.fetch(self.images.store(), digest, notify)).await
     }
 
     async fn prepare_blocking(
@@ -69,7 +69,7 @@ impl EffectExecutor {
         run: Run,
         assignment: Assignment,
         snapshot: Option<ForkSnapshot>,
-        step: &Arc<Step>,
+        step: &Arc<Span>,
     ) -> Result<String, Failure> {
         let (executor, step) = (Arc::clone(self), Arc::clone(step));
         let work = crashes::spawn_blocking(move || {
@@ -87,10 +87,10 @@ impl EffectExecutor {
                 // Drop the progress report if the queue is full.
                 let _ = executor.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
             };
-            let part = step.part("image");
+            let part = step.child("image");
             let image = executor.images.prepare(&assignment, &dir, &mut progress)?;
             drop(part);
-            let _part = step.part("disk");
+            let _part = step.child("disk");
             let disk_mib = assignment.spec.shape.unwrap_or_default().disk_mib;
             disks::create(&executor.cache_dir, &dir.upper(), disk_mib).map_err(
                 |error| match error {

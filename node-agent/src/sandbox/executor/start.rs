@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use towline_link::trace::Step;
 use towline_node_core::{Assignment, Failure, Input, ReadyKind, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{Desired, GuestCommand, SetClock, Thaw, guest_command};
+use towline_telemetry::trace::Span;
 
 use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
 use super::{EffectExecutor, kill_and_wait};
@@ -71,11 +71,11 @@ impl EffectExecutor {
     pub async fn start(self: Arc<Self>, run: Run, assignment: Assignment) {
         let began = Instant::now();
         let step = self.traces.step("sandbox start", assignment.sandbox);
-        let result = step.of(self.start_vm(run, &assignment)).await;
+        let result = step.instrument(self.start_vm(run, &assignment)).await;
         let outcome = match &result {
             Ok(by) => by.as_str(),
             Err(failure) => {
-                step.failed(&failure.reason);
+                step.set_error(&failure.reason);
                 "failed"
             }
         };
@@ -126,9 +126,9 @@ impl EffectExecutor {
         let driver = self.driver(assignment)?;
         let memory = self.ready.wait_for_memory().await;
         memory.map_err(|reason| Failure { reason, transient: true })?;
-        if let Some(fork) = assignment.copies() {
+        if let Some(fork) = assignment.pending_fork() {
             let snapshot = self.forks.open(fork.id, driver.as_ref())?;
-            let part = Step::here("boot");
+            let part = Span::child_of_current("boot");
             let vm = driver.start_copy(&spec, &snapshot.saved()).await;
             drop(part);
             let vm = Arc::new(vm.map_err(|error| transient(&error))?);
@@ -171,7 +171,7 @@ impl EffectExecutor {
                 }
             }
         }
-        let part = Step::here("boot");
+        let part = Span::child_of_current("boot");
         let vm = driver.boot(&spec).await.map_err(|error| transient(&error))?;
         drop(part);
         // If the cold boot fails too, the fault is the sandbox's and not the template's.
@@ -190,7 +190,7 @@ impl EffectExecutor {
         if !self.warm {
             return None;
         }
-        let _part = Step::here("restore");
+        let _part = Span::child_of_current("restore");
         driver.restore(spec).await.unwrap_or_else(|error| {
             tracing::warn!(reason = chain(&error), "template not used");
             None
@@ -351,7 +351,7 @@ impl EffectExecutor {
         bound: Duration,
         greeted: Option<GuestLink>,
     ) -> Result<(), Failure> {
-        let _part = Step::here("guest");
+        let _part = Span::child_of_current("guest");
         let vm = Arc::clone(&supervisor.vm);
         let handshake = async {
             let mut link = match greeted {

@@ -4,10 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use towline_node_agent::disks;
-use towline_node_agent::guest_link::GuestLink;
-use towline_node_agent::hypervisor::Hypervisor;
-use towline_node_agent::seal::Key;
+use towline_node_agent::vm::guest_link::GuestLink;
+use towline_node_agent::vm::seal::Key;
+use towline_node_agent::vm::{Hypervisor, disks};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::{
     Became, Become, ExecStarted, Freeze, Frozen, GuestCommand, GuestEvent, Thaw,

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use towline_node_agent::config::HELPER_VARIABLE;
-use towline_node_agent::guest_link::{GuestLink, GuestLinkError};
-use towline_node_agent::hypervisor::cloud_hypervisor::{
+use towline_node_agent::vm::cloud_hypervisor::{
     CloudHypervisor, CloudHypervisorConfig, PROGRAM_VARIABLE,
 };
-use towline_node_agent::hypervisor::process::Process;
-use towline_node_agent::hypervisor::qemu::{AccelChoice, Qemu, QemuConfig};
-use towline_node_agent::hypervisor::{
-    Capabilities, DiskLimits, Hypervisor, HypervisorError, Starter, Vm, VmSpec,
+use towline_node_agent::vm::guest_link::{GuestLink, GuestLinkError};
+use towline_node_agent::vm::process::Process;
+use towline_node_agent::vm::qemu::{AccelChoice, Qemu, QemuConfig};
+use towline_node_agent::vm::{
+    Capabilities, DiskLimits, Hypervisor, HypervisorError, Starter, Vm, VmSpec, disks, initramfs,
+    kernel,
 };
-use towline_node_agent::{disks, initramfs, kernel};
 use towline_node_helper::client::Helper;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{

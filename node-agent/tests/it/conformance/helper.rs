@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 use towline_node_agent::config::HELPER_VARIABLE;
-use towline_node_agent::hypervisor::qemu::Qemu;
-use towline_node_agent::hypervisor::{Hypervisor, Starter};
+use towline_node_agent::vm::qemu::Qemu;
+use towline_node_agent::vm::{Hypervisor, Starter};
 use towline_node_helper::client::Helper;
 
 use super::guest::{BOOT_TIMEOUT, Guest, cache_dir, config, guest_agent, run_async, spec, vm_dir};

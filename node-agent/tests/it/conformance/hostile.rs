@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use towline_node_agent::hypervisor::Hypervisor;
+use towline_node_agent::vm::Hypervisor;
 
 use crate::conformance::guest::{BOOT_TIMEOUT, Guest};
 

@@ -5,8 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use towline_node_agent::hypervisor::qemu::Qemu;
-use towline_node_agent::hypervisor::{DiskLimits, Hypervisor};
+use towline_node_agent::vm::qemu::Qemu;
+use towline_node_agent::vm::{DiskLimits, Hypervisor};
 
 use crate::conformance::guest::{
     BOOT_TIMEOUT, Guest, cloud_hypervisor_in, config, layer, run_async, vm_dir,

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinHandle;
 use towline_images::local;
-use towline_node_agent::guest_link::GuestLink;
-use towline_node_agent::hypervisor::Hypervisor;
+use towline_node_agent::vm::Hypervisor;
+use towline_node_agent::vm::guest_link::GuestLink;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{
     ExecOpen, ExecResume, ExecStarted, GuestConfigure, GuestConfigured, StreamOpen, exec_open::How,

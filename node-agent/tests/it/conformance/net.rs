@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use towline_node_agent::hypervisor::Hypervisor;
+use towline_node_agent::vm::Hypervisor;
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::egress_open::Target;
 use towline_proto::v1::{

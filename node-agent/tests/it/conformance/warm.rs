@@ -6,10 +6,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use futures_util::future::BoxFuture;
-use towline_node_agent::guest_link::GuestLink;
-use towline_node_agent::hypervisor::cloud_hypervisor::CloudHypervisor;
-use towline_node_agent::hypervisor::qemu::Qemu;
-use towline_node_agent::hypervisor::{DiskLimits, Hypervisor, VmShape};
+use towline_node_agent::vm::cloud_hypervisor::CloudHypervisor;
+use towline_node_agent::vm::guest_link::GuestLink;
+use towline_node_agent::vm::qemu::Qemu;
+use towline_node_agent::vm::{DiskLimits, Hypervisor, VmShape};
 use towline_proto::v1::{ExecStart, GuestConfigure, User};
 
 use crate::conformance::guest::{
@@ -86,7 +86,7 @@ pub(crate) async fn configure(guest: &mut Guest, number: u8) {
     let configure = GuestConfigure {
         layers: 1,
         machine_id: vec![number; 16],
-        entropy: towline_node_agent::guest_configure::random::<64>().unwrap().to_vec(),
+        entropy: towline_node_agent::sandbox::guest_config::random::<64>().unwrap().to_vec(),
         ..configuration()
     };
     guest.link.configure(&guest.vm, &configure, BOOT_TIMEOUT).await.unwrap();

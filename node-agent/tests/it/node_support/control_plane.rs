@@ -18,11 +18,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Request, Response, Status, Streaming};
-use towline_link::authority::CertificateAuthority;
-use towline_link::identity::Role;
-use towline_link::rpc::{self, Listener, NodeUplink, Routes};
-use towline_link::ticket::TicketSigner;
-use towline_link::tls::{self, ALPN_H2, ClientAuth};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::node_directive::Directive;
 use towline_proto::v1::node_report::Report;
@@ -30,6 +25,11 @@ use towline_proto::v1::{
     Bookmark, DesiredSandbox, HeartbeatAnswer, NodeDirective, NodeRegistered, NodeReport, Observed,
     ObservedAck, Phase, RegisterNode, Revocation, Revoked, TicketKey, TokenRole,
 };
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::grpc::{self, Listener, NodeUplink, Routes};
+use towline_rpc::identity::Role;
+use towline_rpc::ticket::TicketSigner;
+use towline_rpc::tls::{self, ALPN_H2, ClientAuth};
 
 use super::{WAIT_TIMEOUT, sandbox, store};
 
@@ -109,11 +109,11 @@ impl ControlPlane {
         let member = store(ca, Role::Member, "m1");
         let auth = ClientAuth::Required;
         let tls = tls::server_config(&member, ca.certificate(), auth, &[ALPN_H2]).unwrap();
-        let service = rpc::node_uplink_server(Service(Arc::clone(&shared)));
+        let service = grpc::node_uplink_server(Service(Arc::clone(&shared)));
         let routes = Routes::new(service).add_service(Api(Arc::clone(&shared)));
         let task = tokio::spawn(async move {
             let listener = Listener::Tcp(listener, tls);
-            rpc::serve(listener, routes, std::future::pending()).await.unwrap();
+            grpc::serve(listener, routes, std::future::pending()).await.unwrap();
         });
         Self { endpoint, signer, shared, task }
     }

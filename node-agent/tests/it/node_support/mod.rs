@@ -17,17 +17,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use towline_link::authority::CertificateAuthority;
 use towline_link::endpoint::{LinkClient, LinkConnection};
-use towline_link::identity::{Identity, LeafKey, Role};
 use towline_link::stream::{LinkStream, Priority};
-use towline_link::tls::CertStore;
-use towline_node_agent::Outside;
+use towline_node_agent::HostNetwork;
 use towline_node_agent::config::Config;
-use towline_node_agent::egress::own::Own;
+use towline_node_agent::egress::local_addresses::LocalAddresses;
 use towline_node_agent::egress::resolver::Resolve;
-use towline_node_agent::hypervisor::{Hypervisor, Hypervisors};
 use towline_node_agent::store::Store;
+use towline_node_agent::vm::{Hypervisor, Hypervisors};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::stream_open::Kind;
@@ -35,6 +32,9 @@ use towline_proto::v1::{
     Desired, DesiredSandbox, ImageRef, LocalImage, PingOpen, SandboxSpec, Shape, StreamError,
     StreamOpen, Ticket, image_ref,
 };
+use towline_rpc::authority::CertificateAuthority;
+use towline_rpc::identity::{Identity, LeafKey, Role};
+use towline_rpc::tls::CertStore;
 
 pub(crate) use control_plane::{CLUSTER, ControlPlane, NODE};
 pub(crate) use hypervisor::{FakeHypervisor, SaveFault, Template};
@@ -157,8 +157,8 @@ impl TestNode {
             .unwrap();
         let drivers = Hypervisors::new(vec![Arc::clone(&self.hypervisor) as Arc<dyn Hypervisor>]);
         let root = self.dir.path().join("root");
-        let outside = Outside {
-            own: Own::of_machine(vec![self.control.endpoint.clone()], None),
+        let outside = HostNetwork {
+            own: LocalAddresses::for_host(vec![self.control.endpoint.clone()], None),
             resolver: Arc::clone(&self.names) as Arc<dyn Resolve>,
         };
         runtime.spawn(async move {

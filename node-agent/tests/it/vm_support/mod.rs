@@ -11,9 +11,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use towline_node_agent::hypervisor::qemu::{AccelChoice, Qemu, QemuConfig};
-use towline_node_agent::hypervisor::{DiskLimits, Starter, VmIdentity};
-use towline_node_agent::{initramfs, kernel};
+use towline_node_agent::vm::qemu::{AccelChoice, Qemu, QemuConfig};
+use towline_node_agent::vm::{DiskLimits, Starter, VmIdentity, initramfs, kernel};
 
 pub(crate) const SECRET: [u8; 32] = [0x5e; 32];
 /// Timeout for a boot on a loaded machine.
