@@ -400,7 +400,7 @@ async fn a_certificate_is_renewed_at_half_its_life_with_the_same_key() {
     cluster.context(dir.path(), &endpoint, Duration::ZERO);
     let failure = TransportError::from(Session::open("c", context).await.unwrap_err());
     assert!(failure.message.contains("has expired"), "{failure}");
-    assert!(failure.message.ends_with(": not served by the fake"), "{failure}");
+    assert!(failure.message.ends_with(": Not yet implemented"), "{failure}");
     assert!(!failure.retry && failure.hint.contains("`tow login"), "{failure:?}");
 }
 

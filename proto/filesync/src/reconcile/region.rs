@@ -81,8 +81,10 @@ fn git_markers(paths: &BTreeSet<TreePath>) -> impl Iterator<Item = TreePath> {
             }
         }
     }
-    directories.into_iter().flat_map(|directory| {
+    let at_root = [&b"HEAD"[..], b"objects"].map(|name| TreePath::from_components(&[name]).ok());
+    let nested = directories.into_iter().flat_map(|directory| {
         let names = [&b"HEAD"[..], b"objects", b"gitdir"];
         names.into_iter().filter_map(move |name| directory.join(name).ok())
-    })
+    });
+    at_root.into_iter().flatten().chain(nested)
 }

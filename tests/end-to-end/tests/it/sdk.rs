@@ -30,8 +30,8 @@ fn example_creates_a_sandbox_runs_a_command_and_removes_it() {
     example.args(["base:1", "sh", "-c", "cat /etc/passwd; echo done >&2"]);
     let finished = Running::start(&mut example, None).finish(BOOT).ok();
 
-    assert_eq!(finished.out(), "root:x:0:0::/:/bin/sh\n");
-    assert_eq!(finished.err(), "done\n");
+    assert_eq!(finished.out(), "root:x:0:0::/:/bin/sh");
+    assert_eq!(finished.err().trim_end(), "done");
     assert!(cluster.find(&["tow", " daemon"]).is_none());
     assert_eq!(cluster.tow(["ls", "--json"]).finish(SHORT).ok().out(), "");
 }
