@@ -84,6 +84,8 @@ pub struct AsOf {
 
 impl Client {
     /// Creates a sandbox, which then starts.
+    ///
+    /// The cluster does not act on `spec.remove_on_exit`. Call [`Self::remove_sandbox`].
     pub async fn create_sandbox(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox> {
         let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
         call!(self.control_plane(), create_sandbox, request).await
