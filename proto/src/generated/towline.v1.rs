@@ -101,7 +101,7 @@ pub struct SandboxSpec {
     /// `NAME=value` in bytes, added to the image's environment for every exec.
     #[prost(bytes = "vec", repeated, tag = "8")]
     pub env: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// Remove the sandbox once its main command has exited and its client has disconnected.
+    /// Set by `tow run --rm`. The client removes the sandbox; the cluster only stores the flag.
     #[prost(bool, tag = "9")]
     pub remove_on_exit: bool,
     /// Stop (never delete) the sandbox this many seconds after each start. 0: never.
