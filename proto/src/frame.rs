@@ -38,6 +38,8 @@ pub enum FrameKind {
     Ack = 17,
     /// `ExecExit`: the last frame from the guest.
     Exit = 18,
+    /// Empty: the command was suspended, and its earlier output has been sent.
+    Stopped = 19,
     /// `ExecList`.
     ExecList = 20,
     /// `GuestConfigure`.

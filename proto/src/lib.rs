@@ -21,6 +21,7 @@ pub mod process;
 pub mod reason;
 pub mod remedy;
 mod secret;
+pub mod signal;
 
 /// Messages generated from `schema/towline/v1`; `tests/tidy` checks that they are current.
 #[allow(missing_docs, missing_debug_implementations, clippy::all, clippy::pedantic)]

@@ -35,8 +35,10 @@ const FINAL_ACK_TIMEOUT: Duration = Duration::from_millis(200);
 const SEND_QUEUE: usize = 4;
 
 /// Returns a command with these arguments, in the sandbox's default directory and environment.
+/// As with `docker exec`, the image's entrypoint is not used, unless there are no arguments.
 pub fn command(argv: impl IntoIterator<Item: Into<Vec<u8>>>) -> v1::ExecStart {
-    v1::ExecStart { argv: argv.into_iter().map(Into::into).collect(), ..Default::default() }
+    let argv: Vec<Vec<u8>> = argv.into_iter().map(Into::into).collect();
+    v1::ExecStart { no_entrypoint: !argv.is_empty(), argv, ..Default::default() }
 }
 
 /// How a command ended.

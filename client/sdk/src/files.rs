@@ -13,13 +13,14 @@ use tokio::time::timeout;
 pub use towline_filesync::copy::Totals;
 use towline_filesync::copy::{Base, pack, source_name, unpack};
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{self, CopyDirection, CopyDone, CopyOpen, stream_open::Kind};
+use towline_proto::v1::{CopyDirection, CopyDone, CopyOpen, stream_open::Kind};
 pub use towline_streams::{ArchiveReader, ArchiveWriter};
 use towline_streams::{archive_reader, archive_writer};
 
 use crate::transport::{
     OpenedStream, Transport, disconnected, receive, receive_within, stalled, unexpected,
 };
+use crate::user::UserSpec;
 use crate::{BoxError, Error, ErrorKind, Progress, Result};
 
 /// Longest wait for a frame. The guest may be walking a large directory.
@@ -31,7 +32,7 @@ pub async fn upload(
     sandbox: &impl Transport,
     from: &Path,
     to: &Path,
-    user: Option<v1::User>,
+    user: Option<UserSpec>,
     progress: &impl Progress,
 ) -> Result<Totals> {
     let source = working_directory()?.source(from.as_os_str().as_bytes());
@@ -46,7 +47,7 @@ pub async fn download(
     sandbox: &impl Transport,
     from: &Path,
     to: &Path,
-    user: Option<v1::User>,
+    user: Option<UserSpec>,
     progress: &impl Progress,
 ) -> Result<Totals> {
     let open = request(CopyDirection::FromSandbox, from, user);
@@ -59,9 +60,13 @@ pub async fn download(
 }
 
 /// Returns the request for a copy to or from `path` in the sandbox.
-pub fn request(direction: CopyDirection, path: &Path, user: Option<v1::User>) -> CopyOpen {
+pub fn request(direction: CopyDirection, path: &Path, user: Option<UserSpec>) -> CopyOpen {
     let path = path.as_os_str().as_bytes().to_vec();
-    CopyOpen { direction: direction.into(), path, user, ..Default::default() }
+    let mut open = CopyOpen { direction: direction.into(), path, ..Default::default() };
+    if let Some(user) = user {
+        user.apply_to_copy(&mut open);
+    }
+    open
 }
 
 /// Sends the archive that `write` produces on a blocking thread. Returns the guest's totals.

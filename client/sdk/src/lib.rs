@@ -30,6 +30,7 @@ pub mod session;
 pub mod small_file;
 pub mod suggest;
 pub mod transport;
+pub mod user;
 pub mod views;
 mod watch;
 

@@ -7,23 +7,24 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::Args;
-use towline_proto::v1::{self, CopyDirection, CopyOpen};
+use towline_proto::v1::{CopyDirection, CopyOpen};
 use towline_sdk::files::{self, Totals};
 use towline_sdk::human;
+use towline_sdk::user::UserSpec;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::Progress;
+use crate::sandbox;
 use crate::tunnel::guest::Guest;
-use crate::{sandbox, user};
 
 /// Arguments of `tow cp`.
 #[derive(Debug, Args)]
 pub struct CpArgs {
-    /// Access files as this user instead of the sandbox's default: root, UID or UID:GID
-    #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
-    pub user: Option<v1::User>,
+    /// Access files as this user instead of the sandbox's default: USER[:GROUP], by name or number
+    #[arg(short, long, value_name = "USER")]
+    pub user: Option<UserSpec>,
     /// Source: a local path, NAME:PATH, or - to read a tar archive from stdin
     #[arg(value_name = "FROM")]
     pub from: OsString,
@@ -102,7 +103,7 @@ async fn download(
     guest: &Guest<'_>,
     path: Vec<u8>,
     to: Side,
-    user: Option<v1::User>,
+    user: Option<UserSpec>,
     progress: &Progress,
 ) -> anyhow::Result<Totals> {
     let from = as_path(&path);
@@ -118,7 +119,7 @@ async fn upload(
     guest: &Guest<'_>,
     from: Side,
     path: Vec<u8>,
-    user: Option<v1::User>,
+    user: Option<UserSpec>,
     progress: &Progress,
 ) -> anyhow::Result<Totals> {
     let to = as_path(&path);

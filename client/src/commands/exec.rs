@@ -78,6 +78,7 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
         detached: args.detach,
         main: false,
         stdin_closed: args.detach,
+        ..Default::default()
     };
     check(&start)?;
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };

@@ -126,6 +126,7 @@ impl RunPlan {
             detached: args.detach,
             main: true,
             stdin_closed: args.detach,
+            ..Default::default()
         };
         check(&start)?;
         forward::refuse_detached(&args.forward, args.detach)?;

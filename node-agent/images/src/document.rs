@@ -21,6 +21,10 @@ pub struct ImageConfig {
     pub entrypoint: Vec<Vec<u8>>,
     /// Arguments of the entrypoint, or the command if there is no entrypoint.
     pub cmd: Vec<Vec<u8>>,
+    /// The signal that stops the command, if the image names a valid one.
+    pub stop_signal: Option<i32>,
+    /// The absolute paths of the declared volumes, sorted.
+    pub volumes: Vec<Vec<u8>>,
 }
 
 /// The two media types of an image manifest.
@@ -196,6 +200,10 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
     };
     let mut env = bytes(declared.and_then(|declared| declared.env().as_ref()));
     env.retain(|pair| pair.iter().position(|b| *b == b'=').is_some_and(|at| at > 0));
+    let mut volumes = bytes(declared.and_then(|declared| declared.volumes().as_ref()));
+    volumes.retain(|path| path.starts_with(b"/"));
+    volumes.sort();
+    let stop_signal = declared.and_then(|declared| declared.stop_signal().as_deref());
     let found = ImageConfig {
         env,
         user: declared.and_then(|declared| declared.user().clone()).unwrap_or_default(),
@@ -205,6 +213,8 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
             .into(),
         entrypoint: bytes(declared.and_then(|declared| declared.entrypoint().as_ref())),
         cmd: bytes(declared.and_then(|declared| declared.cmd().as_ref())),
+        stop_signal: stop_signal.and_then(towline_proto::signal::parse),
+        volumes,
     };
     let texts = [&found.workdir].into_iter().chain(&found.env).chain(&found.entrypoint);
     if texts.chain(&found.cmd).any(|text| text.contains(&0)) || found.user.contains('\0') {

@@ -38,7 +38,7 @@ pub fn guest_configure(
     resync_marker: [u8; 32],
 ) -> io::Result<GuestConfigure> {
     let spec = &assignment.spec;
-    let ImageConfig { env, user, workdir, entrypoint, cmd } = &image.config;
+    let ImageConfig { env, user, workdir, entrypoint, cmd, stop_signal, volumes } = &image.config;
     let shape = spec.shape.unwrap_or_default();
     let configure = GuestConfigure {
         resync_marker: resync_marker.to_vec(),
@@ -63,6 +63,8 @@ pub fn guest_configure(
             Isolation::Process => shape.memory_mib << 20,
         },
         git: spec.git.clone(),
+        stop_signal: stop_signal.unwrap_or(0),
+        image_volumes: volumes.clone(),
     };
     let size = configure.encoded_len();
     if size > FRAME_BODY_MAX {

@@ -1555,6 +1555,34 @@ pub struct ExecStart {
     /// Run with standard input closed, as it is on the client.
     #[prost(bool, tag = "8")]
     pub stdin_closed: bool,
+    /// Run `argv` as it is, without the image's entrypoint and command, as `docker exec` does.
+    #[prost(bool, tag = "20")]
+    pub no_entrypoint: bool,
+    /// `user\[:group\]` by name or number, resolved in the sandbox. Overrides `user`.
+    #[prost(string, tag = "21")]
+    pub user_spec: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "22")]
+    pub preferences: ::core::option::Option<Preferences>,
+    /// With a terminal: the command can be suspended, and the guest then sends STOPPED.
+    #[prost(bool, tag = "23")]
+    pub job_control: bool,
+}
+/// The settings of the client's user. They apply where the image supports them, and where neither
+/// the image, the sandbox nor `env` has its own.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Preferences {
+    /// `LANG`, `LANGUAGE` and `LC_*`, as `NAME=value`.
+    #[prost(string, repeated, tag = "1")]
+    pub locale: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A name in the time zone database, such as `Europe/Paris`.
+    #[prost(string, tag = "2")]
+    pub time_zone: ::prost::alloc::string::String,
+    /// The same zone as a POSIX rule, for an image without the database.
+    #[prost(string, tag = "3")]
+    pub time_zone_rule: ::prost::alloc::string::String,
+    /// `COLORTERM`, for a command with a terminal.
+    #[prost(string, tag = "4")]
+    pub color_term: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Terminal {
@@ -1840,6 +1868,9 @@ pub struct CopyOpen {
     /// When copying in: `path` must be an existing directory.
     #[prost(bool, tag = "5")]
     pub must_exist: bool,
+    /// As in ExecStart.
+    #[prost(string, tag = "6")]
+    pub user_spec: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyDone {
@@ -2289,6 +2320,12 @@ pub struct GuestConfigure {
     /// The default commit author, which git configuration in the sandbox can override.
     #[prost(message, optional, tag = "17")]
     pub git: ::core::option::Option<GitIdentity>,
+    /// The image's stop signal, which a shutdown first sends to the main commands. 0: none.
+    #[prost(int32, tag = "30")]
+    pub stop_signal: i32,
+    /// The image's volumes: directories that are created if they are missing.
+    #[prost(bytes = "vec", repeated, tag = "31")]
+    pub image_volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestConfigured {

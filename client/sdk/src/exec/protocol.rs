@@ -26,6 +26,7 @@ const SIGNALS_MAX: usize = 64;
 
 /// Whether to start a command or attach to an existing one.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "there is one per command")]
 pub enum ExecMode {
     /// Starts a command. The exec id makes this idempotent.
     Start(v1::ExecStart),
