@@ -87,6 +87,11 @@ check: tools lint ## The inner loop: fmt, clippy and the tests that need no VM
 test: ## Install test dependencies, lint, build and run every test (long ones in their short form)
 	@tests/setup/steps.sh tools lint docs test-build test-guests test-run
 
+.PHONY: test-kernels
+test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked ones and a kernel archive
+	@tests/setup/kernels.sh $(TARGET)/kernels
+	TOWLINE_KERNEL_PACKAGES=$(abspath $(TARGET)/kernels) cargo nextest run --workspace --locked --profile soak -E 'test(/^kernels::/)'
+
 test-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Test with a real Cloud Hypervisor (TOWLINE_CLOUD_HYPERVISOR), nested
 	@tests/nested/run.sh $(TARGET)/nested
 

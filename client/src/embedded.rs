@@ -18,6 +18,7 @@ mod start;
 mod stop;
 mod supervisor;
 
+pub(crate) use configs::configured_kernel;
 pub use enroll::renew_user;
 pub use health::{Health, health};
 pub use layout::Layout;

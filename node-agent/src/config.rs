@@ -54,6 +54,7 @@ const KEYS: &[&str] = &[
     "pool",
     "labels",
     "guest_agent",
+    "kernel",
     "memory_mib",
     "cpus",
     "disk_mib",
@@ -173,6 +174,8 @@ pub struct Config {
     pub labels: Vec<String>,
     /// The static guest agent.
     pub guest_agent: PathBuf,
+    /// The guest kernel: an archive, a Debian package, a kernel image or a root directory.
+    pub kernel: Option<PathBuf>,
     /// Memory to offer. Overrides the default share of the host's memory.
     pub memory_mib: Option<u64>,
     /// CPUs to offer. Overrides the host's count times the oversubscription factor.
@@ -249,6 +252,7 @@ struct File {
     #[serde(default)]
     labels: Vec<String>,
     guest_agent: Option<PathBuf>,
+    kernel: Option<PathBuf>,
     memory_mib: Option<u64>,
     cpus: Option<u32>,
     disk_mib: Option<u64>,
@@ -328,6 +332,7 @@ impl Config {
             pool: file.pool,
             labels: file.labels,
             guest_agent: file.guest_agent.unwrap_or_else(default_guest_agent),
+            kernel: file.kernel.map(|kernel| path.with_file_name("").join(kernel)),
             memory_mib: file.memory_mib,
             cpus: file.cpus,
             disk_mib: file.disk_mib,
@@ -427,6 +432,12 @@ pub fn default_cache() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty());
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache"));
     Some(cache.map(PathBuf::from).or_else(home)?.join("towline"))
+}
+
+/// Returns the cache of a command that has no configuration: `TOWLINE_CACHE`, or the user's.
+pub fn cache_of_environment() -> Option<PathBuf> {
+    let named = std::env::var_os("TOWLINE_CACHE").filter(|dir| !dir.is_empty());
+    named.map(PathBuf::from).or_else(default_cache)
 }
 
 fn default_guest_agent() -> PathBuf {

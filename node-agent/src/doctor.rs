@@ -3,25 +3,30 @@
 //! It changes nothing. With a configuration it boots one small guest to find out which VMM would be
 //! used.
 
+mod kernel;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde_json::{Value, json};
+use towline_images::distribution::{Distribution, Package};
 use towline_node_helper::client::Helper;
 
-use crate::config::{Config, VmmChoice};
+use crate::config::{Config, VmmChoice, cache_of_environment};
 use crate::error::chain;
 use crate::node::drivers::vm_driver;
 use crate::node::{capacity, prepare};
 use crate::vm::disks;
 use crate::vm::{cloud_hypervisor, confine, qemu};
 
-/// Programs that the node agent runs: name, Debian package, and the effect of its absence.
-const PROGRAMS: &[(&str, &str, &str)] = &[
-    ("mksquashfs", "squashfs-tools", "no image can be used"),
-    ("mke2fs", "e2fsprogs", "sandbox disks cannot be created"),
-    ("depmod", "kmod", "guests have no /lib/modules"),
+pub use kernel::guest_kernel;
+
+/// Programs that the node agent runs: name, package, and the effect of its absence.
+const PROGRAMS: &[(&str, Package, &str)] = &[
+    ("mksquashfs", Package::SquashfsTools, "no image can be used"),
+    ("mke2fs", Package::E2fsprogs, "sandbox disks cannot be created"),
+    ("depmod", Package::Kmod, "guests have no /lib/modules"),
 ];
 /// Programs without which no sandbox can run.
 const NEEDED: &[&str] = &["mksquashfs", "mke2fs"];
@@ -98,28 +103,32 @@ impl Check {
 pub async fn check(config: Option<&Config>) -> Vec<Check> {
     let vmm = config.map(|config| config.vmm).unwrap_or_default();
     let helper_socket = config.and_then(|config| config.helper.as_deref());
-    let mut checks = vec![processor(), kvm(helper_socket.is_some())];
+    let mut checks = vec![kernel::architecture(), processor(), kvm(helper_socket.is_some())];
     checks.extend(vmms(vmm, config.and_then(|config| config.cloud_hypervisor.clone())));
     checks.push(landlock(config.is_some_and(|config| config.landlock_required)));
     // Programs that read `--json` may look for this name.
     checks.push(Check::ok("userfaultfd", "not needed"));
     checks.push(helper(helper_socket));
-    checks.extend(PROGRAMS.iter().map(|(name, package, without)| program(name, package, without)));
+    checks.extend(PROGRAMS.iter().map(|(name, package, without)| program(name, *package, without)));
     checks.push(descriptors());
     match config {
         Some(config) => {
             checks.push(guest_agent(&config.guest_agent));
+            checks.push(guest_kernel(&config.cache_dir, config.kernel.as_deref()));
             checks.push(disk_space("data_dir", &config.data_dir));
             checks.push(disk_space("cache_dir", &config.cache_dir));
             checks.push(reflinks(&config.data_dir));
             checks.push(offered_capacity(config));
             checks.push(driver(config).await);
         }
-        None => checks.push(Check::note(
-            "configuration",
-            "none given: directories, capacity and the choice of VMM were not checked",
-            "towline-node-agent --config FILE doctor",
-        )),
+        None => {
+            checks.extend(cache_of_environment().map(|cache| guest_kernel(&cache, None)));
+            checks.push(Check::note(
+                "configuration",
+                "none given: directories, capacity and the choice of VMM were not checked",
+                "towline-node-agent --config FILE doctor",
+            ));
+        }
     }
     checks
 }
@@ -174,7 +183,7 @@ fn vmms(wanted: VmmChoice, program: Option<PathBuf>) -> Vec<Check> {
     let needs_qemu = wanted == VmmChoice::Qemu || (none && !needs_cloud);
     vec![
         check("cloud-hypervisor", &cloud, needs_cloud, cloud_hypervisor::INSTALL),
-        check("qemu", &qemu, needs_qemu, qemu::INSTALL),
+        check("qemu", &qemu, needs_qemu, &Distribution::of_host().advice(Package::Qemu)),
     ]
 }
 
@@ -212,11 +221,11 @@ fn helper(socket: Option<&Path>) -> Check {
     }
 }
 
-fn program(name: &'static str, package: &str, without: &str) -> Check {
+fn program(name: &'static str, package: Package, without: &str) -> Check {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
     let mut places = std::env::split_paths(&path).chain(system).map(|dir| dir.join(name));
-    let todo = format!("apt-get install {package}");
+    let todo = Distribution::of_host().advice(package);
     match places.find(|path| path.is_file()) {
         Some(path) => Check::ok(name, path.display().to_string()),
         None if NEEDED.contains(&name) => {

@@ -1,5 +1,5 @@
-//! The `towline-node-agent --config F [prepare | doctor]` binary: arguments, signals and exit code.
-//! The rest is in the library.
+//! The `towline-node-agent --config F [prepare | doctor | kernel]` binary: arguments, signals and
+//! exit code. The rest is in the library.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
-use towline_node_agent::config::{Config, default_cache};
+use towline_node_agent::config::{Config, cache_of_environment};
 use towline_node_agent::doctor::{self, Check, Grade};
 use towline_node_agent::vm::kernel;
 use towline_node_agent::{memory, prepare, start};
@@ -34,6 +34,32 @@ enum Verb {
         /// Print one JSON object per check
         #[arg(long)]
         json: bool,
+    },
+    /// Check, update or pack the guest kernel
+    #[command(subcommand)]
+    Kernel(KernelVerb),
+}
+
+#[derive(Debug, Subcommand)]
+enum KernelVerb {
+    /// Show which kernel the node would use; exit with 1 if there is no usable one
+    Check {
+        /// Check this archive, Debian package, kernel image or root directory instead
+        path: Option<PathBuf>,
+        /// Print the check as a JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// Get the newest kernel from apt or from the host, for the node agent's next start
+    Update,
+    /// Write a kernel archive with its licence and source notice, and print the kernel's release
+    Pack {
+        /// The archive to write
+        #[arg(value_name = "OUTPUT.tar.zst")]
+        output: PathBuf,
+        /// Pack this Debian package instead of downloading the cloud kernel with apt
+        #[arg(long, value_name = "FILE.deb")]
+        from: Option<PathBuf>,
     },
 }
 
@@ -76,6 +102,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             })
             .await?
         }
+        Some(Verb::Kernel(verb)) => {
+            return tokio::task::spawn_blocking(move || run_kernel(verb, config.as_ref())).await?;
+        }
         Some(Verb::Doctor { json }) => {
             let checks = doctor::check(config.as_ref()).await;
             show(&checks, json);
@@ -112,11 +141,38 @@ fn show(checks: &[Check], json: bool) {
 
 /// Downloads the guest kernel into the user's cache.
 fn prepare_kernel() -> anyhow::Result<()> {
-    let cache = std::env::var_os("TOWLINE_CACHE")
-        .filter(|folder| !folder.is_empty())
-        .map(PathBuf::from)
-        .or_else(default_cache)
-        .context("neither XDG_CACHE_HOME nor HOME is set: pass --config FILE")?;
-    kernel::ensure(&cache, &|text| tracing::info!("{text}")).context("getting the guest kernel")?;
+    kernel::ensure(&cache_dir(None)?, &progress).context("getting the guest kernel")?;
     Ok(())
+}
+
+#[expect(clippy::print_stdout, reason = "prints the command's output")]
+fn run_kernel(verb: KernelVerb, config: Option<&Config>) -> anyhow::Result<ExitCode> {
+    let configured = config.and_then(|config| config.kernel.as_deref());
+    match verb {
+        KernelVerb::Check { path, json } => {
+            let check = doctor::guest_kernel(&cache_dir(config)?, path.as_deref().or(configured));
+            show(std::slice::from_ref(&check), json);
+            if check.grade == Grade::Missing {
+                return Ok(ExitCode::FAILURE);
+            }
+        }
+        KernelVerb::Update => {
+            let kernel = kernel::update(&cache_dir(config)?, configured, &progress)?;
+            println!("new sandboxes use Linux {} once the node agent restarts", kernel.release);
+        }
+        KernelVerb::Pack { output, from } => {
+            let release = kernel::pack(&output, from.as_deref(), &progress)?;
+            println!("{release}");
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn cache_dir(config: Option<&Config>) -> anyhow::Result<PathBuf> {
+    let cache = config.map(|config| config.cache_dir.clone()).or_else(cache_of_environment);
+    cache.context("neither XDG_CACHE_HOME nor HOME is set: pass --config FILE")
+}
+
+fn progress(text: &str) {
+    tracing::info!("{text}");
 }

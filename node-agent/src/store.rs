@@ -291,6 +291,11 @@ impl SandboxDir {
         self.root.join(SAVING)
     }
 
+    /// Returns the path of the record of the kernel that the sandbox's VM was started with.
+    pub fn boot_files(&self) -> PathBuf {
+        self.root.join("boot.json")
+    }
+
     /// Removes the sandbox's files, if any, and returns the bytes freed. The record goes first, so
     /// that an interrupted removal is not mistaken for a sandbox.
     pub fn remove(&self) -> Result<u64, StoreError> {

@@ -5,6 +5,7 @@
 //! A VM is one process in its own session, so it outlives the node agent. A restarted node agent
 //! adopts it by (boot id, pid, start time, executable) or by its working directory.
 
+mod boot_files;
 pub mod cloud_hypervisor;
 pub mod disks;
 pub mod guest_link;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use towline_proto::v1::Isolation;
 
+pub use boot_files::BootFiles;
 pub(crate) use handle::connect;
 pub use handle::{Vm, VmExit, VmIdentity, Vmm};
 pub use launch::Starter;
@@ -107,6 +109,16 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         _saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(async { Err(HypervisorError::Spec("this driver cannot restore memory".into())) })
+    }
+
+    /// Returns the kernel's files with which VMs start. `None` if they have no kernel of their own.
+    fn boot_files(&self) -> Option<BootFiles> {
+        None
+    }
+
+    /// Returns a driver for [`Hypervisor::start_copy`] of a VM that was started with these files.
+    fn with_boot_files(&self, _files: &BootFiles) -> Option<Arc<dyn Hypervisor>> {
+        None
     }
 
     /// Returns the VM that runs in this directory, whichever node agent started it.

@@ -4,14 +4,16 @@
 //! `--fix`.
 
 mod fix;
+mod kernel;
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Args;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use towline_daemon::client::DaemonClient;
 use towline_daemon::runtime_dir::{RuntimeDir, RuntimeDirError};
+use towline_images::distribution::{Distribution, Package};
 use towline_rpc::identity::CertificateInfo;
 use towline_sdk::config::{Config, EMBEDDED};
 use towline_sdk::{env_vars, human};
@@ -32,18 +34,17 @@ pub struct DoctorArgs {
     pub json: bool,
 }
 
-/// Programs that a node needs, with their Debian packages.
-const PROGRAMS: &[(&str, &str)] = &[
-    ("qemu-system-x86_64", "qemu-system-x86"),
-    ("mksquashfs", "squashfs-tools"),
-    ("mke2fs", "e2fsprogs"),
+/// Programs that a node needs, with their packages.
+const PROGRAMS: &[(&str, Package)] = &[
+    ("qemu-system-x86_64", Package::Qemu),
+    ("mksquashfs", Package::SquashfsTools),
+    ("mke2fs", Package::E2fsprogs),
+    ("depmod", Package::Kmod),
 ];
-/// Tools that download and unpack the guest kernel on first use.
-const KERNEL_TOOLS: &[(&str, &str)] = &[("apt-get", "apt"), ("dpkg-deb", "dpkg")];
 /// Free disk space below which images and disks soon fail to fit.
 const MIN_FREE_DISK: u64 = 5 << 30;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Grade {
     Ok,
@@ -141,21 +142,21 @@ async fn apply_fixes(checks: &[Check], layout: &Layout, env: &Env) -> anyhow::Re
 /// Returns a command that installs all missing packages. It needs root, so the user runs it.
 fn install(checks: &[Check]) -> Option<String> {
     let lacks =
-        |name: &str| checks.iter().any(|check| check.name == name && check.grade == Grade::Missing);
-    let packages: Vec<&str> =
+        |name: &str| checks.iter().any(|check| check.name == name && check.grade != Grade::Ok);
+    let packages: Vec<Package> =
         PROGRAMS.iter().filter(|(name, _)| lacks(name)).map(|(_, package)| *package).collect();
-    (!packages.is_empty()).then(|| {
-        let sudo = if rustix::process::geteuid().is_root() { "" } else { "sudo " };
-        format!("install the missing packages: {sudo}apt-get install -y {}", packages.join(" "))
-    })
+    let command =
+        Distribution::of_host().install_command(&packages).filter(|_| !packages.is_empty())?;
+    let sudo = if rustix::process::geteuid().is_root() { "" } else { "sudo " };
+    Some(format!("install the missing packages: {sudo}{command}"))
 }
 
 async fn check_all(layout: &Layout) -> Vec<Check> {
-    let mut checks: Vec<Check> =
-        PROGRAMS.iter().map(|(name, package)| program(name, package)).collect();
+    let mut checks = vec![kernel::architecture()];
+    checks.extend(PROGRAMS.iter().map(|(name, package)| program(name, *package)));
     checks.extend(["towline-control-plane", "towline-node-agent"].map(binary));
     checks.push(guest_agent());
-    checks.push(kernel(layout));
+    checks.push(kernel::guest_kernel(layout).await);
     checks.push(kvm());
     checks.push(disk(layout));
     checks.push(memory());
@@ -256,10 +257,14 @@ fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).chain(system).map(|dir| dir.join(name)).find(|path| path.is_file())
 }
 
-fn program(name: &'static str, package: &str) -> Check {
+fn program(name: &'static str, package: Package) -> Check {
+    let todo = Distribution::of_host().advice(package);
     match find_program(name) {
         Some(path) => Check::ok(name, path.display().to_string()),
-        None => Check::missing(name, "not found", format!("apt-get install {package}")),
+        None if package == Package::Kmod => {
+            Check::note(name, "not found: guests have no /lib/modules", todo)
+        }
+        None => Check::missing(name, "not found", todo),
     }
 }
 
@@ -303,32 +308,6 @@ fn is_static(elf: &[u8]) -> bool {
         (0..count).map(|n| u32_at(offset.checked_add(n * size)?)).collect::<Option<Vec<u32>>>()
     };
     headers().is_some_and(|kinds| !kinds.contains(&INTERPRETER))
-}
-
-fn kernel(layout: &Layout) -> Check {
-    const NAME: &str = "guest kernel";
-    let dir = layout.cache.join("kernels");
-    let cached = std::fs::read_dir(&dir).map(|entries| entries.flatten().count()).unwrap_or(0);
-    if cached > 0 {
-        return Check::ok(NAME, format!("cached in `{}`", dir.display()));
-    }
-    let lacking: Vec<&str> = KERNEL_TOOLS
-        .iter()
-        .filter(|(name, _)| find_program(name).is_none())
-        .map(|(name, _)| *name)
-        .collect();
-    match lacking.is_empty() {
-        true => Check::note(
-            NAME,
-            "not downloaded yet",
-            "the first sandbox downloads it with apt-get download",
-        ),
-        false => Check::missing(
-            NAME,
-            format!("not downloaded yet, and required tools are missing: {}", lacking.join(", ")),
-            "Debian 12 or its derivatives have these tools",
-        ),
-    }
 }
 
 /// Checks only that `/dev/kvm` opens. The node tests once whether KVM can run the guest kernel.

@@ -42,6 +42,8 @@ struct NodeConfig {
     guest_ping_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     guest_agent: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kernel: Option<PathBuf>,
     #[serde(flatten)]
     resources: Resources,
     // TOML tables must follow all plain values.
@@ -78,6 +80,7 @@ struct UserNodeConfig {
     disk_iops: Option<u32>,
     ready_guests: Option<u32>,
     guest_ping_s: Option<u64>,
+    kernel: Option<PathBuf>,
     /// Passed through unchanged; the node agent validates it.
     #[serde(default)]
     egress: toml::Table,
@@ -112,6 +115,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         isolation_process,
         guest_ping_s: user.guest_ping_s,
         guest_agent: env_vars::get(env_vars::TOWLINE_GUEST_AGENT).map(PathBuf::from),
+        kernel: configured_kernel(layout)?,
         resources: Resources {
             cpus: user.cpus,
             memory_mib: user.memory_mib,
@@ -125,6 +129,12 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     store(layout.member_config(), &member)?;
     store(layout.node_config(), &node)?;
     Ok(listen)
+}
+
+/// Returns the guest kernel that the user's node settings name, relative to their directory.
+pub(crate) fn configured_kernel(layout: &Layout) -> anyhow::Result<Option<PathBuf>> {
+    let dir = layout.user_node_config().with_file_name("");
+    Ok(user_node_config(layout)?.kernel.map(|kernel| dir.join(kernel)))
 }
 
 fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {

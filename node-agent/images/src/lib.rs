@@ -13,6 +13,7 @@ mod collect;
 #[doc(hidden)]
 mod compat;
 pub mod digest;
+pub mod distribution;
 mod document;
 pub mod error;
 mod export;

@@ -20,8 +20,8 @@ use crate::vm::{
 /// if it has to download.
 pub fn prepare(config: &Config) -> anyhow::Result<QemuConfig> {
     let progress = |text: &str| tracing::info!("{text}");
-    let kernel =
-        kernel::ensure(&config.cache_dir, &progress).context("getting the guest kernel")?;
+    let kernel = kernel::ensure_from(&config.cache_dir, config.kernel.as_deref(), &progress)
+        .context("getting the guest kernel")?;
     let initramfs = initramfs::ensure(&config.cache_dir, &kernel, &config.guest_agent)
         .context("building the guest's initramfs")?;
     let (cache_dir, accel, starter) = (config.cache_dir.clone(), config.accel, starter(config));

@@ -1,5 +1,5 @@
 //! Fork snapshots, from which clones of a running sandbox start:
-//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.manifest}`.
+//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.manifest,boot.json}`.
 //!
 //! The guest agent first freezes the source's workload, so that none of it runs in a clone before
 //! the clone has its own identity. The VM is then paused, its memory and disk are saved, and it is
@@ -58,6 +58,7 @@ pub(crate) const RETRY_HINT: &str = "remove it (`tow rm`) and fork again";
 const KEY: &str = "key";
 const METADATA: &str = "moment";
 const SAVED: &str = "saved";
+const BOOT_FILES: &str = "boot.json";
 const MANIFEST: &str = "local.manifest";
 /// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
 const TEMP_PREFIX: &str = ".new-";
@@ -82,6 +83,11 @@ impl ForkSnapshot {
     /// Returns the path of the saved memory and device state.
     pub fn saved(&self) -> PathBuf {
         self.dir.join(SAVED)
+    }
+
+    /// Returns the path of the record of the source's kernel.
+    pub(crate) fn boot_files(&self) -> PathBuf {
+        self.dir.join(BOOT_FILES)
     }
 
     /// Replaces a sandbox's disk with a copy of the snapshot's. Blocks.
@@ -336,6 +342,10 @@ impl Source {
         let (from, to) = (self.dir.clone(), to.to_owned());
         let copied = tokio::task::spawn_blocking(move || {
             disks::replace(&from.upper(), &to.join(UPPER)).map_err(disk_failure)?;
+            if from.boot_files().exists() {
+                fs::copy(from.boot_files(), to.join(BOOT_FILES))
+                    .map_err(|error| save_failure(&error))?;
+            }
             let manifest = from.local_manifest();
             if manifest.exists() {
                 link_or_copy(&manifest, &to.join(MANIFEST))

@@ -13,6 +13,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -25,8 +26,8 @@ use super::launch::{Launch, Lifetime, limits};
 use super::probe::{self, Subject};
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
-    Accel, Capabilities, DiskLimits, Hypervisor, HypervisorError, LINK_SOCKET, Starter, Vm, VmExit,
-    VmShape, VmSpec, Vmm,
+    Accel, BootFiles, Capabilities, DiskLimits, Hypervisor, HypervisorError, LINK_SOCKET, Starter,
+    Vm, VmExit, VmShape, VmSpec, Vmm,
 };
 use crate::error::chain;
 use crate::vm::kernel::Kernel;
@@ -372,6 +373,22 @@ impl Hypervisor for CloudHypervisor {
         saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(Self::start(self, spec, Start::Copy(saved)))
+    }
+
+    fn boot_files(&self) -> Option<BootFiles> {
+        Some(BootFiles::new(&self.kernel, &self.initramfs))
+    }
+
+    fn with_boot_files(&self, files: &BootFiles) -> Option<Arc<dyn Hypervisor>> {
+        Some(Arc::new(Self {
+            program: self.program.clone(),
+            kernel: files.replace_in(&self.kernel),
+            initramfs: files.initramfs.clone(),
+            capabilities: self.capabilities.clone(),
+            templates: Templates::default(),
+            starter: self.starter.clone(),
+            disk_limits: self.disk_limits,
+        }))
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {

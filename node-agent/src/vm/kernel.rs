@@ -1,30 +1,47 @@
-//! The guest kernel: Debian's cloud kernel package, downloaded, unpacked and cached by digest. It
-//! is never installed on the host.
+//! The guest kernel: found, unpacked and cached by digest. It is never installed on the host.
 //!
-//! `ensure` is idempotent, safe to call from several processes at once, and needs no privileges. A
-//! cache entry is renamed into place only when complete.
+//! It comes from the first of these: the configured path, a kernel archive that is installed with
+//! the node agent, Debian's cloud kernel through the host's apt, and the host's own kernel. The
+//! last two are remembered until [`update`] is called.
+//!
+//! [`ensure`] is idempotent, safe to call from several processes at once, and needs no privileges.
 
+mod archive;
 mod bzimage;
+mod cache;
+mod compression;
+mod contents;
+mod elf;
+mod error;
+mod host;
 mod modules;
 mod modules_disk;
+mod pack;
 mod package;
+#[cfg(test)]
+mod tests;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
+use towline_images::distribution::check_architecture;
 
-/// Version of a cache entry; bump it when the stored files change.
-const LAYOUT: &str = "v5";
-/// File name of the disk with all modules.
-const MODULES_DISK: &str = "modules.squashfs";
+pub(crate) use cache::released;
+pub use error::KernelError;
+pub use pack::pack;
+
+use cache::{Cache, Writer};
+use contents::Source;
+use error::failed;
+use host::Host;
+use modules::Selection;
 
 /// A guest kernel that is ready to be booted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kernel {
-    /// SHA-256 of the kernel's package, in hexadecimal.
+    /// SHA-256 of the kernel's package, archive or files, in hexadecimal.
     pub digest: String,
     /// `uname -r` in the guest.
     pub release: String,
@@ -34,7 +51,7 @@ pub struct Kernel {
     pub modules: PathBuf,
     /// The module files in load order.
     pub module_order: Vec<String>,
-    /// A disk with all modules for guests, if it could be built.
+    /// A disk with the modules for guests, if it could be built.
     pub modules_disk: Option<PathBuf>,
 }
 
@@ -46,171 +63,163 @@ impl Kernel {
     }
 }
 
-/// An error in obtaining the guest kernel.
-#[derive(Debug, thiserror::Error)]
-pub enum KernelError {
-    /// A file of the cache could not be read or written.
-    #[error("could not {action} `{path}` for the guest kernel's cache")]
-    Io {
-        /// The failed operation.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying error.
-        #[source]
-        source: io::Error,
+/// The kernel that a node would use if it started now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Status {
+    /// The kernel is in the cache.
+    Cached {
+        /// The kernel.
+        kernel: Kernel,
+        /// The file or package that it comes from.
+        origin: String,
     },
-    /// apt or dpkg failed.
-    #[error("{doing}: `{command}` {problem}")]
-    Tool {
-        /// The purpose of the command.
-        doing: &'static str,
-        /// The command line.
-        command: String,
-        /// The failure, with the end of the command's output.
-        problem: String,
+    /// The kernel is on this machine and passed all checks, but is not in the cache yet.
+    Usable {
+        /// `uname -r` in the guest.
+        release: String,
+        /// The file that it comes from.
+        origin: String,
+        /// Whether its guests can be saved, for warm starts and forks.
+        snapshots: bool,
     },
-    /// The package is not a usable cloud kernel package.
-    #[error("the kernel package `{package}` cannot be used: {problem}")]
-    Package {
-        /// The package.
-        package: String,
-        /// The defect.
-        problem: String,
+    /// The kernel has to be downloaded with apt.
+    Download {
+        /// The package, if apt's lists have it.
+        package: Option<String>,
     },
 }
 
-/// A defect of the kernel package.
-#[derive(Debug, thiserror::Error)]
-enum PackageError {
-    #[error("it has no boot/vmlinuz-*")]
-    NoImage,
-    #[error("it has no lib/modules")]
-    NoModules,
-    #[error("its vmlinuz has no Linux boot header")]
-    NoBootHeader,
-    #[error("its vmlinuz is not compressed with LZ4 (it starts with {0:02x?})")]
-    NotLz4(Vec<u8>),
-    #[error("its vmlinuz ends in the middle of a block")]
-    Truncated,
-    #[error("could not decompress its vmlinuz: {0}")]
-    Decompress(lz4_flex::block::DecompressError),
-    #[error("its kernel is larger than {0} bytes")]
-    TooLarge(usize),
-    #[error("its vmlinuz holds no ELF kernel")]
-    NotElf,
-    #[error("it has no module `{0}`")]
-    MissingModule(String),
-    #[error("its module `{0}` depends on itself")]
-    DependencyCycle(String),
-    #[error("module `{0}` has no .modinfo")]
-    NoModinfo(String),
-    #[error("could not {action} module `{name}`: {error}")]
-    ModuleIo { action: &'static str, name: String, error: io::Error },
-}
-
-/// Returns the cached guest kernel, and downloads it if it is missing. A download blocks for
-/// minutes and reports each step to `progress`.
+/// Like [`ensure_from`], with no configured path.
 pub fn ensure(cache_dir: &Path, progress: &dyn Fn(&str)) -> Result<Kernel, KernelError> {
-    let kernels = cache_dir.join("kernels");
-    if let Some(kernel) = cached(&kernels) {
-        return Ok(kernel);
-    }
-    fs::create_dir_all(&kernels).map_err(failed("create", &kernels))?;
-    let lock_path = kernels.join("lock");
-    let lock = File::create(&lock_path).map_err(failed("create", &lock_path))?;
-    if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        progress("waiting for another process that fetches the guest kernel");
-        flock(&lock, FlockOperation::LockExclusive)
-            .map_err(io::Error::from)
-            .map_err(failed("lock", &lock_path))?;
-    }
-    if let Some(kernel) = cached(&kernels) {
-        return Ok(kernel);
-    }
-    let work = tempfile::Builder::new()
-        .prefix("unpack-")
-        .tempdir_in(&kernels)
-        .map_err(failed("create a directory in", &kernels))?;
-    let deb = package::download(work.path(), progress)?;
-    install(&kernels, work.path(), &deb, progress)
+    ensure_from(cache_dir, None, progress)
 }
 
-/// Returns the kernel that `<kernels>/current` names, if it is complete.
-fn cached(kernels: &Path) -> Option<Kernel> {
-    let name = fs::read_to_string(kernels.join("current")).ok()?;
-    let digest = name.trim().strip_suffix(&format!("-{LAYOUT}"))?;
-    open(&kernels.join(name.trim()), digest).ok()
+/// Returns the guest kernel, and adds it to the cache if it is missing. `configured` is an archive,
+/// a Debian package, a kernel image or a root directory. A download blocks for minutes and reports
+/// each step to `progress`.
+pub fn ensure_from(
+    cache_dir: &Path,
+    configured: Option<&Path>,
+    progress: &dyn Fn(&str),
+) -> Result<Kernel, KernelError> {
+    Finder::new(cache_dir, configured)?.ensure(progress)
 }
 
-fn open(dir: &Path, digest: &str) -> io::Result<Kernel> {
-    let release = fs::read_to_string(dir.join("release"))?.trim().to_owned();
-    let order = fs::read_to_string(dir.join("modules/order"))?;
-    let vmlinux = dir.join("vmlinux");
-    fs::metadata(&vmlinux)?;
-    let modules_disk = dir.join(MODULES_DISK);
-    Ok(Kernel {
-        digest: digest.to_owned(),
-        release,
-        vmlinux,
-        modules: dir.join("modules"),
-        module_order: order.lines().map(str::to_owned).collect(),
-        modules_disk: modules_disk.exists().then_some(modules_disk),
-    })
+/// Like [`ensure_from`], but replaces a kernel from apt or from the host with the newest one. The
+/// previous kernel stays in the cache, because running sandboxes use it.
+pub fn update(
+    cache_dir: &Path,
+    configured: Option<&Path>,
+    progress: &dyn Fn(&str),
+) -> Result<Kernel, KernelError> {
+    Finder::new(cache_dir, configured)?.update(progress)
 }
 
-fn install(
-    kernels: &Path,
-    work: &Path,
+/// Returns what [`ensure_from`] would use, without changing the cache or downloading.
+pub fn status(cache_dir: &Path, configured: Option<&Path>) -> Result<Status, KernelError> {
+    Finder::new(cache_dir, configured)?.status()
+}
+
+/// The sources of a kernel on one host, in their order.
+#[derive(Debug)]
+struct Finder {
+    cache: Cache,
+    /// The configured path, or else the installed archive.
+    pinned: Option<PathBuf>,
+    host: Host,
+}
+
+impl Finder {
+    fn new(cache_dir: &Path, configured: Option<&Path>) -> Result<Self, KernelError> {
+        check_architecture(std::env::consts::ARCH).map_err(KernelError::Architecture)?;
+        let installed = || host::installed_archive(&std::env::current_exe().ok()?);
+        let pinned = configured.map(Path::to_owned).or_else(installed);
+        Ok(Self { cache: Cache::new(cache_dir), pinned, host: Host::detect() })
+    }
+
+    fn ensure(&self, progress: &dyn Fn(&str)) -> Result<Kernel, KernelError> {
+        if let Some(path) = &self.pinned {
+            let source = Source::open(path)?;
+            return match self.cache.entry(source.digest()) {
+                Some(kernel) => Ok(kernel),
+                None => self.cache.lock(progress)?.add(source, Selection::ForGuests, progress),
+            };
+        }
+        if let Some(kernel) = self.cache.current() {
+            return Ok(kernel);
+        }
+        let writer = self.cache.lock(progress)?;
+        if let Some(kernel) = self.cache.current() {
+            return Ok(kernel);
+        }
+        let kernel = if self.host.has_debian_apt {
+            let deb = package::download(writer.work(), progress);
+            deb.and_then(|deb| add_download(&writer, &deb, progress)).or_else(|error| {
+                progress(&format!("trying the host's kernel, because apt provided none: {error}"));
+                self.add_from_host(&writer, progress).map_err(|host| error.followed_by(&host))
+            })?
+        } else {
+            self.add_from_host(&writer, progress)?
+        };
+        writer.set_current(kernel)
+    }
+
+    fn update(&self, progress: &dyn Fn(&str)) -> Result<Kernel, KernelError> {
+        if let Some(path) = &self.pinned {
+            progress(&format!("the kernel is `{}`: replace it to update", path.display()));
+            return self.ensure(progress);
+        }
+        let writer = self.cache.lock(progress)?;
+        // No fallback: a mirror's outage must not change the kind of kernel.
+        let kernel = if self.host.has_debian_apt {
+            add_download(&writer, &package::download_newest(writer.work(), progress)?, progress)?
+        } else {
+            self.add_from_host(&writer, progress)?
+        };
+        writer.set_current(kernel)
+    }
+
+    fn status(&self) -> Result<Status, KernelError> {
+        let source = match (&self.pinned, self.cache.current()) {
+            (Some(path), _) => Source::open(path)?,
+            (None, Some(kernel)) => {
+                return Ok(Status::Cached { origin: cache::origin(&kernel), kernel });
+            }
+            (None, None) if self.host.has_debian_apt => {
+                return Ok(Status::Download { package: package::listed() });
+            }
+            (None, None) => self.host.kernel()?,
+        };
+        let origin = source.path().display().to_string();
+        if let Some(kernel) = self.cache.entry(source.digest()) {
+            return Ok(Status::Cached { kernel, origin });
+        }
+        let work = temporary_dir()?;
+        let contents = source.unpack(work.path())?;
+        let snapshots = contents.boot_modules.iter().any(|name| name == "virtio_blk");
+        Ok(Status::Usable { release: contents.release, origin, snapshots })
+    }
+
+    fn add_from_host(
+        &self,
+        writer: &Writer<'_>,
+        progress: &dyn Fn(&str),
+    ) -> Result<Kernel, KernelError> {
+        writer.add(self.host.kernel()?, Selection::ForGuests, progress)
+    }
+}
+
+/// Adds a downloaded cloud kernel. It has few hardware drivers, so guests get all of its modules.
+fn add_download(
+    writer: &Writer<'_>,
     deb: &Path,
     progress: &dyn Fn(&str),
 ) -> Result<Kernel, KernelError> {
-    progress("unpacking the guest kernel");
-    let digest = file_digest(deb).map_err(failed("read", deb))?;
-    let unpacked = work.join("unpacked");
-    package::unpack(deb, &unpacked)?;
-    let (image, release) = find_image(&unpacked).map_err(|problem| bad_package(deb, &problem))?;
-    let bytes = fs::read(&image).map_err(failed("read", &image))?;
-    let vmlinux = bzimage::vmlinux(&bytes).map_err(|problem| bad_package(deb, &problem))?;
-    let done = work.join("done");
-    let modules = done.join("modules");
-    fs::create_dir_all(&modules).map_err(failed("create", &modules))?;
-    let tree = [unpacked.join("lib/modules"), unpacked.join("usr/lib/modules")]
-        .map(|dir| dir.join(&release))
-        .into_iter()
-        .find(|dir| dir.is_dir())
-        .ok_or_else(|| bad_package(deb, &PackageError::NoModules))?;
-    let order = modules::select(&tree, &modules).map_err(|problem| bad_package(deb, &problem))?;
-    write_synced(&modules.join("order"), order.join("\n").as_bytes())?;
-    write_synced(&done.join("vmlinux"), &vmlinux)?;
-    if let Err(error) = modules_disk::make(&tree, &done.join(MODULES_DISK)) {
-        progress(&format!("guests will have no /lib/modules: {error}"));
-    }
-    write_synced(&done.join("release"), release.as_bytes())?;
-    let name = format!("{digest}-{LAYOUT}");
-    let place = kernels.join(&name);
-    // An entry that `current` does not name was not accepted above, so replace it.
-    if place.exists() {
-        fs::remove_dir_all(&place).map_err(failed("remove", &place))?;
-    }
-    fs::rename(&done, &place).map_err(failed("rename a directory to", &place))?;
-    write_synced(&work.join("current"), name.as_bytes())?;
-    let current = kernels.join("current");
-    fs::rename(work.join("current"), &current).map_err(failed("write", &current))?;
-    open(&place, &digest).map_err(failed("read", &place))
+    writer.add(Source::open(deb)?, Selection::All, progress)
 }
 
-/// Returns the kernel image and release of the unpacked package.
-fn find_image(unpacked: &Path) -> Result<(PathBuf, String), PackageError> {
-    for dir in [unpacked.join("boot"), unpacked.join("usr/lib/linux")] {
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            if let Some(release) = name.to_str().and_then(|name| name.strip_prefix("vmlinuz-")) {
-                return Ok((entry.path(), release.to_owned()));
-            }
-        }
-    }
-    Err(PackageError::NoImage)
+fn temporary_dir() -> Result<tempfile::TempDir, KernelError> {
+    tempfile::tempdir().map_err(failed("create a directory in", &std::env::temp_dir()))
 }
 
 /// Returns the SHA-256 of a file, in hexadecimal.
@@ -238,25 +247,4 @@ fn hex(bytes: &[u8]) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
-}
-
-fn write_synced(path: &Path, bytes: &[u8]) -> Result<(), KernelError> {
-    let write = || {
-        let mut file = File::create(path)?;
-        io::Write::write_all(&mut file, bytes)?;
-        file.sync_all()
-    };
-    write().map_err(failed("write", path))
-}
-
-fn failed<'a>(
-    action: &'static str,
-    path: &'a Path,
-) -> impl FnOnce(io::Error) -> KernelError + use<'a> {
-    move |source| KernelError::Io { action, path: path.to_owned(), source }
-}
-
-fn bad_package(deb: &Path, problem: &PackageError) -> KernelError {
-    let package = deb.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    KernelError::Package { package, problem: problem.to_string() }
 }

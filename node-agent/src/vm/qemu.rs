@@ -15,6 +15,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use towline_proto::v1::Isolation;
@@ -26,14 +27,14 @@ use super::probe::{self, KvmError, Subject};
 use super::procfs::touched_bytes;
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
-    Accel, Capabilities, DiskLimits, Hypervisor, HypervisorError, LINK_SOCKET, Starter, Vm,
-    VmShape, VmSpec, Vmm, tsc,
+    Accel, BootFiles, Capabilities, DiskLimits, Hypervisor, HypervisorError, LINK_SOCKET, Starter,
+    Vm, VmShape, VmSpec, Vmm, tsc,
 };
 use crate::error::chain;
 use crate::vm::kernel::Kernel;
 
 const PROGRAM: &str = "qemu-system-x86_64";
-pub(crate) const INSTALL: &str = "install it (Debian: qemu-system-x86)";
+const INSTALL: &str = "install QEMU; `towline-node-agent doctor` names the package";
 
 /// Memory that QEMU may map in addition to the guest's memory and translated code. Much of it is
 /// never touched: under load QEMU has 64 disk threads with 8 MiB of stack each, and 1 MiB per
@@ -285,6 +286,23 @@ impl Hypervisor for Qemu {
             }
             Ok(vm)
         })
+    }
+
+    fn boot_files(&self) -> Option<BootFiles> {
+        Some(BootFiles::new(&self.kernel, &self.initramfs))
+    }
+
+    fn with_boot_files(&self, files: &BootFiles) -> Option<Arc<dyn Hypervisor>> {
+        Some(Arc::new(Self {
+            program: self.program.clone(),
+            kernel: files.replace_in(&self.kernel),
+            initramfs: files.initramfs.clone(),
+            tsc_khz: self.tsc_khz,
+            capabilities: self.capabilities.clone(),
+            templates: Templates::default(),
+            starter: self.starter.clone(),
+            disk_limits: self.disk_limits,
+        }))
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {

@@ -46,12 +46,13 @@ fn unusable_configuration_fails_its_checks() {
     let (path, data) = (dir.path().join("node-agent.toml"), dir.path().join("data"));
     let text = format!(
         "name = \"n\"\ncontrol_plane = [\"127.0.0.1:1\"]\ndata_dir = {data:?}\n\
-         vmm = \"cloud-hypervisor\"\ncloud_hypervisor = \"/bin/true\"\nguest_agent = \"/nonexistent\"\n"
+         vmm = \"cloud-hypervisor\"\ncloud_hypervisor = \"/bin/true\"\nguest_agent = \"/nonexistent\"\n\
+         kernel = \"node-agent.toml\"\n"
     );
     std::fs::write(&path, text).unwrap();
     let (code, checks) = doctor(Some(&path));
     assert_eq!(code, Some(1));
-    for name in ["cloud-hypervisor", "guest agent", "driver"] {
+    for name in ["cloud-hypervisor", "guest agent", "guest kernel", "driver"] {
         assert_eq!(grade(&checks, name), "missing", "{checks:?}");
     }
     assert_ne!(grade(&checks, "data_dir"), "missing");

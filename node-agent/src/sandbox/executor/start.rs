@@ -27,7 +27,7 @@ use crate::sandbox::guest_config::{guest_configure, random, unix_ns};
 use crate::sandbox::ready::ReadyGuest;
 use crate::store::State;
 use crate::vm::guest_link::GuestLink;
-use crate::vm::{Hypervisor, Vm, VmSpec};
+use crate::vm::{BootFiles, Hypervisor, Vm, VmSpec};
 
 /// Timeout from spawn to hello. It is shorter than the core's, so that the failure has a precise
 /// reason.
@@ -128,6 +128,11 @@ impl EffectExecutor {
         memory.map_err(|reason| Failure { reason, transient: true })?;
         if let Some(fork) = assignment.pending_fork() {
             let snapshot = self.forks.open(fork.id, driver.as_ref())?;
+            // The node's kernel may have been updated since the source started.
+            let files = driver.boot_files().map(|new| BootFiles::read(&snapshot.boot_files(), new));
+            let with_files = files.and_then(|files| driver.with_boot_files(&files));
+            let driver = with_files.as_deref().unwrap_or(driver.as_ref());
+            self.record_boot_files(assignment.sandbox, driver)?;
             let part = Span::child_of_current("boot");
             let vm = driver.start_copy(&spec, &snapshot.saved()).await;
             drop(part);
@@ -137,6 +142,7 @@ impl EffectExecutor {
             self.adopt_clone(supervisor, assignment, fork.id, &snapshot).await?;
             return Ok(StartedBy::Fork);
         }
+        self.record_boot_files(assignment.sandbox, driver.as_ref())?;
         // Check the size before starting a VM: oversized settings would fail every attempt.
         guest_configure(assignment, &image, secret)
             .map_err(|error| permanent(error.to_string()))?;
@@ -183,6 +189,16 @@ impl EffectExecutor {
             self.templates.request(spec.shape());
         }
         Ok(StartedBy::Boot)
+    }
+
+    /// Records the kernel with which a sandbox is about to start, for its clones.
+    fn record_boot_files(
+        &self,
+        sandbox: SandboxId,
+        driver: &dyn Hypervisor,
+    ) -> Result<(), Failure> {
+        let Some(files) = driver.boot_files() else { return Ok(()) };
+        files.write(&self.store.sandbox(sandbox).boot_files()).map_err(|error| transient(&error))
     }
 
     /// Restores a VM from the template of its shape, if a usable one exists.

@@ -1,14 +1,23 @@
 //! Selects the kernel modules that a guest needs and sorts them into load order. Dependencies come
 //! from each module's `depends` field, because an unpacked package has no modules.dep.
+//!
+//! Modules are decompressed on the host, since a guest's kernel and `modprobe` may be unable to.
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use super::PackageError;
+use super::error::{Defect, failed};
+use super::{KernelError, compression, elf};
 
-/// The modules that the guest agent needs, without their dependencies. Built-in ones are skipped.
-const WANTED: [&str; 12] = [
+/// The list of built-in modules. Every module tree has one.
+pub(super) const BUILTIN: &str = "modules.builtin";
+/// The files from which depmod builds its indexes.
+const LISTS: [&str; 3] = [BUILTIN, "modules.builtin.modinfo", "modules.order"];
+const SUFFIXES: [&str; 4] = [".ko", ".ko.gz", ".ko.xz", ".ko.zst"];
+/// The modules that the guest agent loads, without their dependencies. Built-in ones are skipped.
+pub(super) const WANTED: [&str; 13] = [
     "virtio_mmio",
     "virtio_console",
     "virtio_pci",
@@ -16,202 +25,194 @@ const WANTED: [&str; 12] = [
     "virtio_rng",
     "virtio_blk",
     "squashfs",
+    "crc32c_generic",
     "ext4",
     "overlay",
     "fuse",
     "tun",
     "tcp_diag",
 ];
-/// Maximum depth of dependencies; a deeper chain is taken for a cycle.
+/// Wanted modules that a kernel may lack. Before Linux 6.14, ext4 needs `crc32c_generic` without
+/// listing it in `depends`. The guest agent has a fallback for `tcp_diag`.
+const OPTIONAL: [&str; 2] = ["crc32c_generic", "tcp_diag"];
+/// The parts of a module tree that need hardware which no guest has.
+const HARDWARE: [&str; 12] = [
+    "arch/x86/events",
+    "drivers",
+    "net/atm",
+    "net/ax25",
+    "net/bluetooth",
+    "net/dsa",
+    "net/ieee802154",
+    "net/mac80211",
+    "net/mac802154",
+    "net/nfc",
+    "net/wireless",
+    "sound",
+];
+/// The exceptions to [`HARDWARE`]: drivers of virtual devices.
+const VIRTUAL: [&str; 26] = [
+    "drivers/block/brd.ko",
+    "drivers/block/loop.ko",
+    "drivers/block/nbd.ko",
+    "drivers/block/null_blk",
+    "drivers/block/zram",
+    "drivers/md",
+    "drivers/net/bonding",
+    "drivers/net/dummy.ko",
+    "drivers/net/geneve.ko",
+    "drivers/net/ifb.ko",
+    "drivers/net/ipvlan",
+    "drivers/net/macsec.ko",
+    "drivers/net/macvlan.ko",
+    "drivers/net/macvtap.ko",
+    "drivers/net/netkit.ko",
+    "drivers/net/nlmon.ko",
+    "drivers/net/team",
+    "drivers/net/veth.ko",
+    "drivers/net/vrf.ko",
+    "drivers/net/vsockmon.ko",
+    "drivers/net/vxlan",
+    "drivers/net/vxlan.ko",
+    "drivers/net/wireguard",
+    "drivers/vhost/vhost_net.ko",
+    "drivers/vhost/vhost_vsock.ko",
+    "drivers/virtio",
+];
+/// Maximum depth of directories and of dependencies; a deeper chain is taken for a cycle.
 const DEPTH_MAX: usize = 16;
 
-/// Copies the required modules and their dependencies from a kernel's module tree to a flat
-/// directory. Returns the file names in load order.
-pub(super) fn select(tree: &Path, into: &Path) -> Result<Vec<String>, PackageError> {
-    let mut files = BTreeMap::new();
-    find(tree, 0, &mut files);
-    let builtin = fs::read_to_string(tree.join("modules.builtin")).unwrap_or_default();
-    let builtin: Vec<String> = builtin.lines().map(|line| module_name(Path::new(line))).collect();
-    let mut order = Vec::new();
-    for wanted in WANTED {
-        add(wanted, &files, &builtin, 0, &mut order)?;
-    }
-    let mut names = Vec::new();
-    for path in &order {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        fs::copy(path, into.join(&name)).map_err(|error| PackageError::ModuleIo {
-            action: "copy",
-            name: name.clone(),
-            error,
-        })?;
-        names.push(name);
-    }
-    Ok(names)
+/// The modules that guests find in `/lib/modules`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection {
+    All,
+    /// All except drivers for hardware, which are most of a general-purpose kernel.
+    ForGuests,
 }
 
-fn add(
-    name: &str,
-    files: &BTreeMap<String, PathBuf>,
-    builtin: &[String],
-    depth: usize,
-    order: &mut Vec<PathBuf>,
-) -> Result<(), PackageError> {
-    if builtin.iter().any(|known| known == name) {
-        return Ok(());
-    }
-    let path = files.get(name).ok_or_else(|| PackageError::MissingModule(name.into()))?;
-    if order.contains(path) {
-        return Ok(());
-    }
-    if depth > DEPTH_MAX {
-        return Err(PackageError::DependencyCycle(name.into()));
-    }
-    let bytes = fs::read(path).map_err(|error| PackageError::ModuleIo {
-        action: "read",
-        name: name.into(),
-        error,
-    })?;
-    let info = modinfo(&bytes).ok_or_else(|| PackageError::NoModinfo(name.into()))?;
-    for needed in depends(info) {
-        add(&needed, files, builtin, depth + 1, order)?;
-    }
-    order.push(path.clone());
-    Ok(())
+/// A kernel's module tree, `lib/modules/<release>`.
+#[derive(Debug)]
+pub(super) struct Modules {
+    tree: PathBuf,
+    /// Each module's file, relative to `kernel/` in the tree.
+    files: BTreeMap<String, PathBuf>,
+    builtin: BTreeSet<String>,
 }
 
-fn find(dir: &Path, depth: usize, files: &mut BTreeMap<String, PathBuf>) {
-    if depth > DEPTH_MAX {
+impl Modules {
+    /// Lists a tree's modules. Out-of-tree modules, such as those of DKMS, are left out.
+    pub(super) fn open(tree: &Path) -> Result<Self, Defect> {
+        let list = tree.join(BUILTIN);
+        let bytes = File::open(&list).and_then(compression::read_all);
+        let bytes = bytes.map_err(Defect::reading(&list))?;
+        let text = String::from_utf8_lossy(&bytes);
+        let builtin = text.lines().filter_map(|line| module_name(Path::new(line))).collect();
+        let mut files = BTreeMap::new();
+        find(&tree.join("kernel"), Path::new(""), &mut files);
+        Ok(Self { tree: tree.to_owned(), files, builtin })
+    }
+
+    /// Returns each module's path and size, one per line.
+    pub(super) fn listing(&self) -> String {
+        let line = |file: &PathBuf| {
+            let size = fs::metadata(self.tree.join("kernel").join(file)).map(|meta| meta.len());
+            format!("{} {}", file.display(), size.unwrap_or(0))
+        };
+        self.files.values().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Returns the decompressed content of a module.
+    pub(super) fn read(&self, name: &str) -> Result<Vec<u8>, Defect> {
+        let file = self.files.get(name).ok_or_else(|| Defect::MissingModule(name.into()))?;
+        let path = self.tree.join("kernel").join(file);
+        let read =
+            || compression::read_all(compression::reader(BufReader::new(File::open(&path)?))?);
+        read().map_err(Defect::reading(&path))
+    }
+
+    /// Returns the names of the modules that the guest agent loads, in load order.
+    pub(super) fn boot_order(&self) -> Result<Vec<String>, Defect> {
+        let mut order = Vec::new();
+        for name in WANTED {
+            if self.files.contains_key(name) || !OPTIONAL.contains(&name) {
+                self.add(name, 0, &mut order)?;
+            }
+        }
+        Ok(order)
+    }
+
+    fn add(&self, name: &str, depth: usize, order: &mut Vec<String>) -> Result<(), Defect> {
+        if self.builtin.contains(name) || order.iter().any(|known| known == name) {
+            return Ok(());
+        }
+        if depth > DEPTH_MAX {
+            return Err(Defect::DependencyCycle(name.into()));
+        }
+        let needed = elf::dependencies(&self.read(name)?);
+        for needed in needed.ok_or_else(|| Defect::NoModinfo(name.into()))? {
+            self.add(&needed, depth + 1, order)?;
+        }
+        order.push(name.into());
+        Ok(())
+    }
+
+    /// Writes a tree with the selected modules and their dependencies, decompressed.
+    pub(super) fn stage(&self, selection: Selection, into: &Path) -> Result<(), KernelError> {
+        let is_selected = |name: &str, file: &Path| {
+            let is_in = |parts: &[&str]| parts.iter().any(|part| plain(file).starts_with(part));
+            selection == Selection::All
+                || WANTED.contains(&name)
+                || is_in(&VIRTUAL)
+                || !is_in(&HARDWARE)
+        };
+        let selected = self.files.iter().filter(|(name, file)| is_selected(name, file));
+        let mut pending: Vec<String> = selected.map(|(name, _)| name.clone()).collect();
+        let mut seen: BTreeSet<String> = pending.iter().cloned().collect();
+        while let Some(name) = pending.pop() {
+            // A distribution may put a dependency in a package that is not installed.
+            let Some(file) = self.files.get(&name) else { continue };
+            let bytes = self.read(&name).map_err(|defect| defect.of(&self.tree))?;
+            let needed = elf::dependencies(&bytes).unwrap_or_default();
+            pending.extend(needed.into_iter().filter(|name| seen.insert(name.clone())));
+            write(&into.join("kernel").join(plain(file)), &bytes)?;
+        }
+        for list in LISTS {
+            if let Ok(bytes) = File::open(self.tree.join(list)).and_then(compression::read_all) {
+                write(&into.join(list), &bytes)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes a file, and creates its directory.
+pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), KernelError> {
+    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
+    created.and_then(|()| fs::write(path, bytes)).map_err(failed("write", path))
+}
+
+fn find(root: &Path, dir: &Path, files: &mut BTreeMap<String, PathBuf>) {
+    if dir.components().count() > DEPTH_MAX {
         return;
     }
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
+    for entry in fs::read_dir(root.join(dir)).into_iter().flatten().flatten() {
+        let path = dir.join(entry.file_name());
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            find(&path, depth + 1, files);
-        } else if path.extension().is_some_and(|ext| ext == "ko") {
-            files.insert(module_name(&path), path);
+            find(root, &path, files);
+        } else if let Some(name) = module_name(&path).filter(|_| entry.path().is_file()) {
+            files.insert(name, path);
         }
     }
 }
 
-/// Returns a module's name: its file stem, with underscores for hyphens.
-fn module_name(path: &Path) -> String {
-    path.file_stem().unwrap_or_default().to_string_lossy().replace('-', "_")
+/// Returns a module's name: its file name without suffixes, with underscores for hyphens.
+fn module_name(path: &Path) -> Option<String> {
+    let file = path.file_name()?.to_str()?;
+    Some(SUFFIXES.iter().find_map(|suffix| file.strip_suffix(suffix))?.replace('-', "_"))
 }
 
-fn depends(info: &[u8]) -> Vec<String> {
-    let line = info.split(|&byte| byte == 0).find_map(|line| line.strip_prefix(b"depends="));
-    let names = String::from_utf8_lossy(line.unwrap_or_default()).replace('-', "_");
-    names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
-}
-
-/// Returns the `.modinfo` section of a 64-bit little-endian ELF file.
-fn modinfo(elf: &[u8]) -> Option<&[u8]> {
-    if !elf.starts_with(b"\x7fELF\x02\x01") {
-        return None;
-    }
-    let table = read(elf, 0x28, 8)?;
-    let size = read(elf, 0x3a, 2)?;
-    let count = read(elf, 0x3c, 2)?;
-    let names = read(elf, 0x3e, 2)?;
-    let section = |number: usize| table.checked_add(number.checked_mul(size)?);
-    let content = |at: usize| {
-        let start = read(elf, at.checked_add(0x18)?, 8)?;
-        elf.get(start..start.checked_add(read(elf, at.checked_add(0x20)?, 8)?)?)
-    };
-    let names = content(section(names)?)?;
-    for number in 0..count {
-        let at = section(number)?;
-        let name = names.get(read(elf, at, 4)?..)?;
-        if name.starts_with(b".modinfo\0") {
-            return content(at);
-        }
-    }
-    None
-}
-
-fn read(bytes: &[u8], at: usize, len: usize) -> Option<usize> {
-    let field = bytes.get(at..at.checked_add(len)?)?;
-    let number = field.iter().rev().fold(0u64, |number, &byte| number << 8 | u64::from(byte));
-    usize::try_from(number).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns an ELF file with only a .modinfo section.
-    fn module(info: &[u8]) -> Vec<u8> {
-        let names = b"\0.modinfo\0.shstrtab\0";
-        let mut elf = b"\x7fELF\x02\x01".to_vec();
-        elf.resize(64, 0);
-        let (info_at, names_at) = (64, 64 + info.len());
-        let table = names_at + names.len();
-        elf[0x28..0x30].copy_from_slice(&(table as u64).to_le_bytes());
-        elf[0x3a..0x3c].copy_from_slice(&64u16.to_le_bytes());
-        elf[0x3c..0x3e].copy_from_slice(&3u16.to_le_bytes());
-        elf[0x3e..0x40].copy_from_slice(&2u16.to_le_bytes());
-        elf.extend_from_slice(info);
-        elf.extend_from_slice(names);
-        elf.resize(table + 3 * 64, 0);
-        for (number, name, at, len) in
-            [(1, 1u32, info_at, info.len()), (2, 10, names_at, names.len())]
-        {
-            let header = &mut elf[table + number * 64..][..64];
-            header[..4].copy_from_slice(&name.to_le_bytes());
-            header[0x18..0x20].copy_from_slice(&(at as u64).to_le_bytes());
-            header[0x20..0x28].copy_from_slice(&(len as u64).to_le_bytes());
-        }
-        elf
-    }
-
-    #[test]
-    fn modules_follow_their_dependencies_and_appear_once() {
-        let tree = tempfile::tempdir().unwrap();
-        let into = tempfile::tempdir().unwrap();
-        let write = |name: &str, depends: &str| {
-            let info = format!("license=GPL\0depends={depends}\0name={name}\0");
-            fs::write(tree.path().join(format!("{name}.ko")), module(info.as_bytes())).unwrap();
-        };
-        write("virtio", "");
-        write("virtio_ring", "");
-        write("virtio_mmio", "virtio_ring,virtio");
-        write("virtio_console", "virtio,virtio_ring");
-        write("virtio_pci", "virtio_pci_modern_dev,virtio,virtio_ring");
-        write("virtio_pci_modern_dev", "");
-        write("vsock", "");
-        write("vmw_vsock_virtio_transport", "virtio,vsock");
-        write("virtio-rng", "virtio");
-        write("virtio_blk", "virtio,virtio_ring");
-        write("squashfs", "");
-        write("overlay", "");
-        write("fuse", "");
-        write("tun", "");
-        write("inet_diag", "");
-        write("tcp_diag", "inet_diag");
-        fs::write(tree.path().join("modules.builtin"), "kernel/fs/ext4/ext4.ko\n").unwrap();
-        let order = select(tree.path(), into.path()).unwrap();
-        assert_eq!(
-            order.join(" "),
-            "virtio_ring.ko virtio.ko virtio_mmio.ko virtio_console.ko virtio_pci_modern_dev.ko \
-             virtio_pci.ko vsock.ko vmw_vsock_virtio_transport.ko virtio-rng.ko virtio_blk.ko \
-             squashfs.ko overlay.ko fuse.ko tun.ko inet_diag.ko tcp_diag.ko"
-        );
-        fs::remove_file(tree.path().join("fuse.ko")).unwrap();
-        let error = select(tree.path(), into.path()).unwrap_err();
-        assert!(matches!(error, PackageError::MissingModule(name) if name == "fuse"));
-    }
-
-    #[test]
-    fn a_damaged_module_is_an_error_not_a_panic() {
-        let good = module(b"depends=virtio\0");
-        assert_eq!(depends(modinfo(&good).unwrap()), ["virtio"]);
-        for len in 0..good.len() {
-            let _ = modinfo(&good[..len]);
-        }
-        let mut wild = good;
-        for at in 0x28..0x40 {
-            wild[at] = 0xff;
-            assert!(modinfo(&wild).is_none());
-        }
-    }
+/// Returns a module's path without the suffix of its compression.
+fn plain(file: &Path) -> PathBuf {
+    let is_plain = file.extension().is_some_and(|extension| extension == "ko");
+    if is_plain { file.to_owned() } else { file.with_extension("") }
 }

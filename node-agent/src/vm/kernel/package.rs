@@ -1,65 +1,72 @@
-//! Downloads and unpacks the guest kernel's Debian package with apt and dpkg. It needs no
-//! privileges and installs nothing.
+//! Downloads the guest kernel's Debian package with apt. It needs no privileges and installs
+//! nothing.
 //!
 //! If apt's package lists are missing or stale, fresh ones are fetched into a private directory.
 
-use std::fs::{self, File};
+use std::fs;
+use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::{KernelError, failed};
+use super::KernelError;
+use super::error::failed;
 
 /// The metapackage that depends on the current cloud kernel.
-const META_PACKAGE: &str = "linux-image-cloud-amd64";
+pub(super) const META_PACKAGE: &str = "linux-image-cloud-amd64";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
-const UNPACK_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes from the end of a failed tool's output that are shown.
 const OUTPUT_SHOWN: usize = 600;
 
 /// Downloads the package into `work` and returns its path.
 pub(super) fn download(work: &Path, progress: &dyn Fn(&str)) -> Result<PathBuf, KernelError> {
-    progress("downloading the guest kernel (once per machine)");
-    download_with(work, &[]).or_else(|_| {
-        progress("fetching package lists to find the guest kernel");
-        let options = private_lists(work)?;
-        let mut update = apt("apt-get", &options);
-        update.arg("update");
-        run("fetching package lists", update, work, DOWNLOAD_TIMEOUT)?;
-        progress("downloading the guest kernel (once per machine)");
-        download_with(work, &options)
+    progress("downloading the guest kernel");
+    download_with(work, &[]).or_else(|_| download_newest(work, progress))
+}
+
+/// Like [`download`], with fresh package lists.
+pub(super) fn download_newest(
+    work: &Path,
+    progress: &dyn Fn(&str),
+) -> Result<PathBuf, KernelError> {
+    progress("fetching package lists to find the guest kernel");
+    let options = private_lists(work)?;
+    let mut update = apt("apt-get", &options);
+    update.arg("update");
+    let updated = run("fetching package lists", update, DOWNLOAD_TIMEOUT);
+    progress("downloading the guest kernel");
+    // The update also fails for a broken source that does not hold the kernel.
+    download_with(work, &options).map_err(|error| updated.err().unwrap_or(error))
+}
+
+/// Returns the name of the kernel's package, if the host's package lists have it.
+pub(super) fn listed() -> Option<String> {
+    resolve(&[]).ok()
+}
+
+fn resolve(options: &[String]) -> Result<String, KernelError> {
+    let mut query = apt("apt-cache", options);
+    query.args(["depends", META_PACKAGE]);
+    let output = run("looking for the guest kernel's package", query, QUERY_TIMEOUT)?;
+    let mut names = output.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
+    let package = names.find(|name| name.starts_with("linux-image-"));
+    package.map(str::to_owned).ok_or_else(|| KernelError::Package {
+        package: META_PACKAGE.into(),
+        problem: "it depends on no kernel image".into(),
     })
 }
 
-/// Unpacks the package's files into a directory.
-pub(super) fn unpack(deb: &Path, into: &Path) -> Result<(), KernelError> {
-    fs::create_dir_all(into).map_err(failed("create", into))?;
-    let mut command = Command::new("dpkg-deb");
-    command.arg("-x").arg(deb).arg(into);
-    run("unpacking the guest kernel", command, into, UNPACK_TIMEOUT).map(|_| ())
-}
-
 fn download_with(work: &Path, options: &[String]) -> Result<PathBuf, KernelError> {
-    let mut query = apt("apt-cache", options);
-    query.args(["depends", META_PACKAGE]);
-    let output = run("looking for the guest kernel's package", query, work, QUERY_TIMEOUT)?;
-    let package = output
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("Depends: "))
-        .find(|name| name.starts_with("linux-image-"))
-        .ok_or_else(|| KernelError::Package {
-            package: META_PACKAGE.into(),
-            problem: "it depends on no kernel image".into(),
-        })?;
+    let package = resolve(options)?;
     let mut get = apt("apt-get", options);
-    get.args(["download", package]).current_dir(work);
-    run("downloading the guest kernel", get, work, DOWNLOAD_TIMEOUT)?;
+    get.args(["download", &package]).current_dir(work);
+    run("downloading the guest kernel", get, DOWNLOAD_TIMEOUT)?;
     let mut files = fs::read_dir(work).map_err(failed("read", work))?.flatten();
     let deb = files.find(|entry| entry.path().extension().is_some_and(|ext| ext == "deb"));
     deb.map(|entry| entry.path()).ok_or_else(|| KernelError::Package {
-        package: package.into(),
+        package,
         problem: "apt-get downloaded no file of it".into(),
     })
 }
@@ -87,19 +94,17 @@ fn private_lists(work: &Path) -> Result<Vec<String>, KernelError> {
 pub(super) fn run(
     doing: &'static str,
     mut command: Command,
-    work: &Path,
     bound: Duration,
 ) -> Result<String, KernelError> {
     let line = format!("{command:?}");
     let line = line.replace('"', "");
     let error = |problem: String| KernelError::Tool { doing, command: line.clone(), problem };
-    let output_path = work.with_extension("output");
-    let output = File::create(&output_path).map_err(failed("create", &output_path))?;
-    let errors = output.try_clone().map_err(failed("open", &output_path))?;
-    command.stdin(Stdio::null()).stdout(output).stderr(errors);
-    let mut child = command.spawn().map_err(|cause| {
-        error(format!("could not be started ({cause}): is this a Debian system with apt?"))
-    })?;
+    let temp = std::env::temp_dir();
+    let mut output = tempfile::tempfile().map_err(failed("create a file in", &temp))?;
+    let shared = || output.try_clone().map_err(failed("open a file in", &temp));
+    command.stdin(Stdio::null()).stdout(shared()?).stderr(shared()?);
+    let mut child =
+        command.spawn().map_err(|cause| error(format!("could not be started: {cause}")))?;
     let start = Instant::now();
     let status = loop {
         match child.try_wait() {
@@ -113,9 +118,10 @@ pub(super) fn run(
             Err(cause) => return Err(error(format!("could not be waited for: {cause}"))),
         }
     };
-    let text = fs::read(&output_path).map_err(failed("read", &output_path))?;
+    let mut text = Vec::new();
+    let read = output.rewind().and_then(|()| output.read_to_end(&mut text));
+    read.map_err(failed("read a file in", &temp))?;
     let text = String::from_utf8_lossy(&text).into_owned();
-    let _ = fs::remove_file(&output_path);
     if !status.success() {
         let from = text.len().saturating_sub(OUTPUT_SHOWN);
         let from = (from..=text.len()).find(|&at| text.is_char_boundary(at)).unwrap_or(0);

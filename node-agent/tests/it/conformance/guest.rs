@@ -382,7 +382,9 @@ pub(crate) fn config() -> Option<QemuConfig> {
     let cache = cache_dir();
     let kernel = match kernel::ensure(&cache, &|text| eprintln!("{text}")) {
         Ok(kernel) => kernel,
-        Err(error @ kernel::KernelError::Tool { .. }) => {
+        Err(
+            error @ (kernel::KernelError::Tool { .. } | kernel::KernelError::Unavailable { .. }),
+        ) => {
             eprintln!("SKIPPED: no guest kernel: {error}");
             return None;
         }

@@ -8,6 +8,7 @@ mod folder_safety;
 mod image_owners;
 mod images;
 mod isolation;
+mod kernels;
 mod kills;
 mod link;
 mod local_image;

@@ -1,0 +1,87 @@
+//! Reads the few facts that are needed from the ELF files of a kernel and its modules.
+
+pub(super) const MAGIC: &[u8] = b"\x7fELF";
+/// The start of a 64-bit little-endian ELF file.
+const MAGIC_64: &[u8] = b"\x7fELF\x02\x01";
+const EM_X86_64: usize = 62;
+const PT_NOTE: usize = 4;
+/// The note with the address of the PVH entry point.
+const XEN_ELFNOTE_PHYS32_ENTRY: usize = 18;
+/// The start of the text in `/proc/version`.
+const BANNER: &[u8] = b"Linux version ";
+/// Maximum length of `uname -r`.
+const RELEASE_MAX: usize = 64;
+
+/// Returns the `uname -r` of an x86-64 kernel. It is safe to use as a file name.
+pub(super) fn release(vmlinux: &[u8]) -> Option<&str> {
+    if !vmlinux.starts_with(MAGIC_64) || read(vmlinux, 0x12, 2)? != EM_X86_64 {
+        return None;
+    }
+    memchr::memmem::find_iter(vmlinux, BANNER).find_map(|at| {
+        let rest = &vmlinux[at + BANNER.len()..];
+        let len = rest.iter().take(RELEASE_MAX + 1).position(|&byte| byte == b' ')?;
+        let release = str::from_utf8(&rest[..len]).ok()?;
+        let is_plain = release.chars().all(|c| c.is_ascii_alphanumeric() || "._-+~".contains(c));
+        (is_plain && release.starts_with(|c: char| c.is_ascii_digit())).then_some(release)
+    })
+}
+
+/// Returns whether a kernel has a PVH entry point, through which both VMMs start it.
+pub(super) fn has_pvh_entry(elf: &[u8]) -> bool {
+    let segment = |number: usize| {
+        let at = read(elf, 0x20, 8)?.checked_add(number * read(elf, 0x36, 2)?)?;
+        read(elf, at, 4).filter(|&kind| kind == PT_NOTE)?;
+        elf.get(read(elf, at + 0x08, 8)?..)?.get(..read(elf, at + 0x20, 8)?)
+    };
+    let count = read(elf, 0x38, 2).unwrap_or(0);
+    (0..count).filter_map(segment).any(|notes| find_pvh_note(notes).is_some())
+}
+
+fn find_pvh_note(mut notes: &[u8]) -> Option<()> {
+    loop {
+        let (name, value, kind) = (read(notes, 0, 4)?, read(notes, 4, 4)?, read(notes, 8, 4)?);
+        if kind == XEN_ELFNOTE_PHYS32_ENTRY && notes.get(12..12 + name)? == b"Xen\0" {
+            return Some(());
+        }
+        notes = notes.get(12 + name.next_multiple_of(4) + value.next_multiple_of(4)..)?;
+    }
+}
+
+/// Returns the names of the modules that a module needs, or `None` if it has no `.modinfo`.
+pub(super) fn dependencies(module: &[u8]) -> Option<Vec<String>> {
+    let mut lines = modinfo(module)?.split(|&byte| byte == 0);
+    let line = lines.find_map(|line| line.strip_prefix(b"depends="));
+    let names = String::from_utf8_lossy(line.unwrap_or_default()).replace('-', "_");
+    Some(names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect())
+}
+
+/// Returns the `.modinfo` section of a 64-bit little-endian ELF file.
+fn modinfo(elf: &[u8]) -> Option<&[u8]> {
+    if !elf.starts_with(MAGIC_64) {
+        return None;
+    }
+    let table = read(elf, 0x28, 8)?;
+    let size = read(elf, 0x3a, 2)?;
+    let count = read(elf, 0x3c, 2)?;
+    let names = read(elf, 0x3e, 2)?;
+    let section = |number: usize| table.checked_add(number.checked_mul(size)?);
+    let content = |at: usize| {
+        let start = read(elf, at.checked_add(0x18)?, 8)?;
+        elf.get(start..start.checked_add(read(elf, at.checked_add(0x20)?, 8)?)?)
+    };
+    let names = content(section(names)?)?;
+    for number in 0..count {
+        let at = section(number)?;
+        let name = names.get(read(elf, at, 4)?..)?;
+        if name.starts_with(b".modinfo\0") {
+            return content(at);
+        }
+    }
+    None
+}
+
+fn read(bytes: &[u8], at: usize, len: usize) -> Option<usize> {
+    let field = bytes.get(at..at.checked_add(len)?)?;
+    let number = field.iter().rev().fold(0u64, |number, &byte| number << 8 | u64::from(byte));
+    usize::try_from(number).ok()
+}

@@ -1,0 +1,118 @@
+//! Writes a kernel archive from a Debian package. The same package gives the same archive.
+//!
+//! The archive is a root directory as `make tar-pkg` writes it, with `boot/` and `lib/modules/`,
+//! plus the files that the GPL requires: `COPYING`, `copyright` and `SOURCE`.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use super::contents::Source;
+use super::error::failed;
+use super::modules::{Selection, write};
+use super::{KernelError, archive, package, temporary_dir};
+
+/// The licence's text. Debian's packages refer to this file instead of including it.
+const GPL: &str = "/usr/share/common-licenses/GPL-2";
+/// Higher levels take minutes for a few percent.
+const ZSTD_LEVEL: i32 = 12;
+
+/// Writes a kernel archive to `output`, and returns the kernel's release. Without `deb`, it
+/// downloads Debian's cloud kernel with apt.
+pub fn pack(
+    output: &Path,
+    deb: Option<&Path>,
+    progress: &dyn Fn(&str),
+) -> Result<String, KernelError> {
+    let dir = output.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let file = tempfile::NamedTempFile::new_in(dir).map_err(failed("create a file in", dir))?;
+    let work = temporary_dir()?;
+    let deb = match deb {
+        Some(deb) => deb.to_owned(),
+        None => package::download(work.path(), progress)?,
+    };
+    progress("packing the guest kernel");
+    let root = work.path().join("root");
+    let release = stage(&deb, work.path(), &root)?;
+    let finish = || {
+        let mut encoder = zstd::Encoder::new(file.as_file(), ZSTD_LEVEL)?;
+        encoder.include_checksum(true)?;
+        encoder.long_distance_matching(true)?;
+        let mut builder = tar::Builder::new(encoder);
+        append(&mut builder, &root, Path::new(""))?;
+        builder.into_inner()?.finish()?.sync_all()?;
+        file.as_file().set_permissions(Permissions::from_mode(0o644))
+    };
+    finish().map_err(failed("write", output))?;
+    file.persist(output).map_err(|error| failed("write", output)(error.error))?;
+    Ok(release)
+}
+
+/// Writes the archive's files under `root`, and returns the kernel's release.
+fn stage(deb: &Path, work: &Path, root: &Path) -> Result<String, KernelError> {
+    let source = Source::open(deb)?;
+    let control = archive::unpack_control(deb, &work.join("control"))
+        .and_then(|()| fs::read_to_string(work.join("control/control")))
+        .map_err(failed("read the control file of", deb))?;
+    let (name, notice) = source_notice(&control, source.digest()).ok_or_else(|| {
+        let problem = "its control file has no `Package` or `Version`".into();
+        KernelError::Package { package: deb.display().to_string(), problem }
+    })?;
+    let unpacked = work.join("unpacked");
+    let contents = source.unpack(&unpacked)?;
+    let release = &contents.release;
+    write(&root.join("SOURCE"), notice.as_bytes())?;
+    let copyright = unpacked.join("usr/share/doc").join(name).join("copyright");
+    for (from, to) in [(copyright.as_path(), "copyright"), (Path::new(GPL), "COPYING")] {
+        write(&root.join(to), &fs::read(from).map_err(failed("read", from))?)?;
+    }
+    write(&root.join(format!("boot/vmlinux-{release}")), &contents.vmlinux)?;
+    if let Some(config) = &contents.config {
+        write(&root.join(format!("boot/config-{release}")), config.as_bytes())?;
+    }
+    contents.stage_modules(Selection::ForGuests, root)?;
+    Ok(contents.release)
+}
+
+/// Returns a package's name and the notice that names its source.
+pub(super) fn source_notice<'a>(control: &'a str, digest: &str) -> Option<(&'a str, String)> {
+    let field = |key: &str| {
+        control.lines().find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(':')?.trim()))
+    };
+    let (name, version) = (field("Package")?, field("Version")?);
+    // The source package of a signed kernel holds only signatures, and `Built-Using` has the rest.
+    let source = field("Built-Using").or_else(|| field("Source")).unwrap_or(name);
+    let mut words = source.split(',').next()?.split([' ', '(', '=', ')']).filter(|w| !w.is_empty());
+    let (source, source_version) = (words.next()?, words.next().unwrap_or(version));
+    let notice = format!(
+        "This archive holds the Linux kernel and some of its modules, decompressed but otherwise\n\
+         unchanged, from a Debian package. They are licensed under the GNU General Public License,\n\
+         version 2: see the files COPYING and copyright.\n\
+         \n\
+         Binary package: {name} {version}\n\
+         SHA-256:        {digest}\n\
+         Source package: {source} {source_version}\n\
+         \n\
+         To get the complete source, run `apt-get source {source}={source_version}` on Debian.\n\
+         Debian's snapshot archive keeps the versions that its mirrors have replaced.\n"
+    );
+    Some((name, notice))
+}
+
+/// Appends the files of a directory in name order, without their owners and times.
+fn append(builder: &mut tar::Builder<impl Write>, root: &Path, dir: &Path) -> io::Result<()> {
+    let mut entries = fs::read_dir(root.join(dir))?.collect::<io::Result<Vec<_>>>()?;
+    entries.sort_by_key(fs::DirEntry::file_name);
+    for entry in entries {
+        let (name, meta) = (dir.join(entry.file_name()), entry.metadata()?);
+        if meta.is_dir() {
+            append(builder, root, &name)?;
+            continue;
+        }
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata_in_mode(&meta, tar::HeaderMode::Deterministic);
+        builder.append_data(&mut header, name, File::open(entry.path())?)?;
+    }
+    Ok(())
+}
