@@ -40,6 +40,8 @@ pub const TOWLINE_CONGESTION: &str = towline_link::congestion::CONGESTION_VARIAB
 pub const TOWLINE_GUEST_AGENT: &str = "TOWLINE_GUEST_AGENT";
 /// Docker's configuration directory, read for registry credentials. Defaults to `~/.docker`.
 pub const DOCKER_CONFIG: &str = "DOCKER_CONFIG";
+/// Registry credentials in the format of Docker's `config.json`. They take precedence over files.
+pub const DOCKER_AUTH_CONFIG: &str = "DOCKER_AUTH_CONFIG";
 /// Podman's registry credentials. Defaults to `$XDG_RUNTIME_DIR/containers/auth.json`.
 pub const REGISTRY_AUTH_FILE: &str = "REGISTRY_AUTH_FILE";
 /// Unix time to which timestamps in a saved image are clamped (reproducible-builds.org).

@@ -28,7 +28,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::congestion::Algorithm;
 use crate::relay::{self, Relay, Relayed};
 use crate::stream::{LinkStream, Priority};
-use crate::tcp_fallback::{self, PACKET_MAX};
+use crate::tcp_fallback::{self, DIRECT_HEAD_START, DIRECT_TIMEOUT, PACKET_MAX};
+use towline_proxy::{Fallback, Proxies};
 use towline_rpc::authority::CaCertificate;
 use towline_rpc::identity::Role;
 use towline_rpc::peer::Peer;
@@ -371,7 +372,8 @@ impl LinkClient {
     }
 
     /// Connects to a node at `host:port`, trying each resolved address, or at a [`Relayed`]
-    /// address. If `name` is given, the node's certificate must carry it.
+    /// address. If `name` is given, the node's certificate must carry it. If the direct route
+    /// fails, the TCP fallback is tried through the proxy in `HTTPS_PROXY`.
     pub async fn connect(
         &self,
         node: &str,
@@ -381,12 +383,40 @@ impl LinkClient {
             let link = Box::pin(self.connect_relayed(&node)).await?;
             return check_name(link, name);
         }
+        let link = match Fallback::to(node, &Proxies::from_env()) {
+            Some(proxy) => Box::pin(self.connect_with_proxy(node, &proxy)).await?,
+            None => self.connect_to_any_address(node).await?,
+        };
+        check_name(link, name)
+    }
+
+    /// Races the direct routes against the TCP fallback through an HTTP proxy.
+    async fn connect_with_proxy(
+        &self,
+        node: &str,
+        proxy: &Fallback,
+    ) -> Result<LinkConnection, LinkError> {
+        let direct = async { self.connect_to_any_address(node).await.map_err(io::Error::other) };
+        let proxied = |stream| async move {
+            let port = self.endpoint.local_addr()?.port();
+            let tls = TlsConnector::from(Arc::clone(&self.fallback));
+            let stream = tcp_fallback::handshake(stream, &tls).await?;
+            let local = tcp_fallback::spawn_client_proxy(stream, port).await?;
+            let link = self.connect_directly(local).await.map_err(io::Error::other)?;
+            tracing::info!(node, "link over TCP through the proxy: this is slower");
+            io::Result::Ok(link)
+        };
+        let link = Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied)).await;
+        link.map_err(|e| connection_error(node, &e))
+    }
+
+    async fn connect_to_any_address(&self, node: &str) -> Result<LinkConnection, LinkError> {
         let resolve = |source| LinkError::Resolve { endpoint: node.into(), source };
         let addresses = tokio::net::lookup_host(node).await.map_err(resolve)?;
         let mut last = resolve(io::Error::other("the name resolves to no address"));
         for address in addresses {
             match self.connect_to(address).await {
-                Ok(connection) => return check_name(connection, name),
+                Ok(connection) => return Ok(connection),
                 Err(error) => last = error,
             }
         }

@@ -176,7 +176,7 @@ async fn send_request(
     tls: &TlsConnector,
     wanted: &str,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let mut stream = tcp_fallback::connect(relay, tls).await?;
+    let mut stream = tcp_fallback::connect_by_any_route(relay, tls).await?;
     keep_alive(stream.get_ref().0)?;
     let mut request = vec![u8::try_from(wanted.len()).map_err(io::Error::other)?];
     request.extend_from_slice(wanted.as_bytes());

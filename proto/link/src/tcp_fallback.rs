@@ -22,6 +22,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::relay::Relay;
+use towline_proxy::{Fallback, Proxies};
 use towline_rpc::tls::SERVER_NAME;
 
 /// Maximum size of a QUIC packet on a link.
@@ -34,6 +35,10 @@ const UNSENT_MAX: u32 = 128 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for the outer TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which the direct route is tried alone before an HTTP proxy is, and the time that it has
+/// in all if the proxy fails. Clients give up on a node after five seconds.
+pub(crate) const DIRECT_HEAD_START: Duration = Duration::from_secs(1);
+pub(crate) const DIRECT_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Limits on concurrent tunnels and on connections that have not yet authenticated.
 const CLIENTS_MAX: usize = 256;
 const HANDSHAKES_MAX: usize = 512;
@@ -128,13 +133,29 @@ pub(crate) async fn connect(
     node: impl ToSocketAddrs,
     tls: &TlsConnector,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-    let stream = async {
-        let stream = TcpStream::connect(node).await?;
-        prepare(&stream)?;
-        tls.connect(name, stream).await
-    };
+    let stream = async { handshake(TcpStream::connect(node).await?, tls).await };
     timeout(HANDSHAKE_TIMEOUT, stream).await?
+}
+
+/// Like [`connect`], but also tries the HTTP proxy in `HTTPS_PROXY` if the direct route fails.
+pub(crate) async fn connect_by_any_route(
+    node: &str,
+    tls: &TlsConnector,
+) -> io::Result<TlsStream<TcpStream>> {
+    let direct = connect(node, tls);
+    let Some(proxy) = Fallback::to(node, &Proxies::from_env()) else { return direct.await };
+    let proxied = |stream| handshake(stream, tls);
+    Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied)).await
+}
+
+/// Starts TLS on a connection that leads to a node's TCP port.
+pub(crate) async fn handshake(
+    stream: TcpStream,
+    tls: &TlsConnector,
+) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+    prepare(&stream)?;
+    timeout(HANDSHAKE_TIMEOUT, tls.connect(name, stream)).await?
 }
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {

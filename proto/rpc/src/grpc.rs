@@ -25,6 +25,7 @@ pub use tonic::service::Routes;
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 use tower::layer::layer_fn;
+use towline_proxy::{Fallback, Proxies};
 
 use crate::generated::control_plane_client;
 pub use crate::generated::control_plane_server::{ControlPlane, ControlPlaneServer};
@@ -65,6 +66,11 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between hedged connection attempts. TCP retransmits only after one, three and seven
 /// seconds; hedging connects sooner once the network is back.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(400);
+
+/// Time for which the direct route is tried alone before the proxy is, and the time that it has in
+/// all if the proxy fails.
+const DIRECT_HEAD_START: Duration = Duration::from_millis(250);
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Limit on concurrent streams per connection.
 const H2_STREAMS_MAX: u32 = 1024;
@@ -246,15 +252,16 @@ impl AsyncWrite for PeerStream {
 }
 
 /// Connects to `host:port`. Fails if the server is unreachable or has the wrong identity.
+/// If the direct route fails, the proxy in `HTTPS_PROXY` is tried.
 ///
 /// The channel reconnects on its next use after a failure. Create clients for it with
 /// [`control_plane`] or [`node_uplink`].
 pub async fn connect(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
-    dial(target(endpoint)?, endpoint, tls).await
+    dial(target(endpoint)?, endpoint, tls, &Proxies::from_env()).await
 }
 
-/// Like [`connect`], but detects a dead connection within seconds. Meant for connections with
-/// constant traffic.
+/// Like [`connect`], but detects a dead connection within seconds and never uses a proxy. Meant
+/// for the constant traffic between members.
 pub async fn connect_with_fast_keepalive(
     endpoint: &str,
     tls: Arc<ClientConfig>,
@@ -263,15 +270,21 @@ pub async fn connect_with_fast_keepalive(
         .connect_timeout(FAST_KEEPALIVE_TIMEOUT)
         .http2_keep_alive_interval(FAST_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(FAST_KEEPALIVE_TIMEOUT);
-    dial(target, endpoint, tls).await
+    dial(target, endpoint, tls, &Proxies::default()).await
 }
 
 async fn dial(
     target: Endpoint,
     endpoint: &str,
     tls: Arc<ClientConfig>,
+    proxies: &Proxies,
 ) -> Result<Channel, RpcTransportError> {
-    let connector = tower::service_fn(tls_connector(endpoint.to_owned(), tls, CONNECT_TIMEOUT));
+    let connector = tower::service_fn(tls_connector(
+        endpoint.to_owned(),
+        tls,
+        CONNECT_TIMEOUT,
+        Fallback::to(endpoint, proxies),
+    ));
     target
         .connect_with_connector(connector)
         .await
@@ -282,7 +295,8 @@ async fn dial(
 /// is down. Connection attempts are hedged, for clients on unreliable networks.
 pub fn connect_lazy(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
     let target = target(endpoint)?;
-    let connector = tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL);
+    let fallback = Fallback::to(endpoint, &Proxies::from_env());
+    let connector = tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL, fallback);
     Ok(target.connect_with_connector_lazy(tower::service_fn(connector)))
 }
 
@@ -293,13 +307,25 @@ fn tls_connector(
     address: String,
     tls: Arc<ClientConfig>,
     hedge_interval: Duration,
+    fallback: Option<Fallback>,
 ) -> impl FnMut(http::Uri) -> Connecting + Clone + Send + 'static {
     move |_| {
         let (address, connector) = (address.clone(), TlsConnector::from(Arc::clone(&tls)));
+        let fallback = fallback.clone();
         Box::pin(async move {
-            let addresses: Vec<_> = tokio::net::lookup_host(&address).await?.collect();
-            let tcp = hedge(hedge_interval, || TcpStream::connect(&addresses[..])).await?;
-            connect_tls(tcp, connector).await.map(TokioIo::new)
+            let handshake = |tcp| connect_tls(tcp, connector.clone());
+            let direct = async {
+                let addresses: Vec<_> = tokio::net::lookup_host(&address).await?.collect();
+                let tcp = hedge(hedge_interval, || TcpStream::connect(&addresses[..])).await?;
+                handshake(tcp).await
+            };
+            let stream = match fallback {
+                Some(proxy) => {
+                    Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, handshake)).await
+                }
+                None => direct.await,
+            };
+            stream.map(TokioIo::new)
         })
     }
 }

@@ -1,30 +1,31 @@
 //! Process-wide logging to stderr, as text or JSON, filtered by `TOWLINE_LOG`.
 //!
-//! If `OTEL_EXPORTER_OTLP_ENDPOINT` is set, log records and [`trace`] spans are also exported to
-//! that OTLP collector. Otherwise no exporter is created.
+//! If `OTEL_EXPORTER_OTLP_ENDPOINT` or a signal's own endpoint is set, log records and [`trace`]
+//! spans are also exported to that OTLP collector. Otherwise no exporter is created.
 
+mod exporter;
+mod http;
 mod records;
+mod settings;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use opentelemetry::logs::LoggerProvider;
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::logs::SdkLoggerProvider;
-use opentelemetry_sdk::trace::SdkTracerProvider;
-use tokio::runtime::Runtime;
+use opentelemetry_otlp::RetryPolicy;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::trace;
+use exporter::Exporter;
 use records::OtlpLayer;
+use settings::Settings;
 
 /// Environment variable with the log filter, such as `debug` or `towline_link=trace,info`.
 pub const LOG_VARIABLE: &str = "TOWLINE_LOG";
 /// Environment variable with the log format: `text` (the default) or `json`, one object per line.
 pub const FORMAT_VARIABLE: &str = "TOWLINE_LOG_FORMAT";
-const OTLP_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
 /// Timeout for flushing the exporter at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,30 +37,18 @@ pub struct Telemetry {
     exporter: Option<Exporter>,
 }
 
-/// The OTLP exporter. It has its own threads and runtime, so it can flush after the process's
-/// runtime has stopped.
-#[derive(Debug)]
-struct Exporter {
-    spans: SdkTracerProvider,
-    logs: SdkLoggerProvider,
-    runtime: Option<Runtime>,
-}
-
-impl Drop for Exporter {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background(); // may be dropped in async code
-        }
-    }
-}
-
 /// Initialises logging and tracing for a server, at level `info` by default. Call it once.
 pub fn init(service: &str) -> Telemetry {
-    init_at(service, "info")
+    init_with(service, "info", &RetryPolicy::recommended())
 }
 
-/// Like [`init`], with another default filter. An invalid filter is ignored with a warning.
+/// Like [`init`], for a command, with another default filter. An invalid filter is ignored with a
+/// warning. Failed exports are not retried, so an absent collector does not delay the exit.
 pub fn init_at(service: &str, default: &str) -> Telemetry {
+    init_with(service, default, &RetryPolicy::disabled())
+}
+
+fn init_with(service: &str, default: &str, retry: &RetryPolicy) -> Telemetry {
     let wanted = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| default.into());
     let (filter, bad) = match EnvFilter::try_new(&wanted) {
         Ok(filter) => (filter, None),
@@ -67,14 +56,17 @@ pub fn init_at(service: &str, default: &str) -> Telemetry {
     };
     let format = std::env::var(FORMAT_VARIABLE).unwrap_or_default();
     let colour = std::env::var_os("NO_COLOR").is_none() && stderr_is_terminal();
-    let (exporter, failed) = match exporter(service) {
+    let settings = Settings(|name: &str| std::env::var(name).ok());
+    let (exporter, failed) = match Exporter::start(service, retry, &settings) {
         Ok(exporter) => (exporter, None),
         Err(error) => (None, Some(error)),
     };
     let mut outputs = vec![lines(format == "json", colour, std::io::stderr)];
-    if let Some(exporter) = &exporter {
-        outputs.push(OtlpLayer::new(exporter.logs.logger("towline")).boxed());
-        trace::record(&exporter.spans);
+    if let Some(logs) = exporter.as_ref().and_then(|exporter| exporter.logs.as_ref()) {
+        outputs.push(OtlpLayer::new(logs.logger("towline")).boxed());
+    }
+    if let Some(spans) = exporter.as_ref().and_then(|exporter| exporter.spans.as_ref()) {
+        trace::record(spans);
     }
     // A second call, as in tests, leaves the first subscriber in place.
     let _ = tracing_subscriber::registry().with(outputs.with_filter(filter)).try_init();
@@ -89,7 +81,7 @@ pub fn init_at(service: &str, default: &str) -> Telemetry {
         );
     }
     if let Some(error) = failed {
-        tracing::warn!(%error, variable = OTLP_VARIABLE, "OTLP export is disabled");
+        tracing::warn!(%error, "OTLP export is disabled");
     }
     Telemetry { exporter }
 }
@@ -111,37 +103,10 @@ impl Telemetry {
     /// in `spawn_blocking`.
     pub fn shutdown(self) {
         let Some(exporter) = &self.exporter else { return };
-        let until = Instant::now() + FLUSH_TIMEOUT;
-        let left = || until.saturating_duration_since(Instant::now());
-        let spans = exporter.spans.shutdown_with_timeout(left());
-        let logs = exporter.logs.shutdown_with_timeout(left());
-        if let Err(error) = spans.and(logs) {
+        if let Err(error) = exporter.shutdown(FLUSH_TIMEOUT) {
             tracing::warn!(%error, "the last spans and log lines were not exported");
         }
     }
-}
-
-fn exporter(service: &str) -> Result<Option<Exporter>, Box<dyn std::error::Error>> {
-    if std::env::var_os(OTLP_VARIABLE).is_none_or(|endpoint| endpoint.is_empty()) {
-        return Ok(None);
-    }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .thread_name("otlp")
-        .enable_all()
-        .build()?;
-    let inside = runtime.enter();
-    let spans = opentelemetry_otlp::SpanExporter::builder().with_tonic().build()?;
-    let logs = opentelemetry_otlp::LogExporter::builder().with_tonic().build()?;
-    let resource = Resource::builder().with_service_name(service.to_owned()).build();
-    let spans = SdkTracerProvider::builder()
-        .with_batch_exporter(spans)
-        .with_resource(resource.clone())
-        .build();
-    let logs = SdkLoggerProvider::builder().with_batch_exporter(logs).with_resource(resource);
-    let logs = logs.build();
-    drop(inside);
-    Ok(Some(Exporter { spans, logs, runtime: Some(runtime) }))
 }
 
 fn stderr_is_terminal() -> bool {

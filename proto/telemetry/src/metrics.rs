@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, HeaderName};
 use axum::routing::get;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -22,6 +23,9 @@ use tonic::transport::Server;
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Age at which a connection is closed, after its current request has been answered.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(120);
+
+/// Media type of the metrics. A scraper would take `text/plain` for Prometheus's older format.
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A failure of the metrics server.
 #[derive(Debug, thiserror::Error)]
@@ -67,12 +71,12 @@ type ErrorResponse = (StatusCode, String);
 
 async fn render_metrics(
     report: impl Future<Output = Result<Report, String>>,
-) -> Result<String, ErrorResponse> {
+) -> Result<([(HeaderName, &'static str); 1], String), ErrorResponse> {
     let Metrics(registry) = await_report(report).await?.figures;
     let mut text = String::new();
     let encoded = encode(&mut text, &registry);
     encoded.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    Ok(text)
+    Ok(([(CONTENT_TYPE, OPEN_METRICS)], text))
 }
 
 async fn health(
@@ -227,6 +231,7 @@ mod tests {
         let figures = get_path(address, "/metrics").await;
         assert!(figures.starts_with("HTTP/1.1 200"), "{figures}");
         for line in [
+            "content-type: application/openmetrics-text; version=1.0.0",
             "towline_session 1",
             "towline_free{resource=\"disk_bytes\"} 3145728",
             "towline_link_bytes_total{direction=\"in\"} 5",

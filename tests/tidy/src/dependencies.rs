@@ -7,11 +7,12 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-filesync", "proto/filesync", &["towline-proto"]),
     ("towline-streams", "proto/streams", &["towline-proto"]),
     ("towline-telemetry", "proto/telemetry", &[]),
-    ("towline-rpc", "proto/rpc", &["towline-proto", "towline-telemetry"]),
+    ("towline-proxy", "proto/proxy", &[]),
+    ("towline-rpc", "proto/rpc", &["towline-proto", "towline-proxy", "towline-telemetry"]),
     (
         "towline-link",
         "proto/link",
-        &["towline-proto", "towline-rpc", "towline-streams", "towline-telemetry"],
+        &["towline-proto", "towline-proxy", "towline-rpc", "towline-streams", "towline-telemetry"],
     ),
     ("towline-control-core", "control-plane/core", &["towline-proto"]),
     (
@@ -31,7 +32,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent/guest",
         &["towline-proto", "towline-filesync", "towline-streams"],
     ),
-    ("towline-images", "node-agent/images", &["towline-proto"]),
+    ("towline-images", "node-agent/images", &["towline-proto", "towline-proxy"]),
     ("towline-node-helper", "node-agent/helper", &[]),
     (
         "towline-node-agent",
@@ -42,6 +43,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-filesync",
             "towline-images",
             "towline-link",
+            "towline-proxy",
             "towline-rpc",
             "towline-telemetry",
             "towline-streams",

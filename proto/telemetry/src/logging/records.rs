@@ -12,7 +12,7 @@ use tracing_subscriber::layer::Context;
 
 /// Log targets of the exporter's own transport. Exporting their events would cause an endless loop
 /// of exports.
-const OWN_TRANSPORT: [&str; 4] = ["h2", "hyper", "tonic", "tower"];
+const OWN_TRANSPORT: [&str; 6] = ["h2", "hyper", "reqwest", "rustls", "tonic", "tower"];
 
 /// A layer that forwards events to the exporter.
 #[derive(Debug)]

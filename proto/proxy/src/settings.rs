@@ -1,0 +1,268 @@
+//! Reads `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`, and selects a destination's
+//! proxy.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use http::{HeaderValue, Uri};
+use hyper_util::client::proxy::matcher::Matcher;
+
+use crate::ProxyError;
+
+/// The variables for each kind of destination. The first that is not empty applies.
+const HTTPS_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
+const HTTP_VARIABLES: [&str; 4] = ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
+const NO_PROXY_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
+
+type Setting = Option<Result<Proxy, ProxyError>>;
+
+/// The proxy settings of a process. The default has no proxy.
+#[derive(Debug, Clone, Default)]
+pub struct Proxies {
+    https: Setting,
+    http: Setting,
+    no_proxy: Vec<String>,
+}
+
+impl Proxies {
+    /// Reads the process's environment.
+    pub fn from_env() -> Self {
+        Self::from_variables(|name| std::env::var(name).ok())
+    }
+
+    /// Reads the variables that `get` returns by name.
+    pub fn from_variables(get: impl Fn(&str) -> Option<String>) -> Self {
+        let first = |names: &[&'static str]| {
+            let mut set = names.iter().filter_map(|name| Some((*name, get(name)?)));
+            set.find(|(_, value)| !value.trim().is_empty())
+        };
+        let setting = |names: &[&'static str]| {
+            let (variable, value) = first(names)?;
+            Some(Proxy::parse(variable, value.trim()).ok_or(ProxyError::Invalid { variable }))
+        };
+        let (_, no_proxy) = first(&NO_PROXY_VARIABLES).unwrap_or_default();
+        let no_proxy = no_proxy.split([',', ' ']).filter(|entry| !entry.is_empty());
+        Self {
+            https: setting(&HTTPS_VARIABLES),
+            http: setting(&HTTP_VARIABLES),
+            no_proxy: no_proxy.map(str::to_owned).collect(),
+        }
+    }
+
+    /// Returns the proxy for HTTPS and for tunnels, whatever the destination.
+    pub fn https(&self) -> Result<Option<&Proxy>, ProxyError> {
+        selected(&self.https)
+    }
+
+    /// Returns the proxy for HTTPS or a tunnel to this destination.
+    pub fn for_https(&self, host: &str, port: u16) -> Result<Option<&Proxy>, ProxyError> {
+        if self.is_exempt(host, port) { Ok(None) } else { selected(&self.https) }
+    }
+
+    /// Returns the proxy for plain HTTP to this destination.
+    pub fn for_http(&self, host: &str, port: u16) -> Result<Option<&Proxy>, ProxyError> {
+        if self.is_exempt(host, port) { Ok(None) } else { selected(&self.http) }
+    }
+
+    /// Returns whether `host` is the host of a configured proxy.
+    pub fn is_proxy_host(&self, host: &str) -> bool {
+        let mut proxies = [&self.https, &self.http].into_iter().flatten().flatten();
+        proxies.any(|proxy| proxy.host.eq_ignore_ascii_case(host))
+    }
+
+    /// Returns whether a destination is never proxied: it is this machine, or is in `NO_PROXY`.
+    pub fn is_exempt(&self, host: &str, port: u16) -> bool {
+        let host = without_brackets(host).trim_end_matches('.').to_ascii_lowercase();
+        if is_local(&host) || self.no_proxy.iter().any(|entry| entry == "*") {
+            return true;
+        }
+        // The matcher knows neither ports nor `*.example.com`, which Go programs accept.
+        let entries = self.no_proxy.iter().filter_map(|entry| host_for_port(entry, port));
+        let entries: Vec<&str> = entries.map(|entry| entry.trim_start_matches('*')).collect();
+        let matcher = Matcher::builder().all("http://proxy").no(entries.join(",")).build();
+        let uri = format!("https://{}", authority(&host, port)).parse::<Uri>();
+        uri.is_ok_and(|uri| matcher.intercept(&uri).is_none())
+    }
+}
+
+fn selected(setting: &Setting) -> Result<Option<&Proxy>, ProxyError> {
+    setting.as_ref().map(|proxy| proxy.as_ref().map_err(Clone::clone)).transpose()
+}
+
+fn is_local(host: &str) -> bool {
+    match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
+        Ok(address) => address.is_loopback() || address.is_unspecified(),
+        Err(_) => host == "localhost" || host.ends_with(".localhost"),
+    }
+}
+
+/// Returns a `NO_PROXY` entry without its port, or `None` if it is for another port.
+fn host_for_port(entry: &str, port: u16) -> Option<&str> {
+    match entry.rsplit_once(':') {
+        Some((host, only)) if !host.contains(':') || host.ends_with(']') => {
+            (only.parse::<u16>() == Ok(port)).then(|| without_brackets(host))
+        }
+        _ => Some(without_brackets(entry)),
+    }
+}
+
+fn without_brackets(host: &str) -> &str {
+    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+}
+
+/// Returns `host:port`, with an IPv6 address in brackets.
+pub(crate) fn authority(host: &str, port: u16) -> String {
+    let host = without_brackets(host);
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// A proxy server. It displays as `host:port`.
+#[derive(Clone)]
+pub struct Proxy {
+    pub(crate) variable: &'static str,
+    pub(crate) scheme: String,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) authorization: Option<HeaderValue>,
+    url: String,
+}
+
+impl Proxy {
+    /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT][/]`.
+    fn parse(variable: &'static str, text: &str) -> Option<Self> {
+        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+        // Passwords are often written without escapes. Splitting at the last `@` keeps all of one
+        // out of the host, which errors quote.
+        let (user_info, address) = match rest.rsplit_once('@') {
+            Some((user_info, address)) => (format!("{}@", escape(user_info)), address),
+            None => (String::new(), rest),
+        };
+        let scheme = scheme.to_ascii_lowercase();
+        let url = format!("{scheme}://{user_info}{address}");
+        let matcher = Matcher::builder().all(&url).build();
+        let parsed = matcher.intercept(&Uri::from_static("https://any"))?;
+        let address = parsed.uri().authority()?;
+        let port = match (address.port_u16(), scheme.as_str()) {
+            (Some(port), _) => port,
+            _ if address.as_str() != address.host() => return None,
+            (None, "http") => 80,
+            (None, "https") => 443,
+            (None, _) => 1080,
+        };
+        let host = without_brackets(address.host()).to_owned();
+        let authorization = parsed.basic_auth().cloned();
+        (!host.is_empty()).then_some(Self { variable, scheme, host, port, authorization, url })
+    }
+
+    /// Returns the proxy's name or address.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Returns the proxy's URL for an HTTP client. It must not be logged.
+    pub fn url_with_credentials(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the error for a response with status 407.
+    pub fn unauthorized(&self) -> ProxyError {
+        let with_credentials = self.authorization.is_some();
+        ProxyError::Unauthorized {
+            proxy: self.to_string(),
+            variable: self.variable,
+            with_credentials,
+        }
+    }
+}
+
+/// Percent-encodes the characters of `USER:PASSWORD` that a URL does not allow. Escapes stay.
+fn escape(user_info: &str) -> String {
+    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"%:-._~".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    user_info.bytes().map(escape).collect()
+}
+
+impl fmt::Display for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&authority(&self.host, self.port))
+    }
+}
+
+impl fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Proxy({}://{self})", self.scheme)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn proxies(variables: &[(&str, &str)]) -> Proxies {
+        Proxies::from_variables(|name| {
+            variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
+        })
+    }
+
+    pub(crate) fn proxy(url: &str) -> Proxy {
+        proxies(&[("HTTPS_PROXY", url)]).https().unwrap().unwrap().clone()
+    }
+
+    #[test]
+    fn every_spelling_of_a_proxy_is_read() {
+        for (url, address) in [
+            ("http://proxy.corp:3128/", "proxy.corp:3128"),
+            ("proxy.corp:3128", "proxy.corp:3128"),
+            (" HTTP://localhost:3128\n", "localhost:3128"),
+            ("alice:s3cret@10.0.0.1", "10.0.0.1:80"),
+            ("http://[fd00::1]:8080", "[fd00::1]:8080"),
+            ("https://proxy.corp", "proxy.corp:443"),
+            ("socks5h://proxy.corp", "proxy.corp:1080"),
+        ] {
+            assert_eq!(proxy(url).to_string(), address);
+        }
+    }
+
+    #[test]
+    fn specific_and_upper_case_variables_win() {
+        let host = |found: Result<Option<&Proxy>, _>| found.unwrap().map(Proxy::to_string);
+        let set = proxies(&[("HTTPS_PROXY", ""), ("https_proxy", "a:1"), ("ALL_PROXY", "b:1")]);
+        assert_eq!(host(set.for_https("x", 443)).as_deref(), Some("a:1"));
+        assert_eq!(host(set.for_http("x", 80)).as_deref(), Some("b:1"));
+        assert_eq!(host(proxies(&[("HTTP_PROXY", "a:1")]).for_https("x", 443)), None);
+    }
+
+    #[test]
+    fn credentials_are_decoded_and_never_shown() {
+        for url in ["http://alice:s3%40cr%23t%2F@proxy:1", "alice:s3@cr#t/@proxy:1"] {
+            let proxy = proxy(url);
+            // alice:s3@cr#t/
+            assert_eq!(proxy.authorization.clone().unwrap(), "Basic YWxpY2U6czNAY3IjdC8=");
+            let shown = format!("{proxy} {proxy:?} {}", proxy.unauthorized());
+            assert!(!shown.contains("s3") && !shown.contains("alice"), "{shown}");
+        }
+        for url in ["http://alice:s3cret", "ftp://a:s3cret@b", "http://", "a b:1", "proxy:99999"] {
+            let error = proxies(&[("https_proxy", url)]).https().unwrap_err();
+            assert_eq!(error, ProxyError::Invalid { variable: "https_proxy" }, "{url}");
+        }
+    }
+
+    #[test]
+    fn loopback_and_no_proxy_entries_are_exempt() {
+        let list =
+            "a.example, .b.example *.c.example,d.example:5000,10.0.0.0/8,fd00::1,[fd00::2]:443";
+        let set = proxies(&[("HTTPS_PROXY", "proxy:1"), ("no_proxy", list)]);
+        let local = ["localhost", "x.LOCALHOST.", "127.0.0.9", "[::1]", "::ffff:127.0.0.1"];
+        let names = ["A.example.", "x.a.example", "b.example", "x.b.example", "x.c.example"];
+        for host in local.into_iter().chain(names).chain(["10.1.2.3", "[fd00::1]", "fd00::2"]) {
+            assert!(set.for_https(host, 443).unwrap().is_none(), "{host}");
+        }
+        for host in ["xa.example", "d.example", "11.0.0.1", "fd00::3"] {
+            assert!(set.for_https(host, 443).unwrap().is_some(), "{host}");
+        }
+        assert!(set.is_exempt("d.example", 5000));
+        assert!(proxies(&[("NO_PROXY", "*")]).is_exempt("11.0.0.1", 443));
+    }
+}
