@@ -154,7 +154,7 @@ impl Config {
     /// Parses a configuration file. Errors contain only a position, because the parser's message
     /// could include a secret.
     pub fn parse(bytes: &[u8]) -> Result<Self, LoginError> {
-        serde_json::from_slice(bytes).map_err(|error| {
+        serde_json::from_slice(&towline_proto::text::transcode(bytes)).map_err(|error| {
             LoginError::Config(format!(
                 "invalid JSON at line {}, column {}",
                 error.line(),

@@ -5,10 +5,12 @@
 //! counted. Nothing it sends affects another sandbox.
 
 pub mod local_image;
+pub(crate) mod log;
 pub(crate) mod remote_image;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -184,6 +186,8 @@ pub struct GuestSupervisor {
     pub secret: [u8; 32],
     /// The services that the guest may use.
     pub served: Arc<GuestServices>,
+    /// The file for the main command's log.
+    pub log: PathBuf,
     /// The core's input queue.
     pub inputs: mpsc::Sender<Input>,
     /// The guest's latest response to a freeze.
@@ -228,6 +232,7 @@ pub fn supervise(
         let exit = tokio::select! {
             exit = supervisor.until_exit(&guest, link, opened, waiting) => exit,
             never = supervisor.forward_notices() => match never {},
+            never = supervisor.copy_log(&guest) => match never {},
         };
         if let Some(guests) = table.upgrade() {
             guests.remove(&guest);
@@ -412,6 +417,11 @@ impl GuestSupervisor {
                 opened.spawn(crashes::scope(Some(self.sandbox), serve));
             }
         }
+    }
+
+    async fn copy_log(&self, guest: &Guest) -> Infallible {
+        log::copy(guest, &self.log).await;
+        std::future::pending().await
     }
 
     /// Forwards the latest notice to the core, at most once per [`NOTICE_INTERVAL`].

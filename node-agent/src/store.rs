@@ -8,6 +8,7 @@
 //! - `vm/`: the VMM's directory, or a symlink to `ready/<name>/vm` if it took a ready guest.
 //! - `upper.img`: its writable disk.
 //! - `feed`: its event log (see `feed.rs`).
+//! - `log`: the newest output of its main command (see `guest/log.rs`).
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `crashes`: the number of node agent crashes that it has caused.
 //! - `saving`: a marker that exists while it is saved for a fork.
@@ -220,6 +221,11 @@ impl SandboxDir {
     /// Returns the directory of the sandbox's feed.
     pub fn feed(&self) -> PathBuf {
         self.root.clone()
+    }
+
+    /// Returns the path of the main command's log.
+    pub fn log(&self) -> PathBuf {
+        self.root.join("log")
     }
 
     /// Returns whether the sandbox has a record on this node.

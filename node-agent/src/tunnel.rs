@@ -2,7 +2,7 @@
 //! guest.
 //!
 //! A stream's first frame carries the ticket, which the guest never sees. Streams that do not
-//! involve the guest are served by the node: pings, feeds, image transfers, and the chunk store's
+//! involve the guest are served by the node: pings, feeds, stored logs, image transfers, and the chunk store's
 //! part of a folder sync.
 
 pub mod chunks;
@@ -34,7 +34,7 @@ use towline_telemetry::trace::{self, Span};
 
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
-use crate::guest::Guests;
+use crate::guest::{Guests, log};
 use crate::image::Images;
 use crate::image::access::ImageAccess;
 use crate::image::export;
@@ -240,6 +240,16 @@ impl Tunnel {
                 }
                 return;
             }
+            (Some(Kind::Log(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
+                let path = self.sandboxes.sandbox(sandbox).log();
+                let reading = crate::crashes::spawn_blocking(move || log::read(&path));
+                if let Ok(part) = reading.await
+                    && stream.writer.send_message(FrameKind::LogPart, &part).await.is_ok()
+                {
+                    let _ = stream.writer.finish().await;
+                }
+                return;
+            }
             (
                 Some(
                     Kind::Exec(_)
@@ -251,6 +261,9 @@ impl Tunnel {
                     | Kind::PortList(_)
                     | Kind::Forward(_)
                     | Kind::Copy(_)
+                    | Kind::Log(_)
+                    | Kind::Stats(_)
+                    | Kind::Kill(_)
                     | Kind::Diff(_),
                 ),
                 TicketTarget::Sandbox(sandbox),
@@ -341,6 +354,9 @@ impl Tunnel {
                     | Kind::PortList(_)
                     | Kind::Forward(_)
                     | Kind::Copy(_)
+                    | Kind::Log(_)
+                    | Kind::Stats(_)
+                    | Kind::Kill(_)
                     | Kind::Diff(_)
                     | Kind::Save(_)
                     | Kind::Feed(_)

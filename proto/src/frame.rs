@@ -135,6 +135,12 @@ pub enum FrameKind {
     ChunksRest = 153,
     /// `ForwardDatagram`.
     ForwardDatagram = 160,
+    /// `LogPart`.
+    LogPart = 170,
+    /// `Stats`.
+    Stats = 171,
+    /// Empty: the signal was sent.
+    Killed = 172,
 }
 
 /// One frame.

@@ -8,6 +8,7 @@
 //! commands of the replicated log.
 
 pub mod backoff;
+pub mod command_log;
 #[doc(hidden)]
 mod compat;
 mod desired;
@@ -22,6 +23,7 @@ pub mod reason;
 pub mod remedy;
 mod secret;
 pub mod signal;
+pub mod text;
 
 /// Messages generated from `schema/towline/v1`; `tests/tidy` checks that they are current.
 #[allow(missing_docs, missing_debug_implementations, clippy::all, clippy::pedantic)]

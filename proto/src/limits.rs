@@ -48,6 +48,11 @@ pub const DETACHED_OUTPUT_MAX: usize = 8 << 20;
 /// Size of a detached (`-d`) exec's output spool on the sandbox's disk. Older output is dropped.
 pub const SPOOL_MAX: u64 = 256 << 20;
 
+/// Size of the main command's log, which has timestamps and outlives the VM. It fits in a frame.
+pub const LOG_MAX: usize = 1 << 20;
+/// Time after which a guest agent answers a client that waits for more of the log.
+pub const LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Limit on the combined size of an exec's arguments and environment, as in Linux.
 pub const ARGV_ENV_MAX: usize = 2 << 20;
 

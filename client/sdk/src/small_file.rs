@@ -21,10 +21,9 @@ const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the whole read. The writer may be a password manager that prompts the user.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads a UTF-8 file of at most [`CONFIG_MAX`] bytes.
+/// Reads a UTF-8 or UTF-16 text file of at most [`CONFIG_MAX`] bytes.
 pub fn read_config(path: &Path) -> io::Result<String> {
-    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
-    String::from_utf8(read(path, CONFIG_MAX)?).map_err(not_text)
+    Ok(towline_proto::text::decode(&read(path, CONFIG_MAX)?)?)
 }
 
 /// Reads a file of at most `max` bytes.

@@ -294,6 +294,7 @@ impl Engine {
         self.report.bound();
         if direction == Direction::Up {
             self.report.unwatched = self.local.watcher_degraded();
+            self.report.dead_rules = self.local.scan().dead_rules().cloned().collect();
         }
         let unfit = self.local.scan().unfit().take(LISTED_MAX);
         let unfit = unfit.map(|(path, reason)| (path.clone(), reason.to_owned())).collect();

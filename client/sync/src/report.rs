@@ -40,6 +40,8 @@ pub struct Report {
     pub secrets: Vec<TreePath>,
     /// Paths not uploaded because only a sandbox's change to the ignore rules included them.
     pub kept_back: Vec<TreePath>,
+    /// Before a command: descriptions of the `.towignore` rules that can never match.
+    pub dead_rules: Vec<String>,
     /// Paths that cannot be synced, with the reasons.
     pub skipped: Vec<(TreePath, String)>,
     /// After a command: local paths that cannot be uploaded, with the reasons. No local data is
@@ -106,6 +108,7 @@ impl Report {
                 reason.text(paths[0])
             ));
         }
+        lines.extend(self.dead_rules.iter().take(REASONS_MAX).cloned());
         for side in [Side::Laptop, Side::Guest] {
             let unlinked = self.unlinked.iter().filter(|(_, other)| *other == side);
             let paths: Vec<&TreePath> = unlinked.map(|(path, _)| path).collect();

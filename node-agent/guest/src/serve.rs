@@ -19,7 +19,7 @@ use crate::forward::{self, Forwards};
 use crate::refusal::Refusal;
 use crate::tcp::{self, TcpTable};
 use crate::udp::{self, Flows};
-use crate::{credentials, files, layer, listening};
+use crate::{credentials, files, kill, layer, listening, log, stats};
 
 /// Time allowed for a stream's OPEN frame.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -102,6 +102,24 @@ where
             let list = services.execs.list();
             return answer(&mut writer, &Frame::message(FrameKind::ExecList, &list)).await;
         }
+        Ok(Kind::Log(open)) => {
+            let Some(part) = log::answer(&services.execs, &open, &mut reader).await else { return };
+            return answer(&mut writer, &Frame::message(FrameKind::LogPart, &part)).await;
+        }
+        Ok(Kind::Stats(open)) => {
+            let (execs, root) = (Arc::clone(&services.execs), services.root.clone());
+            let measure = move || stats::measure(&execs, &root, open.processes);
+            match tokio::task::spawn_blocking(measure).await {
+                Ok(stats) => {
+                    return answer(&mut writer, &Frame::message(FrameKind::Stats, &stats)).await;
+                }
+                Err(_) => Refusal::new(StreamErrorCode::Internal, "could not measure the usage"),
+            }
+        }
+        Ok(Kind::Kill(open)) => match kill::kill(&services.execs, open) {
+            Ok(()) => return answer(&mut writer, &Frame::raw(FrameKind::Killed, &b""[..])).await,
+            Err(refusal) => refusal,
+        },
         Ok(Kind::Tcp(open)) => return tcp::serve(&services.tcp, open, reader, writer).await,
         Ok(Kind::Udp(open)) => return udp::serve(&services.udp, open, reader, writer).await,
         Ok(Kind::Forward(open)) => {

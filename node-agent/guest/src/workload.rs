@@ -22,6 +22,7 @@ pub(crate) use cgroup::{ExecCgroup, FreezeReason};
 pub use init::{INIT_NAME, run_init};
 
 use crate::exec::{ExecKey, Spawner};
+use crate::log::MainLog;
 use crate::refusal::Refusal;
 use init::Init;
 
@@ -29,6 +30,7 @@ use init::Init;
 #[derive(Debug)]
 pub struct Workload {
     spool: PathBuf,
+    log: MainLog,
     kind: Kind,
 }
 
@@ -59,7 +61,7 @@ impl Workload {
     /// Creates a workload of plain host processes, for tests.
     pub fn host(spool: &Path) -> io::Result<Self> {
         let spawner = Arc::new(Spawner::start(None)?);
-        Ok(Self { spool: spool.to_owned(), kind: Kind::Host { spawner } })
+        Ok(Self { spool: spool.to_owned(), log: MainLog::default(), kind: Kind::Host { spawner } })
     }
 
     /// Creates the workload of a sandbox whose root is mounted at `root`.
@@ -71,7 +73,11 @@ impl Workload {
         let terminals =
             rustix::fs::open(root.join("dev/pts"), flags, Mode::empty()).map_err(refuse)?;
         let sandbox = Sandbox { root: root.to_owned(), terminals, cgroups, init: Mutex::default() };
-        let workload = Self { spool: spool.to_owned(), kind: Kind::Sandbox(Box::new(sandbox)) };
+        let workload = Self {
+            spool: spool.to_owned(),
+            log: MainLog::default(),
+            kind: Kind::Sandbox(Box::new(sandbox)),
+        };
         workload.enter().await?;
         Ok(workload)
     }
@@ -79,6 +85,19 @@ impl Workload {
     /// Returns the spool directory, which is hidden from the workload.
     pub(crate) fn spool(&self) -> &Path {
         &self.spool
+    }
+
+    /// Returns the log of the newest main command.
+    pub(crate) fn log(&self) -> &MainLog {
+        &self.log
+    }
+
+    /// Returns the cgroups. A host workload has none.
+    pub(crate) fn cgroups(&self) -> Option<&Cgroups> {
+        match &self.kind {
+            Kind::Host { .. } => None,
+            Kind::Sandbox(sandbox) => Some(&sandbox.cgroups),
+        }
     }
 
     /// Returns whether commands switch to their user.

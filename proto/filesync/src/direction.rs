@@ -57,7 +57,7 @@ impl DirectionRules {
 }
 
 /// Parses a line into its direction and pattern.
-fn parse(line: &str) -> Option<(SyncDirection, &str)> {
+pub(crate) fn parse(line: &str) -> Option<(SyncDirection, &str)> {
     let (word, pattern) = line.split_once(':')?;
     let way = match word {
         "up" => SyncDirection::Up,

@@ -28,6 +28,7 @@ pub mod entry;
 pub mod git_index;
 pub mod guard;
 pub mod layout;
+mod lint;
 pub mod path;
 pub mod patterns;
 pub mod reconcile;

@@ -131,14 +131,18 @@ impl<'a> Pattern<'a> {
 
 /// Returns the lines of a file, without blank lines and comments.
 pub(crate) fn lines(file: &[u8], grammar: Grammar) -> Result<Vec<Vec<u8>>, Problem> {
+    Ok(numbered_lines(file, grammar)?.into_iter().map(|(_, line)| line).collect())
+}
+
+/// Like [`lines`], with the number of each line.
+pub(crate) fn numbered_lines(
+    file: &[u8],
+    grammar: Grammar,
+) -> Result<Vec<(usize, Vec<u8>)>, Problem> {
     if file.len() > RULES_BYTES_MAX {
         return Err(Problem::TooLarge);
     }
-    let text = match file {
-        [0xff, 0xfe, rest @ ..] => Cow::Owned(from_utf16(rest, u16::from_le_bytes)),
-        [0xfe, 0xff, rest @ ..] => Cow::Owned(from_utf16(rest, u16::from_be_bytes)),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => Cow::Borrowed(rest),
-    };
+    let text = towline_proto::text::transcode(file);
     let is_towignore = grammar == Grammar::Towignore;
     let mut lines = Vec::new();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
@@ -149,20 +153,11 @@ pub(crate) fn lines(file: &[u8], grammar: Grammar) -> Result<Vec<Vec<u8>>, Probl
                 return Err(Problem::Encoding(number));
             }
             if is_pattern {
-                lines.push(line.to_vec());
+                lines.push((number, line.to_vec()));
             }
         }
     }
     Ok(lines)
-}
-
-/// Converts to UTF-8. Invalid input becomes NUL, which [`lines`] refuses.
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
-    let (units, odd) = bytes.as_chunks::<2>();
-    let decoded = char::decode_utf16(units.iter().copied().map(unit));
-    let mut text: String = decoded.map(|character| character.unwrap_or('\0')).collect();
-    text.extend(odd.first().map(|_| '\0'));
-    text.into_bytes()
 }
 
 /// Translates a line of git's grammar to the crate's; `None` if it matches nothing.

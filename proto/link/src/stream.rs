@@ -55,6 +55,7 @@ impl Priority {
                 | Kind::ImagePush(_)
                 | Kind::Copy(_)
                 | Kind::Diff(_)
+                | Kind::Log(_)
                 | Kind::Save(_)
                 | Kind::Layer(_),
             ) => Self::Bulk,
@@ -69,6 +70,8 @@ impl Priority {
                 | Kind::Lookup(_)
                 | Kind::ImageCollect(_)
                 | Kind::Feed(_)
+                | Kind::Stats(_)
+                | Kind::Kill(_)
                 | Kind::PortList(_)
                 | Kind::Forward(_),
             )

@@ -21,8 +21,7 @@ pub fn read(path: &Path, limit: u64) -> io::Result<String> {
         let message = format!("it is over the limit of {} KiB; check the path", limit >> 10);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    String::from_utf8(bytes)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text"))
+    Ok(towline_proto::text::decode(&bytes)?)
 }
 
 /// Truncates an error message that may quote a line or value of any length.
@@ -43,6 +42,13 @@ mod tests {
         let error = read(Path::new("/dev/zero"), TOKEN_BYTES_MAX).unwrap_err();
         assert!(error.to_string().contains("limit of 4 KiB"), "{error}");
         assert_eq!(read(Path::new("/dev/null"), 0).unwrap(), "");
+    }
+
+    #[test]
+    fn a_utf16_file_is_decoded() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), b"\xff\xfea\0=\x001\0\r\0\n\0").unwrap();
+        assert_eq!(read(file.path(), TOKEN_BYTES_MAX).unwrap(), "a=1\n");
     }
 
     #[test]

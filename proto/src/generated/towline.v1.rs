@@ -1426,7 +1426,7 @@ pub struct StreamOpen {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -1501,6 +1501,15 @@ pub mod stream_open {
         /// Client to node: exports the client's system to a sandbox that uses it as its image.
         #[prost(message, tag = "31")]
         LocalImage(super::LocalImageOpen),
+        /// Client or node to guest, or client to node: the main command's log.
+        #[prost(message, tag = "50")]
+        Log(super::LogOpen),
+        /// Client to guest: resource usage and processes.
+        #[prost(message, tag = "51")]
+        Stats(super::StatsOpen),
+        /// Client to guest: signals the main command, or kills all processes.
+        #[prost(message, tag = "52")]
+        Kill(super::KillOpen),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1712,6 +1721,123 @@ pub struct StreamError {
     pub code: i32,
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
+}
+/// ---- log ----
+/// Answered by one LOG_PART.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogOpen {
+    /// What the reader already has: the command, the offset and whether it has seen the end.
+    #[prost(bytes = "vec", tag = "1")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    #[prost(bool, tag = "3")]
+    pub ended: bool,
+    /// Wait until there is more.
+    #[prost(bool, tag = "4")]
+    pub wait: bool,
+    /// The node answers with its whole copy, in any phase of the sandbox.
+    #[prost(bool, tag = "5")]
+    pub stored: bool,
+    /// The reader is the node, and has stored what it has. A shutdown waits for that.
+    #[prost(bool, tag = "6")]
+    pub from_node: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogPart {
+    /// The newest main command. Empty: there is none.
+    #[prost(bytes = "vec", tag = "1")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    /// The bytes of stdout and stderr that precede the records.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<LogRecord>,
+    /// The command has exited, and no output follows.
+    #[prost(bool, tag = "4")]
+    pub ended: bool,
+    /// An ExecResume gets this output too, and may reach further back. Not set with `wait`.
+    #[prost(bool, tag = "5")]
+    pub attachable: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogRecord {
+    #[prost(uint64, tag = "1")]
+    pub unix_ms: u64,
+    #[prost(bool, tag = "2")]
+    pub stderr: bool,
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+/// ---- stats (client to guest) ----
+/// Answered by STATS.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StatsOpen {
+    /// Also list the processes.
+    #[prost(bool, tag = "1")]
+    pub processes: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Stats {
+    /// The time of the measurement on the guest's boot clock.
+    #[prost(uint64, tag = "1")]
+    pub clock_us: u64,
+    /// The workload's total CPU time.
+    #[prost(uint64, tag = "2")]
+    pub cpu_us: u64,
+    /// Memory in use, without inactive page cache.
+    #[prost(uint64, tag = "3")]
+    pub memory_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub memory_limit_bytes: u64,
+    /// Space in use on the writable disk.
+    #[prost(uint64, tag = "5")]
+    pub disk_bytes: u64,
+    /// Processes and threads.
+    #[prost(uint32, tag = "6")]
+    pub threads: u32,
+    /// Sorted by pid.
+    #[prost(message, repeated, tag = "7")]
+    pub processes: ::prost::alloc::vec::Vec<Process>,
+    /// The number of processes that did not fit in the list.
+    #[prost(uint32, tag = "8")]
+    pub omitted: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Process {
+    /// The ids in the workload's pid namespace. A command's parent is 0.
+    #[prost(uint32, tag = "1")]
+    pub pid: u32,
+    #[prost(uint32, tag = "2")]
+    pub parent_pid: u32,
+    /// The effective user.
+    #[prost(uint32, tag = "3")]
+    pub uid: u32,
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    /// One letter, as in ps(1).
+    #[prost(string, tag = "5")]
+    pub state: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub cpu_us: u64,
+    #[prost(uint64, tag = "7")]
+    pub elapsed_us: u64,
+    #[prost(uint64, tag = "8")]
+    pub rss_bytes: u64,
+    /// Truncated if it is long.
+    #[prost(bytes = "vec", repeated, tag = "9")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// ---- kill (client to guest) ----
+/// Answered by KILLED.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KillOpen {
+    /// Sent to the process of the newest main command that is running.
+    #[prost(int32, tag = "1")]
+    pub signal: i32,
+    /// Send SIGKILL to every process instead.
+    #[prost(bool, tag = "2")]
+    pub all: bool,
 }
 /// ---- tcp (client to guest) ----
 /// Durable like exec: both ends buffer unacknowledged data, so a broken stream can be resumed by its

@@ -14,6 +14,7 @@ use towline_proto::limits::{DATA_CHUNK_MAX, DETACHED_OUTPUT_MAX, OUTPUT_ACK_STEP
 use super::output::Output;
 use super::stdin::{Next, Stdin};
 use super::{Exec, Phase, State, spool};
+use crate::log::MainLog;
 use crate::nonblocking::NonBlocking;
 
 /// Total buffered bytes of all execs above which per-stream limits shrink, to keep the guest agent
@@ -108,7 +109,12 @@ impl Drop for State {
 }
 
 /// Reads an output to its end.
-pub(crate) async fn pump_output(exec: Arc<Exec>, which: OutputKind, from: Arc<NonBlocking>) {
+pub(crate) async fn pump_output(
+    exec: Arc<Exec>,
+    which: OutputKind,
+    from: Arc<NonBlocking>,
+    log: MainLog,
+) {
     let mut buffer = vec![0; DATA_CHUNK_MAX];
     loop {
         let room = exec
@@ -117,7 +123,10 @@ pub(crate) async fn pump_output(exec: Arc<Exec>, which: OutputKind, from: Arc<No
             .min(DATA_CHUNK_MAX);
         match read_some(&exec, &from, &mut buffer[..room]).await {
             Ok(0) | Err(_) => break,
-            Ok(len) => keep(&exec, which, &buffer[..len]).await,
+            Ok(len) => {
+                log.record(&exec.key, which == OutputKind::Stderr, &buffer[..len]);
+                keep(&exec, which, &buffer[..len]).await;
+            }
         }
     }
     exec.change(|state| state.output(which).closed = true);

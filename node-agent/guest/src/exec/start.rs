@@ -137,6 +137,10 @@ fn run(
         (None, None) => None,
     };
     let is_terminal = terminal.is_some();
+    let log = table.workload().log().clone();
+    if exec.info.main {
+        log.begin(&exec.key);
+    }
     exec.change(|state| {
         if stdin.is_none() {
             state.stdin.kill();
@@ -147,9 +151,9 @@ fn run(
     if let Some(stdin) = stdin {
         tokio::spawn(pump_stdin(Arc::clone(exec), stdin, is_terminal));
     }
-    tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stdout, stdout));
+    tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stdout, stdout, log.clone()));
     if let Some(stderr) = stderr {
-        tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr));
+        tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr, log.clone()));
     }
     let (table, exec) = (Arc::clone(table), Arc::clone(exec));
     tokio::spawn(async move {
@@ -157,6 +161,7 @@ fn run(
         table.ended(&exec, &status);
         drop(cgroup);
         settle(&exec).await;
+        log.finish(&exec.key);
     });
     Ok(())
 }

@@ -122,7 +122,13 @@ impl Cgroups {
         self.base.join("init")
     }
 
-    fn workload(&self) -> PathBuf {
+    /// Returns the workload's limits.
+    pub(crate) fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Returns the cgroup that contains all commands.
+    pub(crate) fn workload(&self) -> PathBuf {
         self.base.join("workload")
     }
 

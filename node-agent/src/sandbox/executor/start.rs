@@ -308,6 +308,7 @@ impl EffectExecutor {
                 notices: watch::Sender::default(),
                 egress,
             }),
+            log: self.store.sandbox(sandbox).log(),
             inputs: self.inputs.clone(),
             frozen: watch::Sender::default(),
         }

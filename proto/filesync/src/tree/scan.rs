@@ -59,6 +59,8 @@ pub struct Scan {
     pub left: BTreeMap<TreePath, Exclusion>,
     /// The upload-only and download-only rules.
     pub ways: DirectionRules,
+    /// On the client: the `.towignore` rules that cannot match, by directory.
+    pub(super) dead_rules: BTreeMap<Option<TreePath>, Vec<String>>,
     /// The inodes of hard-linked files. inotify reports a write for only one of the links.
     pub(super) linked: BTreeMap<TreePath, u64>,
 }
@@ -80,6 +82,12 @@ impl Scan {
             Exclusion::Unfit(reason) => Some((path, reason.as_str())),
             _ => None,
         })
+    }
+
+    /// Describes the `.towignore` rules that can never match, each with its file and line.
+    pub fn dead_rules(&self) -> impl Iterator<Item = &String> {
+        let exists = |at: &Option<TreePath>| at.iter().all(|at| self.entries.contains_key(at));
+        self.dead_rules.iter().filter(move |(at, _)| exists(at)).flat_map(|(_, rules)| rules)
     }
 
     /// Returns whether a git command holds a lock.
@@ -183,6 +191,12 @@ impl Walk<'_> {
         let files = RuleFiles { git, tow: read(b".towignore")? };
         let entered = self.rules.try_enter(path.cloned(), &files, ignored);
         fail_closed(self.rules, entered)?;
+        if self.rules.is_laptop() && !(files.tow.is_empty() && self.scan.dead_rules.is_empty()) {
+            match crate::lint::dead_rules(&files.tow, path, self.rules) {
+                dead if dead.is_empty() => self.scan.dead_rules.remove(&path.cloned()),
+                dead => self.scan.dead_rules.insert(path.cloned(), dead),
+            };
+        }
         if path.is_none() {
             self.scan.ways = self.rules.directions().clone();
         }

@@ -1,0 +1,42 @@
+//! The processes of a running sandbox: their resource usage, and signals to them.
+//!
+//! The guest reports the numbers and names, so they must not be trusted.
+
+use std::time::Duration;
+
+use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::v1::{KillOpen, Stats, StatsOpen, stream_open::Kind};
+
+use crate::Result;
+use crate::transport::{Transport, receive_within, unexpected};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the sandbox's resource usage, and with `processes` also a list of its processes.
+pub async fn stats(transport: &impl Transport, processes: bool) -> Result<Stats> {
+    let open = Kind::Stats(StatsOpen { processes });
+    Ok(request(transport, open, FrameKind::Stats, "usage request").await?.decode()?)
+}
+
+/// Sends a signal to the process of the newest main command that is running.
+pub async fn signal(transport: &impl Transport, signal: i32) -> Result<()> {
+    let open = Kind::Kill(KillOpen { signal, all: false });
+    request(transport, open, FrameKind::Killed, "signal request").await.map(drop)
+}
+
+/// Kills all processes in the sandbox, which itself keeps running.
+pub async fn kill_all(transport: &impl Transport) -> Result<()> {
+    let open = Kind::Kill(KillOpen { signal: libc::SIGKILL, all: true });
+    request(transport, open, FrameKind::Killed, "kill request").await.map(drop)
+}
+
+async fn request(
+    transport: &impl Transport,
+    open: Kind,
+    answer: FrameKind,
+    operation: &str,
+) -> Result<Frame> {
+    let mut stream = transport.open_stream(open).await?;
+    let frame = receive_within(&mut stream.reader, operation, REQUEST_TIMEOUT).await?;
+    if frame.is(answer) { Ok(frame) } else { Err(unexpected(&frame, operation)) }
+}

@@ -1,0 +1,165 @@
+//! Finds the rules of a `.towignore` that cannot match the paths that their author meant. Pure.
+//!
+//! Such a rule is silently ineffective, and the files that it should exclude are uploaded.
+
+use crate::classes::{Class, Rules};
+use crate::direction;
+use crate::path::TreePath;
+use crate::patterns::{Grammar, numbered_lines};
+
+/// Maximum number of rules reported per file.
+const REPORTED_MAX: usize = 10;
+/// Maximum number of characters quoted from a rule.
+const QUOTED_MAX: usize = 80;
+
+/// Why a rule cannot match, and how to correct it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Flaw {
+    #[error("remove `./`; a leading `/` anchors a pattern to this directory")]
+    Dot,
+    #[error("a pattern applies only below the directory of its file")]
+    Outside,
+    #[error("remove the doubled `/`")]
+    EmptyComponent,
+    #[error("separate directories with `/`, because `\\` is an escape")]
+    Backslash,
+    #[error("a comment needs a line of its own")]
+    Comment,
+    #[error("remove the white space before it")]
+    Indented,
+    #[error("remove the quotes")]
+    Quoted,
+    #[error("a one-way rule is `up: PATTERN` or `down: PATTERN`, without `!`")]
+    Direction,
+    #[error("a one-way rule belongs in the `.towignore` at the root of the folder")]
+    NotAtRoot,
+    #[error("its parent `{0}` is ignored; include that with `!`, and ignore its content with `/*`")]
+    IgnoredParent(TreePath),
+}
+
+/// Describes each ineffective rule in the `.towignore` of `directory`, which `rules` has entered.
+pub(crate) fn dead_rules(file: &[u8], directory: Option<&TreePath>, rules: &Rules) -> Vec<String> {
+    let name = directory.map_or_else(|| ".towignore".into(), |path| format!("{path}/.towignore"));
+    let describe = |(number, line): (usize, Vec<u8>)| {
+        let line = str::from_utf8(&line).ok()?.trim_end();
+        let flaw = flaw(line, directory, rules)?;
+        let quoted: String = line.chars().take(QUOTED_MAX).collect();
+        Some(format!("{name}:{number}: `{quoted}` can never match: {flaw}"))
+    };
+    let lines = numbered_lines(file, Grammar::Towignore).unwrap_or_default();
+    lines.into_iter().filter_map(describe).take(REPORTED_MAX).collect()
+}
+
+fn flaw(line: &str, directory: Option<&TreePath>, rules: &Rules) -> Option<Flaw> {
+    if line.trim_start().starts_with('#') {
+        return None;
+    }
+    let included = match direction::parse(line) {
+        Some(_) if directory.is_some() => return Some(Flaw::NotAtRoot),
+        Some((_, pattern)) => Some(pattern),
+        None if resembles_direction(line) => return Some(Flaw::Direction),
+        None => line.strip_prefix('!'),
+    };
+    spelling(included.unwrap_or(line)).or_else(|| ignored_parent(included?, directory, rules))
+}
+
+fn resembles_direction(line: &str) -> bool {
+    let word = line.split_once(':').map(|(word, _)| word.trim_start_matches('!').trim_end());
+    let is = |known| word.is_some_and(|word| word.eq_ignore_ascii_case(known));
+    ["up", "down", "upload", "download"].into_iter().any(is)
+}
+
+fn spelling(pattern: &str) -> Option<Flaw> {
+    let has_component = |name| pattern.split('/').any(|component| component == name);
+    let is_quoted = |quote| pattern.starts_with(quote) && pattern.ends_with(quote);
+    let is_separator = |rest: &str| rest.starts_with(char::is_alphanumeric);
+    let unescaped = pattern.replace("\\\\", "");
+    Some(if pattern.starts_with([' ', '\t']) {
+        Flaw::Indented
+    } else if is_quoted('"') || is_quoted('\'') {
+        Flaw::Quoted
+    } else if ["\t#", " # ", "/ #", "  #"].iter().any(|start| pattern.contains(start)) {
+        Flaw::Comment
+    } else if unescaped.split('\\').skip(1).any(is_separator) || pattern.starts_with(".\\") {
+        Flaw::Backslash
+    } else if has_component("..") || pattern.starts_with("~/") || pattern.starts_with("$HOME/") {
+        Flaw::Outside
+    } else if has_component(".") {
+        Flaw::Dot
+    } else if pattern.contains("//") {
+        Flaw::EmptyComponent
+    } else {
+        return None;
+    })
+}
+
+/// Finds an ignored directory above an included path. A scan never enters it.
+fn ignored_parent(pattern: &str, directory: Option<&TreePath>, rules: &Rules) -> Option<Flaw> {
+    let (parents, _) = pattern.trim_matches('/').rsplit_once('/')?;
+    let mut above = directory.cloned();
+    for name in parents.split('/').take_while(|name| !name.contains(['*', '?', '[', '{', '\\'])) {
+        let path = match &above {
+            Some(above) => above.join(name.as_bytes()).ok()?,
+            None => TreePath::from_bytes(name.as_bytes()).ok()?,
+        };
+        if rules.class_untracked(&path, true) == Class::Ignored {
+            return Some(Flaw::IgnoredParent(path));
+        }
+        above = Some(path);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::classes::RuleFiles;
+
+    fn rules(git: &str, tow: &str) -> Rules {
+        let mut rules = Rules::new(true, true, b"", Default::default());
+        rules.enter(None, &RuleFiles { git: git.into(), tow: tow.into() }, false);
+        rules
+    }
+
+    fn path(text: &str) -> TreePath {
+        TreePath::from_bytes(text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn a_reported_rule_really_misses_its_path() {
+        for (line, meant, expected) in [
+            ("./secret", "secret", Flaw::Dot),
+            ("a/../secret", "secret", Flaw::Outside),
+            ("~/secret", "secret", Flaw::Outside),
+            ("a//secret", "a/secret", Flaw::EmptyComponent),
+            ("a\\secret", "a/secret", Flaw::Backslash),
+            ("secret # keys", "secret", Flaw::Comment),
+            ("  secret", "secret", Flaw::Indented),
+            ("\"my secret\"", "my secret", Flaw::Quoted),
+            ("Up: secret", "secret", Flaw::Direction),
+            ("down: !secret", "secret", Flaw::Direction),
+        ] {
+            let rules = rules("", line);
+            assert_eq!(flaw(line, None, &rules), Some(expected), "{line}");
+            assert_eq!(rules.class(&path(meant), true), Class::Sync, "{line}");
+            assert_eq!(rules.directions().of(&path(meant), true), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn rules_that_work_are_not_reported() {
+        let file = "# a\n  # b\n\n/a/**/b\n*.{key,crt}\n\\#x\n\\!x\nmy file\na#b\n.env\n...\n \n\
+                    up: /data/\nout/*\n!out/keep\n!/dist/\n!dist/a\nupdate:log\n";
+        assert_eq!(dead_rules(file.as_bytes(), None, &rules("dist/", file)), [""; 0]);
+    }
+
+    #[test]
+    fn rules_below_an_ignored_directory_are_reported_with_their_line() {
+        let file = "# output\r\nout/\r\n!out/keep\r\ndown: /dist/app/\r\n";
+        let found = dead_rules(file.as_bytes(), None, &rules("dist/", file));
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found[0].starts_with(".towignore:3: `!out/keep`"), "{found:?}");
+        assert!(found[1].contains("its parent `dist`"), "{found:?}");
+        assert_eq!(flaw("up: a", Some(&path("sub")), &rules("", "")), Some(Flaw::NotAtRoot));
+    }
+}
