@@ -7,6 +7,10 @@ pub use crate::compat::{LEAF_RETURN_MAX, TCP_PRESSED_WINDOW};
 
 /// Version of the guest protocol (`GuestHello.protocol`, `FilesOpen.protocol`).
 pub const GUEST_PROTOCOL: u32 = 1;
+/// The `protocol` of a files stream for a volume. Guest agents without volumes refuse it.
+pub const VOLUME_PROTOCOL: u32 = 101;
+/// Maximum number of volumes of a sandbox.
+pub const VOLUMES_MAX: usize = 16;
 
 /// Largest frame body: 1 MiB of payload plus room for an inner header.
 pub const FRAME_BODY_MAX: usize = (1 << 20) + 4096;

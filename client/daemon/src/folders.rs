@@ -20,7 +20,7 @@ use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
     FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
-    StreamOpen, SyncFolder, get_sandbox_request,
+    StreamOpen, SyncFolder, Volume, get_sandbox_request,
 };
 use towline_sdk::transport::TransportError;
 use towline_sync::{
@@ -44,6 +44,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of held paths in one response.
 const HELD_MAX: usize = 1000;
+
+/// Maximum number of missing dependency directories in one response.
+const MISSING_MAX: usize = 16;
 
 /// The sync sessions of all folders.
 #[derive(Debug)]
@@ -91,7 +94,7 @@ impl Folders {
     ) -> Result<Scope, TransportError> {
         let scope = scope?;
         let has_session = |session: &FolderSession| {
-            session.scope == scope && !towline_sync::is_fork(&session.target.state)
+            session.scope == scope && !towline_sync::is_fork(session.target.sandbox_state())
         };
         if self.sessions.lock().await.iter().any(has_session) {
             return Ok(scope);
@@ -175,13 +178,18 @@ impl Folders {
         progress_tx: mpsc::Sender<String>,
     ) -> Result<State, TransportError> {
         let scope = scope?;
-        let target = Target { folder: path(wanted.folder)?, state: path(wanted.state)? };
+        let (folder, volume) = match wanted.volume {
+            Some(volume) => (volume.folder, Some(volume.mount.unwrap_or_default())),
+            None => (wanted.folder, None),
+        };
+        let target = Target { folder: path(folder)?, state: path(wanted.state)? };
+        let volume = volume.as_ref();
         if wanted.pause {
             self.end_session(&scope, &target).await;
             return Ok(State::default());
         }
         if wanted.keep {
-            self.asker(&scope, &target, true).await;
+            self.asker(&scope, &target, volume, true).await;
             return Ok(State::default());
         }
         let wish = SyncRequest {
@@ -194,10 +202,10 @@ impl Folders {
             let _ = progress_tx.try_send(doing);
         });
         for _ in 0..BARRIER_ATTEMPTS_MAX {
-            if let Some(asker) = self.asker(&scope, &target, false).await
+            if let Some(asker) = self.asker(&scope, &target, volume, false).await
                 && let Some(state) = asker.request(wish.clone(), progress.clone()).await
             {
-                if towline_sync::is_fork(&target.state) {
+                if towline_sync::is_fork(target.sandbox_state()) {
                     // The session ends when its last handle is dropped.
                     drop(asker);
                     self.end_session(&scope, &target).await;
@@ -224,7 +232,13 @@ impl Folders {
     ///
     /// With `background`, the session starts without waiting for a barrier. That returns `None` if
     /// the folder is paused, the sandbox is a fork or the daemon is shutting down.
-    async fn asker(&self, scope: &Scope, target: &Target, background: bool) -> Option<SyncHandle> {
+    async fn asker(
+        &self,
+        scope: &Scope,
+        target: &Target,
+        volume: Option<&Volume>,
+        background: bool,
+    ) -> Option<SyncHandle> {
         let mut all = self.sessions.lock().await;
         all.retain(|session| !session.live.has_ended());
         if let Some(session) =
@@ -237,10 +251,14 @@ impl Folders {
             return None;
         }
         // A fork syncs for one barrier, never in the background.
-        if background && towline_sync::is_fork(&target.state) {
+        if background && towline_sync::is_fork(target.sandbox_state()) {
             return None;
         }
-        let opener = SandboxOpener { clusters: Arc::clone(&self.clusters), scope: scope.clone() };
+        let opener = SandboxOpener {
+            clusters: Arc::clone(&self.clusters),
+            scope: scope.clone(),
+            volume: volume.cloned(),
+        };
         let live = SyncSession::start(target.clone(), opener, background);
         let asker = live.handle();
         all.push(FolderSession { scope: scope.clone(), target: target.clone(), live });
@@ -265,7 +283,9 @@ fn synced(state: State) -> FolderSynced {
         path: path.as_bytes().to_vec(),
         reason: held.reason().to_owned(),
     });
+    let missing = state.report.missing_dependencies.iter().take(MISSING_MAX);
     FolderSynced {
+        missing_dependencies: missing.map(|path| path.as_bytes().to_vec()).collect(),
         only_there: state.report.only_there,
         lines,
         ignored: ignored.unwrap_or_default(),
@@ -294,6 +314,7 @@ fn failure(error: anyhow::Error) -> TransportError {
 struct SandboxOpener {
     clusters: Arc<Clusters>,
     scope: Scope,
+    volume: Option<Volume>,
 }
 
 impl Opener for SandboxOpener {
@@ -316,6 +337,10 @@ impl Opener for SandboxOpener {
         let dialled = cluster.open_raw(self.scope.sandbox, &open, refresh).await;
         let (stream, lease) = dialled.map_err(none)?;
         Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(Box::new(lease)) })
+    }
+
+    fn volume(&self) -> Option<&Volume> {
+        self.volume.as_ref()
     }
 }
 
@@ -384,7 +409,7 @@ mod tests {
         let (scope, target) = unreachable_target(&scratch);
         towline_sync::mark_fork(&target.state).unwrap();
         let folders = Folders::new(Arc::default());
-        assert!(folders.asker(&scope, &target, true).await.is_none());
+        assert!(folders.asker(&scope, &target, None, true).await.is_none());
     }
 
     #[tokio::test]
@@ -392,7 +417,7 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let (scope, target) = unreachable_target(&scratch);
         let folders = Folders::new(Arc::default());
-        let has_session = async || folders.asker(&scope, &target, true).await.is_some();
+        let has_session = async || folders.asker(&scope, &target, None, true).await.is_some();
         fs::create_dir(&target.state).unwrap();
         fs::write(target.state.join("paused"), "").unwrap();
         assert!(!has_session().await);

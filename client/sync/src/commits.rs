@@ -136,6 +136,7 @@ impl Engine {
         // Any local `git reset` would track the paths in the sandbox's commits.
         if steps.iter().any(|(path, step)| is_download(step) && guard::waits_for_git(path)) {
             let staying = local.secrets().chain(local.ignored()).chain(withheld_paths);
+            let staying = staying.chain(local.ways.dependencies().iter());
             self.state.head.committed.extend(staying.cloned());
         }
         // A change of mode can make rules unreadable.
@@ -147,6 +148,7 @@ impl Engine {
             return Ok(None);
         }
         let ours = local.ignored().filter(|path| !self.arrived.contains(*path));
+        let ours = ours.chain(local.ways.dependencies().iter());
         self.withheld.before_change(&changed, ours.chain(withheld_paths).cloned()).map(Some)
     }
 }

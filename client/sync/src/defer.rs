@@ -66,10 +66,13 @@ impl Engine {
         removed > REMOVED_MAX && removed * 10 > self.files() + self.files_removed
     }
 
-    /// Counts the files and symlinks that have a base.
+    /// Counts the files and symlinks that have a base, without dependencies: they would raise the
+    /// threshold of a mass deletion above the size of the project.
     pub(super) fn files(&self) -> usize {
         let counts = |(path, base): &(&TreePath, &Base)| {
-            base.laptop.kind != Kind::Directory && !self.is_kept_by_git(path)
+            base.laptop.kind != Kind::Directory
+                && !self.is_kept_by_git(path)
+                && !self.git.dependencies.uploaded.contains(path)
         };
         self.state.bases.iter().filter(counts).count()
     }

@@ -70,6 +70,8 @@ pub(super) enum RoundMode {
 pub(super) struct Engine {
     pub(super) root: Root,
     folder: PathBuf,
+    /// The folder may be inside another synced one, where a sandbox can replace it with a symlink.
+    is_volume: bool,
     store: Arc<Store>,
     pub(super) state: State,
     /// Bases that a crash of the sandbox may have invalidated.
@@ -131,13 +133,15 @@ pub(super) struct Engine {
     pub(super) unlisted: BTreeMap<TreePath, (Stamp, u32)>,
     /// Local paths that existed but were not listed in the last scan.
     pub(super) made: BTreeMap<TreePath, Option<Stamp>>,
+    /// The first ignored paths of the sandbox's latest listing.
+    pub(super) ignored_there: Vec<TreePath>,
     /// Newly downloaded paths that no local scan has listed yet.
     pub(super) arrived: BTreeSet<TreePath>,
 }
 
 impl Engine {
     pub(super) fn new(target: &Target, store: Arc<Store>) -> Result<Self, SyncError> {
-        let root = open(&target.folder)?;
+        let root = open(&target.folder, target.is_volume())?;
         let mut state = store.load();
         let mut withheld = Withheld::new(target.shared_state());
         share_withheld(&mut state.head, &mut withheld)?;
@@ -145,11 +149,12 @@ impl Engine {
         Ok(Self {
             root,
             folder: target.folder.clone(),
+            is_volume: target.is_volume(),
             store,
             state,
             unverified: Unverified::new(),
             withheld,
-            git: Layout::new(&target.folder),
+            git: Layout::new(target),
             local: Listing::default(),
             is_scanned: false,
             dirty_paths: None,
@@ -179,6 +184,7 @@ impl Engine {
             own_modes: BTreeMap::new(),
             unlisted: BTreeMap::new(),
             made: BTreeMap::new(),
+            ignored_there: Vec::new(),
             arrived: BTreeSet::new(),
         })
     }
@@ -240,6 +246,11 @@ impl Engine {
         self.is_remote_current =
             self.state.head.index.is_some() && self.state.head.index == ready.index;
         self.is_live = ready.live;
+        if self.git.dependencies.is_unsupported == ready.dependencies {
+            self.git.dependencies.is_unsupported = !ready.dependencies;
+            self.git.expire();
+            self.is_scanned = false;
+        }
         self.groups.is_supported = ready.protocol >= wire::GROUPS_VERSION;
         self.remote_parts = wire::received_prefixes(ready.parts)?;
         self.answered.clear();
@@ -287,7 +298,11 @@ impl Engine {
             || self.held.iter().any(|(path, held)| {
                 *held == Held::OtherHere || *held == Held::GitLocked && self.changed_remotely(path)
             });
-        self.report.secrets = self.local.scan().secrets().cloned().collect();
+        // Packages ship test keys, which are not worth a line after every command.
+        let dependencies = &self.git.dependencies;
+        let secrets = self.local.scan().secrets().filter(|it| !dependencies.uploaded.contains(it));
+        self.report.secrets = secrets.cloned().collect();
+        self.report.missing_dependencies = dependencies.missing(&self.ignored_there);
         // Report this once per command. The barrier before a command does not always scan the
         // sandbox.
         self.report.unwatched_there &= direction == Direction::Down;
@@ -497,7 +512,7 @@ impl Engine {
         }
         (self.progress)("scanning local files".to_owned());
         // The folder may have been replaced. A missing folder is an error, not an empty one.
-        self.root = open(&self.folder)?;
+        self.root = open(&self.folder, self.is_volume)?;
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
         let changed =
@@ -746,9 +761,10 @@ pub(super) fn ancestors(path: &TreePath) -> impl Iterator<Item = TreePath> {
     std::iter::successors(path.parent(), TreePath::parent)
 }
 
-fn open(folder: &Path) -> Result<Root, SyncError> {
+fn open(folder: &Path, is_volume: bool) -> Result<Root, SyncError> {
     let shown = folder.display();
-    Root::open(folder).map_err(SyncError::local(format!("open the folder `{shown}`")))
+    let opened = if is_volume { Root::open_canonical(folder) } else { Root::open(folder) };
+    opened.map_err(SyncError::local(format!("open the folder `{shown}`")))
 }
 
 /// Hashes a local file, or the staged content of a git index; `None` if it is unreadable.

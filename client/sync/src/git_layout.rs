@@ -18,6 +18,8 @@ use towline_filesync::patterns::{Problem, RULES_BYTES_MAX};
 use towline_filesync::tree::{Listing, Root, ScanOptions};
 use towline_filesync::{TreePath, guard};
 
+use crate::Target;
+use crate::dependencies::Tracker;
 use crate::git::command::{git, output};
 use crate::git::settings::Settings;
 use crate::git::worktree::{Worktree, read_bounded};
@@ -51,17 +53,23 @@ pub(super) struct Layout {
     is_expired: bool,
     /// By working tree whose index is outside the folder, with the version of that index.
     tracked: BTreeMap<PathBuf, (Version, GitWorktree)>,
+    pub(super) dependencies: Tracker,
+    /// The dependency directories are current. They are looked for once per barrier.
+    knows_dependencies: bool,
+    /// The whole folder is upload-only.
+    pub(super) upload_only: bool,
 }
 
 impl Layout {
-    pub(super) fn new(folder: &Path) -> Self {
-        let folder = fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
-        Self { folder, ..Self::default() }
+    pub(super) fn new(target: &Target) -> Self {
+        let folder = fs::canonicalize(&target.folder).unwrap_or_else(|_| target.folder.clone());
+        Self { folder, dependencies: Tracker::new(target), ..Self::default() }
     }
 
-    /// Makes the next refresh read git's configuration again.
+    /// Makes the next refresh read git's configuration and look for dependency directories again.
     pub(super) fn expire(&mut self) {
         self.is_expired = true;
+        self.knows_dependencies = false;
     }
 
     /// Refreshes the layout and the listing until they agree; returns the paths that changed. Blocks.
@@ -86,7 +94,11 @@ impl Layout {
                 self.tracked.clear();
             }
             all_changed.append(&mut changed);
-            let may_differ = has_new_rules || known != self.nested;
+            let mut may_differ = has_new_rules || known != self.nested;
+            if may_differ || !self.knows_dependencies {
+                may_differ |= self.dependencies.update(root, listing)?;
+                self.knows_dependencies = true;
+            }
             if !(may_differ && self.update()?) {
                 return Ok(all_changed);
             }
@@ -150,7 +162,9 @@ impl Layout {
             }
         }
         self.settings.retain(|top, _| *top == folder || tops.contains(top));
-        let layout = GitLayout { worktrees };
+        let dependencies = self.dependencies.uploaded.iter().map(|it| it.as_bytes().to_vec());
+        let (dependencies, upload_only) = (dependencies.collect(), self.upload_only);
+        let layout = GitLayout { worktrees, dependencies, upload_only };
         if layout == *self.current {
             return Ok(false);
         }

@@ -11,6 +11,7 @@ mod compat;
 mod conflicts;
 mod dedup;
 mod defer;
+mod dependencies;
 mod download;
 mod engine;
 mod explain;
@@ -48,6 +49,7 @@ use anyhow::Context as _;
 #[doc(hidden)]
 pub use compat::*;
 pub use conflicts::{CONFLICTS, ConflictCopy};
+pub use dependencies::{DEPENDENCIES_MARKER, DEPENDENCIES_RECORD, upload_dependencies};
 pub use engine::Direction;
 pub use link::SyncError;
 pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSession};
@@ -62,7 +64,7 @@ pub type Progress = Arc<dyn Fn(String) + Send + Sync>;
 pub struct Target {
     /// The folder's canonical path.
     pub folder: PathBuf,
-    /// The sandbox's state directory: see [`state_directory`].
+    /// The state directory: see [`state_directory`] and [`volume_state`].
     pub state: PathBuf,
 }
 
@@ -79,12 +81,22 @@ impl Target {
     /// own.
     fn shared_state(&self) -> PathBuf {
         let name = blake3::hash(self.folder.as_os_str().as_bytes()).to_hex();
-        self.state.with_file_name(format!("folder-{}", &name[..32]))
+        self.sandbox_state().with_file_name(format!("folder-{}", &name[..32]))
+    }
+
+    /// Returns the sandbox's state directory, which for a volume encloses its own.
+    pub fn sandbox_state(&self) -> &Path {
+        let volumes = self.state.parent().filter(|parent| parent.ends_with(VOLUMES));
+        volumes.and_then(Path::parent).unwrap_or(&self.state)
+    }
+
+    fn is_volume(&self) -> bool {
+        self.sandbox_state() != self.state
     }
 
     /// Returns whether the user has paused sync: see [`pause_mark`].
     pub fn is_paused(&self) -> bool {
-        self.state.join(PAUSED).exists()
+        self.sandbox_state().join(PAUSED).exists()
     }
 }
 
@@ -102,6 +114,15 @@ pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
     let mut id = String::new();
     sandbox_id.iter().try_for_each(|byte| write!(id, "{byte:02x}"))?;
     Ok(base.join("towline/sync").join(id))
+}
+
+/// The parent of the volumes' state directories, in a sandbox's.
+const VOLUMES: &str = "volumes";
+
+/// Returns the state directory of a volume, given the sandbox's.
+pub fn volume_state(sandbox_state: &Path, volume_id: &[u8]) -> PathBuf {
+    let name: String = volume_id.iter().map(|byte| format!("{byte:02x}")).collect();
+    sandbox_state.join(VOLUMES).join(name)
 }
 
 /// Returns the path of the pause marker. While it exists, the folder does not sync and commands run

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use towline_filesync::TreePath;
 use towline_filesync::guard::Held;
 use towline_filesync::tree::{PARTIAL_FILE_TIMEOUT, Parts};
-use towline_proto::limits::GUEST_PROTOCOL;
-use towline_proto::v1::FilesOpen;
+use towline_proto::limits::{GUEST_PROTOCOL, VOLUME_PROTOCOL};
+use towline_proto::v1::{FilesOpen, Volume};
 use towline_sdk::human;
 use towline_sdk::network::ReconnectBackoff;
 use towline_streams::{FrameReader, FrameWriter};
@@ -98,6 +98,11 @@ pub trait Opener: Send + Sync + 'static {
         open: FilesOpen,
         was_refused: bool,
     ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, OpenError>> + Send;
+
+    /// Returns the volume to sync; `None` for the project folder.
+    fn volume(&self) -> Option<&Volume> {
+        None
+    }
 }
 
 /// A request for a barrier, with optional extras.
@@ -207,7 +212,7 @@ async fn run_session(
     }
     let quiet: Progress = Arc::new(|_| {});
     let progress = first.as_ref().map_or(quiet, |first| first.progress.clone());
-    let engine = match begin(&target, &progress).await {
+    let mut engine = match begin(&target, &progress).await {
         Ok(engine) => engine,
         Err(error) => match first {
             Some(first) => return first.answer(Err(error)),
@@ -216,6 +221,7 @@ async fn run_session(
             }
         },
     };
+    engine.git.upload_only = opener.volume().is_some_and(|volume| volume.upload_only);
     let looking = prescan(engine, progress);
     let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false));
     let mut requests = VecDeque::from_iter(first);
@@ -314,7 +320,9 @@ async fn open<O: Opener>(
     was_refused: bool,
 ) -> Result<Stream<O::Reader, O::Writer>, OpenError> {
     let session_id = session_id().map_err(|error| OpenError { error, retry: false })?;
-    let open = FilesOpen { session_id, protocol: GUEST_PROTOCOL, chunks: true };
+    let volume = opener.volume().cloned();
+    let protocol = if volume.is_some() { VOLUME_PROTOCOL } else { GUEST_PROTOCOL };
+    let open = FilesOpen { session_id, protocol, chunks: true, volume };
     let opened = opener.open(open, was_refused).await;
     opened.map_err(|OpenError { error, retry }| {
         let error = error.context("could not open a stream for the folder's files");

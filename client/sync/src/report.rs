@@ -63,6 +63,8 @@ pub struct Report {
     pub unwatched_there: bool,
     /// Data that should have been downloaded exists only in the sandbox.
     pub only_there: bool,
+    /// Dependency directories that are not uploaded and that the sandbox lacks.
+    pub missing_dependencies: Vec<TreePath>,
 }
 
 /// Maximum number of paths per category that a report accumulates between barriers.

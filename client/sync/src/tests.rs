@@ -3,6 +3,7 @@
 mod chunks;
 mod churn;
 mod databases;
+mod dependencies;
 mod disks;
 mod edge_cases;
 mod faults;

@@ -79,6 +79,10 @@ pub async fn configure(
         let agents = blocking(move || root::bind_folder(&path, &owner))
             .await
             .map_err(|error| Refusal::io("cannot mount the project folder", &error))?;
+        let owner = user.clone();
+        blocking(move || crate::volumes::mount_all(&owner))
+            .await
+            .map_err(|error| Refusal::io("cannot mount the volumes", &error))?;
         Some((agents, user.clone()))
     };
     let project = folder.as_ref().map(|(agents, _)| (made[0].clone(), agents.clone()));

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use towline_filesync::tree::Parts;
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::limits::GUEST_PROTOCOL;
+use towline_proto::limits::{GUEST_PROTOCOL, VOLUME_PROTOCOL};
 use towline_proto::v1::{FilesOpen, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
@@ -80,7 +80,11 @@ async fn lock(root: &Path) -> Option<OwnedMutexGuard<index::Index>> {
 }
 
 fn prepare(open: &FilesOpen, root: &Path, uid: u32, gid: u32) -> Result<Session, Refusal> {
-    if open.protocol != GUEST_PROTOCOL {
+    if open.protocol == VOLUME_PROTOCOL && open.volume.is_none() {
+        let text = "the sandbox's node is too old for volumes: upgrade it";
+        return Err(Refusal::new(StreamErrorCode::Unsupported, text));
+    }
+    if ![GUEST_PROTOCOL, VOLUME_PROTOCOL].contains(&open.protocol) {
         let text = format!(
             "file sync version {} was requested; this guest agent supports {GUEST_PROTOCOL}",
             open.protocol

@@ -5,6 +5,7 @@
 //! after a timeout, so that no process hangs forever on a lost node.
 
 mod local;
+pub(crate) mod stale;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -166,6 +167,7 @@ impl Requests {
             return;
         }
         self.room.notify_one();
+        stale::observe(answer);
         let Some(device) = lock(&self.device).clone() else { return };
         let refused = device.try_write(answer).is_err_and(|error| {
             // ENOENT: the requesting process has been killed.

@@ -40,5 +40,6 @@ mod sock_diag;
 mod stats;
 pub mod tcp;
 pub mod udp;
+mod volumes;
 pub mod vsock;
 pub mod workload;

@@ -339,6 +339,11 @@ pub fn bind_folder(path: &[u8], owner: &User) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
+/// Creates a mount point in the sandbox's root, and returns it.
+pub(crate) fn make_mount_point(path: &[u8], owner: &User) -> io::Result<OwnedFd> {
+    make_folders(&open_root()?, path, Some(owner))
+}
+
 /// Returns whether `path`, relative to the root, is a directory reached without symlinks.
 pub(crate) fn is_symlink_free(root: &Path, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

@@ -9,7 +9,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::exec_open::How;
-use towline_proto::v1::{ExecOpen, StreamErrorCode, StreamOpen, User, stream_open::Kind};
+use towline_proto::v1::{
+    ExecOpen, FilesOpen, StreamErrorCode, StreamOpen, User, stream_open::Kind,
+};
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::copy::{self, Copier};
@@ -19,7 +21,7 @@ use crate::forward::{self, Forwards};
 use crate::refusal::Refusal;
 use crate::tcp::{self, TcpTable};
 use crate::udp::{self, Flows};
-use crate::{credentials, files, kill, layer, listening, log, stats};
+use crate::{credentials, files, kill, layer, listening, log, stats, volumes};
 
 /// Time allowed for a stream's OPEN frame.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,6 +60,18 @@ impl Services {
         Self { execs, folder, user, root, trees: None, tcp, udp: Flows::default(), forwards }
     }
 
+    /// Returns the guest agent's path to the tree of a files stream, and the tree's owner.
+    async fn tree(&self, open: &FilesOpen) -> Result<(PathBuf, &User), Refusal> {
+        let Some((folder, user)) = &self.folder else {
+            let text = "this sandbox was created without a project folder";
+            return Err(Refusal::new(StreamErrorCode::Unsupported, text));
+        };
+        match &open.volume {
+            Some(volume) => Ok((volumes::open(volume, user, self.execs.workload()).await?, user)),
+            None => Ok((folder.clone(), user)),
+        }
+    }
+
     /// Returns the context for a copy as this user, by default the sandbox's.
     async fn copier(&self, user: Option<User>) -> Result<Copier<'_>, Refusal> {
         let settings = self.execs.settings();
@@ -86,14 +100,11 @@ where
     let (mut reader, mut writer) = (FrameReader::new(reader), FrameWriter::new(writer));
     let refusal = match read_open(&mut reader).await {
         Ok(Kind::Exec(open)) => return exec::serve(&services.execs, open, reader, writer).await,
-        Ok(Kind::Files(open)) => match &services.folder {
-            Some((root, user)) => {
-                return files::serve(open, reader, writer, root, user.uid, user.gid).await;
+        Ok(Kind::Files(open)) => match services.tree(&open).await {
+            Ok((root, user)) => {
+                return files::serve(open, reader, writer, &root, user.uid, user.gid).await;
             }
-            None => Refusal::new(
-                StreamErrorCode::Unsupported,
-                "this sandbox was created without a project folder",
-            ),
+            Err(refusal) => refusal,
         },
         Ok(Kind::Ping(_)) => {
             return answer(&mut writer, &Frame::raw(FrameKind::Pong, &b""[..])).await;

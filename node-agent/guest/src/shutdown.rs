@@ -25,6 +25,10 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
     }
     // Open files in the folder, including partial transfers, would keep the disk busy.
     let _held = files::close(Path::new(crate::root::FOLDER)).await;
+    let mut held_volumes = Vec::new();
+    for folder in crate::volumes::folders() {
+        held_volumes.push(files::close(&folder).await);
+    }
     // Do not block the runtime, which may still have to serve the FUSE file system.
     let _ = tokio::task::spawn_blocking(move || power_off(kernel)).await;
 }

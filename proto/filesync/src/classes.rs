@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::direction::DirectionRules;
 use crate::git_index::Tracked;
 use crate::guard::is_lfs_scratch;
-use crate::layout::{GitIgnoreFile, GitWorktree};
+use crate::layout::{GitIgnoreFile, GitLayout, GitWorktree};
 use crate::path::TreePath;
 pub use crate::patterns::RULES_BYTES_MAX;
 use crate::patterns::{Grammar, IgnoreFileError, Pattern, Patterns};
@@ -177,6 +177,11 @@ impl Rules {
         self.worktrees.insert(top, worktree);
     }
 
+    /// Adopts the one-way rules of the client's layout.
+    pub(crate) fn set_directions(&mut self, layout: &GitLayout) {
+        self.ways.set_layout(layout);
+    }
+
     pub(crate) fn is_laptop(&self) -> bool {
         self.secrets_stay
     }
@@ -210,7 +215,7 @@ impl Rules {
     ) -> Result<(), IgnoreFileError> {
         if directory.is_none() {
             self.levels.clear();
-            self.ways = DirectionRules::new(&files.tow);
+            self.ways.set_lines(&files.tow);
         }
         let tow_ignored = directory.as_ref().is_some_and(|path| self.tow_ignores(path, true));
         let is_top = self.worktrees.contains_key(&directory);
@@ -295,7 +300,7 @@ impl Rules {
 
     /// Classifies a path as if git did not track it.
     pub fn class_untracked(&self, path: &TreePath, is_directory: bool) -> Class {
-        if is_never_synced(path) {
+        if is_never_synced(path) || self.ways.dependencies().is_private(path) {
             return Class::Never;
         }
         if path.components().any(|name| name == b".git") {
@@ -318,7 +323,7 @@ impl Rules {
         if let Some((pattern, _)) = self.tow_pattern(path, is_directory) {
             return Some(pattern.ignores());
         }
-        if self.ways.of(path, is_directory).is_some() {
+        if self.ways.selects(path, is_directory) {
             return None;
         }
         self.git_pattern(path, is_directory)?.0.ignores().then_some(true)
@@ -366,7 +371,20 @@ impl Rules {
     /// it a direction.
     pub fn lets_through(&self, path: &TreePath, is_directory: bool) -> bool {
         self.tow_pattern(path, is_directory).is_some_and(|(pattern, _)| !pattern.ignores())
-            || self.ways.of(path, is_directory).is_some()
+            || self.ways.selects(path, is_directory)
+    }
+
+    /// Returns whether a `.towignore` ignores or includes a path in the current directory, or gives
+    /// it a direction.
+    pub(crate) fn is_in_towignore(&self, path: &TreePath, is_directory: bool) -> bool {
+        self.tow_pattern(path, is_directory).is_some()
+            || self.ways.of_lines(path, is_directory).is_some()
+    }
+
+    /// Returns whether git ignores a path in the current directory, which is itself not ignored.
+    pub(crate) fn git_ignores(&self, path: &TreePath, is_directory: bool) -> bool {
+        !self.levels.last().is_some_and(|level| level.ignored)
+            && self.git_pattern(path, is_directory).is_some_and(|(pattern, _)| pattern.ignores())
     }
 
     /// Describes the rule that ignores a path in the current directory, with its file.

@@ -3,6 +3,8 @@
 //! Pure. The client controls the rules, because a sandbox cannot change its copy of that file. A
 //! directory's rule applies to all of its content. `reconcile/one_way.rs` applies the rules.
 
+use crate::dependencies::Dependencies;
+use crate::layout::GitLayout;
 use crate::path::TreePath;
 use crate::patterns::{Grammar, Pattern, Patterns, lines};
 
@@ -15,10 +17,16 @@ pub enum SyncDirection {
     Down,
 }
 
-/// The one-way rules, compiled as ignore patterns: a match is upload-only, a negated match
-/// download-only.
+/// The one-way rules of a tree.
 #[derive(Debug, Clone, Default)]
-pub struct DirectionRules(Patterns);
+pub struct DirectionRules {
+    /// The lines, compiled as ignore patterns: a match is upload-only, a negated match
+    /// download-only.
+    patterns: Patterns,
+    dependencies: Dependencies,
+    /// The whole tree is upload-only.
+    upload_only: bool,
+}
 
 impl DirectionRules {
     /// Parses the root `.towignore`. The last matching line wins.
@@ -30,18 +38,49 @@ impl DirectionRules {
         });
         let patterns: String = patterns.collect();
         // Errors are reported when the same file is compiled as ignore rules.
-        Self(Patterns::compile(patterns.as_bytes(), Grammar::Towignore).unwrap_or_default())
+        let patterns = Patterns::compile(patterns.as_bytes(), Grammar::Towignore);
+        Self { patterns: patterns.unwrap_or_default(), ..Self::default() }
+    }
+
+    /// Replaces the rules from the root `.towignore`.
+    pub(crate) fn set_lines(&mut self, towignore: &[u8]) {
+        self.patterns = Self::new(towignore).patterns;
+    }
+
+    /// Replaces the rules from the client's layout.
+    pub(crate) fn set_layout(&mut self, layout: &GitLayout) {
+        let paths = layout.dependencies.iter().filter_map(|path| TreePath::from_bytes(path).ok());
+        self.dependencies = paths.collect();
+        self.upload_only = layout.upload_only;
+    }
+
+    /// Returns the dependency directories that are uploaded.
+    pub fn dependencies(&self) -> &Dependencies {
+        &self.dependencies
     }
 
     /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.patterns.is_empty() && self.dependencies.is_empty() && !self.upload_only
     }
 
     /// Returns the only direction in which a path syncs; `None` for both. A `.git` inherits its
     /// parent's direction.
     pub fn of(&self, path: &TreePath, is_directory: bool) -> Option<SyncDirection> {
-        if self.is_empty() {
+        if self.upload_only || self.dependencies.contains(path) {
+            return Some(SyncDirection::Up);
+        }
+        self.of_lines(path, is_directory)
+    }
+
+    /// Returns whether a rule selects a path, so that git's ignore rules do not apply to it.
+    pub(crate) fn selects(&self, path: &TreePath, is_directory: bool) -> bool {
+        self.dependencies.contains(path) || self.of_lines(path, is_directory).is_some()
+    }
+
+    /// Returns the direction that `.towignore` gives a path.
+    pub(crate) fn of_lines(&self, path: &TreePath, is_directory: bool) -> Option<SyncDirection> {
+        if self.patterns.is_empty() {
             return None;
         }
         let mut above: Vec<TreePath> = vec![path.clone()];
@@ -50,7 +89,7 @@ impl DirectionRules {
         }
         let goes_up = above.iter().rev().take_while(|at| at.name() != b".git").find_map(|at| {
             let is_directory = is_directory || at != path;
-            self.0.matching(at.as_bytes(), is_directory).map(Pattern::ignores)
+            self.patterns.matching(at.as_bytes(), is_directory).map(Pattern::ignores)
         });
         goes_up.map(|goes_up| if goes_up { SyncDirection::Up } else { SyncDirection::Down })
     }

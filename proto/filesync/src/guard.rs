@@ -45,8 +45,17 @@ impl Held {
 }
 
 /// Directories that are guarded recursively, at any depth.
-const DIRECTORIES: &[&str] =
-    &[".vscode", ".idea", ".husky", ".devcontainer", ".zed", ".nvim", ".githooks", ".direnv"];
+const DIRECTORIES: &[&str] = &[
+    ".vscode",
+    ".idea",
+    ".husky",
+    ".devcontainer",
+    ".zed",
+    ".nvim",
+    ".githooks",
+    ".direnv",
+    "conda-meta",
+];
 
 /// Files that are guarded at any depth.
 const FILES: &[&str] = &[
@@ -88,6 +97,8 @@ const FILES: &[&str] = &[
     ".netrc",
     ".towignore",
     "towline.toml",
+    // Selects the interpreter of a virtualenv, and marks a dependency directory.
+    "pyvenv.cfg",
     // Next to a `HEAD`, this turns a directory into a repository with a config from elsewhere.
     "commondir",
 ];

@@ -5,7 +5,7 @@
 //! - [`decide`] and [`reconcile`]: pure three-way reconciliation, which produces a plan.
 //! - [`guard`] and [`classes`], with [`patterns`], [`layout`] and [`git_index`]: paths that are
 //!   held or ignored.
-//! - [`direction`]: upload-only and download-only paths.
+//! - [`direction`]: upload-only and download-only paths, which include [`dependencies`].
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
 //! - [`tree`]: file system access.
 //! - [`copy`]: the tar archives of `tow cp`.
@@ -23,6 +23,7 @@ pub mod compression;
 pub mod content;
 pub mod copy;
 pub mod decide;
+pub mod dependencies;
 pub mod direction;
 pub mod entry;
 pub mod git_index;

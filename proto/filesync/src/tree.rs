@@ -7,6 +7,7 @@
 mod apply;
 mod copy;
 mod database;
+mod dependencies;
 mod listing;
 mod part;
 mod read;
@@ -55,6 +56,15 @@ impl Root {
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = sys::open(path, flags, Mode::empty())?;
+        let device = sys::fstat(&fd)?.st_dev;
+        Ok(Self { fd, device })
+    }
+
+    /// Opens a folder by its canonical path. Fails if any component is a symlink, which a sandbox
+    /// may have put there.
+    pub fn open_canonical(path: &Path) -> io::Result<Self> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let fd = sys::openat2(sys::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
         let device = sys::fstat(&fd)?.st_dev;
         Ok(Self { fd, device })
     }

@@ -2620,6 +2620,26 @@ pub struct FilesOpen {
     /// For the node: the client can omit data that is in the node's chunk store (files.proto).
     #[prost(bool, tag = "3")]
     pub chunks: bool,
+    /// The tree to sync. Absent: the project folder. A volume needs `protocol` VOLUME_PROTOCOL, so that
+    /// a peer that drops this field refuses the stream instead of serving the project folder.
+    #[prost(message, optional, tag = "4")]
+    pub volume: ::core::option::Option<Volume>,
+}
+/// A further synced folder. The guest creates it at its first stream, and mounts it at every boot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Volume {
+    /// Chosen by the client, 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The absolute path of its mount point.
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: ::prost::alloc::vec::Vec<u8>,
+    /// Mount it read-only.
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
+    /// For the client: download nothing.
+    #[prost(bool, tag = "4")]
+    pub upload_only: bool,
 }
 /// ---- image import ----
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3138,6 +3158,17 @@ pub struct SyncFolder {
     /// connection stays open until the client or the daemon exits.
     #[prost(bool, tag = "8")]
     pub keep: bool,
+    /// Sync this volume. `folder` is then empty, so that a daemon without volumes refuses the request.
+    #[prost(message, optional, tag = "9")]
+    pub volume: ::core::option::Option<SyncVolume>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncVolume {
+    /// The absolute path on this machine.
+    #[prost(bytes = "vec", tag = "1")]
+    pub folder: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub mount: ::core::option::Option<Volume>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FolderSyncing {
@@ -3160,6 +3191,9 @@ pub struct FolderSynced {
     /// Some changes that should have been downloaded exist only in the sandbox.
     #[prost(bool, tag = "5")]
     pub only_there: bool,
+    /// The folder's dependency directories that are not uploaded and that the sandbox lacks.
+    #[prost(bytes = "vec", repeated, tag = "6")]
+    pub missing_dependencies: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldPath {
@@ -3314,6 +3348,12 @@ pub struct FilesHello {
 pub struct GitLayout {
     #[prost(message, repeated, tag = "1")]
     pub worktrees: ::prost::alloc::vec::Vec<GitWorktree>,
+    /// Dependency directories, such as `node_modules`. They are upload-only, although git ignores them.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub dependencies: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The whole folder is upload-only.
+    #[prost(bool, tag = "3")]
+    pub upload_only: bool,
 }
 /// Paths are relative to the folder, with `/` between their components.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3369,6 +3409,9 @@ pub struct FilesReady {
     /// As in `FilesHello`.
     #[prost(uint32, tag = "7")]
     pub window_log: u32,
+    /// The sender reads `GitLayout.dependencies`.
+    #[prost(bool, tag = "8")]
+    pub dependencies: bool,
 }
 /// A partially transferred file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

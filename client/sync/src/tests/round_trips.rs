@@ -120,7 +120,8 @@ struct Greeted(Ends);
 impl Greeted {
     async fn new(root: &Path) -> Self {
         let (near, far) = duplex(64 << 10);
-        let open = FilesOpen { session_id: vec![1; 16], protocol: GUEST_PROTOCOL, chunks: false };
+        let open =
+            FilesOpen { session_id: vec![1; 16], protocol: GUEST_PROTOCOL, ..FilesOpen::default() };
         serve(root.to_owned(), open, far);
         let mut greeted = Self(framed(near));
         let hello =

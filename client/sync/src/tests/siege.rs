@@ -295,6 +295,7 @@ impl HostileGuest {
             index: self.index(),
             packed: false,
             window_log: 0,
+            dependencies: false,
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),
         }

@@ -82,6 +82,10 @@ impl Pair {
         Self { guest: self.guest.clone(), ..Self::new() }
     }
 
+    pub(super) fn state(&self) -> &Path {
+        &self.target.state
+    }
+
     pub(super) fn shared_state(&self) -> PathBuf {
         self.target.shared_state()
     }

@@ -8,6 +8,7 @@ use rustix::process::Pid;
 use towline_proto::v1::{ExitStatus, Usage, exit_status::How};
 
 use super::{Exec, Phase};
+use crate::fuse::stale;
 use crate::nonblocking::NonBlocking;
 use crate::workload::ExecCgroup;
 
@@ -29,6 +30,9 @@ pub(crate) async fn wait_for_exit(
     let wall = exec.started.elapsed().as_micros();
     if let Some(usage) = &mut status.usage {
         usage.wall_us = u64::try_from(wall).unwrap_or(u64::MAX);
+    }
+    if stale::latest().is_some_and(|at| at.elapsed() <= exec.started.elapsed()) {
+        status.reason = stale::EXPLANATION.into();
     }
     if let Some(reason) = cgroup.and_then(ExecCgroup::out_of_memory) {
         status.reason = reason;

@@ -17,6 +17,7 @@ use super::pumps::{OutputKind, pump_output, pump_stdin, settle};
 use super::spool::Spool;
 use super::table::ExecTable;
 use super::{Exec, ExecKey, Phase, Running, end};
+use crate::fuse::stale;
 use crate::nonblocking::NonBlocking;
 use crate::refusal::Refusal;
 use crate::workload::{ExecCgroup, Workload};
@@ -201,7 +202,11 @@ fn explain(stage: Stage, errno: i32, description: &Description) -> Refusal {
     let error = io::Error::from_raw_os_error(errno);
     let Description { command, cwd, user } = description;
     let cannot = |message: String| Refusal::new(StreamErrorCode::CannotExecute, message);
+    let is_stale = [libc::ESTALE, libc::EIO].contains(&errno) && stale::latest().is_some();
     match stage {
+        Stage::Execute | Stage::Interpreter if is_stale => {
+            cannot(format!("cannot execute `{command}`: {}", stale::EXPLANATION))
+        }
         Stage::Execute if errno == libc::ENOENT => Refusal::new(
             StreamErrorCode::CommandNotFound,
             if command.contains('/') {

@@ -139,7 +139,8 @@ impl ExecTable {
 
     /// Queues the events for an exec's exit.
     pub(crate) fn ended(&self, exec: &Exec, status: &ExitStatus) {
-        if !status.reason.is_empty() {
+        // The node has its own notice of a changed file, which names it.
+        if !status.reason.is_empty() && status.reason != crate::fuse::stale::EXPLANATION {
             let message = status.reason.clone();
             self.push_event(Event::OutOfMemory(OutOfMemory { message }));
         }

@@ -186,6 +186,7 @@ impl Session {
             live: true,
             parts: index.parts.to_wire(),
             window_log: WINDOW_LOG,
+            dependencies: true,
         };
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {

@@ -4,6 +4,7 @@
 //! ([`Server::export_block`]). The node verifies each block and builds the guest's reply from the
 //! blocks that cover the request ([`ReadRange`]).
 
+use rustix::io::Errno;
 use towline_proto::v1::{LocalContent, LocalContentWanted};
 
 use super::files::ReadError;
@@ -73,10 +74,11 @@ impl Server {
         Digest::of(&name)
     }
 
-    /// Returns an EIO reply for a read that failed, and queues `problem` as a message for the user.
+    /// Returns the reply for a read that failed, and queues `problem` as a message for the user.
     pub fn error_reply(&self, range: &ReadRange, problem: &str) -> Vec<u8> {
         self.notify(range.index, problem);
-        Reply::error(range.unique, rustix::io::Errno::IO)
+        let has_changed = problem == ReadError::Changed.to_string();
+        Reply::error(range.unique, if has_changed { Errno::STALE } else { Errno::IO })
     }
 }
 

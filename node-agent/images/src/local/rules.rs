@@ -47,6 +47,7 @@ pub const HOME: &[Allowed] = &[
     allow(".cargo/registry", "crates already downloaded: a sandbox without network builds"),
     allow(".cargo/git", "git dependencies already downloaded"),
     allow(".rustup", "Rust toolchains"),
+    allow("bin", "the user's own programs"),
     allow(".local/bin", "the user's own programs"),
     allow(".local/lib", "pip install --user"),
     allow(".local/pipx", "Python programs, older pipx"),
@@ -96,6 +97,12 @@ pub const HOME: &[Allowed] = &[
     allow("mambaforge", "Conda"),
     allow("micromamba", "Conda"),
 ];
+
+/// Directories in the user's home whose symlinks to programs are followed.
+pub const LINKED_PROGRAMS: &[&str] = &["bin", ".local/bin"];
+
+/// The entries that are served of an installation, if a linked program is in its `bin`.
+pub const INSTALLATION: &[&str] = &["bin", "lib", "lib64", "libexec", "share", "pyvenv.cfg"];
 
 /// Empty directories that the guest mounts on or writes to, with their modes.
 pub const EMPTY_FOLDERS: &[(&str, u16)] = &[

@@ -4,6 +4,8 @@
 //! and collect the entries that the rules allow. The result is then laid out breadth first, so it
 //! does not depend on thread scheduling. Excluded entries are counted for the user.
 
+mod linked;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
@@ -117,6 +119,7 @@ impl Plan {
         for allowed in rules::HOME {
             plan.allow(root, &rules::join(home, allowed.path.as_bytes()), home);
         }
+        plan.allow_linked_programs(root, home);
         plan
     }
 

@@ -133,7 +133,7 @@ impl Listing {
     }
 
     /// Evaluates a query against the rules in effect at a path; `None` before the first scan.
-    fn query_rules<T>(
+    pub(super) fn query_rules<T>(
         &mut self,
         root: &Root,
         path: &TreePath,
@@ -362,6 +362,7 @@ impl Rescan<'_> {
         }
         take_all(&mut self.walk.scan.left, path);
         take_all(&mut self.walk.scan.linked, path);
+        take_all(&mut self.walk.scan.ignored_directories, path);
         let before = take_all(&mut self.walk.scan.entries, path);
         // Record the removals first, so that they are reported even if the scan fails.
         self.changed.extend(before.keys().cloned());

@@ -40,6 +40,9 @@ pub(super) fn rules(
         }
         rules.add(TreePath::from_bytes(&described.top).ok(), worktree);
     }
+    if let Some(layout) = layout {
+        rules.set_directions(layout);
+    }
     track(root, &mut rules);
     Ok(rules)
 }

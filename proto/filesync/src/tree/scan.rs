@@ -63,6 +63,8 @@ pub struct Scan {
     pub(super) dead_rules: BTreeMap<Option<TreePath>, Vec<String>>,
     /// The inodes of hard-linked files. inotify reports a write for only one of the links.
     pub(super) linked: BTreeMap<TreePath, u64>,
+    /// The directories among the ignored paths.
+    pub(super) ignored_directories: BTreeMap<TreePath, ()>,
 }
 
 impl Scan {
@@ -182,7 +184,12 @@ impl Walk<'_> {
         has: impl Fn(&[u8]) -> bool,
     ) -> io::Result<()> {
         let in_git = path.is_some_and(|path| path.components().any(|name| name == b".git"));
-        let read = |name: &[u8]| match (!in_git && has(name)).then(|| child(path, name)).flatten() {
+        // The ignore files that packages ship are not the user's rules.
+        let in_package =
+            path.is_some_and(|it| self.rules.directions().dependencies().is_inside(it));
+        let has_rules = !in_git && !in_package;
+        let read = |name: &[u8]| match (has_rules && has(name)).then(|| child(path, name)).flatten()
+        {
             Some(file) => fail_closed(self.rules, read_ignore_file(self.root, &file)),
             None => Ok(Vec::new()),
         };
@@ -234,6 +241,9 @@ impl Walk<'_> {
         match class {
             Class::Never => return Ok(()),
             Class::Ignored if !(is_directory && self.rules.tracks_below(&path)) => {
+                if is_directory && self.rules.is_laptop() && self.scan.left.len() < ENTRIES_MAX {
+                    self.scan.ignored_directories.insert(path.clone(), ());
+                }
                 self.leave(path, Exclusion::Ignored);
                 return Ok(());
             }

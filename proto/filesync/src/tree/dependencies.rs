@@ -1,0 +1,73 @@
+//! Finds the dependency directories among the ignored paths of the client's listing.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::{Listing, Root};
+use crate::dependencies::{
+    Dependencies, MARKERS, VIRTUALENV, is_named, is_named_file, may_be_environment,
+};
+use crate::entry::Kind;
+use crate::path::TreePath;
+
+/// Maximum number of dependency directories in a folder.
+const DEPENDENCIES_MAX: usize = 4096;
+
+impl Listing {
+    /// Returns the dependency directories that git ignores, and those in `known`, except any that a
+    /// `.towignore` decides about.
+    ///
+    /// A known directory counts even if it is missing or no longer ignored. Otherwise a sandbox
+    /// could have its changes there downloaded, by editing a `.gitignore`.
+    pub fn find_dependencies(
+        &mut self,
+        root: &Root,
+        known: &Dependencies,
+    ) -> io::Result<Dependencies> {
+        let mut found = Vec::new();
+        for path in known.iter().cloned().chain(self.candidates(root)) {
+            if found.len() < DEPENDENCIES_MAX
+                && self.query_rules(root, &path, |it| it.is_in_towignore(&path, true))?
+                    == Some(false)
+                && (known.contains(&path) || self.is_ignored_by_git(root, &path)?)
+            {
+                found.push(path);
+            }
+        }
+        Ok(found.into_iter().collect())
+    }
+
+    /// Returns the paths that look like dependencies, and that are ignored or have ignored content.
+    fn candidates(&self, root: &Root) -> Vec<TreePath> {
+        let scan = self.scan();
+        let exists =
+            |path: Option<TreePath>| path.is_some_and(|it| root.exists(&it).is_ok_and(|it| it));
+        let has_marker =
+            |directory: &TreePath| MARKERS.iter().any(|name| exists(directory.join(name).ok()));
+        let ignored = scan.ignored_directories.keys().filter(|it| may_be_environment(it));
+        let directories: BTreeSet<TreePath> =
+            ignored.flat_map(|path| [Some(path.clone()), path.parent()]).flatten().collect();
+        let directories = directories.into_iter().filter(|it| is_named(it) || has_marker(it));
+        // The folder may itself be a virtualenv.
+        let is_virtualenv = exists(TreePath::from_bytes(b"pyvenv.cfg").ok());
+        let is_part = |path: &TreePath| is_virtualenv && VIRTUALENV.contains(&path.as_bytes());
+        let others = scan.ignored().filter(|path| is_named_file(path) || is_part(path));
+        directories.chain(others.cloned()).collect()
+    }
+
+    /// Returns whether git tracks nothing in a path, and ignores it or every name in it. The
+    /// virtualenvs of uv and of recent Pythons have a `.gitignore` with `*`.
+    fn is_ignored_by_git(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
+        let is_directory = root.stat(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
+        let verdict = self.query_rules(root, path, |rules| {
+            (rules.tracks_below(path), rules.git_ignores(path, is_directory))
+        })?;
+        match (verdict, path.join(b"\x01")) {
+            (Some((false, true)), _) => Ok(true),
+            (Some((false, false)), Ok(any)) if is_directory => {
+                Ok(self.query_rules(root, &any, |it| it.git_ignores(&any, true))? == Some(true))
+            }
+            _ => Ok(false),
+        }
+    }
+}
