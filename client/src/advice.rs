@@ -8,7 +8,9 @@ pub(crate) fn advice(remedy: &Remedy) -> String {
         Remedy::CheckStatus => "`tow status` shows the health of the cluster".into(),
         Remedy::ListNodes => "`tow node ls` lists the nodes".into(),
         Remedy::ListMembers => "`tow member ls` lists the members".into(),
-        Remedy::ListProjects => "`tow quota ls` lists the projects".into(),
+        Remedy::ListProjects => {
+            "`tow project ls` lists the projects; `tow project create` adds one".into()
+        }
         Remedy::StartSandbox { sandbox } => format!("run `tow start {}` first", quote(sandbox)),
         Remedy::ResumeSandbox { sandbox } => format!("run `tow resume {}` first", quote(sandbox)),
         Remedy::StopAndResize { sandbox } => {
@@ -35,6 +37,11 @@ pub(crate) fn advice(remedy: &Remedy) -> String {
             format!("an operator can raise it with `tow quota set {}`", quote(project))
         }
         Remedy::AddNode => "`tow up` starts a node on this machine".into(),
+        Remedy::WaitForNode => "`--wait 10m` waits for a node".into(),
+        Remedy::RemoveSandboxes => {
+            "`tow ls --all-projects` lists the sandboxes, and `tow rm PROJECT/NAME` removes one"
+                .into()
+        }
         Remedy::CordonNode { node } => format!("run `tow node cordon {}`", quote(node)),
         Remedy::UncordonNode { node } => {
             format!("an operator can run `tow node uncordon {}`", quote(node))

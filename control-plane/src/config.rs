@@ -39,6 +39,9 @@ pub struct Config {
     /// Whether to join as a learner and remain one until `tow member promote`.
     #[serde(default)]
     pub stays_learner: bool,
+    /// The command, with its arguments, that the leader runs to resize an autoscaled pool.
+    #[serde(default)]
+    pub autoscale_hook: Vec<String>,
 }
 
 impl Config {
@@ -70,6 +73,10 @@ impl Config {
             "listen = \"{}\" is a wildcard address: set advertise = \"host:port\" to the address at \
              which clients, nodes and other members reach this member",
             self.listen
+        );
+        ensure!(
+            self.autoscale_hook.first().is_none_or(|program| Path::new(program).is_absolute()),
+            "autoscale_hook must start with the absolute path of a program"
         );
         towline_rpc::identity::check_name(&self.member_name).context("in member_name")
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot, watch};
 use towline_control_core::{
     Answer, Caller, ControlPlane, Effect, Input, Metrics, Now, Refusal, Request, RequestId,
-    SessionId, WatchId,
+    ScaledPool, SessionId, WatchId,
 };
 use towline_proto::reason::Reason;
 use towline_proto::v1::{self, MemberRole, SnapshotRecord, node_directive::Directive};
@@ -78,6 +78,7 @@ enum Message {
     Report(Input),
     Hello(v1::CarryHello),
     Metrics(oneshot::Sender<Metrics>),
+    Pools(oneshot::Sender<Vec<ScaledPool>>),
     Time(oneshot::Sender<u64>),
 }
 
@@ -225,6 +226,13 @@ impl Handle {
         let (reply, metrics) = oneshot::channel();
         self.send(Message::Metrics(reply)).await?;
         metrics.await.map_err(|_| stopping())
+    }
+
+    /// Returns the autoscaled pools, or none if this member is not the leader.
+    pub async fn scaled_pools(&self) -> Result<Vec<ScaledPool>, tonic::Status> {
+        let (reply, pools) = oneshot::channel();
+        self.send(Message::Pools(reply)).await?;
+        pools.await.map_err(|_| stopping())
     }
 
     /// Returns the latency histograms.
@@ -484,6 +492,7 @@ impl Driver {
                 let metrics = self.core.metrics();
                 tokio::task::spawn_blocking(move || drop(reply.send(metrics.count())));
             }
+            Message::Pools(reply) => drop(reply.send(self.core.scaled_pools())),
             Message::Time(reply) => {
                 let _ = reply.send(self.core.state().now_ms);
             }

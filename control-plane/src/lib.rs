@@ -4,6 +4,7 @@
 //! [`start`] opens the data directory and serves. The core makes all decisions.
 
 mod api;
+mod autoscale_hook;
 pub mod bootstrap;
 #[doc(hidden)]
 mod compat;

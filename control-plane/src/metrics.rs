@@ -91,6 +91,20 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     all.gauge_family("offered", "Total capacity of all nodes", "resource", offered);
     all.gauge_family("reserved", "Resources reserved by sandboxes", "resource", reserved);
 
+    let mut per_pool = |name, help, value: fn(&v1::PoolStatus) -> u64| {
+        let values = figures.pools.iter().map(|pool| (pool.name.clone(), value(&pool.status)));
+        all.gauge_family(name, help, "pool", values);
+    };
+    if !figures.pools.is_empty() {
+        per_pool("pool_desired_nodes", "Desired size of a pool", |it| it.desired_size.into());
+        per_pool("pool_nodes", "Nodes of a pool that are not released", |it| it.size.into());
+        per_pool("pool_removable_nodes", "Released nodes of a pool", |it| {
+            it.removable_nodes.len() as u64
+        });
+        per_pool("pool_waiting_sandboxes", "Sandboxes that wait for room in a pool", |it| {
+            it.waiting.into()
+        });
+    }
     all.outcomes("request", "Request latency", &durations.requests);
     all.durations("log_sync", "Log sync latency", &durations.syncs);
     all

@@ -106,6 +106,10 @@ pub async fn start(config: Config) -> Result<Running> {
         info!(address = %listener.local_addr()?, "serving metrics");
         tasks.spawn(metrics::serve(listener, handle.clone(), until(stopped.clone())));
     }
+    if !config.autoscale_hook.is_empty() {
+        let hook = config.autoscale_hook.clone();
+        tasks.spawn(crate::autoscale_hook::serve(hook, handle.clone(), until(stopped.clone())));
+    }
     tasks.spawn(renew(store, Arc::clone(&keys), config.member_name.clone(), stopped));
     info!(%address, cluster = keys.member.cluster_id, "control plane started");
     Ok(Running { address, stop, tasks, _lock: lock })

@@ -1,7 +1,7 @@
 //! Node labels: `key=value` pairs that sandboxes can select nodes by.
 //!
-//! Labels come from the node's configuration and from operators (`tow node label`). For the same
-//! key the operator's label wins, because it is newer and can be changed remotely.
+//! Labels come from operators (`tow node label`), from the node's pool and from its configuration.
+//! For the same key they win in that order, because the first two can be changed remotely.
 
 use crate::v1::Node;
 
@@ -10,11 +10,14 @@ pub const LABELS_MAX: usize = 32;
 /// Length limit of one label, in bytes.
 const BYTES_MAX: usize = 128;
 
-/// Returns a node's effective labels: the operator labels, then the configured ones that they do
-/// not override.
+/// Returns a node's effective labels: the operator labels, then those of its pool and its
+/// configuration that are not overridden.
 pub fn of(node: &Node) -> impl Iterator<Item = &str> {
-    let is_free = move |own: &&String| !node.operator_labels.iter().any(|it| key(it) == key(own));
-    node.operator_labels.iter().chain(node.labels.iter().filter(is_free)).map(String::as_str)
+    let has_key = |labels: &[String], label: &str| labels.iter().any(|it| key(it) == key(label));
+    let own = node.labels.iter().filter(move |own| !has_key(&node.pool_labels, own));
+    let rest = node.pool_labels.iter().chain(own);
+    let rest = rest.filter(move |label| !has_key(&node.operator_labels, label));
+    node.operator_labels.iter().chain(rest).map(String::as_str)
 }
 
 /// Returns the part of a label before `=`.

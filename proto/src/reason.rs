@@ -35,6 +35,10 @@ reasons! {
     AlreadyExists = "ALREADY_EXISTS",
     /// The resource's current state does not allow the request.
     FailedPrecondition = "FAILED_PRECONDITION",
+    /// The resource has changed since the caller read it.
+    Conflict = "CONFLICT",
+    /// Sandboxes, users or other resources still depend on the resource.
+    InUse = "IN_USE",
     /// The request would exceed the project's quota.
     OverQuota = "OVER_QUOTA",
     /// No node can run the sandbox.

@@ -121,6 +121,10 @@ remedies! {
 
     /// Add a node to the cluster.
     AddNode = "ADD_NODE",
+    /// Repeat the request with the same idempotency key until the pool has grown.
+    WaitForNode = "WAIT_FOR_NODE",
+    /// Remove the sandboxes that depend on the resource.
+    RemoveSandboxes = "REMOVE_SANDBOXES",
     /// Cordon the node.
     CordonNode {
         /// The node's name.

@@ -1,8 +1,9 @@
-//! Cluster administration: nodes, members, join tokens, access and quotas.
+//! Cluster administration: nodes, members, join tokens, access, quotas and the declarative API.
 
 mod access;
 mod members;
 mod nodes;
+mod resources;
 
 use std::path::Path;
 
@@ -15,6 +16,7 @@ use crate::{Client, Error, ErrorKind, Result};
 
 pub use access::TokenOptions;
 pub use nodes::DrainOptions;
+pub use resources::{Expect, Kind, Object, ResourceName};
 
 /// A handle for calls that need the operator role. The control plane checks the role on each call.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@ use towline_proto::v1;
 
 use crate::rpc::call;
 use crate::views::PoolView;
-use crate::{Client, Result};
+use crate::{Client, ErrorKind, Reason, Result};
 
 impl Client {
     /// Returns the control plane's version and Raft status.
@@ -17,9 +17,14 @@ impl Client {
         self.admin().list_nodes().await
     }
 
-    /// Lists the pools by name, each with the totals of its nodes.
+    /// Lists the pools by name, each with its settings and the totals of its nodes.
     pub async fn list_pools(&self) -> Result<Vec<PoolView>> {
-        Ok(PoolView::aggregate(&self.list_nodes().await?))
+        let objects = match self.admin().list::<v1::PoolSpec>().await {
+            // An older control plane has no such call, and no pool objects.
+            Err(error) if error.kind() == ErrorKind::Refused(Reason::InvalidArgument) => Vec::new(),
+            objects => objects?,
+        };
+        Ok(PoolView::combine(&self.list_nodes().await?, &objects))
     }
 
     /// Lists the caller's project with its usage and quota. Operators get all projects.

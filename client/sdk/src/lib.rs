@@ -26,6 +26,7 @@ pub mod logs;
 pub mod network;
 pub mod processes;
 mod progress;
+mod queue;
 mod rpc;
 pub mod sandboxes;
 pub mod session;

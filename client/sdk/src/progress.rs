@@ -7,6 +7,9 @@ pub trait Progress {
     /// Called with each new state of a sandbox that is being waited for.
     fn sandbox(&self, _sandbox: &v1::Sandbox) {}
 
+    /// Called with the control plane's reason, each time a creation has to go on waiting for room.
+    fn waiting(&self, _reason: &str) {}
+
     /// Called with the total number of bytes that a file copy has transferred.
     fn copied(&self, _bytes: u64) {}
 

@@ -73,6 +73,15 @@ pub fn spec(image: &str) -> v1::SandboxSpec {
     v1::SandboxSpec { image: Some(v1::ImageRef { source }), ..Default::default() }
 }
 
+/// Returns `count` copies of a spec, with numbered names if it has a name.
+pub(crate) fn gang_specs(spec: &v1::SandboxSpec, count: u32) -> Vec<v1::SandboxSpec> {
+    let numbered = |number: u32| match spec.name.as_str() {
+        "" => spec.clone(),
+        name => v1::SandboxSpec { name: format!("{name}-{number}"), ..spec.clone() },
+    };
+    (1..=count).map(numbered).collect()
+}
+
 /// The point in the log at which a possibly stale read was served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AsOf {
@@ -97,11 +106,7 @@ impl Client {
         spec: &v1::SandboxSpec,
         count: u32,
     ) -> Result<Vec<v1::Sandbox>> {
-        let numbered = |number: u32| match spec.name.as_str() {
-            "" => spec.clone(),
-            name => v1::SandboxSpec { name: format!("{name}-{number}"), ..spec.clone() },
-        };
-        let specs = (1..=count).map(numbered).collect();
+        let specs = gang_specs(spec, count);
         let request = v1::CreateGangRequest { idempotency_key: new_key(), specs };
         Ok(call!(self.control_plane(), create_gang, request).await?.sandboxes)
     }

@@ -14,7 +14,8 @@ pub use cluster::{
 };
 pub use event::{EgressView, EventKind, EventView};
 pub use node::{
-    CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained, node_state,
+    AutoscalingView, CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained,
+    node_state,
 };
 pub use sandbox::{
     ExitStatusView, ImageView, NodeFitView, OfferView, PlacementView, SandboxView, ShapeView,

@@ -25,6 +25,7 @@ use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::admission::check_spec;
 use crate::requests::follower_reads::FollowerReads;
+use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement;
 use crate::scheduler::liveness::{LEASE_MS, Liveness};
@@ -116,6 +117,9 @@ pub struct ControlPlane {
     pub(crate) evicting: BTreeMap<SandboxId, u64>,
     /// Whether the last scan found a drained node, or nodes have changed since.
     pub(crate) may_drain: bool,
+    pub(crate) autoscaler: Autoscaler,
+    /// The roles in the certificates that users have presented to this member.
+    pub(crate) seen_roles: BTreeMap<String, v1::TokenRole>,
     led: bool,
     /// Whether this member is the leader and has applied an entry of its own term, so that its
     /// state includes every acknowledged change. It makes no decisions before that.
@@ -224,6 +228,8 @@ impl ControlPlane {
             waiting: Vec::new(),
             evicting: BTreeMap::new(),
             may_drain: true,
+            autoscaler: Autoscaler::default(),
+            seen_roles: BTreeMap::new(),
             led: false,
             ready: false,
             early: Vec::new(),
@@ -388,6 +394,7 @@ impl ControlPlane {
             self.near = image_placement::by_digest(&holders);
             effects.extend(self.sessions.hold(&holders));
         }
+        self.autoscale();
         self.reconcile_members();
         self.expire();
         let due = self.state.dedup.next_expiry_ms().is_some_and(|at| at <= self.time_ms());
@@ -648,6 +655,7 @@ impl ControlPlane {
             }
             Waiter::Replace(replacement) => self.replacement_settled(&replacement),
             Waiter::Leave(id, room) => self.eviction_settled(id, room),
+            Waiter::Scale => self.autoscaler.settled(),
             Waiter::Internal => {}
         }
     }
@@ -691,6 +699,7 @@ impl ControlPlane {
         effects.extend(self.watch_cache.end_all(&lost));
         self.proposals = Proposals::default();
         self.ranking = Ranking::default();
+        self.autoscaler = Autoscaler::default();
         self.init_proposed = false;
         self.ready = false;
     }

@@ -108,6 +108,14 @@ pub enum Request {
     ListProjects,
     /// Sets a project's quota.
     SetQuota(v1::SetQuotaRequest),
+    /// Gets a resource of the declarative API.
+    GetResource(v1::ResourceId),
+    /// Lists the resources of one kind.
+    ListResources(v1::ResourceKind),
+    /// Creates a resource or replaces its spec.
+    PutResource(v1::PutResourceRequest),
+    /// Deletes a resource.
+    DeleteResource(v1::DeleteResourceRequest),
     /// Gets the status of the Raft group.
     ClusterStatus,
     /// Lists the members of the Raft group.
@@ -185,6 +193,10 @@ pub enum Answer {
     Project(v1::Project),
     /// A list of projects.
     Projects(Vec<v1::Project>),
+    /// One resource of the declarative API.
+    Resource(Box<v1::Resource>),
+    /// The resources of one kind.
+    Resources(Vec<v1::Resource>),
     /// The status of the Raft group. The driver fills in the release version.
     Status(v1::ClusterStatus),
     /// The token created by this request, or by the first one with its idempotency key.

@@ -26,6 +26,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     timeouts_are_tracked(state)?;
     drains_are_bounded(state)?;
     projects_are_counted(state)?;
+    pools_are_consistent(state)?;
     nothing_is_oversold(state)
 }
 
@@ -110,6 +111,20 @@ fn projects_are_counted(state: &State) -> Result<(), Violation> {
             "project `{project}` has {used:?}, and {:?} is counted",
             state.sandboxes.used_by(project)
         ))),
+        None => Ok(()),
+    }
+}
+
+fn pools_are_consistent(state: &State) -> Result<(), Violation> {
+    for node in state.nodes.iter().filter_map(|(_, record)| record.node.as_ref()) {
+        if node.pool_labels != state.pools.labels(&node.pool) {
+            return Err(Violation(format!("node `{}` lacks the labels of its pool", node.name)));
+        }
+    }
+    match state.pools.iter().find(|(record, spec)| record.desired_size < spec.min_size) {
+        Some((record, _)) => {
+            Err(Violation(format!("pool `{}` is desired below its minimum size", record.name)))
+        }
         None => Ok(()),
     }
 }

@@ -32,5 +32,6 @@ pub use control_plane::{Config, ControlPlane, Recovered};
 pub use input::{Answer, Caller, Effect, Input, Now, Request, RequestId, Role, SessionId, WatchId};
 pub use metrics::{Metrics, MetricsSnapshot};
 pub use refusal::{Refusal, RefusalKind};
+pub use scheduler::autoscale::ScaledPool;
 pub use scheduler::resources::Resources;
 pub use state::State;

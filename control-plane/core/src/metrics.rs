@@ -6,6 +6,7 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1;
 
 use crate::control_plane::ControlPlane;
+use crate::scheduler::autoscale::ScaledPool;
 use crate::scheduler::gpus::Gpus;
 use crate::scheduler::resources::Resources;
 use crate::state::nodes::{limits_of, reserved_of};
@@ -40,6 +41,8 @@ pub struct Metrics {
     pub gpus_reserved_milli: u64,
     /// The number of sandboxes in each phase.
     pub sandboxes: BTreeMap<String, u64>,
+    /// The autoscaled pools. Only the leader reports them.
+    pub pools: Vec<ScaledPool>,
 }
 
 /// A point-in-time copy from which metrics can be computed on another thread.
@@ -61,6 +64,7 @@ impl ControlPlane {
             committed: status.commit_index,
             applied: status.applied_index,
             members: self.members(),
+            pools: self.scaled_pools(),
             ..Metrics::default()
         };
         let state = self.state();

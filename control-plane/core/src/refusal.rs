@@ -97,6 +97,10 @@ impl Refusal {
         Self::new(RefusalKind::Precondition, message)
     }
 
+    pub(crate) fn in_use(message: impl Into<String>) -> Self {
+        Self::precondition(message).with_reason(Reason::InUse)
+    }
+
     pub(crate) fn no_capacity(message: impl Into<String>) -> Self {
         Self::new(RefusalKind::Exhausted, message)
     }

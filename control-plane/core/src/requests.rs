@@ -12,6 +12,8 @@ mod images;
 mod members;
 pub(crate) mod names;
 pub(crate) mod reads;
+mod resources;
+mod roles;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
@@ -45,6 +47,7 @@ impl ControlPlane {
         request: Request,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
+        let caller = self.with_assigned_role(caller, &request)?;
         authorize(&caller, &request)?;
         if let Some(consistency) = self.read_consistency(&request) {
             return self.queue_follower_read(id, caller, request, consistency);
@@ -69,6 +72,8 @@ impl ControlPlane {
                 self.queue_proposal(id, Some(key), What::SetQuota(command));
                 Ok(())
             }
+            Request::PutResource(put) => self.put_resource(id, &caller, put),
+            Request::DeleteResource(delete) => self.delete_resource(id, &caller, delete),
             Request::SetDesired(set) => self.set_desired(id, &caller, &set),
             Request::ForkSandbox(fork) => self.fork(id, &caller, fork),
             Request::SetExpiry(set) => {
@@ -131,6 +136,8 @@ impl ControlPlane {
             | Request::ExplainPlacement(_)
             | Request::ListOffers(_)
             | Request::ListProjects
+            | Request::GetResource(_)
+            | Request::ListResources(_)
             | Request::ListMembers
             | Request::ListTokens
             | Request::ListAccess

@@ -2,8 +2,10 @@
 //! nodes.
 //!
 //! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain`
-//! and `reschedule` run on the leader and propose the resulting commands.
+//! and `reschedule` run on the leader and propose the resulting commands. `autoscale` does the same
+//! for the sizes that `pool_size` computes.
 
+pub(crate) mod autoscale;
 mod create;
 mod drain;
 pub mod fragmentation;
@@ -11,6 +13,7 @@ pub mod gpus;
 pub(crate) mod image_placement;
 pub(crate) mod liveness;
 pub mod placement;
+mod pool_size;
 pub(crate) mod preempt;
 pub mod ranking;
 mod reschedule;

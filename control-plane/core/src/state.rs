@@ -15,15 +15,18 @@ pub mod images;
 pub mod labels;
 pub mod members;
 pub mod nodes;
+pub mod pools;
 pub mod preemption;
 pub mod projects;
 pub mod quotas;
 pub mod recovery;
 pub mod replacing;
 pub mod resizing;
+pub(crate) mod resources;
 pub mod sandboxes;
 pub mod table;
 pub mod tokens;
+mod users;
 
 use std::collections::BTreeSet;
 
@@ -47,6 +50,8 @@ pub struct State {
     pub sandboxes: sandboxes::Sandboxes,
     /// Nodes.
     pub nodes: nodes::Nodes,
+    /// Node pools that operators have created.
+    pub pools: pools::Pools,
     /// Projects and their users.
     pub projects: projects::Projects,
     /// Join tokens.
@@ -92,6 +97,8 @@ pub enum ApplyResult {
     Judged(Box<v1::Node>),
     /// The updated project.
     Project(v1::Project),
+    /// The created or updated resource.
+    Resource(Box<v1::Resource>),
     /// The added or updated member.
     Member(v1::MemberRecord),
     /// Success without a payload.
@@ -113,6 +120,8 @@ pub struct Changes {
     pub fenced: BTreeSet<NodeId>,
     /// Whether an identity was revoked.
     pub revoked: bool,
+    /// Whether a user may have lost the operator role.
+    pub demoted: bool,
 }
 
 impl State {
@@ -189,6 +198,9 @@ impl State {
             Some(What::CreateGang(gang)) => self.create_gang(gang, changes),
             Some(What::PreemptSandbox(preempt)) => self.preempt_sandbox(preempt, changes),
             Some(What::SetQuota(set)) => self.set_quota(set),
+            Some(What::ChangeResource(change)) => self.change_resource(change, changes),
+            Some(What::ScalePool(scale)) => self.scale_pool(scale),
+            Some(What::RecordRole(record)) => Ok(self.record_role(record)),
             Some(What::AddMember(add)) => self.add_member(add),
             Some(What::SetMember(set)) => self.set_member(set),
             Some(What::InitCluster(id)) => self.init_cluster(id),

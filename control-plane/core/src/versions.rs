@@ -46,6 +46,8 @@ pub(crate) enum Feature {
     OperatorLabels,
     /// Image names that belong to a project.
     ProjectImages,
+    /// The declarative API, pool objects, autoscaling and the roles of users.
+    Resources,
 }
 
 /// One row of the version table.
@@ -59,7 +61,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::ProjectImages;
+    pub(crate) const LATEST: Self = Self::Resources;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -77,6 +79,7 @@ impl Feature {
             Self::Revocation => (11, 10),
             Self::OperatorLabels => (12, 11),
             Self::ProjectImages => (13, 12),
+            Self::Resources => (14, 13),
         };
         Versions { command, snapshot }
     }
@@ -232,6 +235,48 @@ fn of_member(member: &v1::MemberRecord) -> Feature {
 fn of_amounts(amounts: &v1::Amounts) -> Feature {
     let v1::Amounts { sandboxes: _, cpus: _, memory_mib: _, disk_mib: _, gpus_milli: _ } = amounts;
     Feature::Scheduling
+}
+
+fn of_resource_id(id: &v1::ResourceId) -> Feature {
+    use v1::ResourceKind as Kind;
+    let v1::ResourceId { kind: _, name: _, project: _ } = id;
+    match id.kind() {
+        Kind::Unspecified
+        | Kind::Project
+        | Kind::Quota
+        | Kind::User
+        | Kind::Pool
+        | Kind::Node
+        | Kind::Token
+        | Kind::Image
+        | Kind::Sandbox => Feature::Resources,
+    }
+}
+
+fn of_resource_spec(v1::ResourceSpec { kind }: &v1::ResourceSpec) -> Feature {
+    use v1::resource_spec::Kind;
+    Feature::Resources.max(match kind {
+        None
+        | Some(
+            Kind::Project(v1::ProjectSpec { description: _ })
+            | Kind::User(v1::UserSpec { project: _, role: _ })
+            | Kind::Node(v1::NodeSpec { labels: _, cordoned: _ })
+            | Kind::Token(v1::TokenSpec {})
+            | Kind::Image(v1::ImageSpec { digest: _, bytes: _ }),
+        ) => Feature::Base,
+        Some(Kind::Quota(quota)) => of_amounts(quota),
+        Some(Kind::Pool(pool)) => of_pool_spec(pool),
+        Some(Kind::Sandbox(settings)) => {
+            let v1::SandboxSettings { desired: _, cpus: _, memory_mib: _, timeout_s: _ } = settings;
+            of_desired(settings.desired())
+        }
+    })
+}
+
+fn of_pool_spec(pool: &v1::PoolSpec) -> Feature {
+    let v1::PoolSpec { labels: _, min_size: _, max_size: _, idle_timeout_s: _, is_default: _ } =
+        pool;
+    Feature::Resources
 }
 
 fn of_gpu(gpu: &v1::Gpu) -> Feature {

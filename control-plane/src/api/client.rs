@@ -172,6 +172,36 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Project(project) => project)
     }
 
+    async fn get_resource(&self, request: Request<v1::ResourceId>) -> Reply<v1::Resource> {
+        let answer =
+            self.call(&request, CoreRequest::GetResource(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Resource(resource) => *resource)
+    }
+
+    async fn list_resources(
+        &self,
+        request: Request<v1::ListResourcesRequest>,
+    ) -> Reply<v1::ListResourcesResponse> {
+        let answer =
+            self.call(&request, CoreRequest::ListResources(request.get_ref().kind())).await?;
+        expect!(answer, Answer::Resources(resources) => v1::ListResourcesResponse { resources })
+    }
+
+    async fn put_resource(&self, request: Request<v1::PutResourceRequest>) -> Reply<v1::Resource> {
+        let answer =
+            self.call(&request, CoreRequest::PutResource(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Resource(resource) => *resource)
+    }
+
+    async fn delete_resource(
+        &self,
+        request: Request<v1::DeleteResourceRequest>,
+    ) -> Reply<v1::DeleteResourceResponse> {
+        let answer =
+            self.call(&request, CoreRequest::DeleteResource(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::DeleteResourceResponse {})
+    }
+
     async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Reply<v1::Sandbox> {
         let answer =
             self.read(&request, CoreRequest::GetSandbox(request.get_ref().clone())).await?;

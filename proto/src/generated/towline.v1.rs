@@ -350,6 +350,12 @@ pub struct Node {
     /// Labels set by operators, one per key. They override `labels` with the same key.
     #[prost(string, repeated, tag = "19")]
     pub operator_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The labels of the node's pool. They override `labels`, and `operator_labels` override them.
+    #[prost(string, repeated, tag = "20")]
+    pub pool_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Autoscaling has cordoned the empty node, and its machine may be removed at any time.
+    #[prost(bool, tag = "21")]
+    pub released: bool,
 }
 /// A GPU, or a static partition of one (MIG) with its own model name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -734,7 +740,7 @@ pub struct ListAccessResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Access {
-    /// Always `user` for a person; only the certificate shows whether they are an operator.
+    /// Always `user` for a person; `user_role` shows whether they are an operator.
     #[prost(enumeration = "TokenRole", tag = "1")]
     pub role: i32,
     #[prost(string, tag = "2")]
@@ -748,6 +754,9 @@ pub struct Access {
     /// Time of revocation. 0: not revoked.
     #[prost(uint64, tag = "5")]
     pub revoked_ms: u64,
+    /// For a person: `UserStatus.role`.
+    #[prost(enumeration = "TokenRole", tag = "6")]
+    pub user_role: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeAccessRequest {
@@ -837,6 +846,7 @@ pub mod get_sandbox_request {
     pub enum Which {
         #[prost(bytes, tag = "1")]
         Id(::prost::alloc::vec::Vec<u8>),
+        /// `NAME` in the caller's project, or `PROJECT/NAME`.
         #[prost(string, tag = "2")]
         Name(::prost::alloc::string::String),
     }
@@ -1204,6 +1214,207 @@ pub struct SetQuotaRequest {
     #[prost(message, optional, tag = "3")]
     pub quota: ::core::option::Option<Amounts>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResourceId {
+    #[prost(enumeration = "ResourceKind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Images only: the project that owns the name. Empty: a shared name.
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
+}
+/// An object of the declarative API.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Resource {
+    #[prost(message, optional, tag = "1")]
+    pub id: ::core::option::Option<ResourceId>,
+    /// A digest of `spec`, which changes whichever call changes the spec. 0: a pool that was never
+    /// created and exists only because nodes name it.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(message, optional, tag = "3")]
+    pub spec: ::core::option::Option<ResourceSpec>,
+    #[prost(oneof = "resource::Status", tags = "4, 5, 6, 7, 8, 9, 10")]
+    pub status: ::core::option::Option<resource::Status>,
+}
+/// Nested message and enum types in `Resource`.
+pub mod resource {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Status {
+        /// For a project and for its quota.
+        #[prost(message, tag = "4")]
+        Project(super::Project),
+        #[prost(message, tag = "5")]
+        User(super::UserStatus),
+        #[prost(message, tag = "6")]
+        Pool(super::PoolStatus),
+        #[prost(message, tag = "7")]
+        Node(super::Node),
+        #[prost(message, tag = "8")]
+        Token(super::Token),
+        #[prost(message, tag = "9")]
+        Image(super::Image),
+        #[prost(message, tag = "10")]
+        Sandbox(super::Sandbox),
+    }
+}
+/// The part of a resource that callers set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResourceSpec {
+    #[prost(oneof = "resource_spec::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    pub kind: ::core::option::Option<resource_spec::Kind>,
+}
+/// Nested message and enum types in `ResourceSpec`.
+pub mod resource_spec {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "1")]
+        Project(super::ProjectSpec),
+        /// An absent field is unlimited.
+        #[prost(message, tag = "2")]
+        Quota(super::Amounts),
+        #[prost(message, tag = "3")]
+        User(super::UserSpec),
+        #[prost(message, tag = "4")]
+        Pool(super::PoolSpec),
+        #[prost(message, tag = "5")]
+        Node(super::NodeSpec),
+        #[prost(message, tag = "6")]
+        Token(super::TokenSpec),
+        #[prost(message, tag = "7")]
+        Image(super::ImageSpec),
+        #[prost(message, tag = "8")]
+        Sandbox(super::SandboxSettings),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProjectSpec {
+    #[prost(string, tag = "1")]
+    pub description: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserSpec {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// `user` or `operator`, which overrides the role in the user's certificates. Unspecified: each
+    /// certificate has the role of the join token that it was issued for.
+    #[prost(enumeration = "TokenRole", tag = "2")]
+    pub role: i32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserStatus {
+    /// The role in the spec, else the highest role that the user is known to hold. Unspecified: the
+    /// user enrolled under a release that did not record roles, and has not called this leader yet.
+    #[prost(enumeration = "TokenRole", tag = "1")]
+    pub role: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolSpec {
+    /// Labels of all nodes in the pool, each `key=value`.
+    #[prost(string, repeated, tag = "1")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Bounds of the desired size. Without `max_size`, the pool is not autoscaled.
+    #[prost(uint32, tag = "2")]
+    pub min_size: u32,
+    #[prost(uint32, optional, tag = "3")]
+    pub max_size: ::core::option::Option<u32>,
+    /// A node is released after this many seconds without sandboxes. 0: never.
+    #[prost(uint64, tag = "4")]
+    pub idle_timeout_s: u64,
+    /// Sandboxes that request no pool run in this one. At most one pool is the default.
+    #[prost(bool, tag = "5")]
+    pub is_default: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolStatus {
+    /// The number of nodes that are neither released nor declared lost.
+    #[prost(uint32, tag = "1")]
+    pub size: u32,
+    /// The number of those that respond.
+    #[prost(uint32, tag = "2")]
+    pub ready_nodes: u32,
+    /// The number of machines that the pool should have, not counting `removable_nodes`.
+    #[prost(uint32, tag = "3")]
+    pub desired_size: u32,
+    /// The number of sandboxes that wait for capacity.
+    #[prost(uint32, tag = "4")]
+    pub waiting: u32,
+    /// The names of the released nodes. Only their machines may be removed.
+    #[prost(string, repeated, tag = "5")]
+    pub removable_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The reason why the pool cannot grow or shrink, for display. Empty if there is none.
+    #[prost(string, tag = "6")]
+    pub message: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSpec {
+    /// `Node.operator_labels`.
+    #[prost(string, repeated, tag = "1")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether an operator has cordoned or drained the node. Clearing it cancels the drain.
+    #[prost(bool, tag = "2")]
+    pub cordoned: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TokenSpec {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageSpec {
+    /// The manifest digest.
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+    /// Requests only: the image's size, if no name or upload has this digest yet.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+/// The settings of a sandbox that can change after its creation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SandboxSettings {
+    #[prost(enumeration = "Desired", tag = "1")]
+    pub desired: i32,
+    /// The size changes only while the sandbox is stopped, and not together with `desired`.
+    #[prost(uint32, tag = "2")]
+    pub cpus: u32,
+    #[prost(uint64, tag = "3")]
+    pub memory_mib: u64,
+    /// As in `SandboxSpec`.
+    #[prost(uint64, tag = "4")]
+    pub timeout_s: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListResourcesRequest {
+    #[prost(enumeration = "ResourceKind", tag = "1")]
+    pub kind: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListResourcesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub resources: ::prost::alloc::vec::Vec<Resource>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutResourceRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub id: ::core::option::Option<ResourceId>,
+    #[prost(message, optional, tag = "3")]
+    pub spec: ::core::option::Option<ResourceSpec>,
+    /// Precondition on `Resource.version`. 0: the resource must not exist. Absent: none.
+    #[prost(uint64, optional, tag = "4")]
+    pub expect_version: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteResourceRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub id: ::core::option::Option<ResourceId>,
+    /// As in `PutResourceRequest`.
+    #[prost(uint64, optional, tag = "3")]
+    pub expect_version: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteResourceResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetClusterStatusRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1344,6 +1555,57 @@ impl TokenRole {
             "TOKEN_ROLE_NODE" => Some(Self::Node),
             "TOKEN_ROLE_OPERATOR" => Some(Self::Operator),
             "TOKEN_ROLE_MEMBER" => Some(Self::Member),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ResourceKind {
+    Unspecified = 0,
+    Project = 1,
+    /// Named after its project. It exists while the project has a limit.
+    Quota = 2,
+    User = 3,
+    Pool = 4,
+    /// Created when a node agent registers.
+    Node = 5,
+    /// Named by its id, `token_…`. Created by `CreateToken`, and never changed.
+    Token = 6,
+    Image = 7,
+    /// Named by `sbx_…`, `NAME` or `PROJECT/NAME`. Created by `CreateSandbox`.
+    Sandbox = 8,
+}
+impl ResourceKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RESOURCE_KIND_UNSPECIFIED",
+            Self::Project => "RESOURCE_KIND_PROJECT",
+            Self::Quota => "RESOURCE_KIND_QUOTA",
+            Self::User => "RESOURCE_KIND_USER",
+            Self::Pool => "RESOURCE_KIND_POOL",
+            Self::Node => "RESOURCE_KIND_NODE",
+            Self::Token => "RESOURCE_KIND_TOKEN",
+            Self::Image => "RESOURCE_KIND_IMAGE",
+            Self::Sandbox => "RESOURCE_KIND_SANDBOX",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RESOURCE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "RESOURCE_KIND_PROJECT" => Some(Self::Project),
+            "RESOURCE_KIND_QUOTA" => Some(Self::Quota),
+            "RESOURCE_KIND_USER" => Some(Self::User),
+            "RESOURCE_KIND_POOL" => Some(Self::Pool),
+            "RESOURCE_KIND_NODE" => Some(Self::Node),
+            "RESOURCE_KIND_TOKEN" => Some(Self::Token),
+            "RESOURCE_KIND_IMAGE" => Some(Self::Image),
+            "RESOURCE_KIND_SANDBOX" => Some(Self::Sandbox),
             _ => None,
         }
     }
@@ -4147,6 +4409,10 @@ pub struct StateSnapshot {
     pub revoked: ::prost::alloc::vec::Vec<Revocation>,
     #[prost(message, repeated, tag = "15")]
     pub image_uploads: ::prost::alloc::vec::Vec<ImageUpload>,
+    #[prost(message, repeated, tag = "20")]
+    pub pools: ::prost::alloc::vec::Vec<PoolRecord>,
+    #[prost(message, repeated, tag = "21")]
+    pub roles: ::prost::alloc::vec::Vec<RoleRecord>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SandboxRecord {
@@ -4199,6 +4465,29 @@ pub struct ProjectRecord {
     pub created_ms: u64,
     #[prost(message, optional, tag = "3")]
     pub quota: ::core::option::Option<Amounts>,
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolRecord {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<PoolSpec>,
+    /// 0 unless the pool is autoscaled.
+    #[prost(uint32, tag = "3")]
+    pub desired_size: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoleRecord {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The highest role that the user has enrolled with since their last revocation.
+    #[prost(enumeration = "TokenRole", tag = "2")]
+    pub enrolled: i32,
+    /// `UserSpec.role`.
+    #[prost(enumeration = "TokenRole", tag = "3")]
+    pub assigned: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembershipRecord {
@@ -4241,7 +4530,7 @@ pub struct DedupRecord {
 /// The result of a command, stored to answer a repeated request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Outcome {
-    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20")]
     pub what: ::core::option::Option<outcome::What>,
 }
 /// Nested message and enum types in `Outcome`.
@@ -4265,6 +4554,8 @@ pub mod outcome {
         Node(super::Node),
         #[prost(message, tag = "8")]
         Project(super::Project),
+        #[prost(message, tag = "20")]
+        Resource(super::Resource),
     }
 }
 /// One log entry: a batch of commands, each applied or rejected independently.
@@ -4286,7 +4577,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -4372,7 +4663,50 @@ pub mod command {
         DeleteProjectImage(super::DeleteProjectImageCommand),
         #[prost(message, tag = "33")]
         RecordImageUpload(super::ImageUpload),
+        /// From version 14 on.
+        #[prost(message, tag = "34")]
+        ChangeResource(super::ChangeResourceCommand),
+        #[prost(message, tag = "35")]
+        ScalePool(super::ScalePoolCommand),
+        #[prost(message, tag = "36")]
+        RecordRole(super::RecordRoleCommand),
     }
+}
+/// As in `PutResourceRequest` or, without a spec, `DeleteResourceRequest`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeResourceCommand {
+    #[prost(message, optional, tag = "1")]
+    pub id: ::core::option::Option<ResourceId>,
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<ResourceSpec>,
+    #[prost(uint64, optional, tag = "3")]
+    pub expect_version: ::core::option::Option<u64>,
+    #[prost(string, tag = "4")]
+    pub caller: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub by_operator: bool,
+}
+/// An autoscaling decision.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScalePoolCommand {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The version of the spec that the decision is based on.
+    #[prost(uint64, tag = "2")]
+    pub expect_version: u64,
+    #[prost(uint32, tag = "3")]
+    pub desired_size: u32,
+    /// The ids of the nodes to release. The command is rejected unless all are empty.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub release: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// Records the role that a user has enrolled with.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordRoleCommand {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(enumeration = "TokenRole", tag = "2")]
+    pub role: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutProjectImageCommand {

@@ -146,6 +146,8 @@ pub struct AccessView {
     pub schema: &'static str,
     /// `person`, `node` or `member`.
     pub kind: &'static str,
+    /// `user`, `operator`, `node`, `member`, or `unknown` for a person whose role is not recorded.
+    pub role: &'static str,
     /// The name.
     pub name: String,
     /// A user's project; otherwise empty.
@@ -161,6 +163,10 @@ impl From<&v1::Access> for AccessView {
         Self {
             schema: "towline.access/1",
             kind: access_kind(access.role()),
+            role: match access.role() {
+                TokenRole::User => token_role(access.user_role()),
+                other => token_role(other),
+            },
             name: access.name.clone(),
             project: access.project.clone(),
             since_ms: non_zero(access.since_ms),
@@ -181,6 +187,10 @@ pub struct ProjectView {
     pub used: AmountsView,
     /// The limits; null means unlimited.
     pub quota: AmountsView,
+    /// The description. Null where only the quota is listed.
+    pub description: Option<String>,
+    /// The names of the users that the caller may see. Null where only the quota is listed.
+    pub users: Option<Vec<String>>,
 }
 
 impl From<&v1::Project> for ProjectView {
@@ -190,6 +200,8 @@ impl From<&v1::Project> for ProjectView {
             name: project.name.clone(),
             used: project.used.unwrap_or_default().into(),
             quota: project.quota.unwrap_or_default().into(),
+            description: None,
+            users: None,
         }
     }
 }

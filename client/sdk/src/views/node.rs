@@ -7,7 +7,8 @@ use serde::Serialize;
 use towline_proto::ids::NodeId;
 use towline_proto::{labels, v1};
 
-use super::{enum_name, non_zero};
+use super::{enum_name, non_empty, non_zero};
+use crate::admin::Object;
 use crate::ids::id_text;
 
 /// A machine that runs sandboxes.
@@ -26,9 +27,11 @@ pub struct NodeView {
     pub cordoned: bool,
     /// Whether an operator declared the node permanently lost.
     pub declared_lost: bool,
+    /// Whether autoscaling has released the node, so that its machine may be removed.
+    pub released: bool,
     /// The pool; empty for none.
     pub pool: String,
-    /// The effective labels. Operator labels override the node's own.
+    /// The effective labels. Operator labels override the pool's, and both the node's own.
     pub labels: Vec<String>,
     /// Labels set by operators.
     pub operator_labels: Vec<String>,
@@ -63,6 +66,7 @@ impl From<&v1::Node> for NodeView {
             state: node_state(node),
             cordoned: node.cordoned,
             declared_lost: node.declared_lost,
+            released: node.released,
             pool: node.pool.clone(),
             labels: labels::of(node).map(str::to_owned).collect(),
             operator_labels: node.operator_labels.clone(),
@@ -178,7 +182,7 @@ impl From<&v1::Gpu> for GpuView {
     }
 }
 
-/// The totals of a pool's nodes.
+/// A pool's settings and the totals of its nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct PoolView {
@@ -194,21 +198,75 @@ pub struct PoolView {
     pub capacity: CapacityView,
     /// Resources reserved by sandboxes.
     pub reserved: CapacityView,
+    /// The labels that the pool gives its nodes.
+    pub labels: Vec<String>,
+    /// Whether sandboxes that request no pool run in this one.
+    pub is_default: bool,
+    /// The state of autoscaling; null if the pool is not autoscaled.
+    pub autoscaling: Option<AutoscalingView>,
+}
+
+/// The bounds and the desired size of an autoscaled pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct AutoscalingView {
+    /// The lower bound of the desired size.
+    pub min_size: u32,
+    /// The upper bound of the desired size.
+    pub max_size: u32,
+    /// Seconds after which an empty node is released; null for never.
+    pub idle_timeout_s: Option<u64>,
+    /// The number of machines that the pool should have, without the removable ones.
+    pub desired_size: u32,
+    /// Number of sandboxes that wait for room.
+    pub waiting: u32,
+    /// The nodes whose machines may be removed.
+    pub removable_nodes: Vec<String>,
+    /// The reason why the pool cannot grow or shrink.
+    pub message: Option<String>,
 }
 
 impl PoolView {
+    fn empty(name: &str) -> Self {
+        Self {
+            schema: "towline.pool/1",
+            name: name.to_owned(),
+            nodes: 0,
+            open_nodes: 0,
+            capacity: v1::Capacity::default().into(),
+            reserved: v1::Capacity::default().into(),
+            labels: Vec::new(),
+            is_default: false,
+            autoscaling: None,
+        }
+    }
+
+    /// Groups nodes by pool, and adds each pool's settings. The result is sorted by name.
+    pub fn combine(nodes: &[v1::Node], objects: &[Object<v1::PoolSpec>]) -> Vec<Self> {
+        let mut pools: BTreeMap<String, Self> =
+            Self::aggregate(nodes).into_iter().map(|pool| (pool.name.clone(), pool)).collect();
+        for Object { name, spec, status, .. } in objects {
+            let pool = pools.entry(name.clone()).or_insert_with(|| Self::empty(name));
+            pool.labels.clone_from(&spec.labels);
+            pool.is_default = spec.is_default;
+            pool.autoscaling = spec.max_size.map(|max_size| AutoscalingView {
+                min_size: spec.min_size,
+                max_size,
+                idle_timeout_s: non_zero(spec.idle_timeout_s),
+                desired_size: status.desired_size,
+                waiting: status.waiting,
+                removable_nodes: status.removable_nodes.clone(),
+                message: non_empty(&status.message),
+            });
+        }
+        pools.into_values().collect()
+    }
+
     /// Groups nodes by pool. The result is sorted by name.
     pub fn aggregate(nodes: &[v1::Node]) -> Vec<Self> {
         let mut pools = BTreeMap::new();
         for node in nodes {
-            let pool = pools.entry(&node.pool).or_insert_with(|| Self {
-                schema: "towline.pool/1",
-                name: node.pool.clone(),
-                nodes: 0,
-                open_nodes: 0,
-                capacity: v1::Capacity::default().into(),
-                reserved: v1::Capacity::default().into(),
-            });
+            let pool = pools.entry(&node.pool).or_insert_with(|| Self::empty(&node.pool));
             pool.nodes += 1;
             pool.open_nodes += usize::from(node.state() == v1::NodeState::Ready && !node.cordoned);
             pool.capacity.accumulate(node.capacity.unwrap_or_default());

@@ -106,6 +106,14 @@ impl ControlPlane {
             let why = "sandboxes of this node were rescheduled: it must register again";
             effects.extend(self.sessions.end_of(*node, why));
         }
+        if changes.revoked {
+            self.seen_roles.retain(|user, _| self.state.has_user(user));
+        }
+        if changes.demoted {
+            let why = Refusal::unavailable("a user's role has changed: watch again");
+            effects.extend(self.watches.end_all(&why));
+            effects.extend(self.watch_cache.end_all(&why));
+        }
         effects.extend(self.sessions.notify(&self.state, &changes));
         effects.extend(self.watches.notify(&self.state, &changes));
         effects.extend(self.watch_cache.notify(&self.state, &changes));
@@ -153,6 +161,7 @@ impl ControlPlane {
             Waiter::Open(session) => self.opened(session, result, effects),
             Waiter::Replace(replacement) => self.replacement_settled(&replacement),
             Waiter::Leave(id, room) => self.eviction_settled(id, room),
+            Waiter::Scale => self.autoscaler.settled(),
             Waiter::Internal => {}
         }
     }
@@ -191,6 +200,7 @@ impl ControlPlane {
                 effects.push(Effect::Answer(id, answer));
             }
             Read::Watch(id, caller, which) => {
+                let caller = self.state.with_assigned_role(caller);
                 match crate::requests::reads::find(&self.state, &caller, &which) {
                     Ok((sandbox, record)) => {
                         let view = self.state.view(record);
@@ -201,6 +211,7 @@ impl ControlPlane {
                 }
             }
             Read::WatchAll(id, caller, after) => {
+                let caller = self.state.with_assigned_role(caller);
                 let events = self.watch_cache.add(id, caller, after, &self.state);
                 effects.push(Effect::WatchEvents(id, events));
             }
@@ -269,6 +280,8 @@ fn affects_image_placement(command: &v1::Command) -> bool {
                 | What::RemoveNode(_)
                 | What::DrainNodes(_)
                 | What::CordonNode(_)
+                | What::ChangeResource(_)
+                | What::ScalePool(_)
         )
     )
 }
@@ -281,6 +294,7 @@ fn to_answer(done: ApplyResult) -> Answer {
         ApplyResult::Token(id) => Answer::Token(id),
         ApplyResult::Member(member) => Answer::Member(member),
         ApplyResult::Judged(node) => Answer::Node(node),
+        ApplyResult::Resource(resource) => Answer::Resource(resource),
         ApplyResult::Project(project) => Answer::Project(project),
         ApplyResult::Admitted { role, project } => Answer::Admitted { role, project },
         ApplyResult::Node { .. } | ApplyResult::Nothing => Answer::Done,

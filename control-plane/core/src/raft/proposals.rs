@@ -28,6 +28,8 @@ pub(crate) enum Waiter {
     Replace(Replacement),
     /// The leader's eviction of a sandbox, with the reservation on its target node.
     Leave(SandboxId, Option<(NodeId, Resources)>),
+    /// The leader's autoscaling decision.
+    Scale,
     /// An internal command whose result is discarded.
     Internal,
 }

@@ -78,6 +78,8 @@ impl Frozen {
             forgotten: state.forgotten.clone(),
             revoked: state.revoked.iter().cloned().collect(),
             image_uploads: state.images.uploads().cloned().collect(),
+            pools: state.pools.by_name.values().cloned().collect(),
+            roles: state.projects.roles.values().cloned().collect(),
             ..StateSnapshot::default()
         };
         let dedup = match is_planted(Planted::SnapshotPartial) {
@@ -167,6 +169,10 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     state.projects.by_name = projects.collect();
     let users = snapshot.users.into_iter().map(|member| (member.user, member.project));
     state.projects.users = users.collect();
+    state.projects.roles =
+        snapshot.roles.into_iter().map(|role| (role.user.clone(), role)).collect();
+    state.pools.by_name =
+        snapshot.pools.into_iter().map(|pool| (pool.name.clone(), pool)).collect();
     snapshot.images.into_iter().for_each(|image| state.images.insert(image));
     snapshot.image_uploads.into_iter().for_each(|upload| state.images.insert_upload(upload));
     state.members.by_id = snapshot.members.into_iter().map(|member| (member.id, member)).collect();

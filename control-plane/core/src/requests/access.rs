@@ -8,6 +8,7 @@ use crate::input::{Caller, Effect, RequestId, Role};
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::requests::writes::idempotency_for;
+use crate::state::tokens;
 
 impl ControlPlane {
     /// Enrolls an identity with a join token.
@@ -35,6 +36,7 @@ impl ControlPlane {
         }
         self.queue_proposal(id, None, What::UseToken(used.clone()));
         self.preserve_project(&used);
+        self.record_role(&used);
         self.pending.extend(noted.map(|noted| (Waiter::Internal, noted)));
         Ok(())
     }
@@ -103,21 +105,17 @@ impl ControlPlane {
             name: member.name,
             ..Access::default()
         });
-        self.state.access().into_iter().chain(members).collect()
+        let with_role = |access: Access| match access.role() {
+            TokenRole::User => Access { user_role: self.known_role(&access.name).into(), ..access },
+            _ => access,
+        };
+        self.state.access().into_iter().map(with_role).chain(members).collect()
     }
 
     /// Lists the join tokens that are still valid.
     pub(crate) fn tokens(&self) -> Vec<v1::Token> {
         let now_ms = self.time_ms();
         let good = self.state.tokens.by_id.values().filter(|token| token.expires_ms > now_ms);
-        let tokens = good.map(|token| v1::Token {
-            id: token.id.clone(),
-            role: token.role,
-            project: token.project.clone(),
-            expires_ms: token.expires_ms,
-            uses_left: token.uses_left,
-            name: token.name.clone(),
-        });
-        tokens.collect()
+        good.map(tokens::view).collect()
     }
 }

@@ -276,7 +276,8 @@ fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn excerpt(text: &str) -> String {
+/// Shortens and escapes a caller's text for a message.
+pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(80).flat_map(char::escape_debug).collect()
 }
 

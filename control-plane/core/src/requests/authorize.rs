@@ -4,6 +4,7 @@
 //! a particular sandbox or image is checked where the request is served or applied.
 
 use towline_proto::remedy::Remedy;
+use towline_proto::v1::{self, ResourceKind};
 
 use crate::input::{Caller, Request, Role};
 use crate::refusal::Refusal;
@@ -53,6 +54,16 @@ fn allowed(request: &Request) -> Allowed {
         Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
         Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
         Request::AddMember { .. } => Allowed::Members,
+
+        Request::GetResource(id) => may_read(id.kind()),
+        Request::ListResources(kind) => may_read(*kind),
+        Request::PutResource(v1::PutResourceRequest { id, .. })
+        | Request::DeleteResource(v1::DeleteResourceRequest { id, .. }) => {
+            match id.as_ref().map(v1::ResourceId::kind) {
+                Some(ResourceKind::Image | ResourceKind::Sandbox) => Allowed::People,
+                _ => Allowed::Operators,
+            }
+        }
         Request::CreateSandbox(_)
         | Request::CreateGang(_)
         | Request::SetDesired(_)
@@ -85,5 +96,19 @@ fn allowed(request: &Request) -> Allowed {
         | Request::SetQuota(_)
         | Request::RemoveNode(_)
         | Request::DeclareNodeLost(_) => Allowed::Operators,
+    }
+}
+
+fn may_read(kind: ResourceKind) -> Allowed {
+    match kind {
+        ResourceKind::Project
+        | ResourceKind::Quota
+        | ResourceKind::User
+        | ResourceKind::Pool
+        | ResourceKind::Node
+        | ResourceKind::Image
+        | ResourceKind::Sandbox
+        | ResourceKind::Unspecified => Allowed::People,
+        ResourceKind::Token => Allowed::Operators,
     }
 }

@@ -130,12 +130,12 @@ impl ControlPlane {
     }
 }
 
-fn is_person(role: TokenRole) -> bool {
+pub(super) fn is_person(role: TokenRole) -> bool {
     matches!(role, TokenRole::User | TokenRole::Operator)
 }
 
 /// Returns whether the name is that of a caller that never enrolls: the member itself, or `uid-N`
 /// on its admin socket.
-fn is_local(name: &str) -> bool {
+pub(super) fn is_local(name: &str) -> bool {
     name.is_empty() || name.strip_prefix("uid-").is_some_and(|uid| uid.parse::<u32>().is_ok())
 }

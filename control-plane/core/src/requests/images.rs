@@ -125,7 +125,7 @@ impl ControlPlane {
     }
 }
 
-fn check_digest(digest: &str) -> Result<(), Refusal> {
+pub(super) fn check_digest(digest: &str) -> Result<(), Refusal> {
     let hex = digest.strip_prefix("sha256:").unwrap_or("");
     if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
         return Err(Refusal::invalid(

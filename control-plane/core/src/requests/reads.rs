@@ -8,7 +8,7 @@ use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
-use super::admission::check_spec;
+use super::admission::{check_spec, excerpt};
 use crate::control_plane::ControlPlane;
 use crate::input::Request;
 use crate::input::{Answer, Caller, Role};
@@ -28,7 +28,11 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 impl ControlPlane {
     /// Serves a read from the applied state.
     pub(crate) fn answer(&mut self, caller: &Caller, request: &Request) -> Result<Answer, Refusal> {
+        // A follower may have applied a change of role since it admitted the request.
+        let caller = &self.state.with_assigned_role(caller.clone());
         match request {
+            Request::GetResource(id) => self.get_resource(caller, id),
+            Request::ListResources(kind) => self.list_resources(caller, *kind),
             Request::GetSandbox(which) => {
                 let (_, record) = find(&self.state, caller, which)?;
                 Ok(Answer::Sandbox(Box::new(self.state.view(record))))
@@ -50,6 +54,7 @@ impl ControlPlane {
             }
             Request::ExplainPlacement(request) => {
                 let mut spec = request.spec.clone().unwrap_or_default();
+                self.state.pools.fill_default(&mut spec);
                 let mut want = check_spec(&mut spec)?;
                 let project = self.state.projects.of_user(&caller.name);
                 let digest = self.state.images.resolve(project, spec.image.as_ref());
@@ -68,6 +73,8 @@ impl ControlPlane {
             Request::CreateSandbox(_)
             | Request::CreateGang(_)
             | Request::SetQuota(_)
+            | Request::PutResource(_)
+            | Request::DeleteResource(_)
             | Request::SetDesired(_)
             | Request::ForkSandbox(_)
             | Request::SetExpiry(_)
@@ -117,14 +124,14 @@ pub(crate) fn find<'a>(
             let record = state.sandboxes.get(id).filter(|record| can_see(caller, record));
             Ok((id, record.ok_or_else(|| no_sandbox(id))?))
         }
-        Some(Which::Name(name)) => state
-            .sandboxes
-            .by_name(state.projects.of_user(&caller.name), name)
-            .filter(|(_, record)| can_see(caller, record))
-            .ok_or_else(|| {
-                let name: String = name.chars().take(80).collect();
-                Refusal::not_found(format!("no sandbox named `{}`", name.escape_debug()))
-            }),
+        Some(Which::Name(path)) => {
+            let own = || (state.projects.of_user(&caller.name), path.as_str());
+            let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
+            let found = state.sandboxes.by_name(project, name);
+            found
+                .filter(|(_, record)| can_see(caller, record))
+                .ok_or_else(|| Refusal::not_found(format!("no sandbox named `{}`", excerpt(path))))
+        }
         None => Err(Refusal::invalid("no sandbox specified: give an id or a name")),
     }
 }

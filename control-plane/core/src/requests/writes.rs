@@ -152,6 +152,13 @@ impl ControlPlane {
         if request.uses_max == 0 || request.uses_max > TOKEN_USES_MAX {
             return Err(Refusal::invalid(format!("a token has 1 to {TOKEN_USES_MAX} uses")));
         }
+        let assigned = self.state.projects.role_of(&request.name).assigned();
+        if request.role() == TokenRole::Operator && assigned == TokenRole::User {
+            return Err(Refusal::precondition(format!(
+                "`{}` is assigned the role `user`, which no token overrides: change the role instead",
+                request.name
+            )));
+        }
         let project = self.project_for_token(request);
         check_name("a project", project)?;
         let record = v1::TokenRecord {
@@ -170,7 +177,7 @@ impl ControlPlane {
 
 /// Returns the owner that a sandbox must have for the caller to modify it. Empty for an operator,
 /// who can modify any.
-pub(super) fn required_owner(caller: &Caller) -> String {
+pub(crate) fn required_owner(caller: &Caller) -> String {
     match caller.role {
         Role::Operator => String::new(),
         _ => caller.name.clone(),

@@ -33,6 +33,10 @@ impl ControlPlane {
             effects.push(Effect::Answer(before, Err(Refusal::unknown())));
             return Ok(());
         }
+        self.create_in_pools(creation, Self::create_or_preempt)
+    }
+
+    fn create_or_preempt(&mut self, creation: Creation) -> Result<(), Refusal> {
         let spare = self.state.sandboxes.has_preemptible().then(|| creation.clone());
         match (self.create(creation), spare) {
             (Err(refusal), Some(creation)) => self.preempt_for(creation, refusal),
@@ -51,7 +55,9 @@ impl ControlPlane {
         if specs.is_empty() || specs.len() > GANG_MAX {
             return Err(Refusal::invalid(format!("a gang has 1 to {GANG_MAX} sandboxes")));
         }
-        self.create(Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] })
+        let creation =
+            Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] };
+        self.create_in_pools(creation, Self::create)
     }
 
     /// Places the sandboxes and queues their creation. Called again after a lost race.
@@ -113,6 +119,7 @@ impl ControlPlane {
             node_id = placed.node.to_vec();
             let room = (placed.node, placed.takes);
             self.proposals.reserve(room);
+            self.autoscaler.note_placement(placed.node);
             creation.placed.push(room);
         }
         let id = SandboxId::from_bytes(self.new_id());

@@ -25,7 +25,11 @@ const GRACE_MS: u64 = 10 * 60 * 1000;
 pub(crate) fn holders(state: &State) -> BTreeMap<NodeId, BTreeSet<String>> {
     let is_eligible = |record: &NodeRecord| {
         let gone = is_silent(record) && state.now_ms > record.since_ms + GRACE_MS;
-        record.node.as_ref().is_some_and(|node| !node.embedded && !node.declared_lost) && !gone
+        record
+            .node
+            .as_ref()
+            .is_some_and(|node| !node.embedded && !node.declared_lost && !node.released)
+            && !gone
     };
     let all: Vec<_> = state.nodes.iter().filter(|(_, record)| is_eligible(record)).collect();
     // Exclude drained nodes if enough others remain.

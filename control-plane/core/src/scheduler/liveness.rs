@@ -12,7 +12,7 @@ use towline_proto::v1::{NodeRecord, NodeState, SetNodeStateCommand};
 
 use crate::planted::{Planted, is_planted};
 use crate::state::State;
-use crate::state::nodes::{is_declared_lost, is_silent};
+use crate::state::nodes::{is_declared_lost, is_released, is_silent};
 
 /// Duration of the lease that each heartbeat response grants.
 pub(crate) const LEASE_MS: u64 = NODE_LEASE.as_secs() * 1000;
@@ -130,8 +130,8 @@ impl Liveness {
         let fenced = state.nodes.iter().filter(|(_, record)| is_fenced(record));
         let (mut count, mut missing, mut silent) = (0, 0, Vec::new());
         for (id, record) in fenced {
-            // A node that was declared lost is no evidence of a partition.
-            let counts = usize::from(!is_declared_lost(record));
+            // A node that was declared lost or released is no evidence of a partition.
+            let counts = usize::from(!is_declared_lost(record) && !is_released(record));
             count += counts;
             if is_silent(record) {
                 missing += counts;

@@ -146,6 +146,16 @@ pub(crate) fn try_node_after_freeing(
     Some((rank, Placement { node: id, shape, takes }))
 }
 
+/// Returns the resources that the request would take on a node with these reservations, if it fits.
+pub(super) fn takes_on(
+    view: View<'_>,
+    node: &v1::Node,
+    reserved: Resources,
+    want: &Requirements,
+) -> Option<Resources> {
+    consider(view, node, reserved, want).ok().map(|(.., takes)| takes)
+}
+
 /// Counts how many such sandboxes fit in each pool, ignoring the requested pool.
 pub fn offers(view: View<'_>, want: &Requirements) -> Vec<v1::Offer> {
     let mut pools: BTreeMap<&str, v1::Offer> = BTreeMap::new();
@@ -219,7 +229,7 @@ fn consider(
         NodeState::Suspect => return Err(Rejection::Silent),
         NodeState::Ready | NodeState::Unspecified => {}
     }
-    if node.cordoned {
+    if node.cordoned || node.released {
         return Err(Rejection::Cordoned);
     }
     if want.local_image && !node.embedded {
@@ -466,6 +476,11 @@ fn verdict(
             let reason = format!("has {cpus} CPUs; {} requested", want.shape.cpus);
             ((2, u64::from(want.shape.cpus - cpus)), reason, format!("request at most {cpus}"))
         }
+        Rejection::Cordoned if node.released => (
+            (3, 0),
+            "was released by autoscaling".to_owned(),
+            "`--wait 10m` waits for a new node".to_owned(),
+        ),
         Rejection::Cordoned => {
             let is = if node.drain.is_some() { "is drained" } else { "is cordoned" };
             ((3, 0), is.to_owned(), format!("`tow node uncordon {name}`"))

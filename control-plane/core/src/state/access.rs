@@ -90,6 +90,9 @@ impl State {
         self.tokens
             .by_id
             .retain(|_, token| token.name != name || canonical_role(token.role()) != role);
+        if role == TokenRole::User {
+            self.projects.roles.remove(&name);
+        }
         self.revoked.insert(Revocation { role: role.into(), name, revoked_ms, admitted_ms: 0 });
         self.revision += 1;
         changes.revoked = true;

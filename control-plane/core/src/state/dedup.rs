@@ -100,6 +100,7 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
         ApplyResult::Member(member) => outcome::What::Member(member.clone()),
         ApplyResult::Project(project) => outcome::What::Project(project.clone()),
         ApplyResult::Judged(node) => outcome::What::Node((**node).clone()),
+        ApplyResult::Resource(resource) => outcome::What::Resource((**resource).clone()),
         ApplyResult::Nothing => outcome::What::Done(true),
         ApplyResult::Admitted { .. } | ApplyResult::Node { .. } => return None,
     };
@@ -117,6 +118,7 @@ fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
         Some(outcome::What::Member(member)) => ApplyResult::Member(member),
         Some(outcome::What::Project(project)) => ApplyResult::Project(project),
         Some(outcome::What::Node(node)) => ApplyResult::Judged(Box::new(node)),
+        Some(outcome::What::Resource(resource)) => ApplyResult::Resource(Box::new(resource)),
         Some(outcome::What::Done(_)) | None => ApplyResult::Nothing,
     }
 }

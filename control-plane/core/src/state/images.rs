@@ -57,7 +57,7 @@ impl Images {
         self.names.get(&key(project, name))
     }
 
-    fn owned_by<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Image> {
+    pub(super) fn owned_by<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Image> {
         let from_first = self.names.range(key(project, "")..).map(|(_, image)| image);
         from_first.take_while(move |image| image.project == project)
     }
@@ -104,6 +104,16 @@ impl Images {
     /// Returns the MiB that a project's images count against its disk quota.
     pub(super) fn disk_mib(&self, project: &str) -> u64 {
         disk_mib(self.owned_by(project))
+    }
+
+    /// Returns the size of the image with this digest, if any name or upload has it.
+    pub(super) fn size_of(&self, digest: &str) -> Option<u64> {
+        let named = self.iter().find(|image| image.digest == digest).map(|image| image.bytes);
+        named.or_else(|| Some(self.uploads().find(|upload| upload.digest == digest)?.bytes))
+    }
+
+    pub(super) fn remove_uploads(&mut self, project: &str) {
+        self.uploads.retain(|_, upload| upload.project != project);
     }
 
     pub(super) fn expire_uploads(&mut self, now_ms: u64) {

@@ -92,7 +92,8 @@ impl Nodes {
         want: Resources,
         gpus: Option<&v1::GpuRequest>,
     ) -> Result<Vec<v1::GpuPart>, Option<Shortage>> {
-        let ready = self.by_id.get(&id).is_some_and(is_ready);
+        // The node may have been released after the leader chose it.
+        let ready = self.by_id.get(&id).is_some_and(|it| is_ready(it) && !is_released(it));
         if ready { self.reserve(id, want, gpus) } else { Err(None) }
     }
 
@@ -195,6 +196,8 @@ impl State {
             gpus: gpus::renumber(&known.gpus, &reported.gpus),
             labels: reported.labels.clone(),
             operator_labels: known.operator_labels,
+            pool_labels: self.pools.labels(&reported.pool),
+            released: known.released,
         };
         let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
         let mut record =
@@ -215,7 +218,7 @@ impl State {
         let node = node.ok_or_else(|| no_node(&cordon.name))?;
         node.cordoned = cordon.cordoned;
         if !node.cordoned {
-            node.drain = None;
+            (node.drain, node.released) = (None, false);
         }
         let node = node.clone();
         self.revision += 1;
@@ -285,6 +288,11 @@ pub(crate) fn is_ready(record: &NodeRecord) -> bool {
 /// Returns whether the node has missed heartbeats for longer than its lease.
 pub(crate) fn is_silent(record: &NodeRecord) -> bool {
     record.node.as_ref().is_some_and(|node| node.state() == NodeState::Suspect)
+}
+
+/// Returns whether autoscaling has released the node.
+pub(crate) fn is_released(record: &NodeRecord) -> bool {
+    record.node.as_ref().is_some_and(|node| node.released)
 }
 
 /// Returns whether an operator has declared the node lost.

@@ -2,7 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use towline_proto::v1::ProjectRecord;
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::{self, ProjectRecord, RoleRecord};
+
+use super::State;
+use super::resources::{check_room, count};
+use crate::refusal::Refusal;
+use crate::requests::admission::excerpt;
+
+/// Maximum number of projects up to which another can be created.
+const PROJECTS_MAX: usize = 10_000;
 
 /// The project of users who were not assigned to another.
 pub const DEFAULT_PROJECT: &str = "default";
@@ -12,12 +21,28 @@ pub const DEFAULT_PROJECT: &str = "default";
 pub struct Projects {
     pub(crate) by_name: BTreeMap<String, ProjectRecord>,
     pub(crate) users: BTreeMap<String, String>,
+    /// The roles of users, where they are known.
+    pub(crate) roles: BTreeMap<String, RoleRecord>,
 }
 
 impl Projects {
     /// Returns a user's project.
     pub fn of_user(&self, user: &str) -> &str {
         self.users.get(user).map_or(DEFAULT_PROJECT, String::as_str)
+    }
+
+    /// Returns a user's roles, which are unspecified if they are unknown.
+    pub(crate) fn role_of(&self, user: &str) -> RoleRecord {
+        self.roles.get(user).cloned().unwrap_or_default()
+    }
+
+    /// Refuses a project that does not exist.
+    pub(super) fn check_exists(&self, name: &str) -> Result<(), Refusal> {
+        if self.by_name.contains_key(name) {
+            return Ok(());
+        }
+        let message = format!("no project `{}`: create it first", excerpt(name));
+        Err(Refusal::not_found(message).with_remedy(Remedy::ListProjects))
     }
 
     /// Returns whether a user of this name has enrolled.
@@ -30,10 +55,74 @@ impl Projects {
             name: name.to_owned(),
             created_ms: now_ms,
             quota: None,
+            description: String::new(),
         });
     }
 
     pub(super) fn admit(&mut self, user: &str, project: &str) {
         self.users.insert(user.to_owned(), project.to_owned());
+    }
+}
+
+impl State {
+    pub(super) fn put_project(
+        &mut self,
+        name: &str,
+        spec: &v1::ProjectSpec,
+    ) -> Result<(), Refusal> {
+        if !self.projects.by_name.contains_key(name) {
+            check_room(self.projects.by_name.len(), PROJECTS_MAX, "projects")?;
+        }
+        self.projects.ensure(name, self.now_ms);
+        if let Some(record) = self.projects.by_name.get_mut(name) {
+            record.description.clone_from(&spec.description);
+        }
+        Ok(())
+    }
+
+    /// Replaces all limits of a project.
+    pub(super) fn put_quota(
+        &mut self,
+        name: &str,
+        quota: Option<v1::Amounts>,
+    ) -> Result<(), Refusal> {
+        self.projects.check_exists(name)?;
+        if let Some(record) = self.projects.by_name.get_mut(name) {
+            record.quota = quota;
+        }
+        Ok(())
+    }
+
+    /// Deletes an empty project with its quota.
+    pub(super) fn delete_project(&mut self, name: &str) -> Result<(), Refusal> {
+        if name == DEFAULT_PROJECT {
+            return Err(Refusal::precondition(
+                "project `default` cannot be deleted: users who join without a project belong to it",
+            ));
+        }
+        let users = self.projects.users.iter();
+        let users = users.filter(|(user, project)| *project == name && self.has_user(user));
+        let tokens = self.tokens.by_id.values().filter(|token| token.project == name);
+        let sandboxes = self.sandboxes.used_by(name).sandboxes();
+        let contents = [
+            (usize::try_from(sandboxes).unwrap_or(usize::MAX), "sandbox", "sandboxes"),
+            (users.count(), "user", "users"),
+            (self.images.owned_by(name).count(), "image name", "image names"),
+            (tokens.count(), "join token", "join tokens"),
+        ];
+        let contents = contents.into_iter().filter(|(number, ..)| *number > 0);
+        let contents: Vec<String> =
+            contents.map(|(number, one, many)| count(number, one, many)).collect();
+        if !contents.is_empty() {
+            let message =
+                format!("project `{name}` still has {}: empty it first", contents.join(", "));
+            let remedy = (sandboxes > 0).then_some(Remedy::RemoveSandboxes);
+            return Err(Refusal::in_use(message).with_remedy(remedy));
+        }
+        // A later project of this name inherits neither revoked users nor access to uploads.
+        self.projects.users.retain(|_, project| project != name);
+        self.images.remove_uploads(name);
+        self.projects.by_name.remove(name);
+        Ok(())
     }
 }

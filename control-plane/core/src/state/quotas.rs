@@ -38,6 +38,11 @@ impl Usage {
         Self([0, 0, 0, mib, 0])
     }
 
+    /// Returns the number of sandboxes.
+    pub(super) fn sandboxes(self) -> u64 {
+        self.0[0]
+    }
+
     /// Returns CPUs, MiB of memory and thousandths of GPUs.
     pub(crate) fn computing(self) -> [u64; 3] {
         let Self([_, cpus, memory_mib, _, gpus_milli]) = self;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use towline_proto::ids::TokenId;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{TokenRecord, TokenRole, UseTokenCommand};
+use towline_proto::v1::{Token, TokenRecord, TokenRole, UseTokenCommand};
 
 use super::State;
 use super::nodes::is_declared_lost;
@@ -156,4 +156,16 @@ impl State {
 
 pub(crate) fn token_id(bytes: &[u8]) -> Result<TokenId, Refusal> {
     TokenId::try_from(bytes).map_err(|error| Refusal::invalid(format!("token id: {error}")))
+}
+
+/// Returns a token as the API shows it.
+pub(crate) fn view(token: &TokenRecord) -> Token {
+    Token {
+        id: token.id.clone(),
+        role: token.role,
+        project: token.project.clone(),
+        expires_ms: token.expires_ms,
+        uses_left: token.uses_left,
+        name: token.name.clone(),
+    }
 }

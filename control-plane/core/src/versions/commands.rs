@@ -4,7 +4,7 @@ use towline_proto::v1::{self, command::What};
 
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
-    of_member, of_observed, of_spec, of_token,
+    of_member, of_observed, of_resource_id, of_resource_spec, of_spec, of_token,
 };
 
 /// Returns the newest feature that a member must support to apply `command`.
@@ -89,6 +89,24 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         | What::RevokeIdentity(v1::RevokeIdentityCommand { role: _, name: _ }) => {
             Feature::Revocation
         }
+        What::ChangeResource(change) => {
+            let v1::ChangeResourceCommand {
+                id,
+                spec,
+                expect_version: _,
+                caller: _,
+                by_operator: _,
+            } = change;
+            let parts = id.iter().map(of_resource_id).chain(spec.iter().map(of_resource_spec));
+            Feature::Resources.max(newest(parts))
+        }
+        What::ScalePool(v1::ScalePoolCommand {
+            name: _,
+            expect_version: _,
+            desired_size: _,
+            release: _,
+        })
+        | What::RecordRole(v1::RecordRoleCommand { user: _, role: _ }) => Feature::Resources,
         What::LabelNode(v1::LabelNodeCommand { name: _, labels: _, removed_keys: _ }) => {
             Feature::OperatorLabels
         }

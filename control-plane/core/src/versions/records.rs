@@ -4,7 +4,7 @@ use towline_proto::v1::{self, outcome::What};
 
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
-    of_member, of_observed, of_spec, of_token,
+    of_member, of_observed, of_pool_spec, of_resource_id, of_resource_spec, of_spec, of_token,
 };
 
 /// Returns the newest feature that a member must support to read `snapshot`.
@@ -25,6 +25,8 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         forgotten,
         revoked,
         image_uploads,
+        pools,
+        roles,
     } = snapshot;
     newest([
         newest(sandboxes.iter().map(of_sandbox_record)),
@@ -38,6 +40,12 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _ }| Feature::Recovery)),
         newest(revoked.iter().map(of_revocation)),
         newest(image_uploads.iter().map(of_image_upload)),
+        newest(pools.iter().map(of_pool_record)),
+        newest(
+            roles
+                .iter()
+                .map(|v1::RoleRecord { user: _, enrolled: _, assigned: _ }| Feature::Resources),
+        ),
     ])
 }
 
@@ -68,6 +76,7 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
             Feature::Forks.max(newest(sandboxes.iter().map(of_sandbox)))
         }
         What::Member(member) => of_member(member),
+        What::Resource(resource) => of_resource(resource),
         What::Node(node) => Feature::Members.max(of_node(node)),
         What::Project(v1::Project { name: _, quota, used }) => {
             Feature::Scheduling.max(newest(quota.iter().chain(used).map(of_amounts)))
@@ -127,6 +136,8 @@ fn of_node(node: &v1::Node) -> Feature {
         gpus,
         labels,
         operator_labels,
+        pool_labels,
+        released,
     } = node;
     newest([
         match node.state() {
@@ -143,12 +154,35 @@ fn of_node(node: &v1::Node) -> Feature {
         newest(gpus.iter().map(of_gpu)),
         Feature::NodeLabels.when(!labels.is_empty()),
         Feature::OperatorLabels.when(!operator_labels.is_empty()),
+        Feature::Resources.when(!pool_labels.is_empty() || *released),
     ])
 }
 
 fn of_project_record(project: &v1::ProjectRecord) -> Feature {
-    let v1::ProjectRecord { name: _, created_ms: _, quota } = project;
-    newest(quota.iter().map(of_amounts))
+    let v1::ProjectRecord { name: _, created_ms: _, quota, description } = project;
+    Feature::Resources.when(!description.is_empty()).max(newest(quota.iter().map(of_amounts)))
+}
+
+fn of_pool_record(pool: &v1::PoolRecord) -> Feature {
+    let v1::PoolRecord { name: _, spec, desired_size: _ } = pool;
+    Feature::Resources.max(newest(spec.iter().map(of_pool_spec)))
+}
+
+fn of_resource(resource: &v1::Resource) -> Feature {
+    use v1::resource::Status;
+    let v1::Resource { id, version: _, spec, status } = resource;
+    let status = status.iter().map(|status| match status {
+Status::Project(v1::Project { name: _, quota, used }) => newest(quota.iter().chain(used).map(of_amounts)),
+Status::Node(node) => of_node(node),
+Status::Image(image) => of_image(image),
+Status::Sandbox(sandbox) => of_sandbox(sandbox),
+Status::User(v1::UserStatus { role: _ })
+| Status::Pool(v1::PoolStatus { size: _, ready_nodes: _, desired_size: _, waiting: _, removable_nodes: _, message: _ })
+// A token is never the result of a change.
+| Status::Token(_) => Feature::Base,
+});
+    let parts = id.iter().map(of_resource_id).chain(spec.iter().map(of_resource_spec));
+    Feature::Resources.max(newest(parts.chain(status)))
 }
 
 fn of_gpu_part(part: &v1::GpuPart) -> Feature {

@@ -50,6 +50,10 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ListProjects => PEOPLE,
         ClusterStatus => PEOPLE,
         ListMembers => PEOPLE,
+        GetResource(empty()) => PEOPLE,
+        ListResources(empty()) => PEOPLE,
+        PutResource(empty()) => OPERATORS,
+        DeleteResource(empty()) => OPERATORS,
         CordonNode(empty()) => OPERATORS,
         LabelNode(empty()) => OPERATORS,
         DeclareNodeLost(empty()) => OPERATORS,
@@ -66,6 +70,15 @@ fn rows() -> Vec<(Request, &'static [Role])> {
     };
     let fetch = v1::IssueTicketRequest { image_digest: "sha256:0".into(), ..empty() };
     rows.push((Request::IssueTicket(fetch), &[Role::Node]));
+    let id = |kind: v1::ResourceKind| v1::ResourceId { kind: kind.into(), ..empty() };
+    rows.push((Request::GetResource(id(v1::ResourceKind::Token)), OPERATORS));
+    for kind in (1..).map_while(|number| v1::ResourceKind::try_from(number).ok()) {
+        let is_tenants = matches!(kind, v1::ResourceKind::Image | v1::ResourceKind::Sandbox);
+        let roles = if is_tenants { PEOPLE } else { OPERATORS };
+        let put = v1::PutResourceRequest { id: Some(id(kind)), ..empty() };
+        let delete = v1::DeleteResourceRequest { id: Some(id(kind)), ..empty() };
+        rows.extend([(Request::PutResource(put), roles), (Request::DeleteResource(delete), roles)]);
+    }
     rows
 }
 

@@ -5,13 +5,14 @@ use prost::Message as _;
 use towline_control_core::raft::snapshot;
 use towline_proto::v1::StateSnapshot;
 
-const GOLDEN: [(u32, &[u8]); 6] = [
+const GOLDEN: [(u32, &[u8]); 7] = [
     (1, include_bytes!("golden/1.bin")),
     (2, include_bytes!("golden/2.bin")),
     (8, include_bytes!("golden/8.bin")),
     (10, include_bytes!("golden/10.bin")),
     (11, include_bytes!("golden/11.bin")),
     (12, include_bytes!("golden/12.bin")),
+    (13, include_bytes!("golden/13.bin")),
 ];
 
 #[test]

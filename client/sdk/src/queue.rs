@@ -1,0 +1,74 @@
+//! Creations that wait for capacity.
+//!
+//! The request is repeated with one idempotency key, by which the control plane counts it as one
+//! waiting sandbox when it sizes a pool. A caller that gives up leaves nothing behind.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use towline_proto::reason::Reason;
+use towline_proto::v1;
+
+use crate::rpc::call;
+use crate::sandboxes::gang_specs;
+use crate::session::new_key;
+use crate::{Client, ErrorKind, Progress, Result, human};
+
+/// Interval between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Client {
+    /// Creates a sandbox, waiting up to `timeout` for a node with room. After that, returns the
+    /// control plane's last refusal.
+    pub async fn create_sandbox_waiting(
+        &self,
+        spec: v1::SandboxSpec,
+        timeout: Duration,
+        progress: &impl Progress,
+    ) -> Result<v1::Sandbox> {
+        let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
+        repeat(timeout, progress, || call!(self.control_plane(), create_sandbox, request.clone()))
+            .await
+    }
+
+    /// Like [`Self::create_gang`], waiting up to `timeout` until all sandboxes fit.
+    pub async fn create_gang_waiting(
+        &self,
+        spec: &v1::SandboxSpec,
+        count: u32,
+        timeout: Duration,
+        progress: &impl Progress,
+    ) -> Result<Vec<v1::Sandbox>> {
+        let request =
+            v1::CreateGangRequest { idempotency_key: new_key(), specs: gang_specs(spec, count) };
+        let attempt = || call!(self.control_plane(), create_gang, request.clone());
+        Ok(repeat(timeout, progress, attempt).await?.sandboxes)
+    }
+}
+
+async fn repeat<T, F>(
+    timeout: Duration,
+    progress: &impl Progress,
+    attempt: impl Fn() -> F,
+) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let began = Instant::now();
+    let mut is_queued = false;
+    loop {
+        let error = match Box::pin(attempt()).await {
+            Ok(created) => return Ok(created),
+            Err(error) => error,
+        };
+        // Once the sandbox is queued, the wait outlasts an outage of the control plane.
+        is_queued = error.kind() == ErrorKind::Refused(Reason::NoCapacity)
+            || (is_queued && error.is_retryable());
+        let left = timeout.saturating_sub(began.elapsed());
+        if !is_queued || left.is_zero() {
+            return Err(error);
+        }
+        progress.waiting(&human::printable(&error.to_string()));
+        tokio::time::sleep(RETRY_INTERVAL.min(left)).await;
+    }
+}

@@ -1,0 +1,247 @@
+//! Requests of the declarative API: validates specs, and adds the leader's soft state to reads.
+//! `state::resources` checks preconditions and makes the changes.
+
+use std::collections::BTreeSet;
+
+use towline_proto::labels;
+use towline_proto::v1::resource::Status;
+use towline_proto::v1::resource_spec::Kind;
+use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, command::What};
+
+use super::admission::{check_shape, check_timeout, excerpt};
+use super::enrollment::is_local;
+use super::images::check_digest;
+use super::writes::{check_name, idempotency_for, required_owner};
+use crate::control_plane::ControlPlane;
+use crate::input::{Answer, Caller, RequestId, Role};
+use crate::refusal::Refusal;
+use crate::state::images::operators_only;
+use crate::state::resources::not_found;
+
+/// Maximum length of the name of a new project, user or pool.
+const NAME_MAX: usize = 63;
+/// Maximum length of a project's description, in bytes.
+const DESCRIPTION_MAX: usize = 256;
+/// Maximum size of a pool.
+const POOL_SIZE_MAX: u32 = 10_000;
+
+impl ControlPlane {
+    pub(super) fn get_resource(&self, caller: &Caller, id: &ResourceId) -> Result<Answer, Refusal> {
+        check_id(id)?;
+        Ok(Answer::Resource(Box::new(self.read_resource(caller, id)?)))
+    }
+
+    pub(super) fn list_resources(
+        &self,
+        caller: &Caller,
+        kind: ResourceKind,
+    ) -> Result<Answer, Refusal> {
+        let state = &self.state;
+        let names: BTreeSet<&String> = match kind {
+            ResourceKind::Project | ResourceKind::Quota => state.projects.by_name.keys().collect(),
+            ResourceKind::User => state.projects.users.keys().collect(),
+            ResourceKind::Pool => {
+                let named = state.nodes.iter().filter_map(|(_, it)| Some(&it.node.as_ref()?.pool));
+                named.filter(|pool| !pool.is_empty()).chain(state.pools.by_name.keys()).collect()
+            }
+            _ => {
+                return Err(Refusal::invalid(
+                    "this call lists projects, quotas, users and pools: other kinds have their own",
+                ));
+            }
+        };
+        let read = |name: &String| {
+            let id = ResourceId { kind: kind.into(), name: name.clone(), project: String::new() };
+            self.read_resource(caller, &id).ok()
+        };
+        Ok(Answer::Resources(names.into_iter().filter_map(read).collect()))
+    }
+
+    fn read_resource(&self, caller: &Caller, id: &ResourceId) -> Result<v1::Resource, Refusal> {
+        let mut resource = self.state.resource(caller, id)?;
+        match &mut resource.status {
+            Some(Status::Pool(status)) => self.autoscaler.describe(&id.name, status),
+            Some(Status::User(status)) => status.set_role(self.known_role(&id.name)),
+            // Expired tokens are removed only with the next log entry.
+            Some(Status::Token(token)) if token.expires_ms <= self.time_ms() => {
+                return Err(not_found(id));
+            }
+            _ => {}
+        }
+        Ok(resource)
+    }
+
+    pub(super) fn put_resource(
+        &mut self,
+        request: RequestId,
+        caller: &Caller,
+        put: v1::PutResourceRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &put.idempotency_key, &put)?;
+        let mut command = self.change_command(caller, put.id, put.expect_version)?;
+        let id = command.id.clone().unwrap_or_default();
+        let spec = put.spec.and_then(|spec| spec.kind).filter(|spec| kind_of(spec) == id.kind());
+        let mut spec = spec.ok_or_else(|| {
+            Refusal::invalid("the spec is missing, or is of another kind than the id")
+        })?;
+        check_spec(&mut spec)?;
+        match (&spec, self.state.resource(caller, &id).map(|it| it.status)) {
+            // Existing names are not checked, because implicit ones follow laxer rules.
+            (Kind::Project(_) | Kind::Pool(_) | Kind::User(_), Err(_)) => check_new_name(&id)?,
+            (Kind::Sandbox(wanted), Ok(Some(Status::Sandbox(sandbox))))
+                if wanted.desired != sandbox.desired
+                    && self.state.dedup.stored_response(&key).is_none() =>
+            {
+                let (desired, owner) = (wanted.desired, required_owner(caller));
+                let set =
+                    v1::SetDesiredCommand { id: sandbox.id, desired, expect_generation: 0, owner };
+                self.state.check_not_drained(&set)?;
+            }
+            _ => {}
+        }
+        if id.kind() == ResourceKind::User && is_local(&id.name) {
+            return Err(Refusal::invalid(
+                "names such as `uid-0` are reserved for callers on the admin socket: choose another",
+            ));
+        }
+        command.spec = Some(v1::ResourceSpec { kind: Some(spec) });
+        self.queue_proposal(request, Some(key), What::ChangeResource(command));
+        Ok(())
+    }
+
+    pub(super) fn delete_resource(
+        &mut self,
+        request: RequestId,
+        caller: &Caller,
+        delete: v1::DeleteResourceRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &delete.idempotency_key, &delete)?;
+        let command = self.change_command(caller, delete.id, delete.expect_version)?;
+        self.queue_proposal(request, Some(key), What::ChangeResource(command));
+        Ok(())
+    }
+
+    /// Checks that the caller may change the resource, and returns a command without a spec.
+    fn change_command(
+        &self,
+        caller: &Caller,
+        id: Option<ResourceId>,
+        expect_version: Option<u64>,
+    ) -> Result<v1::ChangeResourceCommand, Refusal> {
+        let (id, by_operator) = (id.unwrap_or_default(), caller.role == Role::Operator);
+        check_id(&id)?;
+        let is_own = id.project == self.state.projects.of_user(&caller.name);
+        if id.kind() == ResourceKind::Image && !is_own && !by_operator {
+            return Err(operators_only());
+        }
+        let (id, caller) = (Some(id), caller.name.clone());
+        Ok(v1::ChangeResourceCommand { id, spec: None, expect_version, caller, by_operator })
+    }
+}
+
+fn kind_of(spec: &Kind) -> ResourceKind {
+    match spec {
+        Kind::Project(_) => ResourceKind::Project,
+        Kind::Quota(_) => ResourceKind::Quota,
+        Kind::User(_) => ResourceKind::User,
+        Kind::Pool(_) => ResourceKind::Pool,
+        Kind::Node(_) => ResourceKind::Node,
+        Kind::Token(_) => ResourceKind::Token,
+        Kind::Image(_) => ResourceKind::Image,
+        Kind::Sandbox(_) => ResourceKind::Sandbox,
+    }
+}
+
+fn check_id(id: &ResourceId) -> Result<(), Refusal> {
+    check_name("a resource", &id.name)?;
+    match id.kind() {
+        ResourceKind::Unspecified => Err(Refusal::invalid(
+            "the resource kind is missing or unknown: set it, or upgrade the control plane",
+        )),
+        _ if id.project.is_empty() => Ok(()),
+        ResourceKind::Image => check_name("a project", &id.project),
+        _ => Err(Refusal::invalid("only the id of an image has a project: leave it empty")),
+    }
+}
+
+fn check_new_name(id: &ResourceId) -> Result<(), Refusal> {
+    let name = &id.name;
+    let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+    if is_plain && name.len() <= NAME_MAX && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "invalid name `{}`: use 1 to {NAME_MAX} letters, digits, `-`, `_` or `.`, starting with a \
+         letter or digit",
+        excerpt(name)
+    )))
+}
+
+/// Validates a spec, and sorts its labels so that equal specs have equal versions.
+fn check_spec(spec: &mut Kind) -> Result<(), Refusal> {
+    match spec {
+        Kind::Project(v1::ProjectSpec { description }) => require(
+            description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),
+            &format!("a description has at most {DESCRIPTION_MAX} bytes, on one line"),
+        ),
+        Kind::Quota(quota) => require(
+            *quota != v1::Amounts::default(),
+            "a quota needs at least one limit: set one, or delete the quota",
+        ),
+        Kind::User(user) => {
+            check_name("a user's project", &user.project)?;
+            let roles = [TokenRole::Unspecified, TokenRole::User, TokenRole::Operator];
+            require(
+                roles.map(i32::from).contains(&user.role),
+                "a user's role is `user` or `operator`",
+            )
+        }
+        Kind::Pool(pool) => check_pool(pool),
+        Kind::Node(node) => check_labels(&mut node.labels),
+        Kind::Token(_) => {
+            Err(Refusal::invalid("a join token cannot be changed: create another one"))
+        }
+        Kind::Image(image) => check_digest(&image.digest),
+        Kind::Sandbox(settings) => {
+            let v1::SandboxSettings { cpus, memory_mib, timeout_s, .. } = *settings;
+            let is_valid = settings.desired().is_up() || settings.desired() == Desired::Stopped;
+            require(is_valid, "a sandbox's desired state is running, paused or stopped")?;
+            require(
+                cpus != 0 && memory_mib != 0,
+                "a sandbox's settings need both CPUs and memory",
+            )?;
+            check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
+            check_timeout(timeout_s)
+        }
+    }
+}
+
+fn check_pool(pool: &mut v1::PoolSpec) -> Result<(), Refusal> {
+    check_labels(&mut pool.labels)?;
+    check_timeout(pool.idle_timeout_s)?;
+    let min = pool.min_size;
+    let Some(max) = pool.max_size else {
+        return require(
+            min == 0 && pool.idle_timeout_s == 0,
+            "a minimum size and an idle timeout apply only to an autoscaled pool: set a maximum size too",
+        );
+    };
+    require(max <= POOL_SIZE_MAX, &format!("a pool has at most {POOL_SIZE_MAX} nodes"))?;
+    require(min <= max, &format!("the minimum size {min} is above the maximum size {max}"))
+}
+
+fn check_labels(all: &mut [String]) -> Result<(), Refusal> {
+    labels::check_all(all).map_err(Refusal::invalid)?;
+    all.sort_by(|a, b| labels::key(a).cmp(labels::key(b)));
+    match all.windows(2).find(|pair| labels::key(&pair[0]) == labels::key(&pair[1])) {
+        Some(pair) => Err(Refusal::invalid(format!(
+            "the label `{}` is specified more than once",
+            labels::key(&pair[0])
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn require(is_met: bool, message: &str) -> Result<(), Refusal> {
+    if is_met { Ok(()) } else { Err(Refusal::invalid(message)) }
+}

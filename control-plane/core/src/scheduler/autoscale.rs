@@ -1,0 +1,393 @@
+//! The leader's autoscaling loop: tracks waiting sandboxes and idle nodes, and proposes each pool's
+//! desired size and the nodes to release.
+//!
+//! Only the decisions are replicated. A new leader learns of waiting sandboxes from their callers'
+//! retries and restarts all timers, so a leader change can only delay scaling in.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_proto::ids::NodeId;
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::{self, command::What, resource_spec::Kind};
+
+use super::gpus::{Gpus, WHOLE};
+use super::image_placement;
+use super::placement::{Requirements, complete, takes_on};
+use super::pool_size::{self, Plan, PoolNode, SILENCE_MS};
+use super::resources::Resources;
+use crate::control_plane::ControlPlane;
+use crate::raft::command::internal;
+use crate::raft::proposals::{Creation, Waiter};
+use crate::refusal::Refusal;
+use crate::state::draining::move_target;
+use crate::state::nodes::{is_ready, is_released, is_silent};
+use crate::state::pools::to_u32;
+use crate::state::quotas::Usage;
+use crate::state::replacing::may_be_replaced;
+use crate::state::resources::version_of;
+
+/// Interval between scans.
+const SCAN_INTERVAL_MS: u64 = 1000;
+/// Time for which a refused creation counts as waiting, unless it is repeated.
+const WAITING_TIMEOUT_MS: u64 = 15_000;
+/// Maximum number of waiting sandboxes that are tracked, in total and per caller.
+const WAITING_MAX: usize = 2000;
+const WAITING_PER_CALLER_MAX: usize = 500;
+/// Time for which a requested machine stays requested after the need for it has gone. It covers
+/// the machine's start, so that none is cancelled just before it joins.
+const STARTUP_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+/// Time after which a node is assumed to have fetched an image that is assigned to it.
+const IMAGE_COPY_MS: u64 = 5 * 60 * 1000;
+/// Time for which no node is released after an image was named: its only copy can be on any node.
+const NEW_IMAGE_MS: u64 = 60_000;
+
+/// An autoscaled pool, as published to metrics and the hook.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ScaledPool {
+    /// The pool's name.
+    pub name: String,
+    /// The pool's spec, which has a maximum size.
+    pub spec: v1::PoolSpec,
+    /// The pool's status.
+    pub status: v1::PoolStatus,
+}
+
+/// The leader's soft state for autoscaling. Times are monotonic.
+#[derive(Debug, Default)]
+pub(crate) struct Autoscaler {
+    /// Creations that were refused for lack of capacity, by caller and idempotency key.
+    waiting: BTreeMap<(String, Vec<u8>), Waiting>,
+    /// The time since which each node has been empty.
+    idle_since: BTreeMap<NodeId, u64>,
+    /// The time since which each released node has been unresponsive.
+    gone_since: BTreeMap<NodeId, u64>,
+    /// The time since which each image, by digest, has been assigned to each of its nodes.
+    copies: BTreeMap<String, BTreeMap<NodeId, u64>>,
+    scans: BTreeMap<String, Scan>,
+    next_scan_ms: u64,
+    /// The number of proposals that are not yet applied. There is no scan until they are.
+    in_flight: usize,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    wants: Vec<Requirements>,
+    last_ms: u64,
+    /// Whether the caller has repeated the request, and so really waits.
+    is_repeated: bool,
+}
+
+/// The result of a pool's last scan.
+#[derive(Debug)]
+struct Scan {
+    waiting: u32,
+    message: String,
+    /// The last time at which the pool needed its whole desired size.
+    needed_ms: u64,
+}
+
+impl Autoscaler {
+    /// Adds the soft state to a pool's status.
+    pub(crate) fn describe(&self, pool: &str, status: &mut v1::PoolStatus) {
+        if let Some(scan) = self.scans.get(pool) {
+            status.waiting = scan.waiting;
+            status.message.clone_from(&scan.message);
+        }
+    }
+
+    /// Restarts a node's idle time, because a sandbox may come and go between two scans.
+    pub(super) fn note_placement(&mut self, node: NodeId) {
+        self.idle_since.remove(&node);
+    }
+
+    /// Notes that a proposal was applied or has failed.
+    pub(crate) fn settled(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    fn note_waiting(&mut self, key: (String, Vec<u8>), wants: Vec<Requirements>, now_ms: u64) {
+        if let Some(waiting) = self.waiting.get_mut(&key) {
+            (waiting.last_ms, waiting.is_repeated) = (now_ms, true);
+            return;
+        }
+        let (mut all, mut own) = (wants.len(), wants.len());
+        for ((caller, _), waiting) in &self.waiting {
+            all += waiting.wants.len();
+            own += if *caller == key.0 { waiting.wants.len() } else { 0 };
+        }
+        if all <= WAITING_MAX && own <= WAITING_PER_CALLER_MAX {
+            self.waiting.insert(key, Waiting { wants, last_ms: now_ms, is_repeated: false });
+        }
+    }
+}
+
+impl ControlPlane {
+    /// Returns the autoscaled pools. Empty unless this member is the leader.
+    pub fn scaled_pools(&self) -> Vec<ScaledPool> {
+        let scaled =
+            self.state.pools.iter().filter(|(_, spec)| self.ready && spec.max_size.is_some());
+        let view = |(record, spec): (&v1::PoolRecord, &v1::PoolSpec)| {
+            let mut status = self.state.pool_status(&record.name);
+            self.autoscaler.describe(&record.name, &mut status);
+            ScaledPool { name: record.name.clone(), spec: spec.clone(), status }
+        };
+        scaled.map(view).collect()
+    }
+
+    /// Runs `create`. If there is no capacity, counts the sandboxes as waiting in their pools, and
+    /// adds the pool's prospects to the refusal.
+    pub(super) fn create_in_pools(
+        &mut self,
+        mut creation: Creation,
+        create: impl FnOnce(&mut Self, Creation) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        if self.state.pools.by_name.is_empty() {
+            return create(self, creation);
+        }
+        creation.specs.iter_mut().for_each(|spec| self.state.pools.fill_default(spec));
+        let key = (creation.key.caller.clone(), creation.key.key.clone());
+        let wants: Vec<Requirements> = creation.specs.iter().map(Requirements::new).collect();
+        let refusal = match create(self, creation) {
+            Err(refusal) if refusal.reason == Reason::NoCapacity => refusal,
+            // Pulling an image needs a node too, so a cluster without any has to grow first.
+            Err(refusal)
+                if refusal.remedy.as_deref() == Some(&Remedy::AddImage)
+                    && !self.has_usable_node() =>
+            {
+                if wants.iter().any(|want| self.is_scaled(&want.pool)) {
+                    self.autoscaler.note_waiting(key, wants, self.now.mono_ms);
+                }
+                return Err(refusal);
+            }
+            done => {
+                self.autoscaler.waiting.remove(&key);
+                return done;
+            }
+        };
+        let Some(first) = wants.first() else { return Err(refusal) };
+        let refusal = self.with_prospects(first, refusal);
+        if wants.iter().any(|want| self.is_scaled(&want.pool)) {
+            // No node would help a sandbox that exceeds its quota.
+            self.state.within_quota(self.state.projects.of_user(&key.0), least_usage(&wants))?;
+            self.autoscaler.note_waiting(key, wants, self.now.mono_ms);
+        }
+        Err(refusal)
+    }
+
+    fn has_usable_node(&self) -> bool {
+        self.state.nodes.iter().any(|(_, record)| is_ready(record) && !is_released(record))
+    }
+
+    fn is_scaled(&self, pool: &str) -> bool {
+        self.state.pools.spec(pool).is_some_and(|spec| spec.max_size.is_some())
+    }
+
+    /// Adds to a refusal whether the sandbox's pool will grow for it.
+    fn with_prospects(&self, want: &Requirements, mut refusal: Refusal) -> Refusal {
+        let name = &want.pool;
+        let Some(spec) = self.state.pools.spec(name) else { return refusal };
+        let template = pool_size::template(self.state.pool_nodes(name).map(|(_, node)| node));
+        let status = self.state.pool_status(name);
+        let (ready, desired) = (status.ready_nodes, status.desired_size);
+        let fits =
+            |node: &v1::Node| takes_on(self.view(), node, Resources::default(), want).is_some();
+        let prospects = match spec.max_size {
+            None if template.is_some() => return refusal,
+            None => format!("pool `{name}` has no node yet: start a node agent in it"),
+            Some(_) if !template.as_ref().is_none_or(fits) => {
+                refusal.message +=
+                    &format!("; a new node of pool `{name}` would not fit it either");
+                return refusal;
+            }
+            Some(max) if ready >= max => {
+                format!(
+                    "pool `{name}` is full and at its maximum size of {max}: wait for other sandboxes to end, or ask an operator to raise it"
+                )
+            }
+            Some(_) if desired > ready => {
+                format!(
+                    "pool `{name}` has no room yet: it is growing from {ready} to {desired} nodes"
+                )
+            }
+            Some(_) => format!("pool `{name}` has no room yet: it is about to grow"),
+        };
+        Refusal::no_capacity(prospects).with_remedy(Remedy::WaitForNode)
+    }
+
+    /// Scans the autoscaled pools, if a scan is due.
+    pub(crate) fn autoscale(&mut self) {
+        let now_ms = self.now.mono_ms;
+        if now_ms < self.autoscaler.next_scan_ms || self.autoscaler.in_flight > 0 {
+            return;
+        }
+        let scaled = self.state.pools.iter().filter(|(_, spec)| spec.max_size.is_some());
+        let scaled: Vec<(v1::PoolRecord, v1::PoolSpec)> =
+            scaled.map(|(record, spec)| (record.clone(), spec.clone())).collect();
+        if scaled.is_empty() {
+            self.autoscaler = Autoscaler::default();
+            return;
+        }
+        self.autoscaler.next_scan_ms = now_ms + SCAN_INTERVAL_MS;
+        self.autoscaler.waiting.retain(|_, it| now_ms < it.last_ms + WAITING_TIMEOUT_MS);
+        self.update_timers();
+        let wants = self.waiting_sandboxes();
+        let (mut leaving, mut before) =
+            (BTreeSet::new(), std::mem::take(&mut self.autoscaler.scans));
+        for (record, spec) in scaled {
+            let waiting: Vec<&Requirements> =
+                wants.iter().filter(|want| want.pool == record.name).collect();
+            let plan = self.plan_pool(&record.name, &spec, &waiting, &mut leaving);
+            let requested = record.desired_size.saturating_sub(to_u32(plan.release.len()));
+            let requested = requested.min(spec.max_size.unwrap_or(u32::MAX));
+            let last = before.remove(&record.name).filter(|_| plan.size < requested);
+            let needed_ms = last.map_or(now_ms, |scan| scan.needed_ms);
+            let desired_size = match now_ms < needed_ms + STARTUP_TIMEOUT_MS {
+                true => plan.size.max(requested),
+                false => plan.size,
+            };
+            let release: Vec<Vec<u8>> =
+                plan.release.iter().chain(&plan.abandon).map(|id| id.to_vec()).collect();
+            if desired_size != record.desired_size || !release.is_empty() {
+                let (name, expect_version) = (record.name.clone(), version_of(&Kind::Pool(spec)));
+                self.propose_scaling(What::ScalePool(v1::ScalePoolCommand {
+                    name,
+                    expect_version,
+                    desired_size,
+                    release,
+                }));
+            }
+            let scan = Scan { waiting: to_u32(waiting.len()), message: plan.message, needed_ms };
+            self.autoscaler.scans.insert(record.name, scan);
+        }
+        self.remove_gone_nodes();
+    }
+
+    fn propose_scaling(&mut self, what: What) {
+        self.autoscaler.in_flight += 1;
+        self.pending.push((Waiter::Scale, internal(what)));
+    }
+
+    /// Starts and stops the timers of nodes and image copies.
+    fn update_timers(&mut self) {
+        let (now_ms, state, scaler) = (self.now.mono_ms, &self.state, &mut self.autoscaler);
+        let since = |timers: &BTreeMap<NodeId, u64>, id: NodeId| {
+            (id, timers.get(&id).copied().unwrap_or(now_ms))
+        };
+        let empty = state.nodes.iter().filter(|(id, record)| {
+            record.node.as_ref().is_some_and(|node| state.is_empty_node(*id, node))
+                && !self.proposals.reserved().contains_key(id)
+        });
+        let empty: Vec<(NodeId, &v1::NodeRecord)> = empty.collect();
+        scaler.idle_since = empty.iter().map(|(id, _)| since(&scaler.idle_since, *id)).collect();
+        let gone = empty.iter().filter(|(_, record)| is_released(record) && is_silent(record));
+        scaler.gone_since = gone.map(|(id, _)| since(&scaler.gone_since, *id)).collect();
+
+        let mut before = std::mem::take(&mut scaler.copies);
+        for (digest, nodes) in &self.near {
+            let timers = before.remove(digest).unwrap_or_default();
+            let ready = nodes.iter().filter(|id| {
+                state.nodes.get(**id).is_some_and(|it| is_ready(it) && !is_released(it))
+            });
+            scaler.copies.insert(digest.clone(), ready.map(|id| since(&timers, *id)).collect());
+        }
+    }
+
+    /// Returns the sandboxes that need room: refused creations within their project's quota, and
+    /// sandboxes that have to leave a drained or unresponsive node.
+    fn waiting_sandboxes(&self) -> Vec<Requirements> {
+        let mut wants = Vec::new();
+        let mut usage: BTreeMap<&str, Usage> = BTreeMap::new();
+        let mut once: BTreeSet<&str> = BTreeSet::new();
+        for ((caller, _), waiting) in &self.autoscaler.waiting {
+            // A caller who does not wait may try again with new keys, for the same sandbox.
+            if !waiting.is_repeated && !once.insert(caller) {
+                continue;
+            }
+            let project = self.state.projects.of_user(caller);
+            let used = usage.entry(project).or_default();
+            let more = used.plus(least_usage(&waiting.wants));
+            if self.state.within_quota(project, more).is_ok() {
+                *used = more;
+                wants.extend(waiting.wants.iter().cloned());
+            }
+        }
+        let evicts = |record: &v1::NodeRecord| {
+            is_silent(record) || record.node.as_ref().is_some_and(|node| node.drain.is_some())
+        };
+        let nodes = self.state.nodes.iter().filter(|(_, record)| evicts(record));
+        let records = nodes
+            .flat_map(|(id, _)| self.state.sandboxes.on_node(id))
+            .filter_map(|id| self.state.sandboxes.get(id));
+        let stranded =
+            records.filter(|record| may_be_replaced(record) && move_target(record).is_none());
+        let specs =
+            stranded.filter_map(|record| record.sandbox.as_ref()).map(|it| it.spec.as_ref());
+        wants.extend(specs.take(WAITING_MAX).map(Requirements::of_placed));
+        wants
+    }
+
+    /// Plans one pool. `leaving` collects the nodes that this scan releases, in all pools.
+    fn plan_pool(
+        &self,
+        name: &str,
+        spec: &v1::PoolSpec,
+        waiting: &[&Requirements],
+        leaving: &mut BTreeSet<NodeId>,
+    ) -> Plan {
+        let (now_ms, time_ms, scaler) = (self.now.mono_ms, self.time_ms(), &self.autoscaler);
+        let nodes = self.state.pool_nodes(name).map(|(id, node)| {
+            let silent = self.state.nodes.get(id).filter(|record| is_silent(record));
+            PoolNode {
+                id,
+                node,
+                idle_ms: scaler.idle_since.get(&id).map(|since| now_ms - since),
+                silent_ms: silent.map_or(0, |record| time_ms.saturating_sub(record.since_ms)),
+            }
+        });
+        let nodes: Vec<PoolNode<'_>> = nodes.collect();
+        // Images exist only on nodes, so each must keep a copy on a node that stays. `near` can lag
+        // behind a new image, so the assignment is computed here.
+        let mut holders = None;
+        let has_new_image =
+            self.state.images.iter().any(|it| time_ms < it.created_ms + NEW_IMAGE_MS);
+        let may_release = |id: NodeId| {
+            let holders = holders.get_or_insert_with(|| image_placement::holders(&self.state));
+            let is_elsewhere = |digest: &String| {
+                scaler.copies.get(digest).into_iter().flatten().any(|(other, since)| {
+                    *other != id && !leaving.contains(other) && now_ms >= since + IMAGE_COPY_MS
+                })
+            };
+            let is_safe = holders.get(&id).into_iter().flatten().all(is_elsewhere);
+            is_safe && !has_new_image && leaving.insert(id)
+        };
+        pool_size::plan(self.view(), spec, &nodes, waiting, may_release)
+    }
+
+    /// Removes the records of released nodes whose machines have gone.
+    fn remove_gone_nodes(&mut self) {
+        let gone = self
+            .autoscaler
+            .gone_since
+            .iter()
+            .filter(|(_, since)| self.now.mono_ms >= **since + SILENCE_MS);
+        let names: Vec<String> = gone
+            .filter_map(|(id, _)| Some(self.state.nodes.get(*id)?.node.as_ref()?.name.clone()))
+            .collect();
+        for name in names {
+            self.propose_scaling(What::RemoveNode(name));
+        }
+    }
+}
+
+/// Returns the least that these sandboxes count against a quota, whichever nodes they get.
+fn least_usage(wants: &[Requirements]) -> Usage {
+    let usage = |want: &Requirements| {
+        let gpus = want.gpus.as_ref().map_or_else(Gpus::default, |gpus| {
+            let milli = if gpus.share_milli == 0 { WHOLE.into() } else { gpus.share_milli };
+            Gpus::of((0..gpus.count.max(1)).map(|_| milli))
+        });
+        Usage::new(1, Resources { gpus, ..Resources::of_shape(&complete(&want.shape, 1)) })
+    };
+    wants.iter().map(usage).fold(Usage::default(), Usage::plus)
+}

@@ -1,0 +1,173 @@
+//! The size that a pool needs, as a pure function of its nodes and the sandboxes that wait.
+//!
+//! Like the Kubernetes cluster autoscaler, it packs the waiting sandboxes onto the existing nodes
+//! and then onto copies of a template node. Invariant: only empty nodes are released.
+
+use towline_proto::ids::NodeId;
+use towline_proto::v1::{self, NodeState};
+
+use super::placement::{Requirements, View, takes_on};
+use super::resources::Resources;
+use crate::state::nodes::reserved_of;
+use crate::state::pools::to_u32;
+
+/// Time for which a node must be unresponsive before it is released, and again before its record
+/// is removed.
+pub(super) const SILENCE_MS: u64 = 5 * 60 * 1000;
+
+/// A node of a pool.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PoolNode<'a> {
+    pub(super) id: NodeId,
+    pub(super) node: &'a v1::Node,
+    /// The time for which it has had no sandbox. `None` if it has one.
+    pub(super) idle_ms: Option<u64>,
+    /// The time for which it has been unresponsive.
+    pub(super) silent_ms: u64,
+}
+
+impl PoolNode<'_> {
+    /// Returns whether the node counts as a machine of the pool. An unresponsive one does not,
+    /// because the cloud replaces a failed machine without being asked.
+    fn serves(&self) -> bool {
+        self.node.state() == NodeState::Ready && !self.node.released
+    }
+}
+
+/// The decision for one pool.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Plan {
+    /// The number of machines that the pool needs now, without those in `release`.
+    pub(super) size: u32,
+    /// Responsive nodes to release.
+    pub(super) release: Vec<NodeId>,
+    /// Unresponsive nodes to release. They are not counted in the size.
+    pub(super) abandon: Vec<NodeId>,
+    /// The obstacle to growing or shrinking, if any.
+    pub(super) message: String,
+}
+
+/// Decides on the size of an autoscaled pool. `may_release` is called once for each node that is
+/// about to be released, and can keep it.
+pub(super) fn plan(
+    view: View<'_>,
+    spec: &v1::PoolSpec,
+    nodes: &[PoolNode<'_>],
+    waiting: &[&Requirements],
+    mut may_release: impl FnMut(NodeId) -> bool,
+) -> Plan {
+    let (min, max) = (spec.min_size, spec.max_size.unwrap_or(u32::MAX));
+    let serving: Vec<&PoolNode<'_>> = nodes.iter().filter(|it| it.serves()).collect();
+    let template = template(nodes.iter().map(|it| it.node));
+    let Packing { receives, new_nodes, unfit } = pack(view, &serving, template.as_ref(), waiting);
+
+    let mut plan = Plan::default();
+    // Cordoned nodes belong to the operator, so they are neither released nor seen as surplus.
+    let mut open = to_u32(serving.iter().filter(|it| !it.node.cordoned).count());
+    // Without any node, a sandbox that fits none would make the pool grow again.
+    let floor = min.max(u32::from(!waiting.is_empty()));
+    let timeout_ms = spec.idle_timeout_s.saturating_mul(1000);
+    for (candidate, receives) in serving.iter().zip(receives) {
+        let Some(idle_ms) = candidate.idle_ms else { continue };
+        let is_due = timeout_ms != 0 && idle_ms >= timeout_ms && !receives && new_nodes == 0;
+        let is_surplus = open > max || (is_due && open > floor);
+        if !is_surplus || candidate.node.cordoned || candidate.node.embedded {
+            continue;
+        }
+        if may_release(candidate.id) {
+            plan.release.push(candidate.id);
+            open -= 1;
+        } else {
+            plan.message = format!(
+                "idle node `{}` is kept until another node has a copy of each of its images",
+                candidate.node.name
+            );
+        }
+    }
+    let is_gone = |it: &&PoolNode<'_>| {
+        it.idle_ms.is_some()
+            && !it.node.released
+            && !it.node.embedded
+            && timeout_ms != 0
+            && it.silent_ms >= SILENCE_MS.max(timeout_ms)
+    };
+    plan.abandon =
+        nodes.iter().filter(is_gone).map(|it| it.id).filter(|id| may_release(*id)).collect();
+
+    let needed = to_u32(serving.len() - plan.release.len()).saturating_add(new_nodes);
+    let busy = to_u32(serving.iter().filter(|it| it.idle_ms.is_none()).count());
+    plan.size = needed.min(max).max(min).max(busy);
+    if busy > max {
+        plan.message =
+            format!("{busy} nodes hold sandboxes, which is above the maximum size of {max}");
+    } else if new_nodes > 0 && needed > max {
+        plan.message =
+            format!("the waiting sandboxes need {needed} nodes, and the maximum size is {max}");
+    } else if unfit > 0 {
+        plan.message = format!("{unfit} of the waiting sandboxes would not fit on a new node");
+    }
+    plan
+}
+
+/// Returns the node that a new machine is expected to become: the pool's newest node, as it was
+/// when it joined. `nodes` is in order of id.
+pub(super) fn template<'a>(nodes: impl Iterator<Item = &'a v1::Node>) -> Option<v1::Node> {
+    let mut node = nodes.last()?.clone();
+    node.set_state(NodeState::Ready);
+    (node.cordoned, node.released) = (false, false);
+    node.operator_labels.clear();
+    Some(node)
+}
+
+/// The result of packing the waiting sandboxes.
+#[derive(Debug)]
+struct Packing {
+    /// For each existing node, whether it receives a sandbox.
+    receives: Vec<bool>,
+    new_nodes: u32,
+    /// The number of sandboxes that do not even fit on a new node.
+    unfit: u32,
+}
+
+/// Packs sandboxes by first fit.
+fn pack(
+    view: View<'_>,
+    serving: &[&PoolNode<'_>],
+    template: Option<&v1::Node>,
+    waiting: &[&Requirements],
+) -> Packing {
+    let mut packing = Packing { receives: vec![false; serving.len()], new_nodes: 0, unfit: 0 };
+    let Some(template) = template else {
+        // The size of a node is unknown until one has joined.
+        packing.new_nodes = u32::from(!waiting.is_empty());
+        return packing;
+    };
+    let pending = |id| view.in_flight.get(&id).copied().unwrap_or_default();
+    let mut bins: Vec<(&v1::Node, Resources)> =
+        serving.iter().map(|it| (it.node, reserved_of(it.node).plus(pending(it.id)))).collect();
+    let mut first = 0;
+    for (number, want) in waiting.iter().enumerate() {
+        // The nodes that were too full for an equal sandbox still are.
+        if number > 0 && waiting[number - 1] != *want {
+            first = 0;
+        }
+        let fit = |at: usize| Some((at, takes_on(view, bins[at].0, bins[at].1, want)?));
+        if let Some((at, takes)) = (first..bins.len()).find_map(fit) {
+            bins[at].1 = bins[at].1.plus(takes);
+            first = at;
+            if let Some(receives) = packing.receives.get_mut(at) {
+                *receives = true;
+            }
+            continue;
+        }
+        first = bins.len();
+        match takes_on(view, template, Resources::default(), want) {
+            Some(takes) => {
+                bins.push((template, takes));
+                packing.new_nodes += 1;
+            }
+            None => packing.unfit += 1,
+        }
+    }
+    packing
+}
