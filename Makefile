@@ -115,6 +115,10 @@ bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Benchmark with a 
 test-upgrade: tools test-guests ## Upgrade a cluster from the last release's binaries, and back, under load
 	@tests/upgrade/run.sh $(TARGET)/debug
 
+.PHONY: test-projects
+test-projects: setup build ## Run a pytest, an npm and a cargo project in microVMs, with no configuration
+	@tests/projects/run.sh $(TARGET)/debug
+
 cluster: build kernel ## Start a playground cluster of three members and two nodes in network namespaces
 	@tests/setup/packages.sh test
 	@cargo run --quiet -p towline-end-to-end --bin cluster

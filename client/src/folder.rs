@@ -62,6 +62,11 @@ pub struct FolderConfig {
     /// Ports to publish, as for `-p`.
     #[serde(default)]
     pub ports: Vec<String>,
+    /// Further folders to sync, as for `--volume`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+    /// Whether a sandbox with the local image gets the folder's dependency directories.
+    pub dependencies: Option<bool>,
 }
 
 impl FolderConfig {
@@ -83,6 +88,8 @@ impl FolderConfig {
             priority,
             env,
             ports,
+            volumes,
+            dependencies: _,
         } = self;
         let names: Vec<String> = env.keys().cloned().collect();
         let strings = [
@@ -97,6 +104,7 @@ impl FolderConfig {
             ("priority", priority.as_slice()),
             ("a name under [env]", names.as_slice()),
             ("ports", ports.as_slice()),
+            ("volumes", volumes.as_slice()),
         ];
         let found = strings.iter().find(|(_, all)| all.iter().any(|it| it.len() > VALUE_MAX));
         found.map(|(key, _)| *key)

@@ -47,9 +47,11 @@ pub use crate::compat::root::*;
 
 /// Runs `tow` with these arguments.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match cli::parse(args) {
+    let args: Vec<OsString> = args.into_iter().collect();
+    let cli = match cli::parse(args.clone()) {
         Ok(cli) => cli,
         Err(error) => {
+            let error = sync::settings::explain_short_flag(&args, error);
             // clap prints help and version to stdout, and errors to stderr.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { error::USAGE } else { 0 });

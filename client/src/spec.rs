@@ -5,10 +5,11 @@
 //! whether the cluster can satisfy it.
 
 pub(crate) mod edits;
+pub(crate) mod host;
 
 use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
 
 use clap::Args;
 use towline_proto::{labels, v1};
@@ -22,26 +23,6 @@ use crate::{parse, user};
 pub const LOCAL: &str = "local";
 /// Maximum size of an env file, equal to the limit on a command's arguments and environment.
 const ENV_FILE_MAX: u64 = towline_proto::limits::ARGV_ENV_MAX as u64;
-/// The standard program directories of a Linux system.
-const SYSTEM_PATH: &[&str] =
-    &["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-/// Variables that locate a toolchain. They hold no secrets, and the tools of a local image need
-/// them.
-const TOOLCHAIN_VARIABLES: &[&str] = &[
-    "CARGO_HOME",
-    "RUSTUP_HOME",
-    "RUSTUP_TOOLCHAIN",
-    "GOROOT",
-    "GOPATH",
-    "JAVA_HOME",
-    "NVM_DIR",
-    "NVM_BIN",
-    "PYENV_ROOT",
-    "PYENV_VERSION",
-    "RBENV_ROOT",
-    "SDKMAN_DIR",
-    "VIRTUAL_ENV",
-];
 
 /// Flags that describe a sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
@@ -129,7 +110,8 @@ impl SpecArgs {
     ) -> anyhow::Result<v1::SandboxSpec> {
         let (image, user) = self.image(config)?;
         let local = user.is_some();
-        let mut env = if local { local_env() } else { Vec::new() };
+        let mut env =
+            if local { host::for_sandbox(folder.map(|it| it.path.as_path())) } else { Vec::new() };
         env.extend(config.variables());
         Ok(v1::SandboxSpec {
             name: self.name.clone().unwrap_or_default(),
@@ -299,43 +281,6 @@ fn exact_size(mib: u64) -> String {
     if mib.is_multiple_of(1024) { format!("{} GiB", mib / 1024) } else { format!("{mib} MiB") }
 }
 
-/// Returns the environment for a local image: `PATH` and the toolchain variables, nothing else.
-fn local_env() -> Vec<Vec<u8>> {
-    let home = user::home();
-    let path = local_path(std::env::var_os("PATH").as_deref(), home.as_deref());
-    let mut env = vec![[b"PATH=", path.as_bytes()].concat()];
-    for name in TOOLCHAIN_VARIABLES {
-        if let Some(value) = env_vars::get(name) {
-            env.push([name.as_bytes(), b"=", value.as_bytes()].concat());
-        }
-    }
-    env
-}
-
-/// Returns the client's `PATH` without directories that a local image does not serve, followed by
-/// the standard directories.
-fn local_path(path: Option<&std::ffi::OsStr>, home: Option<&Path>) -> OsString {
-    let mut dirs: Vec<PathBuf> = Vec::new();
-    let mut add = |dir: PathBuf| {
-        if !dirs.contains(&dir) {
-            dirs.push(dir);
-        }
-    };
-    let cargo = home.map(|home| home.join(".cargo/bin")).filter(|dir| dir.is_dir());
-    cargo.into_iter().for_each(&mut add);
-    for dir in path.map(std::env::split_paths).into_iter().flatten() {
-        let served = dir.starts_with("/usr")
-            || SYSTEM_PATH.iter().any(|known| dir == Path::new(known))
-            || home.is_some_and(|home| dir.starts_with(home) && dir.is_dir());
-        if dir.is_absolute() && served {
-            add(dir);
-        }
-    }
-    SYSTEM_PATH.iter().map(PathBuf::from).for_each(&mut add);
-    // Joining fails if a directory name contains a colon, which `PATH` cannot represent.
-    std::env::join_paths(&dirs).unwrap_or_else(|_| SYSTEM_PATH.join(":").into())
-}
-
 /// Flags that describe one command's environment.
 #[derive(Debug, Clone, Default, Args)]
 pub struct EnvArgs {
@@ -376,24 +321,6 @@ pub fn argv(words: Vec<OsString>) -> Vec<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::local_image;
-
-    #[test]
-    fn local_path_keeps_served_directories_in_order() {
-        let home = tempfile::tempdir().unwrap();
-        let home = home.path();
-        std::fs::create_dir_all(home.join(".cargo/bin")).unwrap();
-        std::fs::create_dir_all(home.join(".pyenv/shims")).unwrap();
-        let ours = format!(
-            "{0}/.pyenv/shims:{0}/gone:/snap/bin:relative:/usr/bin:/usr/bin",
-            home.display()
-        );
-        let got = local_path(Some(ours.as_ref()), Some(home));
-        let expected = format!(
-            "{0}/.cargo/bin:{0}/.pyenv/shims:/usr/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin:/bin",
-            home.display()
-        );
-        assert_eq!(got, OsString::from(expected));
-    }
 
     #[test]
     fn flags_override_the_folder_and_mismatches_are_described() {

@@ -2,9 +2,12 @@
 //!
 //! The daemon does the work, and syncs continuously from the first barrier on. Before a command,
 //! all local edits are in the sandbox. After it, all of its changes that are not ignored are in the
-//! local folder. Forks are exempt: see [`fork`].
+//! local folder. Forks are exempt: see [`fork`]. Each request also covers the sandbox's volumes.
 
 pub mod fork;
+pub mod settings;
+mod trees;
+mod volumes;
 
 use std::cell::Cell;
 use std::io::IsTerminal as _;
@@ -22,6 +25,7 @@ use towline_sdk::{config, env_vars, human};
 #[doc(hidden)]
 pub use crate::compat::sync::*;
 use crate::env::Env;
+use crate::error::Failure;
 use crate::folder::ProjectFolder;
 use crate::tunnel::exec::{Dialer as _, Verdict, reconnect_timeout};
 use crate::tunnel::guest::{Guest, open_failed};
@@ -66,26 +70,30 @@ pub struct Leased {
 }
 
 impl Leased {
-    fn new(daemon: DaemonClient, request: v1::SyncFolder) -> Self {
+    fn new(daemon: &DaemonClient, request: &v1::SyncFolder) -> anyhow::Result<Self> {
         let mut task = JoinSet::new();
-        task.spawn(async move {
-            loop {
-                tokio::time::sleep(RETRY_DELAY).await;
-                if towline_sync::pause_mark(&request.sandbox_id).is_ok_and(|mark| mark.exists()) {
-                    continue;
-                }
-                match daemon.sync(request.clone(), |_| {}).await {
-                    Ok((_, mut lease)) => lease.lost().await,
-                    Err(error) => tracing::debug!(%error, "could not resume continuous sync"),
-                }
-            }
-        });
-        Self { task }
+        for tree in trees::split(request)? {
+            task.spawn(keep_syncing(daemon.clone(), tree.request));
+        }
+        Ok(Self { task })
     }
 
     /// Whether nothing is being synced, because sync is paused or the sandbox is a fork.
     fn is_empty(&self) -> bool {
         self.task.is_empty()
+    }
+}
+
+async fn keep_syncing(daemon: DaemonClient, request: v1::SyncFolder) {
+    loop {
+        tokio::time::sleep(RETRY_DELAY).await;
+        if towline_sync::pause_mark(&request.sandbox_id).is_ok_and(|mark| mark.exists()) {
+            continue;
+        }
+        match daemon.sync(request.clone(), |_| {}).await {
+            Ok((_, mut lease)) => lease.lost().await,
+            Err(error) => tracing::debug!(%error, "could not resume continuous sync"),
+        }
     }
 }
 
@@ -107,7 +115,7 @@ pub async fn before(
     let synced = sync_once(guest, found, folder, env, v1::SyncFolder::default()).await?;
     report(&synced, env);
     let keep = request(found, folder, v1::SyncFolder { keep: true, ..Default::default() })?;
-    Ok(Leased::new(guest.daemon().clone(), keep))
+    Leased::new(guest.daemon(), &keep)
 }
 
 /// Builds a request to the daemon. Every sync except [`fork::merge`] passes through this function,
@@ -214,14 +222,65 @@ pub async fn sync_once(
     send(Duration::ZERO, guest, request(found, folder, options)?, env).await
 }
 
-/// Sends a request to the daemon, and retries for `retry_for` while the sandbox is unreachable.
+/// Sends a request for the folder and for each volume, and merges the results. A tree that fails
+/// does not keep the others from syncing, unless it is the folder.
 async fn send(
     retry_for: Duration,
     guest: &Guest<'_>,
     request: v1::SyncFolder,
     env: &Env,
 ) -> anyhow::Result<v1::FolderSynced> {
-    let what = if request.after { "syncing changes back" } else { "syncing the folder" };
+    let (mut all, mut failure) = (v1::FolderSynced::default(), None);
+    for trees::Tree { request, volume } in trees::split(&request)? {
+        let synced = Box::pin(send_tree(retry_for, guest, request, env)).await;
+        let Some(volume) = volume else {
+            all = synced?;
+            guest.set_missing_dependencies(&all.missing_dependencies);
+            continue;
+        };
+        match synced {
+            Ok(synced) => trees::merge(&mut all, &volume, synced),
+            Err(error) if volume.origin == volumes::Origin::Virtualenv => {
+                all.lines.push(format!("the activated virtualenv is not uploaded: {error:#}"));
+            }
+            Err(error) => failure = failure.or(Some(volume_failed(&volume, error, guest))),
+        }
+    }
+    if failure.is_some() {
+        report(&all, env);
+    }
+    failure.map_or(Ok(all), Err)
+}
+
+fn volume_failed(
+    volume: &volumes::Volume,
+    error: anyhow::Error,
+    guest: &Guest<'_>,
+) -> anyhow::Error {
+    let failure = Failure::new(format!("could not sync the volume `{}`", volume.text()));
+    let name = guest.name();
+    let hint = if !volume.host.is_dir() {
+        "restore the folder, or create a sandbox without it: `tow run --new`".to_owned()
+    } else if format!("{error:#}").contains("file sync version") {
+        format!("the sandbox predates volumes: upgrade its node, then `tow stop {name}` and repeat")
+    } else {
+        return failure.because(error).into();
+    };
+    failure.hint(hint).because(error).into()
+}
+
+/// Sends a request to the daemon, and retries for `retry_for` while the sandbox is unreachable.
+async fn send_tree(
+    retry_for: Duration,
+    guest: &Guest<'_>,
+    request: v1::SyncFolder,
+    env: &Env,
+) -> anyhow::Result<v1::FolderSynced> {
+    let what = match (request.after, &request.volume) {
+        (true, _) => "syncing changes back",
+        (false, None) => "syncing the folder",
+        (false, Some(_)) => "syncing a volume",
+    };
     let shown = env.printer.progress(what);
     let (begin, log_at) = (Instant::now(), Cell::new(LOG_AFTER));
     // The daemon reports progress every few seconds.

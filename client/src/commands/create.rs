@@ -14,6 +14,7 @@ use crate::folder::{FolderConfig, ProjectFolder};
 use crate::output::json;
 use crate::ports::{self, PortArgs};
 use crate::spec::SpecArgs;
+use crate::sync::settings::SyncFlags;
 use crate::tunnel::guest::Guest;
 use crate::{applied_config, local_image, sandbox, user};
 
@@ -26,6 +27,9 @@ pub struct CreateArgs {
     /// Port flags.
     #[command(flatten)]
     pub ports: PortArgs,
+    /// Volume and dependency flags.
+    #[command(flatten)]
+    pub synced: SyncFlags,
     /// Create N sandboxes atomically, named NAME-1, NAME-2 and so on, without a project folder
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub count: u32,
@@ -47,6 +51,10 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     };
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
+    if folder.is_none() && !args.synced.volume.is_empty() {
+        return Err(Failure::usage("`--volume` needs a project folder, which `-n` excludes").into());
+    }
+    let synced = folder.as_ref().map(|folder| args.synced.resolve(folder, &config)).transpose()?;
     let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
     spec.git = git::identity(folder.as_ref().map_or(Path::new("."), |f| &f.path)).await;
     let wanted = args.ports.wanted(&config)?;
@@ -61,8 +69,9 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
         return print_when_running(&cluster, &made, args.no_wait, env).await;
     }
     let mut created = sandbox::create(&cluster, spec, &env.printer).await?;
-    if folder.is_some() {
+    if let Some(synced) = synced {
         applied_config::store(&created, &config)?;
+        synced.apply(&created)?;
     }
     match args.no_wait {
         true => local_image::export(&cluster, from_ref(&created), &env.printer).await?,

@@ -2,6 +2,7 @@
 //!
 //! Outside the sandbox's folder it contacts only the daemon, unless an error occurs.
 
+pub(super) mod missing;
 pub(super) mod stop_reason;
 
 use std::ffi::OsString;
@@ -20,6 +21,7 @@ use crate::folder::{self, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
 use crate::ports::{self, AutoPublishArgs};
 use crate::spec::{self, EnvArgs};
+use crate::sync::settings::SyncFlags;
 use crate::tunnel::exec::{self, Dialer as _, Ended, Io};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
@@ -84,7 +86,7 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
     let (guest, synced) = Box::pin(connect(&args.name, args.no_sync, &mut start, env)).await?;
     let synced = synced.as_ref().map(|both| (&both.0, &both.1));
-    let exec_id = ids::exec_id();
+    let (exec_id, argv) = (ids::exec_id(), start.argv.clone());
     let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
@@ -95,12 +97,18 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     let follow = ports::with_auto_publish(appear, &guest, env, given, follow);
     let (ended, blocked) =
         Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
-    let ended = ended?;
-    if args.detach {
+    if args.detach && ended.is_ok() {
         env.printer.answer(exec_id.to_string())?;
         return Ok(Exit::OK);
     }
-    let ended = sync_hooks::sync_after(&guest, synced, ended, env).await?;
+    let ended = match ended {
+        Ok(ended) => sync_hooks::sync_after(&guest, synced, ended, env).await,
+        failed => failed,
+    };
+    let ended = match synced {
+        Some((found, _)) => Box::pin(missing::explain(&guest, found, &argv, ended, env)).await?,
+        None => ended?,
+    };
     match synced {
         Some((found, _)) => report_failure_cause(&guest, found, &ended, env).await,
         None => stop_reason::report(&guest, &ended, env).await,
@@ -134,8 +142,8 @@ async fn connect<'a>(
     Ok((guest, (syncs && running).then_some((found, folder))))
 }
 
-/// Adds the `[env]` table of the folder's `towline.toml` to a command. Fails if that file has
-/// changed in a way that the sandbox does not satisfy.
+/// Applies the folder's `towline.toml` and this machine's `PATH` to a command. Fails if that file
+/// has changed in a way that the sandbox does not satisfy.
 pub(super) async fn apply_config(
     guest: &Guest<'_>,
     found: &v1::Sandbox,
@@ -145,8 +153,9 @@ pub(super) async fn apply_config(
 ) -> anyhow::Result<()> {
     let config = folder.config()?;
     Box::pin(applied_config::check(guest.daemon(), found, (folder, &config), None, env)).await?;
+    SyncFlags::default().resolve(folder, &config)?.apply(found)?;
     // Flags come later in the list and take precedence.
-    start.env.splice(..0, config.variables());
+    start.env.splice(..0, [spec::host::for_command(found), config.variables()].concat());
     check(start)
 }
 

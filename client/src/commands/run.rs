@@ -20,7 +20,7 @@ use towline_sdk::ids;
 use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
-use super::exec::{check, finish, report_failure_cause};
+use super::exec::{check, finish, missing, report_failure_cause};
 use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -30,6 +30,7 @@ use crate::forward::{self, ForwardArgs};
 use crate::ports::{self, AutoPublishArgs, PortArgs};
 use crate::signal::Termination;
 use crate::spec::{self, EnvArgs, SpecArgs};
+use crate::sync::settings::{Settings, SyncFlags, volume_advice};
 use crate::tunnel::exec::{self, CommandState, Ended};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
@@ -56,6 +57,9 @@ pub struct RunArgs {
     /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
+    /// Volume and dependency flags.
+    #[command(flatten)]
+    pub synced: SyncFlags,
     /// Create a new sandbox even if this folder has one
     #[arg(long)]
     pub new: bool,
@@ -97,6 +101,8 @@ struct RunPlan {
     always_new: bool,
     remove: bool,
     sync: bool,
+    /// `None` without sync.
+    synced: Option<Settings>,
 }
 
 impl RunPlan {
@@ -113,6 +119,8 @@ impl RunPlan {
         // Without sync, the folder only serves to find the sandbox again. A new sandbox needs none,
         // and starts in its image's working directory.
         let folder = folder.filter(|_| !(args.no_sync && always_new));
+        let synced = folder.as_ref().filter(|_| !args.no_sync);
+        let synced = synced.map(|folder| args.synced.resolve(folder, &config)).transpose()?;
         let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
         spec.remove_on_exit = args.rm;
         let mut env = config.variables();
@@ -146,6 +154,7 @@ impl RunPlan {
             always_new,
             remove: args.rm,
             sync: !args.no_sync && folder.is_some(),
+            synced,
             folder,
             config,
         })
@@ -166,6 +175,11 @@ fn workdir(typed: Option<OsString>, folder: Option<&ProjectFolder>, cwd: PathBuf
 }
 
 pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
+    let command =
+        args.command.first().filter(|it| env.printer.verbose() && !Path::new(it).exists());
+    if let Some(advice) = command.and_then(|word| volume_advice(word)) {
+        return Err(Failure::usage(advice).into());
+    }
     let plan = RunPlan::new(args)?;
     plan.forward.check().await?;
     let cluster = Cluster::open(env, Start::Always).await?;
@@ -211,6 +225,8 @@ async fn run_in(
 ) -> anyhow::Result<(Ended, Vec<v1::PublishedPort>)> {
     let folder = plan.folder.as_ref().filter(|_| plan.sync);
     let mut start = plan.start.clone();
+    start.env.splice(..0, spec::host::for_command(&found));
+    plan.synced.iter().try_for_each(|settings| settings.apply(&found))?;
     let prepare = async {
         let running = sandbox::ensure_running(cluster, found, &env.printer).await?;
         let guest = Guest::of(env, cluster.clone(), &running)?;
@@ -274,6 +290,7 @@ async fn run_in(
         }
         ended => ended,
     };
+    let ended = Box::pin(missing::explain(&guest, &running, &plan.start.argv, ended, env)).await;
     if let Ok(ended) = &ended {
         report_failure_cause(&guest, &running, ended, env).await;
     }

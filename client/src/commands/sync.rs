@@ -91,7 +91,16 @@ pub enum Keep {
 pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let cwd = std::env::current_dir().context("finding the working directory")?;
     let folder = ProjectFolder::find(&cwd, user::home().as_deref())?;
-    let relative_path = |path: &Path| relative_path(&folder.path, &cwd, path);
+    let mut volumes: Vec<PathBuf> =
+        sync::settings::known_volumes(&folder.path)?.into_iter().map(|it| it.host).collect();
+    volumes.sort();
+    volumes.dedup();
+    // A path in a volume outside the folder is absolute.
+    let relative_path = |path: &Path| {
+        let in_volume = |host: &PathBuf| Some(host.join(relative_path(host, &cwd, path).ok()?));
+        relative_path(&folder.path, &cwd, path)
+            .or_else(|error| volumes.iter().find_map(in_volume).map(Into::into).ok_or(error))
+    };
     let mut request = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
     let merges_fork = matches!(
         args.verb,
@@ -102,13 +111,17 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let flushes = matches!(verb, SyncVerb::Flush);
     match verb {
         SyncVerb::Status | SyncVerb::Flush | SyncVerb::Pause | SyncVerb::Resume => {}
-        SyncVerb::Conflicts => return list(&conflicts(&folder.path)?, env),
+        SyncVerb::Conflicts => return list(&all_conflicts(&folder.path, &volumes)?, env),
         SyncVerb::Why { path } => request.why = relative_path(&path)?.into_encoded_bytes(),
         SyncVerb::Accept { paths } => {
             let paths = paths.iter().map(|path| Ok(relative_path(path)?.into_encoded_bytes()));
             request.accept = paths.collect::<anyhow::Result<_>>()?;
         }
-        SyncVerb::Resolve { path, keep } => resolve(&folder.path, &relative_path(&path)?, keep)?,
+        SyncVerb::Resolve { path, keep } => {
+            let path = folder.path.join(relative_path(&path)?);
+            let (root, path) = tree_with_conflict(&folder.path, &volumes, &path)?;
+            resolve(root, &path, keep)?;
+        }
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = choose(&cluster, &folder, args.sandbox.as_deref()).await?;
@@ -127,7 +140,10 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     } else {
         sync::sync_once(&guest, &found, &folder, env, request).await?
     };
-    let conflicts = conflicts(&folder.path)?;
+    if !paused && !why_path.is_empty() && synced.why.is_empty() {
+        synced.why = "not synced: it is in no volume of this sandbox".into();
+    }
+    let conflicts = all_conflicts(&folder.path, &volumes)?;
     // The daemon has already sent the local version to the sandbox and no longer tracks the
     // conflict.
     let is_stuck = ["held", "not synced"].iter().any(|label| synced.why.starts_with(label));
@@ -235,6 +251,36 @@ fn relative_path(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsSt
         Failure::usage(format!("`{typed}` is not a path in `{folder}`"))
     };
     Ok(inside.ok_or_else(outside)?.as_os_str().to_owned())
+}
+
+/// Returns the conflicts of the folder and of its volumes. Paths outside the folder are absolute.
+fn all_conflicts(folder: &Path, volumes: &[PathBuf]) -> anyhow::Result<Vec<ConflictCopy>> {
+    let mut all = conflicts(folder)?;
+    for host in volumes.iter().filter(|host| host.is_dir()) {
+        let prefix = host.strip_prefix(folder).unwrap_or(host);
+        all.extend(conflicts(host)?.into_iter().map(|conflict| ConflictCopy {
+            path: prefix.join(&conflict.path),
+            kept: prefix.join(&conflict.kept),
+            ..conflict
+        }));
+    }
+    Ok(all)
+}
+
+/// Returns the volume in which an absolute path has a conflict, or else the folder, and the path
+/// relative to it.
+fn tree_with_conflict<'a>(
+    folder: &'a Path,
+    volumes: &'a [PathBuf],
+    path: &Path,
+) -> anyhow::Result<(&'a Path, OsString)> {
+    let inside = |root: &Path| path.strip_prefix(root).unwrap_or(path).as_os_str().to_owned();
+    for host in volumes.iter().filter(|host| path.starts_with(host)) {
+        if !versions_of(&conflicts(host)?, &inside(host)).is_empty() {
+            return Ok((host, inside(host)));
+        }
+    }
+    Ok((folder, inside(folder)))
 }
 
 /// Returns the saved sandbox versions of all unresolved conflicts.

@@ -6,7 +6,8 @@
 use towline_proto::{limits, v1};
 use towline_sdk::human;
 
-use super::{LOCAL, SpecArgs, TOOLCHAIN_VARIABLES};
+use super::host::TOOLCHAIN_VARIABLES;
+use super::{LOCAL, SpecArgs};
 use crate::folder::{FolderConfig, ShapeConfig};
 use crate::output::json;
 
@@ -63,7 +64,7 @@ fn keys(
     spec: &v1::SandboxSpec,
     flags: &SpecArgs,
 ) -> anyhow::Result<Vec<Key>> {
-    // No `..`: a new key must be handled here. `env` and `ports` are applied with each command.
+    // No `..`: a new key must be handled here. The ignored ones are applied with each command.
     let FolderConfig {
         image,
         policy,
@@ -75,6 +76,8 @@ fn keys(
         priority,
         env: _,
         ports: _,
+        volumes: _,
+        dependencies: _,
     } = config;
     let no_flags = SpecArgs::default();
     let file = v1::SandboxSpec {

@@ -4,7 +4,7 @@
 //! The fork inherits its source's sync state, so that a later [`merge`] knows which side changed a
 //! file. A marker in its state directory prevents the daemon from keeping a session for it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -12,14 +12,22 @@ use anyhow::Context as _;
 use towline_proto::v1;
 use towline_sdk::config::write_private;
 
+use super::{settings, volumes};
 use crate::env::Env;
 use crate::error::Failure;
 use crate::folder::ProjectFolder;
 use crate::tunnel::guest::Guest;
 use crate::{applied_config, sandbox};
 
-/// Files of a state directory that a fork inherits.
-const INHERITED: [&str; 2] = [SYNC_STATE, applied_config::FILE];
+/// Files of a sandbox's or a volume's state directory that a fork inherits.
+const INHERITED: [&str; 6] = [
+    SYNC_STATE,
+    applied_config::FILE,
+    volumes::RECORD,
+    settings::NO_DEPENDENCIES,
+    towline_sync::DEPENDENCIES_MARKER,
+    towline_sync::DEPENDENCIES_RECORD,
+];
 const SYNC_STATE: &str = "state";
 
 /// An empty marker file in the state directory of a sandbox created by `tow run --no-sync`.
@@ -67,7 +75,7 @@ pub async fn merge(
 /// The sync state of a source sandbox, read before it is forked. State that is older than the fork
 /// can cause a conflict, but newer state would undo edits.
 #[derive(Debug)]
-pub struct Inheritance(Vec<(&'static str, Vec<u8>)>);
+pub struct Inheritance(Vec<(PathBuf, Vec<u8>)>);
 
 impl Inheritance {
     /// Syncs the folder's latest edits to the source, then reads its state.
@@ -95,8 +103,11 @@ impl Inheritance {
     pub fn read(source: &v1::Sandbox) -> anyhow::Result<Self> {
         let state = towline_sync::state_directory(&source.id)?;
         let mut found = Vec::new();
-        for name in INHERITED {
-            let path = state.join(name);
+        let mut directories = vec![PathBuf::new()];
+        directories
+            .extend(volumes::of_sandbox(&source.id)?.iter().map(|it| it.state(Path::new(""))));
+        for name in directories.iter().flat_map(|it| INHERITED.map(|name| it.join(name))) {
+            let path = state.join(&name);
             match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 read => {

@@ -4,6 +4,7 @@
 //! failure, so a successful exec makes no RPC.
 
 use std::io::IsTerminal as _;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
@@ -46,6 +47,8 @@ pub struct Guest<'a> {
     /// never reach another sandbox that has since taken the name.
     found: OnceCell<SandboxId>,
     cluster: OnceCell<Cluster>,
+    /// The dependency directories that the sandbox lacked at the latest barrier.
+    missing_dependencies: Mutex<Vec<Vec<u8>>>,
 }
 
 impl<'a> Guest<'a> {
@@ -82,7 +85,17 @@ impl<'a> Guest<'a> {
 
     fn new(env: &'a Env, context: &str, sandbox: v1::OpenSandboxStream) -> anyhow::Result<Self> {
         let daemon = DaemonClient::new(RuntimeDir::discover()?, context)?;
-        Ok(Self { env, daemon, sandbox, found: OnceCell::new(), cluster: OnceCell::new() })
+        let (found, cluster, missing_dependencies) = Default::default();
+        Ok(Self { env, daemon, sandbox, found, cluster, missing_dependencies })
+    }
+
+    pub(crate) fn set_missing_dependencies(&self, paths: &[Vec<u8>]) {
+        *self.missing_dependencies.lock().unwrap_or_else(PoisonError::into_inner) = paths.to_vec();
+    }
+
+    /// Returns the dependency directories that the sandbox lacked at the latest barrier.
+    pub(crate) fn missing_dependencies(&self) -> Vec<Vec<u8>> {
+        self.missing_dependencies.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the client of the daemon that carries the streams.
