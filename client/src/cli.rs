@@ -59,9 +59,16 @@ pub enum Verb {
     Attach(commands::attach::AttachArgs),
     /// List sandboxes
     Ls(commands::ls::LsArgs),
+    /// List running sandboxes; with -q, only their names
+    Ps(commands::ps::PsArgs),
+    /// Show the CPU, memory and disk usage of sandboxes
+    Stats(commands::stats::StatsArgs),
+    /// List the processes in a sandbox
+    Top(commands::top::TopArgs),
     /// Show detailed information about sandboxes
     Inspect(commands::inspect::InspectArgs),
     /// Show the output of a sandbox's main command
+    #[command(after_help = examples::LOGS)]
     Logs(commands::logs::LogsArgs),
     /// Copy files to and from a running sandbox
     #[command(after_help = examples::CP)]
@@ -92,6 +99,9 @@ pub enum Verb {
     Fork(commands::fork::ForkArgs),
     /// Stop sandboxes, keeping their disks
     Stop(commands::stop::StopArgs),
+    /// Stop sandboxes at once, or signal their main commands
+    #[command(after_help = examples::KILL)]
+    Kill(commands::kill::KillArgs),
     /// Start stopped sandboxes
     Start(commands::start::StartArgs),
     /// Change the CPUs or memory of a stopped sandbox
@@ -108,6 +118,14 @@ pub enum Verb {
     Completions(commands::completions::CompletionsArgs),
     /// Show version information
     Version(commands::version::VersionArgs),
+    /// Show the help of a command
+    Help(commands::help::HelpArgs),
+    /// List images (same as `tow image ls`)
+    Images(commands::image::ImageLsArgs),
+    /// Pull an image from a registry (same as `tow image pull`)
+    Pull(commands::image::pull::PullArgs),
+    /// Push an image to a registry (same as `tow image push`)
+    Push(commands::image::push::PushArgs),
     /// Manage images
     #[command(subcommand, after_help = examples::IMAGE)]
     Image(commands::image::ImageVerb),
@@ -153,6 +171,13 @@ impl Verb {
             Self::Run(args) => args.json,
             Self::Create(args) => args.json,
             Self::Ls(args) => args.json,
+            Self::Ps(args) => args.json,
+            Self::Stats(args) => args.json,
+            Self::Top(args) => args.json,
+            Self::Kill(args) => args.json,
+            Self::Images(args) => args.json,
+            Self::Pull(args) => args.json,
+            Self::Push(args) => args.json,
             Self::Inspect(args) => args.json,
             Self::Diff(args) => args.json,
             Self::Save(args) => args.json,
@@ -186,7 +211,7 @@ impl Verb {
 }
 
 /// Returns the command tree, with the grouped command list in its help.
-fn command() -> Command {
+pub(crate) fn command() -> Command {
     let root = Cli::command();
     let template = groups::help_template(&root);
     root.help_template(template)
@@ -250,6 +275,27 @@ mod tests {
         for case in cases {
             let text = parse_error(case);
             assert!(text.contains("not in this version"), "{case:?}: {text}");
+        }
+    }
+
+    #[test]
+    fn flags_after_the_command_belong_to_the_command() {
+        for (line, words, is_removed) in [
+            ("run pytest -x --rm -v --help", "pytest -x --rm -v --help", false),
+            ("run --rm -it -e A=1 cargo test -- -q", "cargo test -- -q", true),
+            ("run --rm -- --odd -- x", "--odd -- x", true),
+            ("run --rm --", "", true),
+            ("exec -it web ls -v -- x", "ls -v -- x", false),
+            ("exec web -u root -- ls -v", "ls -v", false),
+        ] {
+            let cli = parse(format!("tow {line}").split(' ').map(OsString::from)).unwrap();
+            let (command, rm) = match cli.verb {
+                Verb::Run(args) => (args.command, args.rm),
+                Verb::Exec(args) => (args.command, false),
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(command, words.split_whitespace().collect::<Vec<_>>(), "{line}");
+            assert_eq!((rm, cli.verbose, cli.quiet), (is_removed, false, false), "{line}");
         }
     }
 

@@ -15,8 +15,10 @@ pub mod down;
 pub mod events;
 pub mod exec;
 pub mod fork;
+pub mod help;
 pub mod image;
 pub mod inspect;
+pub mod kill;
 pub mod login;
 pub mod logs;
 pub mod ls;
@@ -27,6 +29,7 @@ pub mod pause;
 pub mod pool;
 pub mod ports;
 pub mod prune;
+pub mod ps;
 pub mod quota;
 pub mod resize;
 pub mod rm;
@@ -34,11 +37,13 @@ pub mod run;
 pub mod save;
 pub mod shell;
 pub mod start;
+pub mod stats;
 pub mod status;
 pub mod stop;
 pub mod sync;
 mod sync_hooks;
 pub mod token;
+pub mod top;
 pub mod ttl;
 pub mod up;
 pub mod version;
@@ -61,6 +66,14 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Shell(args) => Box::pin(shell::run(*args, &env)).await,
         Verb::Attach(args) => Box::pin(attach::run(args, &env)).await,
         Verb::Ls(args) => ls::run(args, &env).await,
+        Verb::Ps(args) => ps::run(args, cli.quiet, &env).await,
+        Verb::Stats(args) => Box::pin(stats::run(args, &env)).await,
+        Verb::Top(args) => Box::pin(top::run(args, &env)).await,
+        Verb::Kill(args) => Box::pin(kill::run(args, &env)).await,
+        Verb::Help(args) => help::run(&args),
+        Verb::Images(args) => image::run(image::ImageVerb::Ls(args), &env).await,
+        Verb::Pull(args) => image::run(image::ImageVerb::Pull(args), &env).await,
+        Verb::Push(args) => image::run(image::ImageVerb::Push(args), &env).await,
         Verb::Inspect(args) => inspect::run(args, &env).await,
         Verb::Logs(args) => Box::pin(logs::run(args, &env)).await,
         Verb::Diff(args) => Box::pin(diff::run(args, &env)).await,

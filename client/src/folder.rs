@@ -3,6 +3,8 @@
 //! A folder is identified by its canonical path, device and inode. `/`, the home directory and its
 //! ancestors are never project folders. File sync is in `sync.rs`.
 
+mod scalars;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -200,8 +202,8 @@ impl ProjectFolder {
             }
         };
         let invalid = |why: String| Failure::usage(format!("`{}`: {why}", path.display()));
-        let config: FolderConfig =
-            toml::from_str(&text).map_err(|error| invalid(suggest::explain_toml(&error)))?;
+        let config =
+            scalars::parse(&text).map_err(|error| invalid(suggest::explain_toml(&error)))?;
         match config.too_long() {
             Some(key) => Err(invalid(format!("{key}: longer than {VALUE_MAX} bytes")).into()),
             None => Ok(config),

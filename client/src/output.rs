@@ -12,6 +12,7 @@ use towline_sdk::env_vars;
 pub mod events;
 pub mod json;
 pub mod progress;
+pub(crate) mod time;
 
 pub use progress::Progress;
 #[doc(hidden)]

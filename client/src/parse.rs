@@ -1,33 +1,23 @@
 //! Parsers for command-line values: sizes, durations, environment variables and detach keys.
 
+pub(crate) mod env_files;
+mod values;
+
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 
 use towline_sdk::human;
 
-/// Parses a size in Docker's syntax (`512m`, `2g`, or bytes without a unit; also `2GiB`) and
+pub(crate) use values::{line_count, signal, since_ms};
+
+/// Parses a size in Docker's syntax (`512m`, `1.5g`, or bytes without a unit; also `2GiB`) and
 /// returns mebibytes, rounded up.
 pub fn size_mib(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a size: use for example 512m or 2g");
-    let lower = text.trim().to_ascii_lowercase();
-    let digits = lower.len() - lower.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = lower.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    let scale: u64 = match unit.trim_start() {
-        "" | "b" => 1,
-        "k" | "kb" | "kib" => 1 << 10,
-        "m" | "mb" | "mib" => 1 << 20,
-        "g" | "gb" | "gib" => 1 << 30,
-        "t" | "tb" | "tib" => 1 << 40,
-        _ => return Err(wrong()),
-    };
-    let bytes = number.checked_mul(scale).ok_or_else(|| format!("`{text}` is too large"))?;
-    match bytes.div_ceil(1 << 20) {
-        0 => Err(wrong()),
-        _ if bytes < 1 << 20 => {
-            Err(format!("`{text}` is less than 1 MiB: use for example 512m or 2g"))
+    match values::bytes(text).map_err(|error| error.of(text).to_string())? {
+        bytes if bytes < 1 << 20 => {
+            Err(format!("`{text}` is less than 1 MiB: give a unit, for example 512m or 2g"))
         }
-        mib => Ok(mib),
+        bytes => Ok(bytes.div_ceil(1 << 20)),
     }
 }
 
@@ -50,9 +40,8 @@ pub fn timeout_s(text: &str) -> Result<u64, String> {
     if text == "never" {
         return Ok(0);
     }
-    let wrong = || format!("`{text}` is not a duration: use for example 30m, 2h, 1d or never");
-    let duration = humantime::parse_duration(text).map_err(|_| wrong())?;
-    let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
+    let duration = values::duration(text).map_err(|error| error.of(text).to_string())?;
+    let seconds = duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0));
     if seconds == 0 {
         Err(format!("`{text}` is zero: use `never` to disable the timeout"))
     } else {
@@ -88,30 +77,8 @@ pub fn env_file(
     text: &[u8],
     lookup: impl Fn(&OsStr) -> Option<OsString>,
 ) -> Result<Vec<Vec<u8>>, String> {
-    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
-        return Err("the file is UTF-16: save it as UTF-8".into());
-    }
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-    let mut all = Vec::new();
-    for (number, line) in text.split(|&b| b == b'\n').enumerate() {
-        let line = line.strip_suffix(b"\r").unwrap_or(line).trim_ascii_start();
-        if line.is_empty() || line.starts_with(b"#") {
-            continue;
-        }
-        let name = line.split(|&b| b == b'=').next().unwrap_or_default();
-        if name.iter().any(|b| matches!(b, b' ' | b'\t')) {
-            return Err(format!(
-                "line {}: the name `{}` contains white space: write NAME=value, without `export`",
-                number + 1,
-                human::excerpt(&String::from_utf8_lossy(name))
-            ));
-        }
-        let line = OsString::from_vec(line.to_vec());
-        let parsed =
-            env(&line, &lookup).map_err(|error| format!("line {}: {error}", number + 1))?;
-        all.extend(parsed);
-    }
-    Ok(all)
+    let parsed = env_files::parse(text, env_files::Syntax::Docker, &lookup);
+    Ok(parsed.map_err(|error| error.to_string())?.variables)
 }
 
 /// Parses `ctrl-p,ctrl-q` or `ctrl-a,d`. An empty string disables detaching.
@@ -148,12 +115,23 @@ mod tests {
     #[test]
     fn sizes() {
         let good = [("512m", 512), ("2g", 2048), ("2GiB", 2048), ("1048577", 2), ("1536k", 2)];
-        for (text, mib) in good {
+        let decimal = [("1.5g", 1536), ("1.5 GiB", 1536), (".5Gi", 512), ("0.1g", 103)];
+        for (text, mib) in good.into_iter().chain(decimal) {
             assert_eq!(size_mib(text), Ok(mib), "{text}");
         }
-        for text in
-            ["", "g", "1.5g", "-1", "12q", "0", "512", "99999999999999999999g", "20000000000g"]
-        {
+        for text in [
+            "",
+            "g",
+            "1,5g",
+            "1.2.3g",
+            ".g",
+            "-1",
+            "12q",
+            "0",
+            "512",
+            "99999999999999999999g",
+            "20000000000g",
+        ] {
             assert!(size_mib(text).is_err(), "{text}");
         }
     }
@@ -167,6 +145,10 @@ mod tests {
         for text in ["", "0s", "2", "-1h", "soon", "99999999999999999999d"] {
             assert!(timeout_s(text).is_err(), "{text}");
         }
+        for text in ["30M", "1h 30 M", "1H30M"] {
+            assert!(timeout_s(text).unwrap_err().contains("ambiguous"), "{text}");
+        }
+        assert_eq!((timeout_s("30Min"), timeout_s("1month")), (Ok(1800), Ok(2_630_016)));
     }
 
     #[test]
@@ -181,16 +163,6 @@ mod tests {
         let file = env_file(b"# c\n\nA=1\r\n  B= 2\nHERE\n", lookup).unwrap();
         assert_eq!(file, [&b"A=1"[..], b"B= 2", b"HERE=x=y"]);
         assert!(env_file(b"A=1\n=2\n", lookup).unwrap_err().starts_with("line 2"));
-    }
-
-    #[test]
-    fn an_env_file_may_have_a_byte_order_mark_but_no_white_space_in_a_name() {
-        let parse = |text: &[u8]| env_file(text, |_| None);
-        assert_eq!(parse(b"\xef\xbb\xbfA=1 2\n").unwrap(), [b"A=1 2"]);
-        for text in [&b"export A=1"[..], b"A =1", b"A\tB"] {
-            assert!(parse(text).unwrap_err().contains("white space"));
-        }
-        assert!(parse(b"\xff\xfeA\0=\0").unwrap_err().contains("UTF-16"));
     }
 
     #[test]

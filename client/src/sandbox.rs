@@ -28,6 +28,17 @@ pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
     Err(Failure::new(text).hint(hint))
 }
 
+/// Converts the error of a request that an older node or guest agent may not know.
+pub(crate) fn explain_unsupported(error: towline_sdk::Error, name: &str) -> anyhow::Error {
+    if error.kind() != towline_sdk::ErrorKind::Stream(v1::StreamErrorCode::Unsupported) {
+        return error.into();
+    }
+    Failure::new(format!("sandbox {name} runs an older version of Towline"))
+        .hint(format!("after its node is upgraded, run `tow stop {name}` and `tow start {name}`"))
+        .because(error)
+        .into()
+}
+
 /// Returns the sandbox with this id or name, or fails if there is none.
 pub async fn find(cluster: &Cluster, id_or_name: &str) -> anyhow::Result<v1::Sandbox> {
     cluster.find_sandbox(id_or_name).await?.ok_or_else(|| {

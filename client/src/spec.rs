@@ -17,12 +17,16 @@ use towline_sdk::{env_vars, human, small_file};
 
 use crate::error::Failure;
 use crate::folder::{FolderConfig, ProjectFolder};
+use crate::output::{Printer, Style};
+use crate::parse::env_files::{self, Syntax};
 use crate::{parse, user};
 
 /// The image name that selects this machine's own system.
 pub const LOCAL: &str = "local";
 /// Maximum size of an env file, equal to the limit on a command's arguments and environment.
 const ENV_FILE_MAX: u64 = towline_proto::limits::ARGV_ENV_MAX as u64;
+/// Maximum number of warnings printed for one env file.
+const WARNINGS_MAX: usize = 5;
 
 /// Flags that describe a sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
@@ -46,7 +50,8 @@ pub struct SpecArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
     /// Network policy: `public` (internet access, the default) or `none`
-    #[arg(long, value_name = "NAME", value_parser = policy)]
+    #[arg(long, visible_alias = "network", alias = "net", value_name = "NAME")]
+    #[arg(value_parser = policy)]
     pub policy: Option<String>,
     /// Action if the node is lost: `wait` for the node and its disk (the default), or `replace` the
     /// sandbox with a new one from its image on another node
@@ -69,6 +74,13 @@ pub struct SpecArgs {
 fn policy(text: &str) -> Result<String, String> {
     match text {
         "public" | "none" => Ok(text.to_owned()),
+        // Docker's names for its default network.
+        "bridge" | "default" => Ok("public".to_owned()),
+        "host" => {
+            Err("a sandbox cannot share this machine's network: use `-p` to reach its ports, \
+                       and `--reverse` to let it reach yours"
+                .into())
+        }
         _ => Err("expected `public` (the public internet) or `none` (no network)".into()),
     }
 }
@@ -287,28 +299,44 @@ pub struct EnvArgs {
     /// Set an environment variable; NAME alone passes the local value
     #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<OsString>,
-    /// Read environment variables from a file, one per line
+    /// Read environment variables from a file, one per line; quotes are part of a value
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
+    /// Read environment variables from a dotenv file, with quotes, comments and `${NAME}`
+    #[arg(long, value_name = "FILE")]
+    pub dotenv: Vec<PathBuf>,
 }
 
 impl EnvArgs {
     /// Returns the variables. Those from files come first, so that `--env` overrides them.
+    /// Prints a warning for each line of a file that is probably misread.
     pub fn collect(&self) -> anyhow::Result<Vec<Vec<u8>>> {
         let lookup = |name: &std::ffi::OsStr| std::env::var_os(name);
         let mut all = Vec::new();
-        for path in &self.env_file {
+        let docker = self.env_file.iter().map(|path| (path, Syntax::Docker));
+        for (path, syntax) in docker.chain(self.dotenv.iter().map(|path| (path, Syntax::Dotenv))) {
             let text = small_file::read(path, ENV_FILE_MAX).map_err(|error| {
                 Failure::usage(format!("could not read `{}`", path.display())).because(error)
             })?;
-            let parsed = parse::env_file(&text, lookup)
+            let parsed = env_files::parse(&text, syntax, &lookup)
                 .map_err(|error| Failure::usage(format!("`{}`: {error}", path.display())))?;
-            all.extend(parsed);
+            warn(path, &parsed.warnings);
+            all.extend(parsed.variables);
         }
         for text in &self.env {
             all.extend(parse::env(text, lookup).map_err(Failure::usage)?);
         }
         Ok(all)
+    }
+}
+
+fn warn(path: &Path, warnings: &[env_files::AtLine]) {
+    let (printer, path) = (Printer::new(Style::default()), path.display());
+    for warning in warnings.iter().take(WARNINGS_MAX) {
+        printer.warning(format!("`{path}`: {warning}"));
+    }
+    if warnings.len() > WARNINGS_MAX {
+        printer.warning(format!("`{path}`: and {} more", warnings.len() - WARNINGS_MAX));
     }
 }
 

@@ -3,7 +3,7 @@
 pub(super) const RUN: &str = "\
 Examples:
   # Run the tests in this folder's sandbox, creating it on first use
-  tow run -- cargo test
+  tow run cargo test
   # Use a temporary sandbox with a specific image and size
   tow run --rm --image python:3.12 --cpus 4 --memory 8g -- python main.py
   # Start a server in the background and publish its port
@@ -29,6 +29,20 @@ Examples:
   tow shell
   # Open a root shell in the sandbox named web
   tow shell -u root web";
+
+pub(super) const LOGS: &str = "\
+Examples:
+  # Show the last 20 lines of the sandbox named web, then follow its output
+  tow logs --tail 20 -f web
+  # Show the last ten minutes, with the time of each line
+  tow logs --since 10m --timestamps web";
+
+pub(super) const KILL: &str = "\
+Examples:
+  # Stop the sandbox named web without waiting for its processes
+  tow kill web
+  # Tell its server to reload
+  tow kill --signal HUP web";
 
 pub(super) const CP: &str = "\
 Examples:

@@ -7,19 +7,19 @@ use clap::Command;
 
 /// Each heading with its commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Common commands", &["run", "exec", "shell", "create", "ls", "logs", "rm"]),
+    ("Common commands", &["run", "exec", "shell", "create", "ls", "ps", "logs", "rm"]),
     (
         "Sandbox commands",
         &[
-            "attach", "start", "stop", "pause", "resume", "fork", "resize", "ttl", "inspect",
-            "events", "why", "prune",
+            "attach", "start", "stop", "kill", "pause", "resume", "fork", "resize", "ttl",
+            "inspect", "stats", "top", "events", "why", "prune",
         ],
     ),
     ("File and port commands", &["sync", "cp", "diff", "ports"]),
-    ("Image commands", &["image", "save"]),
+    ("Image commands", &["image", "images", "pull", "push", "save"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
     ("Administration commands", &["node", "pool", "quota", "member", "token", "access"]),
-    ("Other commands", &["doctor", "completions", "version"]),
+    ("Other commands", &["doctor", "completions", "version", "help"]),
 ];
 
 /// Returns each heading with the subcommands of `root` that it lists.

@@ -11,7 +11,7 @@ use super::run::named_or_current;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{Printer, events, json};
+use crate::output::{Printer, events, json, time};
 use crate::sandbox;
 use crate::tunnel::guest::Guest;
 
@@ -62,7 +62,7 @@ fn print_entry(printer: &Printer, entry: &v1::FeedEntry) -> anyhow::Result<()> {
     if printer.json() {
         return Ok(printer.object(&events::entry(entry))?);
     }
-    let line = format!("{} {}", events::clock(entry.unix_ms), events::line(entry));
+    let line = format!("{} {}", time::local(entry.unix_ms), events::line(entry));
     Ok(printer.answer(line)?)
 }
 
@@ -79,7 +79,7 @@ fn print_phase(printer: &Printer, now: &v1::Sandbox, at_ms: u64) -> anyhow::Resu
         desired if desired == phase => String::new(),
         desired => format!(" (desired: {desired})"),
     };
-    Ok(printer.answer(format!("{} phase {phase}{wanted}{reason}", events::clock(at_ms)))?)
+    Ok(printer.answer(format!("{} phase {phase}{wanted}{reason}", time::local(at_ms)))?)
 }
 
 fn unix_ms() -> u64 {

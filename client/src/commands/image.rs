@@ -6,8 +6,8 @@
 
 pub(super) mod export;
 pub(super) mod names;
-pub(super) mod pull;
-pub(super) mod push;
+pub mod pull;
+pub mod push;
 pub(super) mod second_copy;
 
 use std::path::PathBuf;

@@ -1,12 +1,14 @@
 //! `tow inspect`: shows detailed information on sandboxes.
 
+use std::time::Duration;
+
 use clap::Args;
 use towline_sdk::human;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::json;
+use crate::output::{json, time};
 use crate::sandbox;
 
 /// Arguments of `tow inspect`.
@@ -52,11 +54,59 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
             }
             serde_json::Value::String(text) if text.is_empty() => continue,
             serde_json::Value::String(text) => human::printable(text),
-            other => other.to_string(),
+            other => match other.as_u64().and_then(|number| quantity(name, number)) {
+                Some((name, text)) => {
+                    all.extend((!text.is_empty()).then(|| format!("{indent}{name}: {text}")));
+                    continue;
+                }
+                None => other.to_string(),
+            },
         };
         if !(depth == 0 && name == "schema") {
             all.push(format!("{indent}{name}: {text}"));
         }
     }
     all
+}
+
+/// Formats a time or a size by the unit at the end of its field's name, and removes that unit. A
+/// time that is not set has no text.
+fn quantity(field: &str, number: u64) -> Option<(&str, String)> {
+    let (name, unit) = field.rsplit_once('_')?;
+    let text = match unit {
+        "ms" if number == 0 => String::new(),
+        "ms" => match human::until(number) {
+            until if until == "now" => {
+                format!("{} ({} ago)", time::local(number), human::age(number))
+            }
+            until => format!("{} ({until})", time::local(number)),
+        },
+        "s" => human::timeout(number),
+        "us" => format!("{:.2?}", Duration::from_micros(number)),
+        "bytes" => human::bytes(number),
+        "kib" => human::bytes(number.saturating_mul(1 << 10)),
+        "mib" => human::bytes(number.saturating_mul(1 << 20)),
+        _ => return None,
+    };
+    Some((name, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_and_sizes_are_formatted_for_people() {
+        let object = serde_json::json!({
+            "created_ms": 1_000_000_000_000_u64,
+            "expires_ms": 0,
+            "shape": { "cpus": 2, "memory_mib": 1536, "processes_max": 9 },
+            "timeout_s": 5400,
+            "wall_us": 1_500_000,
+        });
+        let lines = lines(&object, 0);
+        assert!(lines[0].starts_with("created: 2001-09-0") && lines[0].ends_with(" d ago)"));
+        let shape = ["shape:", "  cpus: 2", "  memory: 1.5 GiB", "  processes_max: 9"];
+        assert_eq!(lines[1..], [&shape[..], &["timeout: 1h 30m", "wall: 1.50s"]].concat());
+    }
 }

@@ -1,6 +1,6 @@
 //! `tow login`: enrolls in a cluster with a join token and makes it the current context.
 
-use std::io::{IsTerminal as _, Read as _};
+use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -58,20 +58,20 @@ fn host_of(endpoint: &str) -> String {
 }
 
 fn read_token(args: &LoginArgs, env: &Env) -> anyhow::Result<JoinToken> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
+    let stdin = || std::io::stdin().lock().take(TOKEN_BYTES_MAX);
     let read = match &args.token_file {
         Some(path) => std::fs::File::open(path)
-            .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text)),
-        None => {
-            if std::io::stdin().is_terminal() {
-                env.printer.note("paste the join token, then press Enter");
-                std::io::stdin().read_line(&mut text)
-            } else {
-                std::io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text)
-            }
+            .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes)),
+        None if std::io::stdin().is_terminal() => {
+            env.printer.note("paste the join token, then press Enter");
+            stdin().read_until(b'\n', &mut bytes)
         }
+        None => stdin().read_to_end(&mut bytes),
     };
-    read.map_err(|error| Failure::new("could not read the join token").because(error))?;
+    let text = read
+        .and_then(|_| Ok(towline_proto::text::decode(&bytes)?))
+        .map_err(|error| Failure::new("could not read the join token").because(error))?;
     text.parse().map_err(|error: EnrollError| {
         Failure::new(error.to_string())
             .hint("an operator can create one with `tow token create`")

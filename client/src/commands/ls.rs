@@ -34,7 +34,8 @@ pub struct LsArgs {
     pub stale: bool,
 }
 
-const HEADING: [&str; 7] = ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
+pub(super) const HEADING: [&str; 7] =
+    ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
 /// Index of the age column, which changes without an event.
 const AGE: usize = 5;
 /// Fixed column widths for `--watch`, where later rows are unknown.
@@ -223,7 +224,7 @@ fn status(one: &v1::Sandbox) -> String {
     }
 }
 
-fn row(one: &v1::Sandbox) -> Vec<String> {
+pub(super) fn row(one: &v1::Sandbox) -> Vec<String> {
     let spec = one.spec.clone().unwrap_or_default();
     let shape = spec.shape.unwrap_or_default();
     vec![

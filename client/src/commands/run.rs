@@ -3,7 +3,7 @@
 //! [`RunArgs`] is validated into a [`RunPlan`]. [`run`] then finds or creates the sandbox, syncs
 //! the folder, runs the command and syncs the changes back. The exit code is the command's.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
@@ -81,8 +81,8 @@ pub struct RunArgs {
     /// With -d, print the sandbox as JSON
     #[arg(long)]
     pub json: bool,
-    /// Command and arguments
-    #[arg(value_name = "CMD", last = true)]
+    /// Command and arguments; options after it belong to the command
+    #[arg(value_name = "CMD", trailing_var_arg = true)]
     pub command: Vec<OsString>,
 }
 
@@ -174,11 +174,20 @@ fn workdir(typed: Option<OsString>, folder: Option<&ProjectFolder>, cwd: PathBuf
     }
 }
 
+/// Returns the word if it looks like the `NAME:TAG` that `docker run` takes before the command.
+fn as_image(word: &OsStr) -> Option<&str> {
+    word.to_str().filter(|word| word.contains(':') && super::image::check_name(word).is_ok())
+}
+
 pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     let command =
         args.command.first().filter(|it| env.printer.verbose() && !Path::new(it).exists());
     if let Some(advice) = command.and_then(|word| volume_advice(word)) {
         return Err(Failure::usage(advice).into());
+    }
+    if let Some(image) = args.command.first().and_then(|word| as_image(word)) {
+        env.printer
+            .hint(format!("`{image}` is run as a command; `--image {image}` selects an image"));
     }
     let plan = RunPlan::new(args)?;
     plan.forward.check().await?;

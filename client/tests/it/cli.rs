@@ -105,6 +105,37 @@ fn results_go_to_stdout_and_json_names_its_schema() {
 }
 
 #[test]
+fn help_equals_the_help_flag() {
+    let home = Home::new();
+    let folder = home.folder("project");
+    for words in [&[][..], &["run"], &["image", "pull"]] {
+        let help = home.tow(&folder, &[&["help"], words].concat());
+        assert!(help.status.success(), "{}", text(&help.stderr));
+        let flag = home.tow(&folder, &[words, &["--help"]].concat());
+        assert_eq!(text(&help.stdout), text(&flag.stdout));
+    }
+    let unknown = home.tow(&folder, &["help", "imags"]);
+    assert_eq!(unknown.status.code(), Some(2));
+    assert!(text(&unknown.stderr).contains("did you mean `tow image"));
+}
+
+#[test]
+fn files_in_utf16_are_read() {
+    let home = Home::new();
+    let folder = home.folder("project");
+    let utf16 = |text: &str| -> Vec<u8> {
+        format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
+    };
+    let config = home.folder("XDG_CONFIG_HOME/towline").join("config.toml");
+    std::fs::write(config, utf16("current = 'büro'")).unwrap();
+    let error = text(&home.tow(&folder, &["ls"]).stderr);
+    assert!(error.contains("no context `büro`"), "{error}");
+    std::fs::write(folder.join("towline.toml"), utf16("timeout = '30M'")).unwrap();
+    let error = text(&home.tow(&folder, &["run", "true"]).stderr);
+    assert!(error.contains("timeout: `30M` is ambiguous"), "{error}");
+}
+
+#[test]
 fn down_without_a_cluster_is_not_an_error() {
     let home = Home::new();
     let output = home.tow(&home.folder("project"), &["down"]);

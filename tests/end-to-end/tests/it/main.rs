@@ -1,6 +1,7 @@
 //! End-to-end tests of the real binaries, with real sandboxes. One binary, because each link costs seconds.
 
 mod diff;
+mod docker_habits;
 mod drain;
 mod file_sync;
 mod fleet;

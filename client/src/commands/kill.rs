@@ -1,0 +1,77 @@
+//! `tow kill`: stops sandboxes without a grace period, or signals their main commands.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use towline_proto::v1::{self, Desired};
+use towline_sdk::processes;
+
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::output::json;
+use crate::tunnel::guest::Guest;
+use crate::{parse, sandbox};
+
+/// Time allowed for the guest agent to kill the processes, before an ordinary stop takes over.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Arguments of `tow kill`.
+#[derive(Debug, Args)]
+pub struct KillArgs {
+    /// Sandbox names or IDs
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Signal name or number; any but KILL goes to the main command and leaves the sandbox running
+    #[arg(short, long, default_value = "KILL", value_parser = parse::signal)]
+    pub signal: i32,
+    /// Print one JSON object per sandbox
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Handles every sandbox, even after a failure.
+pub(super) async fn run(args: KillArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let mut exit = Exit::OK;
+    for name in &args.names {
+        match Box::pin(kill(&cluster, name, args.signal, env)).await {
+            Ok(now) if env.printer.json() => env.printer.object(&json::sandbox(&now))?,
+            Ok(now) => env.printer.answer(sandbox::name(&now))?,
+            Err(error) => {
+                env.printer.failure(&error);
+                exit = Exit::NO;
+            }
+        }
+    }
+    Ok(exit)
+}
+
+async fn kill(
+    cluster: &Cluster,
+    name: &str,
+    signal: i32,
+    env: &Env,
+) -> anyhow::Result<v1::Sandbox> {
+    let found = sandbox::find(cluster, name).await?;
+    let (guest, name) = (Guest::of(env, cluster.clone(), &found)?, sandbox::name(&found));
+    if signal != libc::SIGKILL {
+        sandbox::must_run(&found, "signalled")?;
+        let sent = processes::signal(&guest, signal).await;
+        sent.map_err(|error| sandbox::explain_unsupported(error, &name))
+            .with_context(|| format!("could not signal sandbox {name}"))?;
+        return Ok(found);
+    }
+    if super::ps::has_stopped(&found) {
+        return Err(Failure::new(format!("sandbox {name} is not running")).into());
+    }
+    let killed = tokio::time::timeout(KILL_TIMEOUT, processes::kill_all(&guest)).await;
+    if !matches!(killed, Ok(Ok(()))) {
+        tracing::debug!(?killed, "could not kill the processes");
+        env.printer.note(format!("could not kill the processes of {name}; stopping it normally"));
+    }
+    let stopping = cluster.set_desired(&found, Desired::Stopped).await?;
+    sandbox::wait_stopped(cluster, &stopping, &env.printer).await?;
+    Ok(cluster.sandbox_by_id(&found.id).await?.unwrap_or(stopping))
+}

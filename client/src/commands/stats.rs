@@ -1,0 +1,185 @@
+//! `tow stats`: shows the resource usage of running sandboxes, as their guests report it.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt as _, stream};
+use serde::Serialize;
+use towline_proto::v1::{self, Phase};
+use towline_sdk::{human, processes};
+
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::output::json::SandboxRef;
+use crate::sandbox;
+use crate::tunnel::guest::Guest;
+
+const HEADING: [&str; 6] = ["NAME", "CPU %", "MEMORY", "MEMORY %", "DISK", "PIDS"];
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one sandbox's answer, so that a hung guest does not hold up the others.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_MAX: usize = 32;
+/// Moves the cursor to the top left and clears the screen.
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
+/// Arguments of `tow stats`.
+#[derive(Debug, Args)]
+pub struct StatsArgs {
+    /// Sandbox names or IDs [default: all running sandboxes]
+    #[arg(value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Print one measurement and exit, which is the default unless stdout is a terminal
+    #[arg(long)]
+    pub no_stream: bool,
+    /// Print one JSON object per sandbox and exit
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "schema", rename = "towline.stats/1")]
+struct Usage {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    /// 100 is one busy CPU. Absent until there are two measurements.
+    cpu_percent: Option<f64>,
+    cpu_us: u64,
+    memory_bytes: u64,
+    memory_limit_bytes: u64,
+    disk_bytes: u64,
+    disk_limit_bytes: u64,
+    pids: u32,
+}
+
+/// One measurement of each sandbox.
+#[derive(Default)]
+struct Round {
+    usage: Vec<Usage>,
+    errors: Vec<anyhow::Error>,
+    /// The raw numbers by sandbox id.
+    stats: BTreeMap<Vec<u8>, v1::Stats>,
+}
+
+pub(super) async fn run(args: StatsArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let repeats = !args.no_stream && !args.json && std::io::stdout().is_terminal();
+    let mut round = Box::pin(measure(&cluster, &args.names, &Round::default(), env)).await?;
+    loop {
+        if repeats || !round.usage.is_empty() {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            round = Box::pin(measure(&cluster, &args.names, &round, env)).await?;
+        }
+        if args.json {
+            round.usage.iter().try_for_each(|usage| env.printer.view(usage))?;
+        } else {
+            let start = if repeats { CLEAR_SCREEN } else { "" };
+            env.printer.answer(format!("{start}{}", table(&round.usage).join("\n")))?;
+        }
+        round.errors.iter().for_each(|error| env.printer.failure(error));
+        if !repeats {
+            return Ok(if round.errors.is_empty() { Exit::OK } else { Exit::NO });
+        }
+    }
+}
+
+async fn measure(
+    cluster: &Cluster,
+    names: &[String],
+    before: &Round,
+    env: &Env,
+) -> anyhow::Result<Round> {
+    let mut chosen = Vec::new();
+    for name in names {
+        chosen.push(sandbox::find(cluster, name).await?);
+    }
+    if names.is_empty() {
+        chosen = cluster.list_sandboxes(None).await?;
+        chosen.retain(|one| sandbox::phase(one) == Phase::Running);
+    }
+    let samples = stream::iter(&chosen).map(|one| sample(cluster, one, env));
+    let samples: Vec<_> = samples.buffered(CONCURRENT_MAX).collect().await;
+    let mut round = Round::default();
+    for (one, sample) in chosen.iter().zip(samples) {
+        match sample {
+            Ok(now) => {
+                round.usage.push(usage(one, before.stats.get(&one.id), &now));
+                round.stats.insert(one.id.clone(), now);
+            }
+            Err(error) => round.errors.push(error),
+        }
+    }
+    Ok(round)
+}
+
+async fn sample(cluster: &Cluster, one: &v1::Sandbox, env: &Env) -> anyhow::Result<v1::Stats> {
+    sandbox::must_run(one, "measured")?;
+    let (guest, name) = (Guest::of(env, cluster.clone(), one)?, sandbox::name(one));
+    let failed = |error| {
+        sandbox::explain_unsupported(error, &name).context(format!("could not measure {name}"))
+    };
+    let stats = tokio::time::timeout(SAMPLE_TIMEOUT, processes::stats(&guest, false)).await;
+    let stats = stats.map_err(|_| {
+        Failure::new(format!("sandbox {name} does not answer")).hint(format!("`tow why {name}`"))
+    })?;
+    Ok(v1::Stats { processes: Vec::new(), ..stats.map_err(failed)? })
+}
+
+fn usage(one: &v1::Sandbox, before: Option<&v1::Stats>, now: &v1::Stats) -> Usage {
+    let shape = one.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+    // The counters start again when the sandbox does.
+    let cpu_percent = before.and_then(|before| {
+        percent(now.cpu_us.checked_sub(before.cpu_us)?, now.clock_us.checked_sub(before.clock_us)?)
+    });
+    let memory = shape.memory_mib << 20;
+    Usage {
+        sandbox: one.into(),
+        cpu_percent,
+        cpu_us: now.cpu_us,
+        memory_bytes: now.memory_bytes,
+        memory_limit_bytes: now.memory_limit_bytes.min(memory),
+        disk_bytes: now.disk_bytes,
+        disk_limit_bytes: shape.disk_mib << 20,
+        pids: now.threads,
+    }
+}
+
+/// Returns a share in percent, with one decimal.
+fn percent(part: u64, whole: u64) -> Option<f64> {
+    let permille = (u128::from(part) * 1000).checked_div(whole.into())?;
+    Some(f64::from(u32::try_from(permille).ok()?) / 10.0)
+}
+
+fn table(all: &[Usage]) -> Vec<String> {
+    let share = |percent: Option<f64>| percent.map_or_else(|| "-".into(), |it| format!("{it:.1}%"));
+    let of = |used, limit| format!("{} / {}", human::bytes(used), human::bytes(limit));
+    let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
+    rows.extend(all.iter().map(|usage| {
+        vec![
+            usage.sandbox.sandbox.clone(),
+            share(usage.cpu_percent),
+            of(usage.memory_bytes, usage.memory_limit_bytes),
+            share(percent(usage.memory_bytes, usage.memory_limit_bytes)),
+            of(usage.disk_bytes, usage.disk_limit_bytes),
+            usage.pids.to_string(),
+        ]
+    }));
+    human::table(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_is_the_share_between_two_measurements_whatever_the_guest_reports() {
+        let at = |clock_us, cpu_us| v1::Stats { clock_us, cpu_us, ..Default::default() };
+        let cpu = |now| usage(&v1::Sandbox::default(), Some(&at(1000, 500)), &now).cpu_percent;
+        assert_eq!(cpu(at(3000, 3500)), Some(150.0));
+        for absurd in [at(1000, 600), at(0, 600), at(2000, 0), at(1001, u64::MAX)] {
+            assert_eq!(cpu(absurd), None);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! `tow top`: lists the processes in a sandbox. The guest chooses every value.
+
+use clap::Args;
+use serde::Serialize;
+use towline_proto::v1;
+use towline_sdk::{human, processes};
+
+use super::run::named_or_current;
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Outcome};
+use crate::output::json::{self, SandboxRef};
+use crate::sandbox;
+use crate::tunnel::guest::Guest;
+
+const HEADING: [&str; 8] = ["PID", "PPID", "USER", "STATE", "CPU TIME", "MEMORY", "AGE", "COMMAND"];
+/// Maximum characters of a command line in the table.
+const COMMAND_CHARS_MAX: usize = 200;
+const USER_CHARS_MAX: usize = 32;
+/// Maximum number of processes shown, which is more than a guest agent lists.
+const PROCESSES_MAX: usize = 32_768;
+
+/// Arguments of `tow top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    /// Name or ID of the sandbox [default: the current folder's]
+    #[arg(value_name = "NAME")]
+    pub name: Option<String>,
+    /// Print one JSON object per process
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.process/1")]
+struct ProcessView<'a> {
+    #[serde(flatten)]
+    sandbox: SandboxRef,
+    pid: u32,
+    parent_pid: u32,
+    uid: u32,
+    user: &'a str,
+    state: &'a str,
+    cpu_us: u64,
+    elapsed_us: u64,
+    rss_bytes: u64,
+    argv: Vec<String>,
+}
+
+pub(super) async fn run(args: TopArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let found = named_or_current(&cluster, args.name.as_deref()).await?;
+    sandbox::must_run(&found, "measured")?;
+    let guest = Guest::of(env, cluster, &found)?;
+    let stats = processes::stats(&guest, true).await;
+    let stats = stats.map_err(|error| sandbox::explain_unsupported(error, &guest.name()))?;
+    let mut listed = stats.processes.iter().take(PROCESSES_MAX);
+    if env.printer.json() {
+        listed.try_for_each(|process| env.printer.view(&view(&found, process)))?;
+    } else {
+        table(listed).iter().try_for_each(|line| env.printer.answer(line))?;
+    }
+    if stats.omitted > 0 {
+        env.printer.warning(format!("{} more processes are not listed", stats.omitted));
+    }
+    Ok(Exit::OK)
+}
+
+fn view<'a>(found: &v1::Sandbox, process: &'a v1::Process) -> ProcessView<'a> {
+    let v1::Process { pid, parent_pid, uid, cpu_us, elapsed_us, rss_bytes, .. } = *process;
+    ProcessView {
+        sandbox: found.into(),
+        pid,
+        parent_pid,
+        uid,
+        user: &process.user,
+        state: &process.state,
+        cpu_us,
+        elapsed_us,
+        rss_bytes,
+        argv: process.argv.iter().map(|word| json::bytes(word)).collect(),
+    }
+}
+
+fn table<'a>(processes: impl Iterator<Item = &'a v1::Process>) -> Vec<String> {
+    let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
+    rows.extend(processes.map(|process| {
+        let seconds = process.cpu_us / 1_000_000;
+        let command = json::bytes(&process.argv.join(&b' ')).replace(['\n', '\t'], " ");
+        vec![
+            process.pid.to_string(),
+            process.parent_pid.to_string(),
+            human::shortened(&process.user, USER_CHARS_MAX),
+            process.state.chars().take(1).collect(),
+            format!("{}:{:02}", seconds / 60, seconds % 60),
+            human::bytes(process.rss_bytes),
+            human::duration(std::time::Duration::from_micros(process.elapsed_us)),
+            human::shortened(&command, COMMAND_CHARS_MAX),
+        ]
+    }));
+    human::table(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_cannot_write_control_characters_or_endless_lines() {
+        let text = "\x1b]0;title\x07\n".repeat(10_000);
+        let process = v1::Process {
+            user: text.clone(),
+            state: text.clone(),
+            argv: vec![text.into(), vec![0xff]],
+            cpu_us: u64::MAX,
+            elapsed_us: u64::MAX,
+            rss_bytes: u64::MAX,
+            ..Default::default()
+        };
+        for line in table([&process].into_iter()) {
+            assert!(!line.contains(char::is_control) && line.chars().count() < 400, "{line}");
+        }
+    }
+}
