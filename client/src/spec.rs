@@ -9,7 +9,7 @@ pub(crate) mod host;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use towline_proto::{labels, v1};
