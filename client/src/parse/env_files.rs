@@ -44,6 +44,8 @@ enum Problem {
     LiteralQuotes,
     #[error("the comment stays in the value, as in Docker; use `--dotenv FILE` to remove it")]
     LiteralComment,
+    #[error("the spaces around the value stay, as in Docker; use `--dotenv FILE` to remove them")]
+    LiteralSpaces,
     #[error("a `$` names a variable that is not set; use single quotes for a literal `$`")]
     Unset,
 }
@@ -109,7 +111,7 @@ impl<'a> Parser<'a> {
         let name = without_export(written.trim_ascii_end());
         if name.is_empty() {
             return Err(Problem::NoName);
-        } else if name.iter().any(u8::is_ascii_whitespace) {
+        } else if String::from_utf8_lossy(name).contains(char::is_whitespace) {
             return Err(Problem::Name);
         }
         let value = match (equals.map(|at| &line[at + 1..]), syntax) {
@@ -145,6 +147,8 @@ impl<'a> Parser<'a> {
             self.warning = Some(Problem::LiteralQuotes);
         } else if value[comment(value)..].get(2).is_some_and(u8::is_ascii_whitespace) {
             self.warning = Some(Problem::LiteralComment);
+        } else if value.trim_ascii() != value {
+            self.warning = Some(Problem::LiteralSpaces);
         }
         value.to_vec()
     }
@@ -267,6 +271,8 @@ mod tests {
         assert_eq!(variables, ["URL=\"http://a/\"", "B='x y'", "C=1 # one", "D=$HERE #2"]);
         let quotes = |line| AtLine(line, Problem::LiteralQuotes);
         assert_eq!(warnings, [quotes(1), quotes(3), AtLine(4, Problem::LiteralComment)]);
+        let spaces = (vec!["A=1 ".into()], vec![AtLine(1, Problem::LiteralSpaces)]);
+        assert_eq!(read("A=1 ", Syntax::Docker), Ok(spaces));
     }
 
     #[test]
@@ -294,6 +300,7 @@ mod tests {
         for (file, line, problem) in [
             ("A=1\n=2", 2, Problem::NoName),
             ("A=1\nmy name=2", 2, Problem::Name),
+            ("A\u{a0}=1", 1, Problem::Name),
             ("A=1\n\nB=\0", 3, Problem::Nul),
             ("A=1\nB=\"x\nC=2", 2, Problem::OpenQuote),
             ("A='x'y", 1, Problem::AfterQuote),
