@@ -5,6 +5,7 @@
 //! stored. An unreadable configuration only causes a warning, because most images need no login.
 
 use std::fmt;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
@@ -23,6 +24,8 @@ use crate::user;
 const CONFIG_MAX: u64 = 4 << 20;
 /// Maximum size of a helper's output.
 const HELPER_OUTPUT_MAX: u64 = 64 << 10;
+/// Maximum number of characters quoted from a failed helper's output.
+const HELPER_MESSAGE_MAX: usize = 300;
 /// Timeout for a helper, which may prompt the user to unlock a keyring.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of a helper's name, because errors repeat it.
@@ -66,6 +69,13 @@ pub async fn find(
     repository: &str,
 ) -> (Option<RegistryCredentials>, Vec<LoginError>) {
     let mut warnings = Vec::new();
+    if let Some(value) = env_vars::get(env_vars::DOCKER_AUTH_CONFIG) {
+        match in_variable(value.as_encoded_bytes(), registry, repository) {
+            Ok(Some(found)) => return (Some(found), warnings),
+            Ok(None) => {}
+            Err(error) => warnings.push(error),
+        }
+    }
     for path in config_files() {
         match in_file(path, registry, repository).await {
             Ok(Some(found)) => return (Some(found), warnings),
@@ -74,6 +84,21 @@ pub async fn find(
         }
     }
     (None, warnings)
+}
+
+/// Looks up credentials in the value of `DOCKER_AUTH_CONFIG`. As in Docker, it names no helpers.
+fn in_variable(
+    value: &[u8],
+    registry: &str,
+    repository: &str,
+) -> Result<Option<RegistryCredentials>, LoginError> {
+    let found = Config::parse(value).and_then(|config| config.stored(registry, repository));
+    found.map_err(|error| match error {
+        LoginError::Config(why) => {
+            LoginError::Config(format!("{}: {why}", env_vars::DOCKER_AUTH_CONFIG))
+        }
+        other => other,
+    })
 }
 
 /// Returns the configuration files in search order: Docker's, then Podman's in their documented
@@ -256,11 +281,13 @@ async fn run_helper(
         why,
     };
     let running = async {
+        // Not a pipe, which an agent that the helper starts could keep open.
+        let errors = tempfile::tempfile()?;
         let mut child = Command::new(program)
             .arg("get")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
+            .stderr(Stdio::from(errors.try_clone()?))
             .kill_on_drop(true)
             .spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
@@ -272,9 +299,13 @@ async fn run_helper(
         if let Some(stdout) = child.stdout.take() {
             stdout.take(HELPER_OUTPUT_MAX).read_to_end(&mut output).await?;
         }
-        std::io::Result::Ok((child.wait().await?, output))
+        let status = child.wait().await?;
+        let mut stderr = vec![0; 4 * HELPER_MESSAGE_MAX];
+        let length = errors.read_at(&mut stderr, 0)?;
+        stderr.truncate(length);
+        std::io::Result::Ok((status, output, stderr))
     };
-    let (status, output) = match tokio::time::timeout(HELPER_TIMEOUT, running).await {
+    let (status, output, stderr) = match tokio::time::timeout(HELPER_TIMEOUT, running).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(failed(error.to_string())),
         Err(_) => return Err(failed(format!("timed out after {} s", HELPER_TIMEOUT.as_secs()))),
@@ -282,7 +313,9 @@ async fn run_helper(
     if !status.success() {
         // The protocol reports missing credentials as an error with this text.
         let nothing = String::from_utf8_lossy(&output).contains("credentials not found");
-        return if nothing { Ok(None) } else { Err(failed(format!("it failed with {status}"))) };
+        let why = helper_message(&output).or_else(|| helper_message(&stderr));
+        let why = why.unwrap_or_else(|| format!("it failed with {status}"));
+        return if nothing { Ok(None) } else { Err(failed(why)) };
     }
     let response: HelperResponse = serde_json::from_slice(&output)
         .map_err(|_| failed("its output is not a valid credential helper response".into()))?;
@@ -295,6 +328,15 @@ async fn run_helper(
             Some(RegistryCredentials { username, password: secret, ..Default::default() })
         }
     })
+}
+
+/// Returns a failed helper's output as one short line, unless it is empty or holds credentials.
+fn helper_message(output: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(output);
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control());
+    let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    let is_quotable = !line.is_empty() && !line.to_ascii_lowercase().contains("\"secret\"");
+    is_quotable.then(|| line.chars().take(HELPER_MESSAGE_MAX).collect())
 }
 
 #[cfg(test)]
@@ -329,6 +371,32 @@ mod tests {
         assert_eq!(stored(config, "quay.io", "teamster/x"), pair("", "t"));
         for other in ["empty.io", "127.0.0.1:5001", "127.0.0.1", "evil-ghcr.io", "io"] {
             assert_eq!(stored(config, other, "x"), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn the_variable_holds_a_configuration() {
+        let value = br#"{"auths":{"ghcr.io":{"auth":"YWxpY2U6czNjcmV0"}}}"#;
+        assert_eq!(in_variable(value, "ghcr.io", "x").unwrap().unwrap().password, "s3cret");
+        assert!(in_variable(value, "quay.io", "x").unwrap().is_none());
+        let error = in_variable(b"s3cret", "ghcr.io", "x").unwrap_err().to_string();
+        assert!(error.contains("DOCKER_AUTH_CONFIG") && !error.contains("s3cret"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_failed_helper_is_quoted() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let folder = tempfile::tempdir().unwrap();
+        let helper = folder.path().join("helper");
+        for (script, expected) in [
+            ("printf 'the keyring\\n\\033is locked'", "the keyring is locked"),
+            ("echo run gcloud auth login >&2", "run gcloud auth login"),
+            (r#"echo '{"Secret":"s3cret"}'"#, "it failed with exit status: 1"),
+        ] {
+            std::fs::write(&helper, format!("#!/bin/sh\n{script}\nexit 1\n")).unwrap();
+            std::fs::set_permissions(&helper, std::fs::Permissions::from_mode(0o755)).unwrap();
+            let error = run_helper(helper.to_str().unwrap(), "ghcr.io").await.unwrap_err();
+            assert!(matches!(&error, LoginError::Helper { why, .. } if why == expected), "{error}");
         }
     }
 

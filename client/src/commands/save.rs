@@ -84,7 +84,7 @@ pub struct SaveArgs {
     /// Also push the image to the registry in its name
     #[arg(long)]
     pub push: bool,
-    /// Allow pushing over plain HTTP, which is neither encrypted nor authenticated
+    /// Allow plain HTTP or an untrusted certificate for the push, which are open to tampering
     #[arg(long, requires = "push")]
     pub insecure: bool,
     /// Print JSON

@@ -15,8 +15,8 @@ pub const IMAGE_BYTES_MAX: u64 = 64 << 30;
 pub const ENTRIES_MAX: u64 = 2_000_000;
 /// Uncompressed size up to which a layer is accepted at any compression ratio.
 pub const RATIO_FLOOR: u64 = 256 << 20;
-/// Maximum compression ratio of a layer larger than [`RATIO_FLOOR`]. System images have ratios of 2
-/// to 5, and there is no legitimate reason to send a layer of zeros.
+/// Maximum compression ratio of a layer or archive larger than [`RATIO_FLOOR`]. System images have
+/// ratios of 2 to 5. Runs of zeros in a layer do not count, because they take no space on its disk.
 pub const RATIO_MAX: u64 = 200;
 /// Maximum size of a PAX or GNU extension header, in bytes.
 pub const EXTENSION_MAX: u64 = 1 << 20;

@@ -2,10 +2,11 @@
 //! Docker's extensions to it.
 //!
 //! In reading order: [`mod@reference`] parses image references, [`session`] talks to one registry
-//! (`transport` sends requests, `address_policy` restricts their destinations, `challenge` and
-//! `token` authenticate), [`manifest`] resolves the image, [`blob`] downloads its blobs and
-//! [`pull`] drives a pull. [`upload`] sends one blob, read by [`content`], and [`push`] sends all
-//! blobs and then the manifest.
+//! (`transport` sends requests, `address_policy` restricts their destinations, `trust` verifies
+//! certificates, `challenge` and `token` authenticate),
+//! [`manifest`] resolves the image, [`blob`] downloads its blobs and
+//! [`pull`] drives a pull. [`upload`] sends one blob, read by [`content`] and sized by `strategy`,
+//! and [`push`] sends all blobs and then the manifest.
 //!
 //! A registry is untrusted: its responses are bounded and verified against digests, and its
 //! redirects are subject to the address policy. Credentials are sent only to the registry and to
@@ -25,8 +26,10 @@ mod push_error;
 mod reference;
 mod retry;
 mod session;
+mod strategy;
 mod token;
 mod transport;
+mod trust;
 mod upload;
 
 pub use address_policy::PrivateRegistries;

@@ -21,7 +21,7 @@ pub struct PullArgs {
     /// Image reference, for example debian:12 or ghcr.io/owner/name@sha256:…
     #[arg(value_name = "REF")]
     pub name: String,
-    /// Allow plain HTTP, which is neither encrypted nor authenticated
+    /// Allow plain HTTP or an untrusted certificate, which are open to tampering
     #[arg(long)]
     pub insecure: bool,
     /// Publish the name to all projects (operators only)

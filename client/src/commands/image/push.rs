@@ -24,7 +24,7 @@ pub struct PushArgs {
     pub name: String,
     /// Target reference, for example ghcr.io/owner/name:tag [default: the image's name]
     pub target: Option<String>,
-    /// Allow plain HTTP, which is neither encrypted nor authenticated
+    /// Allow plain HTTP or an untrusted certificate, which are open to tampering
     #[arg(long)]
     pub insecure: bool,
     /// Print JSON

@@ -9,6 +9,9 @@ use crate::limits;
 /// Maximum window of a zstd frame: 128 MiB, as `zstd --long` produces.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
+/// A run of zeros that is exempt from the ratio in a layer.
+static ZEROS: [u8; 4096] = [0; 4096];
+
 /// A decompression limit was exceeded. Carried inside an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -17,6 +20,16 @@ pub(crate) struct LimitExceeded(pub(crate) String);
 /// Wraps a stream, decompressing it if it starts with the gzip or zstd magic. Reads fail beyond
 /// `most` bytes of output or an excessive compression ratio.
 pub(crate) fn unpack<'r>(input: impl Read + 'r, most: u64) -> io::Result<Box<dyn Read + 'r>> {
+    bounded(input, most, false)
+}
+
+/// Like [`unpack`], but runs of zeros do not count towards the ratio. Layers hold sparse files in
+/// full, such as the `/var/log/lastlog` that `useradd` leaves for a large user id.
+pub(crate) fn unpack_layer<'r>(input: impl Read + 'r, most: u64) -> io::Result<Box<dyn Read + 'r>> {
+    bounded(input, most, true)
+}
+
+fn bounded<'r>(input: impl Read + 'r, most: u64, sparse: bool) -> io::Result<Box<dyn Read + 'r>> {
     let packed = Rc::new(Cell::new(0));
     let counted = Counted { inner: input, bytes: Rc::clone(&packed) };
     let mut input = BufReader::with_capacity(64 << 10, counted);
@@ -30,7 +43,7 @@ pub(crate) fn unpack<'r>(input: impl Read + 'r, most: u64) -> io::Result<Box<dyn
     } else {
         Box::new(input)
     };
-    Ok(Box::new(Bounded { inner: unpacked, packed, unpacked: 0, most }))
+    Ok(Box::new(Bounded { inner: unpacked, packed, unpacked: 0, zeros: sparse.then_some(0), most }))
 }
 
 struct Counted<R> {
@@ -50,6 +63,8 @@ struct Bounded<'r> {
     inner: Box<dyn Read + 'r>,
     packed: Rc<Cell<u64>>,
     unpacked: u64,
+    /// Unpacked bytes in runs of zeros, if those are exempt from the ratio.
+    zeros: Option<u64>,
     most: u64,
 }
 
@@ -61,11 +76,16 @@ impl Read for Bounded<'_> {
             let why = format!("it unpacks to more than {} MiB", self.most >> 20);
             return Err(io::Error::other(LimitExceeded(why)));
         }
+        if let Some(zeros) = &mut self.zeros {
+            let runs = buffer[..n].chunks(ZEROS.len()).filter(|run| ZEROS.starts_with(run));
+            *zeros += runs.map(|run| run.len() as u64).sum::<u64>();
+        }
+        let counted = self.unpacked - self.zeros.unwrap_or(0);
         let ratio_limit = self.packed.get().saturating_mul(limits::RATIO_MAX);
-        if self.unpacked > limits::RATIO_FLOOR && self.unpacked > ratio_limit {
+        if counted > limits::RATIO_FLOOR && counted > ratio_limit {
             let why = format!(
                 "it unpacks to more than {} times its size: a decompression bomb, or one huge \
-                 empty file",
+                 file of repeated bytes",
                 limits::RATIO_MAX
             );
             return Err(io::Error::other(LimitExceeded(why)));

@@ -57,7 +57,7 @@ fn scan_one(
     tree: &mut Tree<'_>,
     budget: &mut Budget,
 ) -> Result<(), ImageError> {
-    let input = compression::unpack((archive.open)()?, budget.bytes)
+    let input = compression::unpack_layer((archive.open)()?, budget.bytes)
         .map_err(|error| archive.damaged(TarError::Input(error)))?;
     let mut reader = Reader::new(Hashing::new(input));
     let mut entries = 0u64;
@@ -120,7 +120,7 @@ pub(crate) fn write<W: Write>(
         write_links(&mut out, first, others, meta)?;
     }
     for (number, archive) in archives.iter().enumerate() {
-        let input = compression::unpack((archive.open)()?, limits::IMAGE_BYTES_MAX)
+        let input = compression::unpack_layer((archive.open)()?, limits::IMAGE_BYTES_MAX)
             .map_err(|error| archive.damaged(TarError::Input(error)))?;
         let mut reader = Reader::new(input);
         let mut entry = 0u64;
@@ -181,7 +181,7 @@ fn header(kind: Type, path: &[u8], meta: &Meta, size: u64) -> Header {
 impl Archive<'_> {
     /// Checks the diff id without parsing the archive.
     pub(crate) fn verify(&self, budget: &mut Budget) -> Result<(), ImageError> {
-        let input = compression::unpack((self.open)()?, budget.bytes)
+        let input = compression::unpack_layer((self.open)()?, budget.bytes)
             .map_err(|error| self.damaged(TarError::Input(error)))?;
         self.finish(Hashing::new(input), budget)
     }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use towline_proxy::ProxyError;
+
 use super::address_policy::Class;
 use crate::{Digest, ImageError};
 
@@ -46,7 +48,8 @@ pub enum PullError {
     },
     /// The registry's certificate is not trusted.
     #[error(
-        "the certificate of {host} is not trusted by this node; install its CA certificate on the node (update-ca-certificates)"
+        "the certificate of {host} is not trusted by this node; install its CA certificate on \
+         the node as /etc/docker/certs.d/{host}/ca.crt, or with update-ca-certificates"
     )]
     Certificate {
         /// The host.
@@ -158,8 +161,8 @@ pub enum PullError {
 fn unauthorized(registry: &str, with_credentials: bool, said: &str) -> String {
     if with_credentials {
         return format!(
-            "{registry} rejected the credentials in your Docker configuration{said}: \
-             renew them with `docker login {registry}`"
+            "{registry} denied access{said}: the repository does not exist, your account cannot \
+             read it, or your login has expired; check the name, or run `docker login {registry}`"
         );
     }
     format!(
@@ -178,6 +181,11 @@ impl PullError {
     pub(crate) fn transient(&self) -> Option<Option<Duration>> {
         match self {
             PullError::TooMany { retry_after, .. } => Some(*retry_after),
+            PullError::Unreachable { source, .. }
+                if source.downcast_ref::<ProxyError>().is_some_and(|e| !e.is_transient()) =>
+            {
+                None
+            }
             PullError::Status { status: 408 | 500..=599, .. }
             | PullError::Unreachable { .. }
             | PullError::Slow { .. }

@@ -6,6 +6,7 @@
 use std::io::Write as _;
 
 use reqwest::header::HeaderName;
+use serde::Deserialize;
 
 use super::error::PullError;
 use super::reference::{Reference, Version};
@@ -102,10 +103,23 @@ async fn fetch(
     let found = Digest::of(&bytes);
     for expected in expected.into_iter().chain(said) {
         if found != expected {
+            if is_schema_1(&bytes) {
+                // Its digest omits its signatures, so report the obsolete format instead.
+                document::kind(&bytes)?;
+            }
             return Err(PullError::WrongDigest { host: session.host(), expected, found });
         }
     }
     Ok(bytes)
+}
+
+fn is_schema_1(bytes: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Versioned {
+        schema_version: u64,
+    }
+    serde_json::from_slice::<Versioned>(bytes).is_ok_and(|document| document.schema_version == 1)
 }
 
 /// Writes a manifest to the store under its digest.

@@ -44,7 +44,7 @@ pub struct PullRequest {
     pub reference: String,
     /// Credentials, used for this pull only.
     pub credentials: Option<Credentials>,
-    /// Whether plain HTTP is allowed.
+    /// Whether plain HTTP, or an untrusted certificate, is allowed.
     pub insecure: bool,
 }
 

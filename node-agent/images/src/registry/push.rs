@@ -23,7 +23,7 @@ use super::push_error::PushError;
 use super::reference::{Reference, Version};
 use super::retry::RetryPolicy;
 use super::session::{Body, Options, RegistryRequest, Session};
-use super::upload::{CHUNK_SIZE, Mounts, Outcome, upload};
+use super::upload::{Mounts, Outcome, upload};
 use crate::document::Blob;
 use crate::export::{CONFIG, Stored, open_blob};
 use crate::{Digest, ImageError, Progress, Store};
@@ -44,7 +44,7 @@ pub struct PushRequest {
     pub reference: String,
     /// Credentials, used for this push only.
     pub credentials: Option<Credentials>,
-    /// Whether plain HTTP is allowed.
+    /// Whether plain HTTP and untrusted certificates are allowed.
     pub insecure: bool,
     /// References of images that may share layers with this one. Those in other registries are
     /// ignored.
@@ -86,15 +86,24 @@ impl Pusher {
         request: PushRequest,
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<Pushed, PushError> {
-        self.push_with_chunk_size(request, progress, CHUNK_SIZE).await
+        self.push_image(request, progress, None).await
     }
 
-    /// Like [`Pusher::push`], but uploads large blobs in chunks of `chunk_size` bytes, not 64 MiB.
+    /// Like [`Pusher::push`], but uploads large blobs in chunks of `chunk_size` bytes, not whole.
     pub async fn push_with_chunk_size(
         &self,
         request: PushRequest,
         progress: &watch::Sender<Option<Progress>>,
         chunk_size: NonZeroU64,
+    ) -> Result<Pushed, PushError> {
+        self.push_image(request, progress, Some(chunk_size)).await
+    }
+
+    async fn push_image(
+        &self,
+        request: PushRequest,
+        progress: &watch::Sender<Option<Progress>>,
+        chunk_size: Option<NonZeroU64>,
     ) -> Result<Pushed, PushError> {
         let to = Reference::parse(&request.reference)?;
         let version = match &to.version {
@@ -169,7 +178,7 @@ fn repositories(to: &Reference, names: &[String]) -> Vec<String> {
 struct Push<'a> {
     session: &'a Session,
     store: &'a Store,
-    chunk_size: NonZeroU64,
+    chunk_size: Option<NonZeroU64>,
     counters: Counters,
 }
 

@@ -1,8 +1,8 @@
 //! A session with one repository of a registry: scheme selection, authentication, redirects and
 //! error mapping.
 //!
-//! The `Authorization` header is sent only to the registry's own origin (scheme, host and port),
-//! and only challenges from that origin are answered.
+//! The user's credentials, and tokens obtained with them, are sent only to the registry's own origin
+//! (scheme, host and port). A challenge from a redirect's target is answered anonymously.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,6 +16,7 @@ use serde::Deserialize;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::Mutex;
+use url::Origin;
 
 use super::address_policy::{self, PrivateRegistries};
 use super::challenge::{Challenge, challenges};
@@ -28,9 +29,9 @@ use super::token::{self, TokenError, TokenRequest};
 use super::transport::{Transport, display_host, is_tls_unsupported, read};
 
 /// Maximum number of redirects per request.
-const REDIRECTS_MAX: usize = 5;
+pub(crate) const REDIRECTS_MAX: usize = 5;
 /// Maximum size of an error body, and the number of characters quoted from its message.
-const ERROR_BODY_MAX: u64 = 16 << 10;
+pub(crate) const ERROR_BODY_MAX: u64 = 16 << 10;
 const MESSAGE_MAX: usize = 200;
 
 /// An open session with a registry.
@@ -46,6 +47,8 @@ pub(crate) struct Session {
     scopes: Vec<String>,
     /// The `Authorization` header for each request. One task at a time renews it.
     authorization: Mutex<Option<HeaderValue>>,
+    /// The anonymous token of the last other origin that required one after a redirect.
+    anonymous: Mutex<Option<(Origin, HeaderValue)>>,
 }
 
 /// Credentials and policies of a session.
@@ -100,7 +103,7 @@ impl Session {
     ) -> Result<Session, PullError> {
         let Options { credentials, insecure, private, retry, scopes } = options;
         let (host, port) = (&reference.host, reference.port);
-        let transport = Transport::to(host, port.unwrap_or(443), private, &retry).await?;
+        let transport = Transport::to(reference, insecure, private, &retry).await?;
         let local = host
             .parse()
             .is_ok_and(|a| address_policy::class(a) == Some(address_policy::Class::Loopback))
@@ -120,6 +123,7 @@ impl Session {
             credentials,
             scopes,
             authorization: Mutex::new(None),
+            anonymous: Mutex::new(None),
         };
         let mut pinged = session.ping().await;
         let no_https = |error: &PullError| {
@@ -162,7 +166,16 @@ impl Session {
         let url = self.join("/v2/")?;
         let response = self.transport.send(Request::new(Method::GET, url)).await?;
         match response.status() {
-            StatusCode::UNAUTHORIZED => self.authenticate(&response, None).await,
+            StatusCode::UNAUTHORIZED => {
+                // This endpoint needs no scope. ghcr.io names a placeholder, which is not ours.
+                let mut offered = offered(&response);
+                for challenge in &mut offered {
+                    if let Challenge::Bearer { scope, .. } = challenge {
+                        *scope = None;
+                    }
+                }
+                self.authenticate(offered, None).await
+            }
             StatusCode::TOO_MANY_REQUESTS => Err(self.error_for(response, "/v2/").await),
             status if status.is_server_error() => Err(self.error_for(response, "/v2/").await),
             // Some registries return 404 for this endpoint but still serve images.
@@ -216,7 +229,7 @@ impl Session {
             let ours = same_origin(response.url(), &self.base);
             if response.status() == StatusCode::UNAUTHORIZED && ours && !renewed {
                 renewed = true;
-                self.authenticate(&response, shown.as_ref()).await?;
+                self.authenticate(offered(&response), shown.as_ref()).await?;
                 continue;
             }
             if response.status().is_success() {
@@ -235,8 +248,12 @@ impl Session {
     ) -> Result<Response, PullError> {
         let mut url = spec.url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.send(spec, url.clone(), authorization).await?;
             let can_redirect = matches!(spec.method, Method::GET | Method::HEAD);
+            let response = match (same_origin(&url, &self.base), can_redirect) {
+                (true, _) => self.send(spec, url.clone(), authorization).await?,
+                (false, true) => Box::pin(self.send_anonymously(spec, &url)).await?,
+                (false, false) => self.send(spec, url.clone(), None).await?,
+            };
             match (response.status().as_u16(), response.headers().get(LOCATION)) {
                 (301 | 302 | 303 | 307 | 308, Some(location)) if can_redirect => {
                     url = self.resolve_location(&url, location, "redirect location")?;
@@ -247,6 +264,41 @@ impl Session {
         Err(self.protocol("too many redirects"))
     }
 
+    /// Sends a request to another origin, with an anonymous token if it is a registry that asks for
+    /// one. Gateways and renamed registries redirect to such origins.
+    async fn send_anonymously(
+        &self,
+        spec: &RegistryRequest<'_>,
+        url: &Url,
+    ) -> Result<Response, PullError> {
+        let known = self.anonymous.lock().await.clone();
+        let known = known.filter(|(origin, _)| *origin == url.origin()).map(|(_, token)| token);
+        let response = self.send(spec, url.clone(), known.as_ref()).await?;
+        let (StatusCode::UNAUTHORIZED, Some(Challenge::Bearer { realm, service, scope })) =
+            (response.status(), offered(&response).into_iter().next())
+        else {
+            return Ok(response);
+        };
+        // The repository may have another name there.
+        let scopes: Vec<_> = scope.as_ref().unwrap_or(&self.scopes[0]).split(' ').collect();
+        let wanted = TokenRequest {
+            realm: &realm,
+            service: service.as_deref(),
+            scopes: &scopes,
+            credentials: None,
+            plain: self.is_plain(),
+        };
+        match token::fetch(&self.transport, &self.retry, &display_host(url), &wanted).await {
+            Ok(token) => {
+                *self.anonymous.lock().await = Some((url.origin(), token.clone()));
+                self.send(spec, url.clone(), Some(&token)).await
+            }
+            Err(TokenError::Unauthorized(_)) => Ok(response),
+            Err(TokenError::Failed(error)) => Err(error),
+        }
+    }
+
+    /// Sends one request. `authorization` must belong to the URL's origin.
     async fn send(
         &self,
         spec: &RegistryRequest<'_>,
@@ -254,13 +306,12 @@ impl Session {
         authorization: Option<&HeaderValue>,
     ) -> Result<Response, PullError> {
         let mut request = Request::new(spec.method.clone(), url);
-        let shown = authorization.filter(|_| same_origin(request.url(), &self.base)).cloned();
         let headers = request.headers_mut();
         for (name, value) in &spec.headers {
             let value = HeaderValue::try_from(value);
             headers.insert(name, value.map_err(|e| self.protocol(&e.to_string()))?);
         }
-        headers.extend(shown.map(|value| (AUTHORIZATION, value)));
+        headers.extend(authorization.map(|value| (AUTHORIZATION, value.clone())));
         match &spec.body {
             Body::Empty => {
                 if !matches!(spec.method, Method::GET | Method::HEAD) {
@@ -287,45 +338,27 @@ impl Session {
         location: &HeaderValue,
         subject: &str,
     ) -> Result<Url, PullError> {
-        let wrong = |what: &str| self.protocol(&format!("{subject} {what}"));
-        let location = location.to_str().map_err(|_| wrong("is not a valid URL"))?;
-        let mut to = from.join(location).map_err(|_| wrong("is not a valid URL"))?;
-        match to.scheme() {
-            "https" => {}
-            "http" if self.is_plain() => {}
-            _ => return Err(wrong("is not an https URL")),
-        }
-        // Strip user info from the URL, or it would be sent as credentials.
-        let cleared = to.set_username("").and_then(|()| to.set_password(None));
-        cleared.map_err(|()| wrong("has no host"))?;
-        Ok(to)
+        resolve_location(from, location, self.is_plain())
+            .map_err(|what| self.protocol(&format!("{subject} {what}")))
     }
 
     /// Responds to a challenge. `shown` is the header that the rejected request had: another task
     /// may have renewed it since.
     async fn authenticate(
         &self,
-        response: &Response,
+        offered: Vec<Challenge>,
         shown: Option<&HeaderValue>,
     ) -> Result<(), PullError> {
         let mut authorization = self.authorization.lock().await;
         if authorization.as_ref() != shown {
             return Ok(());
         }
-        let offered = response.headers().get_all(WWW_AUTHENTICATE).iter();
-        let offered = offered.filter_map(|header| header.to_str().ok()).flat_map(challenges);
         for challenge in offered {
             match (challenge, &self.credentials) {
                 (Challenge::Bearer { realm, service, scope }, _) => {
-                    let mut got =
-                        self.token(&realm, service.as_deref(), &self.scopes, &scope).await;
-                    if matches!(got, Err(TokenError::Unauthorized)) && self.scopes.len() > 1 {
-                        // Some services grant either all requested scopes or none.
-                        let needed = &self.scopes[..1];
-                        got = self.token(&realm, service.as_deref(), needed, &scope).await;
-                    }
+                    let got = self.token(&realm, service.as_deref(), scope.as_deref()).await;
                     *authorization = Some(got.map_err(|refused| match refused {
-                        TokenError::Unauthorized => self.unauthorized(String::new()),
+                        TokenError::Unauthorized(said) => self.unauthorized(said),
                         TokenError::Failed(error) => error,
                     })?);
                     return Ok(());
@@ -344,20 +377,30 @@ impl Session {
         Err(self.unauthorized(String::new()))
     }
 
-    /// Requests a token for the session's scopes and the scope in the challenge.
+    /// Requests a token for the session's scopes and the scope in the challenge. Some services
+    /// grant either all scopes or none, so a refusal is followed by requests for fewer.
     async fn token(
         &self,
         realm: &str,
         service: Option<&str>,
-        ours: &[String],
-        requested: &Option<String>,
+        requested: Option<&str>,
     ) -> Result<HeaderValue, TokenError> {
-        let mut scopes: Vec<_> = ours.iter().map(String::as_str).collect();
-        let requested = requested.iter().flat_map(|requested| requested.split(' '));
-        scopes.extend(requested.filter(|scope| !ours.iter().any(|ours| ours == scope)));
+        let ours: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
+        let requested = requested.into_iter().flat_map(|requested| requested.split(' '));
+        let further: Vec<&str> = requested.filter(|scope| !ours.contains(scope)).collect();
+        let (all, required) = ([&ours[..], &further].concat(), &ours[..1]);
+        let mut attempts = vec![all, [required, &further].concat(), required.to_vec()];
+        attempts.dedup();
         let (credentials, plain) = (self.credentials.as_ref(), self.is_plain());
-        let wanted = TokenRequest { realm, service, scopes: &scopes, credentials, plain };
-        token::fetch(&self.transport, &self.retry, &self.registry, &wanted).await
+        let mut said = String::new();
+        for scopes in &attempts {
+            let wanted = TokenRequest { realm, service, scopes, credentials, plain };
+            match token::fetch(&self.transport, &self.retry, &self.registry, &wanted).await {
+                Err(TokenError::Unauthorized(message)) => said = message,
+                result => return result,
+            }
+        }
+        Err(TokenError::Unauthorized(said))
     }
 
     fn unauthorized(&self, said: String) -> PullError {
@@ -381,6 +424,14 @@ impl Session {
         let said = error_message(&said);
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if ours => self.unauthorized(said),
+            StatusCode::UNAUTHORIZED => {
+                let said = format!(
+                    ": {} refers to it, but a login is never passed on to another host; use the \
+                     image's name at {host}",
+                    self.registry
+                );
+                PullError::Status { host, status: status.as_u16(), what, said }
+            }
             StatusCode::NOT_FOUND if ours => {
                 PullError::NotFound { registry: self.registry.clone(), what, said }
             }
@@ -417,30 +468,68 @@ pub(crate) fn basic(username: &str, password: &str) -> HeaderValue {
     header
 }
 
+/// Returns the supported challenges of a response.
+fn offered(response: &Response) -> Vec<Challenge> {
+    let headers = response.headers().get_all(WWW_AUTHENTICATE).iter();
+    headers.filter_map(|header| header.to_str().ok()).flat_map(challenges).collect()
+}
+
+/// Resolves a `Location` header, accepting plain HTTP only if `plain`.
+pub(crate) fn resolve_location(
+    from: &Url,
+    location: &HeaderValue,
+    plain: bool,
+) -> Result<Url, LocationError> {
+    let location = location.to_str().map_err(|_| LocationError::Invalid)?;
+    let mut to = from.join(location).map_err(|_| LocationError::Invalid)?;
+    match to.scheme() {
+        "https" => {}
+        "http" if plain => {}
+        _ => return Err(LocationError::NotHttps),
+    }
+    // Strip user info from the URL, or it would be sent as credentials.
+    let cleared = to.set_username("").and_then(|()| to.set_password(None));
+    cleared.map_err(|()| LocationError::Invalid)?;
+    Ok(to)
+}
+
+/// A `Location` header that cannot be followed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LocationError {
+    #[error("is not a valid URL")]
+    Invalid,
+    #[error("is not an https URL")]
+    NotHttps,
+}
+
 fn same_origin(a: &Url, b: &Url) -> bool {
     a.origin() == b.origin()
 }
 
 /// Parses `Retry-After` as seconds. The date form is ignored.
-fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     headers.get(RETRY_AFTER)?.to_str().ok()?.trim().parse().ok().map(Duration::from_secs)
 }
 
-/// Formats the message in a registry's error body as ` (message)`, truncated and without control
-/// characters.
+/// Formats the message in a registry's or token service's error body as ` (message)`, truncated
+/// and without control characters.
 pub(crate) fn error_message(bytes: &[u8]) -> String {
     #[derive(Deserialize)]
     struct ErrorBody {
-        errors: Vec<Message>,
+        errors: Option<Vec<Message>>,
+        /// The message of Docker Hub's token service, or of an OAuth2 one.
+        #[serde(alias = "error_description")]
+        details: Option<serde_json::Value>,
     }
     #[derive(Deserialize)]
     struct Message {
         message: String,
     }
-    let Ok(error_for) = serde_json::from_slice::<ErrorBody>(bytes) else { return String::new() };
-    let Some(first) = error_for.errors.first() else { return String::new() };
+    let Ok(body) = serde_json::from_slice::<ErrorBody>(bytes) else { return String::new() };
+    let first = body.errors.iter().flatten().next().map(|first| first.message.as_str());
+    let message = first.or_else(|| body.details.as_ref()?.as_str()).unwrap_or_default();
     let shown = |c: char| if c.is_control() { ' ' } else { c };
-    let said: String = first.message.chars().take(MESSAGE_MAX).map(shown).collect();
+    let said: String = message.chars().take(MESSAGE_MAX).map(shown).collect();
     if said.trim().is_empty() { String::new() } else { format!(" ({})", said.trim()) }
 }
 

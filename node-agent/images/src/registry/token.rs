@@ -1,18 +1,22 @@
 //! Fetches bearer tokens from a registry's token service, following Docker's token specification
 //! and, for identity tokens, its OAuth2 variant.
 
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use reqwest::{Method, Request, StatusCode, Url};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LOCATION};
+use reqwest::{Method, Request, Response, StatusCode, Url};
 use serde::Deserialize;
 
 use super::credentials::Credentials;
 use super::error::PullError;
 use super::retry::RetryPolicy;
-use super::session::basic;
+use super::session::{
+    ERROR_BODY_MAX, REDIRECTS_MAX, basic, error_message, resolve_location, retry_after,
+};
 use super::transport::{Transport, display_host, read};
 
 /// Maximum size of a token response.
 const ANSWER_MAX: u64 = 256 << 10;
+/// The username that marks a password as an identity token.
+const TOKEN_USER: &str = "<token>";
 
 /// Parameters of a token request.
 #[derive(Debug)]
@@ -34,8 +38,8 @@ struct TokenResponse {
 
 /// A token request failed.
 pub(crate) enum TokenError {
-    /// The service requires credentials, or rejected the given ones.
-    Unauthorized,
+    /// The service requires credentials, or rejected the given ones. Holds its message.
+    Unauthorized(String),
     /// Any other failure.
     Failed(PullError),
 }
@@ -61,21 +65,75 @@ pub(crate) async fn fetch(
         "http" if wanted.plain => {}
         _ => return Err(protocol("token realm is not an https URL").into()),
     }
-    let host = display_host(&realm);
-    let response = transport.send(request(realm, wanted)?).await?;
-    match response.status() {
-        status if status.is_success() => {}
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => {
-            return Err(TokenError::Unauthorized);
-        }
-        status => {
-            let (what, said) = ("a token".into(), String::new());
-            let status = status.as_u16();
-            return Err(PullError::Status { host, status, what, said }.into());
-        }
+    let mut response = follow(transport, request(realm.clone(), wanted), wanted.plain).await?;
+    if let (404 | 405, Some(Credentials::Identity(token))) =
+        (response.status().as_u16(), wanted.credentials)
+    {
+        // The service does not support OAuth2.
+        let login = Credentials::Basic { username: TOKEN_USER.into(), password: token.clone() };
+        let by_get = request(realm, &TokenRequest { credentials: Some(&login), ..*wanted });
+        response = follow(transport, by_get, wanted.plain).await?;
+    }
+    if !response.status().is_success() {
+        return Err(error_for(response, retry, wanted.credentials).await);
     }
     let bytes = read(response, ANSWER_MAX, retry.document, "the token").await?;
     Ok(header(&bytes).ok_or_else(|| protocol("token service returned no token"))?)
+}
+
+/// Sends a request and follows redirects. Credentials are sent only to the realm's origin.
+async fn follow(
+    transport: &Transport,
+    mut request: Request,
+    plain: bool,
+) -> Result<Response, PullError> {
+    let host = display_host(request.url());
+    let protocol = |why: String| PullError::Protocol { host: host.clone(), why };
+    for _ in 0..=REDIRECTS_MAX {
+        let again = request.try_clone();
+        let response = transport.send(request).await?;
+        let (301 | 302 | 303 | 307 | 308, Some(location)) =
+            (response.status().as_u16(), response.headers().get(LOCATION))
+        else {
+            return Ok(response);
+        };
+        let to = resolve_location(response.url(), location, plain)
+            .map_err(|what| protocol(format!("token redirect {what}")))?;
+        request = match again.filter(|again| again.url().origin() == to.origin()) {
+            Some(mut again) => {
+                *again.url_mut() = to;
+                again
+            }
+            None => Request::new(Method::GET, to),
+        };
+    }
+    Err(protocol("too many redirects".into()))
+}
+
+async fn error_for(
+    response: Response,
+    retry: &RetryPolicy,
+    credentials: Option<&Credentials>,
+) -> TokenError {
+    let (host, status) = (display_host(response.url()), response.status());
+    let retry_after = retry_after(response.headers());
+    let body = read(response, ERROR_BODY_MAX, retry.read, "error response").await;
+    let body = body.unwrap_or_default();
+    // A service may quote the secret that it rejects.
+    let secret = credentials.map(|credentials| match credentials {
+        Credentials::Basic { password: secret, .. } | Credentials::Identity(secret) => secret,
+    });
+    let has_secret = secret.is_some_and(|s| String::from_utf8_lossy(&body).contains(s.as_str()));
+    let said = if has_secret { String::new() } else { error_message(&body) };
+    match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => {
+            TokenError::Unauthorized(said)
+        }
+        StatusCode::TOO_MANY_REQUESTS => PullError::TooMany { host, retry_after, said }.into(),
+        _ => {
+            PullError::Status { host, status: status.as_u16(), what: "a token".into(), said }.into()
+        }
+    }
 }
 
 /// Parses a token response into an `Authorization` header value.
@@ -87,7 +145,7 @@ fn header(bytes: &[u8]) -> Option<HeaderValue> {
     Some(header)
 }
 
-fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Result<Request, PullError> {
+fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Request {
     let mut fields = Vec::new();
     fields.extend(wanted.service.map(|service| ("service", service)));
     let Some(Credentials::Identity(token)) = wanted.credentials else {
@@ -97,7 +155,7 @@ fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Result<Request, PullErr
         if let Some(Credentials::Basic { username, password }) = wanted.credentials {
             request.headers_mut().insert(AUTHORIZATION, basic(username, password));
         }
-        return Ok(request);
+        return request;
     };
     let scopes = wanted.scopes.join(" ");
     fields.extend([
@@ -111,7 +169,7 @@ fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Result<Request, PullErr
     let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
     request.headers_mut().insert(CONTENT_TYPE, kind);
     *request.body_mut() = Some(form.into());
-    Ok(request)
+    request
 }
 
 #[cfg(test)]

@@ -2,30 +2,32 @@
 //! credentials.
 //!
 //! Each pull or push has its own clients, so users never share a connection. A custom resolver
-//! ensures that only allowed addresses are dialled.
+//! ensures that only allowed addresses are dialled. A proxy resolves names itself, so a proxied
+//! name is checked beforehand, as far as this machine can resolve it.
 
+use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder, Request, Response, Url};
-use rustls::{ClientConfig, RootCertStore};
+use reqwest::{Client, ClientBuilder, Request, Response, StatusCode, Url};
 use tokio::time::timeout;
+use towline_proxy::{Proxies, Proxy, ProxyError};
 
 use super::address_policy::{self, Class, PrivateRegistries};
 use super::error::PullError;
+use super::reference::Reference;
 use super::retry::{MIN_BYTES_PER_WINDOW, RetryPolicy};
-
-/// Environment variables that configure proxies. Proxy hosts are exempt from the address policy.
-const PROXY_VARIABLES: [&str; 6] =
-    ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
+use super::trust;
 
 /// Timeout of a DNS lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout of a lookup of a proxied name. A machine behind a proxy often has no DNS for it.
+const PROXIED_RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of headers in a response.
 const HEADERS_MAX: usize = 100;
@@ -38,41 +40,54 @@ pub(crate) struct Transport {
     /// sent.
     uploads: Client,
     most: Class,
+    proxies: Proxies,
+    /// Names that `check_name` has allowed.
+    checked: Mutex<BTreeSet<String>>,
 }
 
 impl Transport {
     /// Classifies the registry's address and builds clients that refuse any more private address.
     pub(crate) async fn to(
-        host: &str,
-        port: u16,
+        reference: &Reference,
+        insecure: bool,
         private: &PrivateRegistries,
         retry: &RetryPolicy,
     ) -> Result<Transport, PullError> {
-        let most = class_of(host, port).await?;
+        let (host, port) = (reference.host.as_str(), reference.port.unwrap_or(443));
+        let proxies = Proxies::from_env();
+        let most = class_of(host, port, &proxies, insecure).await?;
         if most > Class::Public && !private.allows(host, port) {
             let hint = "; the node's operator can list it in `private_registries`";
             let what = format!("{most}");
             return Err(PullError::Blocked { host: host.to_owned(), what, hint });
         }
-        let tls = tokio::task::spawn_blocking(tls).await.map_err(|_| PullError::Interrupted)??;
+        // A proxy cannot reach this machine's loopback interface.
+        let proxies = if most == Class::Loopback { Proxies::default() } else { proxies };
+        let registry = reference.registry.clone();
+        let tls = tokio::task::spawn_blocking(move || trust::client_config(&registry, insecure));
+        let tls = tls.await.map_err(|_| PullError::Interrupted)??;
         let builder = || {
-            let builder = Client::builder()
+            let settings = proxies.clone();
+            let proxy = reqwest::Proxy::custom(move |url| {
+                Some(proxy_for(&settings, url).ok()??.url_with_credentials().to_owned())
+            });
+            Client::builder()
+                .proxy(proxy)
                 .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
                 .tls_backend_preconfigured(tls.clone())
-                .dns_resolver(Arc::new(Resolver { most, proxies: proxies() }))
+                .dns_resolver(Arc::new(Resolver { most, proxies: proxies.clone() }))
                 .redirect(Policy::none())
                 .referer(false)
                 .retry(reqwest::retry::never())
                 .http1_only()
                 .http1_max_headers(HEADERS_MAX)
-                .connect_timeout(retry.connect);
-            // A proxy cannot reach this machine's loopback interface.
-            if most == Class::Loopback { builder.no_proxy() } else { builder }
+                .connect_timeout(retry.connect)
         };
         let made =
             |builder: ClientBuilder| builder.build().map_err(|error| unreachable(host, error));
         let client = made(builder().read_timeout(retry.read))?;
-        Ok(Transport { client, uploads: made(builder())?, most })
+        let uploads = made(builder())?;
+        Ok(Transport { client, uploads, most, proxies, checked: Mutex::default() })
     }
 
     /// Returns whether the registry runs on this machine.
@@ -82,9 +97,9 @@ impl Transport {
 
     /// Sends a request and waits for the response headers.
     pub(crate) async fn send(&self, request: Request) -> Result<Response, PullError> {
-        let host = display_host(request.url());
-        self.check(request.url())?;
-        self.client.execute(request).await.map_err(|error| failed(&host, error))
+        let url = request.url().clone();
+        self.check(&url).await?;
+        self.explain(&url, self.client.execute(request).await).await
     }
 
     /// Sends a request with a body of `length` bytes, of which `bytes_sent` counts those sent. The
@@ -97,14 +112,14 @@ impl Transport {
         length: u64,
         retry: &RetryPolicy,
     ) -> Result<Response, PullError> {
-        let host = display_host(request.url());
-        self.check(request.url())?;
+        let (host, url) = (display_host(request.url()), request.url().clone());
+        self.check(&url).await?;
         let mut sending = std::pin::pin!(self.uploads.execute(request));
         let mut before = 0;
         let mut bound = retry.window;
         loop {
             if let Ok(answer) = timeout(bound, &mut sending).await {
-                return answer.map_err(|error| failed(&host, error));
+                return self.explain(&url, answer).await;
             }
             let now = bytes_sent.load(Ordering::Relaxed);
             if now < length && now - before < MIN_BYTES_PER_WINDOW {
@@ -118,12 +133,72 @@ impl Transport {
         }
     }
 
-    /// Applies the address policy to an IP literal, which bypasses the resolver.
-    fn check(&self, url: &Url) -> Result<(), PullError> {
+    /// Classifies the failure of a request to `url`, and blames the proxy if it is the cause.
+    async fn explain(
+        &self,
+        url: &Url,
+        result: reqwest::Result<Response>,
+    ) -> Result<Response, PullError> {
+        let host = display_host(url);
+        match (result, proxy_for(&self.proxies, url)) {
+            (Ok(response), Ok(Some(proxy)))
+                if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED =>
+            {
+                Err(unreachable(&host, proxy.unauthorized()))
+            }
+            (Ok(response), _) => Ok(response),
+            (Err(error), Ok(Some(proxy)))
+                if error.is_connect()
+                    && find::<rustls::Error>(&error).is_none()
+                    && proxy.check_tunnels().is_ok() =>
+            {
+                // reqwest hides the proxy's response, so ask the proxy again.
+                let (name, port) = destination(url);
+                match Box::pin(proxy.tunnel(name, port)).await {
+                    Ok(_) => Err(failed(&host, error)),
+                    Err(cause) => Err(unreachable(&host, cause)),
+                }
+            }
+            // A malformed variable is ignored for as long as the direct route works.
+            (Err(error), Err(invalid)) => Err(match failed(&host, error) {
+                PullError::Unreachable { .. } | PullError::Slow { .. } => {
+                    unreachable(&host, invalid)
+                }
+                other => other,
+            }),
+            (Err(error), Ok(_)) => Err(failed(&host, error)),
+        }
+    }
+
+    /// Applies the address policy to a name that the resolver will not check: one that goes to the
+    /// proxy, or the proxy's own.
+    async fn check_name(&self, name: &str, url: &Url) -> Result<(), PullError> {
+        let is_proxy = self.proxies.is_proxy_host(name);
+        let is_proxied = matches!(proxy_for(&self.proxies, url), Ok(Some(_)));
+        if !(is_proxy || is_proxied) || self.checked().contains(name) {
+            return Ok(());
+        }
+        let limit = if is_proxy { RESOLVE_TIMEOUT } else { PROXIED_RESOLVE_TIMEOUT };
+        for address in resolve(name, limit).await.unwrap_or_default() {
+            let class = address_policy::class(address.ip());
+            if class.is_none_or(|class| class > self.most) {
+                return Err(PullError::blocked(&display_host(url), class, ""));
+            }
+        }
+        self.checked().insert(name.to_owned());
+        Ok(())
+    }
+
+    fn checked(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.checked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies the address policy to a URL that bypasses the resolver.
+    async fn check(&self, url: &Url) -> Result<(), PullError> {
         let address: IpAddr = match url.host() {
             Some(url::Host::Ipv4(address)) => address.into(),
             Some(url::Host::Ipv6(address)) => address.into(),
-            Some(url::Host::Domain(_)) => return Ok(()),
+            Some(url::Host::Domain(name)) => return self.check_name(name, url).await,
             None => {
                 let why = "URL has no host".into();
                 return Err(PullError::Protocol { host: display_host(url), why });
@@ -143,7 +218,12 @@ pub(crate) fn display_host(url: &Url) -> String {
 }
 
 /// Returns the class of the registry that the user named: that of its most public address.
-async fn class_of(host: &str, port: u16) -> Result<Class, PullError> {
+async fn class_of(
+    host: &str,
+    port: u16,
+    proxies: &Proxies,
+    insecure: bool,
+) -> Result<Class, PullError> {
     let blocked = || PullError::blocked(host, None, "");
     if let Ok(address) = host.parse::<IpAddr>() {
         return address_policy::class(address).ok_or_else(blocked);
@@ -151,43 +231,48 @@ async fn class_of(host: &str, port: u16) -> Result<Class, PullError> {
     if address_policy::is_local_name(host) {
         return Ok(Class::Loopback);
     }
-    match resolve(host, port).await {
+    let is_set = |setting: Result<Option<&Proxy>, ProxyError>| !matches!(setting, Ok(None));
+    let is_proxied =
+        is_set(proxies.for_https(host, port)) || (insecure && is_set(proxies.for_http(host, port)));
+    match resolve(host, if is_proxied { PROXIED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT }).await {
         Ok(addresses) => {
             addresses.iter().filter_map(|a| address_policy::class(a.ip())).min().ok_or_else(blocked)
         }
         // A machine behind a proxy often has no DNS. The proxy then enforces access.
-        Err(_) if !proxies().is_empty() => Ok(Class::Public),
+        Err(_) if is_proxied => Ok(Class::Public),
         Err(source) => Err(PullError::UnknownHost { host: host.to_owned(), source }),
     }
 }
 
-async fn resolve(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
-    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
+async fn resolve(host: &str, limit: Duration) -> std::io::Result<Vec<SocketAddr>> {
+    let found = timeout(limit, tokio::net::lookup_host((host, 0))).await;
     found.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Iterator::collect)
 }
 
-/// Returns the hosts of the proxies configured in the environment.
-fn proxies() -> Vec<String> {
-    let set = PROXY_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
-    set.filter(|text| !text.is_empty())
-        .filter_map(|text| {
-            let url = Url::parse(&text).or_else(|_| Url::parse(&format!("http://{text}"))).ok()?;
-            url.host_str().map(str::to_owned)
-        })
-        .collect()
+fn destination(url: &Url) -> (&str, u16) {
+    (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default())
 }
 
-/// DNS resolver that returns only allowed addresses.
+fn proxy_for<'p>(proxies: &'p Proxies, url: &Url) -> Result<Option<&'p Proxy>, ProxyError> {
+    let (host, port) = destination(url);
+    if url.scheme() == "https" {
+        proxies.for_https(host, port)
+    } else {
+        proxies.for_http(host, port)
+    }
+}
+
+/// DNS resolver that returns only allowed addresses, and those of the proxies.
 struct Resolver {
     most: Class,
-    proxies: Vec<String>,
+    proxies: Proxies,
 }
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (most, is_proxy) = (self.most, self.proxies.iter().any(|host| host == name.as_str()));
+        let (most, is_proxy) = (self.most, self.proxies.is_proxy_host(name.as_str()));
         Box::pin(async move {
-            let mut found = resolve(name.as_str(), 0).await?;
+            let mut found = resolve(name.as_str(), RESOLVE_TIMEOUT).await?;
             if !is_proxy {
                 let fits =
                     |a: &SocketAddr| address_policy::class(a.ip()).is_some_and(|c| c <= most);
@@ -200,21 +285,6 @@ impl Resolve for Resolver {
             Ok(Box::new(found.into_iter()) as Addrs)
         })
     }
-}
-
-/// Builds a TLS configuration from the system's root certificates (or `SSL_CERT_FILE`,
-/// `SSL_CERT_DIR`). They are reloaded for each pull.
-fn tls() -> Result<ClientConfig, PullError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    if roots.is_empty() {
-        return Err(PullError::NoRoots);
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| unreachable("", error))?;
-    Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
 fn unreachable(host: &str, error: impl StdError + Send + Sync + 'static) -> PullError {

@@ -1,5 +1,5 @@
 //! Uploads one blob: skips it if the registry has it, mounts it from another repository if
-//! possible, and otherwise sends it in chunks.
+//! possible, and otherwise sends it, whole or in chunks as `strategy` decides.
 //!
 //! The registry is the authority on an upload's offset. After a failure the offset is queried and
 //! the upload resumes there, or restarts if the registry has discarded it. An interrupted upload
@@ -18,14 +18,10 @@ use super::error::PullError;
 use super::progress::LayerProgress;
 use super::retry::PROGRESS_THRESHOLD;
 use super::session::{Body, RegistryRequest, Session};
+use super::strategy::{Piece, Strategy};
 use crate::Store;
 use crate::document::Blob;
 
-/// Default chunk size. It is above every registry's minimum, yet little is lost if a registry
-/// discards an incomplete chunk.
-pub(crate) const CHUNK_SIZE: NonZeroU64 = NonZeroU64::new(64 << 20).expect("not zero");
-/// Maximum size of a blob that is sent in a single request.
-const MONOLITHIC_MAX: u64 = 1 << 20;
 /// Maximum number of repositories tried for mounting one blob.
 const MOUNTS_MAX: usize = 3;
 /// Interval between progress updates.
@@ -67,14 +63,15 @@ pub(crate) async fn upload(
     what: &str,
     mounts: &Mounts,
     layer_progress: &LayerProgress,
-    chunk_size: NonZeroU64,
+    chunk_size: Option<NonZeroU64>,
 ) -> Result<Outcome, PullError> {
     let mut upload = Upload {
         session,
         blob,
         what,
         layer_progress,
-        chunk_size,
+        strategy: Strategy::new(blob.size, chunk_size),
+        sending: None,
         state: State::NotStarted,
         furthest: 0,
     };
@@ -95,6 +92,11 @@ pub(crate) async fn upload(
             }
             Err(error) => error,
         };
+        if upload.sending.take().is_some_and(|sent| upload.strategy.adapt(sent, &error)) {
+            tracing::info!(%error, "blob upload rejected, changing the request size");
+            upload.restart().await;
+            continue;
+        }
         if upload.furthest.saturating_sub(before) >= PROGRESS_THRESHOLD {
             failed = 0;
         }
@@ -124,7 +126,9 @@ struct Upload<'a> {
     blob: Blob,
     what: &'a str,
     layer_progress: &'a LayerProgress,
-    chunk_size: NonZeroU64,
+    strategy: Strategy,
+    /// The data request that is under way, or that has just failed.
+    sending: Option<Piece>,
     state: State,
     /// Highest offset that the registry has acknowledged.
     furthest: u64,
@@ -163,6 +167,10 @@ impl Upload<'_> {
                 if self.exists().await? {
                     return Ok(Some(Outcome::Sent));
                 }
+                if !self.strategy.can_resume() {
+                    self.restart().await;
+                    return Ok(None);
+                }
                 self.state = self.query_offset(url).await?;
                 if let State::At(_, got) = self.state {
                     self.furthest = self.furthest.max(got);
@@ -182,19 +190,20 @@ impl Upload<'_> {
         Ok(None)
     }
 
-    /// Sends the next chunk, or completes the upload.
+    /// Sends the blob or its next chunk, or completes the upload.
     async fn send_next(
         &mut self,
         url: Url,
         offset: u64,
         content: &Content,
     ) -> Result<Option<Outcome>, PullError> {
-        let size = self.blob.size;
-        if offset == size || (offset == 0 && size <= MONOLITHIC_MAX) {
+        self.sending = (offset < self.blob.size).then(|| self.strategy.next(offset));
+        let Some(Piece::Chunk(length)) = self.sending else {
             self.complete(url, offset, content).await?;
             return Ok(Some(Outcome::Sent));
-        }
-        let (url, offset) = self.send_chunk(url, offset, content).await?;
+        };
+        let (url, offset) = self.send_chunk(url, offset, offset + length, content).await?;
+        self.sending = None;
         self.furthest = self.furthest.max(offset);
         self.layer_progress.set(offset);
         self.state = State::At(url, offset);
@@ -267,20 +276,22 @@ impl Upload<'_> {
         }
     }
 
-    /// Sends the next chunk, and returns the new upload URL and offset.
+    /// Sends one chunk, and returns the new upload URL and offset.
     async fn send_chunk(
         &self,
         url: Url,
         from: u64,
+        end: u64,
         content: &Content,
     ) -> Result<(Url, u64), PullError> {
-        let end = self.blob.size.min(from.saturating_add(self.chunk_size.get()));
         let range = (CONTENT_RANGE, format!("{from}-{}", end - 1));
         let headers = vec![binary(), range];
         let body = Body::Part(content, from..end);
         let sent = self.send_request(Method::PATCH, url, headers, body);
         let response = self.with_progress(sent, content, from).await?;
-        let got = range_end(&response).unwrap_or(end);
+        // Amazon ECR stores every chunk, but keeps reporting the end of the first. If a chunk is
+        // really lost, the registry rejects the next one or the digest.
+        let got = range_end(&response).filter(|got| from == 0 || *got > from).unwrap_or(end);
         if got > end {
             return Err(self.session.protocol("acknowledged more bytes than were sent"));
         }
@@ -311,7 +322,7 @@ impl Upload<'_> {
         Ok(State::At(url, got))
     }
 
-    /// Completes the upload. A small blob is sent as the body of this request.
+    /// Completes the upload. A whole blob is sent as the body of this request.
     async fn complete(
         &self,
         mut url: Url,
@@ -375,6 +386,12 @@ impl Upload<'_> {
             let requested = self.send_request(Method::DELETE, url, Vec::new(), Body::Empty).await;
             tracing::debug!(ok = requested.is_ok(), "upload cancelled");
         }
+    }
+
+    /// Cancels the upload, so that the next step opens a new one.
+    async fn restart(&mut self) {
+        self.abort().await;
+        self.state = State::NotStarted;
     }
 
     async fn abort(&self) {

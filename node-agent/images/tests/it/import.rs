@@ -355,7 +355,7 @@ fn a_decompression_bomb_is_refused_before_it_fills_anything() {
     if !has_tools() {
         return;
     }
-    // A file of 1 GiB of zeros, which compresses to almost nothing.
+    // A file of 1 GiB of ones, which compresses to almost nothing.
     let size: u64 = 1 << 30;
     let mut head = Layer::new().file("zeros", 0o644, b"").finish();
     head.truncate(512);
@@ -365,7 +365,7 @@ fn a_decompression_bomb_is_refused_before_it_fills_anything() {
     head[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     let mut packed = zstd::stream::write::Encoder::new(Vec::new(), 1).unwrap();
     std::io::copy(
-        &mut std::io::Read::chain(&head[..], std::io::Read::take(std::io::repeat(0), size)),
+        &mut std::io::Read::chain(&head[..], std::io::Read::take(std::io::repeat(1), size)),
         &mut packed,
     )
     .unwrap();

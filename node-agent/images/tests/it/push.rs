@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::fs;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,8 +13,8 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use towline_images::fixture::{Layer, Layout};
 use towline_images::registry::{
-    Credentials, PrivateRegistries, PullRequest, Puller, PushError, PushRequest, Pushed, Pusher,
-    RetryPolicy,
+    Credentials, PrivateRegistries, PullError, PullRequest, Puller, PushError, PushRequest, Pushed,
+    Pusher, RetryPolicy,
 };
 use towline_images::{Digest, Store, import};
 
@@ -28,6 +29,8 @@ macro_rules! needs_mksquashfs {
         }
     };
 }
+
+mod vendors;
 
 /// Returns two layers, the second large enough for a chunked upload.
 fn layout() -> Layout {
@@ -50,6 +53,8 @@ struct Node {
     digest: Digest,
     /// Sizes of the image's blobs, by digest.
     blobs: Vec<(String, usize)>,
+    /// Whether large blobs are sent in chunks from the start.
+    chunked: bool,
 }
 
 impl Node {
@@ -78,7 +83,12 @@ impl Node {
             pusher: Pusher { store, private: PrivateRegistries::Any, pace },
             digest,
             blobs,
+            chunked: false,
         }
+    }
+
+    fn chunked() -> Node {
+        Node { chunked: true, ..Node::new() }
     }
 
     /// Returns a node that does not retry.
@@ -113,7 +123,11 @@ impl Node {
             insecure: false,
             mount_from: mount_from.iter().map(|name| (*name).to_owned()).collect(),
         };
-        self.pusher.push(request, &watch::Sender::new(None)).await
+        let progress = watch::Sender::new(None);
+        match NonZeroU64::new(64 << 20).filter(|_| self.chunked) {
+            Some(size) => self.pusher.push_with_chunk_size(request, &progress, size).await,
+            None => self.pusher.push(request, &progress).await,
+        }
     }
 
     async fn refused(&self, reference: impl Into<String>) -> String {
@@ -217,7 +231,7 @@ async fn interrupted_transfer_resumes() {
         move |seen| (seen.method == "PATCH" && times() < 2).then_some(cut_at),
     )
     .await;
-    let node = Node::new();
+    let node = Node::chunked();
     let (_, size) = node.largest();
     node.push(format!("{}/x", fake.address)).await.unwrap();
     let patches: Vec<_> = fake.seen("").into_iter().filter(|s| s.method == "PATCH").collect();
@@ -249,7 +263,7 @@ async fn any_request_may_fail_once() {
     let (_, fake) = start_registry().await;
     node.push(format!("{}/x", fake.address)).await.unwrap();
     let count = fake.seen("").len();
-    assert!(count >= 12, "{count}");
+    assert!(count >= 11, "{count}");
     for nth in 0..count {
         for kind in ["refused", "lost before", "lost after"] {
             let storage = Storage::default();
@@ -289,7 +303,7 @@ async fn partly_accepted_chunk_is_continued() {
         answers.answer(&seen)
     })
     .await;
-    let node = Node::new();
+    let node = Node::chunked();
     node.push(format!("{}/x", fake.address)).await.unwrap();
     assert_eq!(methods(&fake, "PATCH"), node.largest().1.div_ceil(most));
     assert_eq!(storage.bytes_received(), node.bytes());
@@ -309,7 +323,7 @@ async fn partly_accepted_chunk_is_continued() {
 #[tokio::test]
 async fn discarded_upload_restarts() {
     needs_mksquashfs!();
-    let node = Node::new();
+    let node = Node::chunked();
     for status in [404, 416] {
         let storage = Storage::default();
         let (answers, times) = (storage.clone(), counter());
@@ -554,9 +568,9 @@ async fn upload_to_another_origin_omits_credentials() {
     node.push_as(&name, alice("s3cret"), &[]).await.unwrap();
     assert!(storage.manifest("x", "latest").is_some());
     let stored = store.seen("/store/");
-    assert!(stored.len() >= 4, "{}", stored.len());
+    assert!(stored.len() >= 3, "{}", stored.len());
     assert!(stored.iter().all(|seen| seen.header("authorization").is_none()), "{stored:?}");
-    assert_eq!(methods(&fake, "PATCH"), 0);
+    assert!(fake.seen("digest=").is_empty());
 }
 
 #[tokio::test]
@@ -623,7 +637,7 @@ async fn unanswered_upload_times_out() {
     needs_mksquashfs!();
     let answers = Storage::default();
     let fake = Fake::start(move |seen| match &seen.method[..] {
-        "PATCH" => Reply { stall: Some(0), ..Reply::default() },
+        "PUT" => Reply { stall: Some(0), ..Reply::default() },
         _ => answers.answer(seen),
     })
     .await;

@@ -157,7 +157,13 @@ async fn push(
         insecure: false,
         mount_from,
     };
-    pusher.push_with_chunk_size(request, &watch::Sender::new(None), CHUNK_SIZE).await
+    // Cover both kinds of upload.
+    match login {
+        Some(_) => {
+            pusher.push_with_chunk_size(request, &watch::Sender::new(None), CHUNK_SIZE).await
+        }
+        None => pusher.push(request, &watch::Sender::new(None)).await,
+    }
 }
 
 #[tokio::test]
@@ -247,7 +253,7 @@ async fn upload_discarded_by_docker_registry_restarts() {
     let cache = tempfile::tempdir().unwrap();
     let (mut pusher, digest) = stored(&layout(), cache.path());
     pusher.pace.first_pause = Duration::from_millis(10);
-    // The registry discards an incomplete chunk, and the upload with it.
+    // The registry discards an incomplete request, and the upload with it.
     let (address, _serving) =
         cutting_proxy(registry.address.clone(), CHUNK_SIZE.get() / 2, 3).await;
     let name = format!("{address}/x:1");

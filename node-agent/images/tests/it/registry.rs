@@ -26,6 +26,9 @@ macro_rules! needs_mksquashfs {
     };
 }
 
+mod environment;
+mod vendors;
+
 /// Returns two layers, the second larger than one packet.
 fn layout() -> Layout {
     let mut noise = 7u32;
@@ -328,7 +331,7 @@ async fn token_is_sent_only_to_the_registry() {
     let node = Node::new();
     let name = format!("{}/x", fake.address);
     let error = chain(&node.pull_as(&name, alice("wrong")).await.unwrap_err());
-    assert!(error.contains("rejected the credentials"), "{error}");
+    assert!(error.contains("your login has expired"), "{error}");
     assert!(!error.contains("wrong"), "{error}");
     let error = node.refused(&name).await;
     assert!(error.contains("requires a login"), "{error}");
@@ -390,7 +393,7 @@ async fn password_is_sent_only_after_a_challenge() {
     assert!(node.has(&imported));
     assert_eq!(fake.seen("/v2/")[0].header("authorization"), None);
     let error = chain(&node.pull_as(&name, alice("wrong")).await.unwrap_err());
-    assert!(error.contains("rejected the credentials"), "{error}");
+    assert!(error.contains("your login has expired"), "{error}");
     let error = node.refused(&name).await;
     assert!(error.contains(&format!("`docker login {}`", fake.address)), "{error}");
 }
@@ -499,19 +502,22 @@ async fn stalled_download_times_out() {
     assert!(matches!(error, PullError::Slow { .. }), "{}", chain(&error));
 }
 
-#[tokio::test]
-async fn untrusted_certificate_fails_without_http_fallback() {
-    let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let key =
-        rustls_pki_types::PrivateKeyDer::try_from(signed.signing_key.serialize_der()).unwrap();
+fn acceptor(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> TlsAcceptor {
+    let key = rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![signed.cert.der().clone()], key)
+        .with_single_cert(vec![certificate.der().clone()], key)
         .unwrap();
-    let acceptor = TlsAcceptor::from(Arc::new(config));
+    TlsAcceptor::from(Arc::new(config))
+}
+
+#[tokio::test]
+async fn untrusted_certificate_fails_without_http_fallback() {
+    let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let acceptor = acceptor(&signed.cert, &signed.signing_key);
     let fake = Fake::start_tls(acceptor, |_| Reply::new(200, "{}")).await;
     let error = Node::new().refused(format!("{}/x", fake.address)).await;
     assert!(error.contains("certificate of 127.0.0.1"), "{error}");

@@ -13,6 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use towline_images::fixture::Layout;
 
 pub(crate) mod storage;
+pub(crate) mod vendors;
 
 /// A received request.
 #[derive(Debug, Clone)]
