@@ -15,6 +15,7 @@ use towline_proto::labels;
 use towline_rpc::config_file::{self, CONFIG_BYTES_MAX, shorten};
 use towline_rpc::identity::check_name;
 
+use crate::egress::proxy::{ProxyMode, ProxyRules};
 use crate::egress::rules::{self, OperatorRules, RuleText};
 use crate::vm::DiskLimits;
 use crate::vm::cloud_hypervisor;
@@ -76,7 +77,7 @@ const KEYS: &[&str] = &[
     "isolation_process",
 ];
 /// Keys of `[egress]`.
-const EGRESS_KEYS: &[&str] = &["allow"];
+const EGRESS_KEYS: &[&str] = &["allow", "proxy", "proxy_names"];
 
 /// An error in loading the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -211,6 +212,8 @@ pub struct Config {
     pub private_registries: Vec<String>,
     /// Destinations that sandboxes may reach in addition to their policy.
     pub egress: OperatorRules,
+    /// How sandboxes' connections use the proxy in `HTTPS_PROXY`.
+    pub egress_proxy: ProxyRules,
     /// Whether to allow `--isolation process`: sandboxes that share the host's kernel.
     pub isolation_process: bool,
 }
@@ -231,6 +234,10 @@ pub enum VmmChoice {
 struct EgressFile {
     #[serde(default)]
     allow: Vec<RuleText>,
+    #[serde(default)]
+    proxy: ProxyMode,
+    #[serde(default)]
+    proxy_names: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -376,6 +383,8 @@ impl Config {
             warm: file.warm.unwrap_or(true),
             ready_guests,
             private_registries: file.private_registries,
+            egress_proxy: ProxyRules::parse(file.egress.proxy, &file.egress.proxy_names)
+                .map_err(|error| value(error.to_string()))?,
             egress: OperatorRules::parse(file.egress.allow).map_err(value)?,
             isolation_process: file.isolation_process,
         })

@@ -3,14 +3,15 @@
 //! address.
 //!
 //! The guest is untrusted: only a name or address and a port are taken from it, and its open
-//! connections are limited. [`policy`] makes the decisions and is pure; the other modules do the
-//! I/O.
+//! connections are limited. [`policy`] and [`proxy`] make the decisions and are pure; the other
+//! modules do the I/O.
 
 pub mod dial;
 pub mod local_addresses;
 pub mod lookup;
 pub mod name;
 pub mod policy;
+pub mod proxy;
 pub mod resolver;
 pub mod rules;
 pub mod special;
@@ -38,6 +39,7 @@ use dial::{Dialer, Target};
 use local_addresses::LocalAddresses;
 use name::TargetName;
 use policy::{Decision, Policy};
+use proxy::{EgressProxy, Route};
 use resolver::Resolve;
 use rules::OperatorRules;
 
@@ -65,8 +67,20 @@ impl Egress {
         resolver: Arc<dyn Resolve>,
         sockets_max: usize,
     ) -> Arc<Self> {
+        Self::with_proxy(rules, own, resolver, sockets_max, EgressProxy::default())
+    }
+
+    /// Like [`Self::new`], for a node that may be behind an HTTP proxy.
+    pub fn with_proxy(
+        rules: OperatorRules,
+        own: LocalAddresses,
+        resolver: Arc<dyn Resolve>,
+        sockets_max: usize,
+        proxy: EgressProxy,
+    ) -> Arc<Self> {
+        let proxy_addresses = tokio::sync::Mutex::default();
         let sockets = Arc::new(Semaphore::new(sockets_max));
-        Arc::new(Self { dialer: Dialer { rules, own, resolver }, sockets })
+        Arc::new(Self { dialer: Dialer { rules, own, resolver, proxy, proxy_addresses }, sockets })
     }
 
     /// Adds control plane endpoints, which sandboxes must not reach.
@@ -178,23 +192,40 @@ impl SandboxEgress {
         &self,
         wanted: (EgressProtocol, &Target, u16),
     ) -> Result<tcp::Upstream, Refused> {
-        let allowed = self.decide(wanted).await?;
-        dial::connect(&allowed, wanted.2).await.map(tcp::Upstream::new)
+        let (protocol, target, port) = wanted;
+        let route = self.decide(wanted).await?;
+        let error = match self.node.dialer.tunnel(&route.tunnels, port).await {
+            None => return dial::connect(&route.direct, port).await.map(tcp::Upstream::new),
+            Some(Ok(stream)) => return Ok(tcp::Upstream::new(stream)),
+            Some(Err(error)) => error,
+        };
+        let direct = dial::connect(&route.direct, port);
+        if let Ok(Ok(stream)) = tokio::time::timeout(dial::FALLBACK_TIMEOUT, direct).await {
+            tracing::debug!(sandbox = %self.sandbox, %error, "connected without the proxy");
+            return Ok(tcp::Upstream::new(stream));
+        }
+        let decision = Decision { allowed: false, rule: "proxy".into(), hint: error.to_string() };
+        self.feed.egress(feed_decision(protocol, target, port, String::new(), &decision));
+        let code = match error.is_transient() {
+            true => StreamErrorCode::Unreachable,
+            false => StreamErrorCode::Blocked,
+        };
+        Err(Refused::new(code, "the node's proxy did not open the connection"))
     }
 
     async fn flow(
         &self,
         wanted: (EgressProtocol, &Target, u16),
     ) -> Result<tokio::net::UdpSocket, Refused> {
-        let allowed = self.decide(wanted).await?;
-        dial::flow(&allowed, wanted.2).await
+        let route = self.decide(wanted).await?;
+        dial::flow(&route.direct, wanted.2).await
     }
 
-    /// Returns the addresses that may be dialled, and records the decision in the feed.
+    /// Returns the route to an allowed destination, and records the decision in the feed.
     async fn decide(
         &self,
         (protocol, target, port): (EgressProtocol, &Target, u16),
-    ) -> Result<Vec<std::net::IpAddr>, Refused> {
+    ) -> Result<Route, Refused> {
         let lookup = match target {
             Target::Name(_) => Some(self.lookups.acquire().await),
             Target::Address(_) => None,
@@ -209,11 +240,9 @@ impl SandboxEgress {
             Target::Address(_) => String::new(),
         };
         match chosen {
-            dial::Verdict::Allowed(addresses) => {
-                if let Some((address, decision)) = addresses.first() {
-                    record(decision, shown(*address));
-                }
-                Ok(addresses.into_iter().map(|(address, _)| address).collect())
+            dial::Verdict::Allowed(address, decision, route) => {
+                record(&decision, address.map(shown).unwrap_or_default());
+                Ok(route)
             }
             dial::Verdict::Blocked(address, decision) => {
                 record(&decision, address.map(shown).unwrap_or_default());

@@ -24,6 +24,7 @@ use crate::cluster::uplink;
 use crate::config::Config;
 use crate::egress::Egress;
 use crate::egress::local_addresses::LocalAddresses;
+use crate::egress::proxy::EgressProxy;
 use crate::egress::resolver::{Resolve, SystemResolver};
 use crate::feed::Feeds;
 use crate::image::Images;
@@ -183,11 +184,12 @@ fn executor(
         neighbours: Arc::default(),
         hypervisors,
         guests: Arc::default(),
-        egress: Egress::new(
+        egress: Egress::with_proxy(
             config.egress.clone(),
             network.own,
             network.resolver,
             host::sockets_max(),
+            EgressProxy::new(config.egress_proxy.clone(), towline_proxy::Proxies::from_env()),
         ),
         feeds: Feeds::new(Arc::clone(&store)),
         forks: Arc::new(Forks::new(&config.data_dir)),

@@ -235,6 +235,7 @@ impl DaemonClient {
             context: self.context.clone(),
             config: self.config.clone().into_os_string().into_encoded_bytes(),
             traceparent: towline_telemetry::trace::traceparent(),
+            proxy_variables: towline_proxy::Proxies::variables(),
             request: Some(request),
         };
         let versionless =

@@ -231,12 +231,19 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
         _ => return,
     };
     let (mut stream, early) = reader.into_parts();
-    let Ok(DaemonRequest { version, context, config, traceparent, request: Some(request) }) =
-        request
+    let Ok(DaemonRequest {
+        version,
+        context,
+        config,
+        traceparent,
+        proxy_variables,
+        request: Some(request),
+    }) = request
     else {
         let failure = TransportError::invalid("malformed request");
         return answer(&mut stream, Answer::Error(failure.into())).await;
     };
+    towline_proxy::Proxies::inherit(&proxy_variables);
     let is_continuation = is_continuation(&request);
     match request {
         Request::Status(_) => {

@@ -2,6 +2,7 @@
 //! allowed ones in the resolver's order.
 //!
 //! Only checked addresses are dialled. There is no second lookup, so DNS rebinding has no effect.
+//! The exception is a name that the operator lets the [proxy](super::proxy) resolve.
 
 use std::fmt;
 use std::io;
@@ -11,12 +12,15 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
 use towline_proto::v1::{EgressProtocol, StreamErrorCode};
+use towline_proxy::ProxyError;
 
 use super::local_addresses::LocalAddresses;
 use super::name::TargetName;
 use super::policy::{self, Decision, Destination, Policy};
+use super::proxy::{self, Allowed, EgressProxy, Route};
 use super::resolver::{Resolve, ResolveError};
 use super::rules::OperatorRules;
 use super::socket_refusal;
@@ -28,6 +32,12 @@ const TRIES_MAX: usize = 6;
 /// stream for two minutes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the direct route after the proxy has failed.
+pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for resolving a name that the proxy may resolve instead.
+const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Cache lifetime of the proxy's addresses.
+const PROXY_TTL: Duration = Duration::from_secs(30);
 /// Idle time before TCP keepalive probes start.
 const KEEPALIVE: Duration = Duration::from_secs(120);
 
@@ -52,8 +62,8 @@ impl fmt::Display for Target {
 /// The policy's result for all addresses of a target.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The allowed addresses; never empty.
-    Allowed(Vec<(IpAddr, Decision)>),
+    /// The first allowed address, unless the proxy resolves the name, its decision, and the route.
+    Allowed(Option<IpAddr>, Decision, Route),
     /// All addresses are blocked. Holds the first one, if a lookup took place, and its decision.
     Blocked(Option<IpAddr>, Decision),
 }
@@ -64,6 +74,9 @@ pub(crate) struct Dialer {
     pub(crate) rules: OperatorRules,
     pub(crate) own: LocalAddresses,
     pub(crate) resolver: Arc<dyn Resolve>,
+    pub(crate) proxy: EgressProxy,
+    /// The proxy's addresses, with the time of their lookup.
+    pub(crate) proxy_addresses: Mutex<Option<(Instant, Vec<IpAddr>)>>,
 }
 
 impl Dialer {
@@ -80,33 +93,119 @@ impl Dialer {
         }
         let (name, addresses) = match target {
             Target::Address(address) => (None, vec![*address]),
-            Target::Name(name) => {
-                let found = self.resolver.addresses(name.clone()).await;
-                (Some(name), found.map_err(|error| not_found(name, &error))?)
-            }
+            Target::Name(name) => match self.resolve(name).await {
+                Ok(addresses) => (Some(name), addresses),
+                Err(error) => {
+                    let decision = self.unresolved(name, port, protocol);
+                    let decision = decision.ok_or_else(|| not_found(name, &error))?;
+                    let route = Route { tunnels: vec![name.to_string()], direct: Vec::new() };
+                    return Ok(match decision.allowed {
+                        true => Verdict::Allowed(None, decision, route),
+                        false => Verdict::Blocked(None, decision),
+                    });
+                }
+            },
         };
-        let (mut allowed, mut blocked) = (Vec::new(), None);
+        let of_proxy = self.proxy_addresses().await;
+        let (mut allowed, mut first, mut blocked) = (Vec::new(), None, None);
         for address in addresses {
             let own = self.own.addresses(address).await.map_err(|error| {
                 let message = format!("could not list the node's own addresses: {error}");
                 Refused::new(StreamErrorCode::Internal, message)
             })?;
             let wanted = Destination { name, address, port, protocol };
-            let decision = policy::decide(policy, &self.rules, &own, wanted);
+            let decision = policy::decide_with_proxy(policy, &self.rules, &own, &of_proxy, wanted);
             if decision.allowed {
-                allowed.push((address, decision));
+                let is_public = policy::is_public(address, &own, &of_proxy);
+                allowed.push(Allowed { address, is_public });
+                first.get_or_insert((address, decision));
             } else {
                 blocked.get_or_insert((address, decision));
             }
         }
-        match (allowed.is_empty(), blocked) {
-            (false, _) => Ok(Verdict::Allowed(allowed)),
-            (true, Some((address, decision))) => Ok(Verdict::Blocked(Some(address), decision)),
-            (true, None) => {
+        let route = self.proxy.route(name, port, protocol, &allowed, blocked.is_none());
+        match (first, blocked) {
+            (Some((address, _)), _) if route == Route::default() => {
+                Ok(Verdict::Blocked(Some(address), proxy::required()))
+            }
+            (Some((address, decision)), _) => Ok(Verdict::Allowed(Some(address), decision, route)),
+            (None, Some((address, decision))) => Ok(Verdict::Blocked(Some(address), decision)),
+            (None, None) => {
                 Err(Refused::new(StreamErrorCode::NameNotFound, "the name has no addresses"))
             }
         }
     }
+
+    /// Resolves a name, without waiting long for one that the proxy may resolve instead.
+    pub(crate) async fn resolve(&self, name: &TargetName) -> Result<Vec<IpAddr>, ResolveError> {
+        let lookup = self.resolver.addresses(name.clone());
+        if !self.proxy.resolves(name) {
+            return lookup.await;
+        }
+        timeout(PROXIED_LOOKUP_TIMEOUT, lookup).await.unwrap_or(Err(ResolveError::TimedOut))
+    }
+
+    /// Decides about a name that did not resolve. Returns `None` if no proxy makes a difference.
+    pub(crate) fn unresolved(
+        &self,
+        name: &TargetName,
+        port: u16,
+        protocol: EgressProtocol,
+    ) -> Option<Decision> {
+        let decision = self.proxy.unresolved(name, port, protocol);
+        decision.filter(|_| !self.own.is_cluster_name(name.as_str()))
+    }
+
+    /// Returns the proxy's addresses. If a lookup fails, the previous ones stay.
+    async fn proxy_addresses(&self) -> Vec<IpAddr> {
+        let Some(proxy) = self.proxy.configured() else { return Vec::new() };
+        if let Ok(address) = proxy.host().parse::<IpAddr>() {
+            return vec![address.to_canonical()];
+        }
+        let mut cache = self.proxy_addresses.lock().await;
+        let (at, mut addresses) = cache.clone().unzip();
+        if at.is_none_or(|at| at.elapsed() > PROXY_TTL)
+            && let Ok(name) = TargetName::parse(proxy.host())
+        {
+            addresses = self.resolver.addresses(name).await.ok().or(addresses);
+            *cache = Some((Instant::now(), addresses.clone().unwrap_or_default()));
+        }
+        addresses.unwrap_or_default()
+    }
+
+    /// Connects through the proxy to the first of `hosts` that it reaches. Returns `None` if there
+    /// is nothing to try.
+    pub(crate) async fn tunnel(
+        &self,
+        hosts: &[String],
+        port: u16,
+    ) -> Option<Result<TcpStream, ProxyError>> {
+        let proxy = self.proxy.used()?;
+        let mut last = None;
+        for host in hosts {
+            let result = proxy.tunnel(host, port).await.and_then(|stream| {
+                set_up_tunnel(&stream, host).map(|()| stream).map_err(|error| ProxyError::Failed {
+                    proxy: proxy.to_string(),
+                    target: host.clone(),
+                    reason: error.to_string(),
+                })
+            });
+            if !matches!(result, Err(ProxyError::Failed { .. })) {
+                return Some(result);
+            }
+            last = Some(result);
+        }
+        last
+    }
+}
+
+/// Prepares a tunnel, and rejects one to an address that the proxy has gained since its lookup.
+fn set_up_tunnel(stream: &TcpStream, host: &str) -> io::Result<()> {
+    let proxy = stream.peer_addr()?.ip().to_canonical();
+    if host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical() == proxy) {
+        return Err(io::Error::other("it is the proxy's own address"));
+    }
+    set_up(stream)
 }
 
 fn not_found(name: &TargetName, error: &ResolveError) -> Refused {

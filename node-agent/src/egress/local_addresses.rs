@@ -59,6 +59,13 @@ impl LocalAddresses {
         }
     }
 
+    /// Returns whether `name` is the host of a control plane endpoint or the advertised address.
+    pub(super) fn is_cluster_name(&self, name: &str) -> bool {
+        let cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = cluster.iter().filter_map(|endpoint| endpoint.rsplit_once(':'));
+        hosts.any(|(host, _)| host.trim_end_matches('.').eq_ignore_ascii_case(name))
+    }
+
     /// Creates a source with fixed addresses, for tests.
     pub fn fixed(own: OwnAddresses) -> Self {
         Self { cluster: Mutex::default(), fixed: Some(own), cache: Mutex::default() }

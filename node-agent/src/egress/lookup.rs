@@ -73,11 +73,12 @@ impl SandboxEgress {
         let permit = self.lookups.acquire().await;
         let resolver = &self.node.dialer.resolver;
         let answer = if [A, AAAA].contains(&wanted) {
-            resolver.addresses(name).await.map(|addresses| LookupAnswer {
+            let found = self.node.dialer.resolve(&name).await.map(|addresses| LookupAnswer {
                 has_ipv4: addresses.iter().any(IpAddr::is_ipv4),
                 has_ipv6: addresses.iter().any(IpAddr::is_ipv6),
                 ..LookupAnswer::default()
-            })
+            });
+            found.or_else(|error| self.answer_for_proxy(name).ok_or(error))
         } else {
             let records = resolver.records(name, wanted).await;
             records.map(|records| LookupAnswer { records, ..LookupAnswer::default() })
@@ -91,5 +92,17 @@ impl SandboxEgress {
             },
             ..LookupAnswer::default()
         }))
+    }
+
+    /// Returns an answer for an unresolved name if the proxy may resolve it. If only the operator's
+    /// consent is missing, records that in the feed.
+    fn answer_for_proxy(&self, name: TargetName) -> Option<LookupAnswer> {
+        let protocol = EgressProtocol::Unspecified;
+        let decision = self.node.dialer.unresolved(&name, 0, protocol)?;
+        if !decision.allowed {
+            let target = Target::Name(name);
+            self.feed.egress(feed_decision(protocol, &target, 0, String::new(), &decision));
+        }
+        decision.allowed.then(|| LookupAnswer { has_ipv4: true, ..LookupAnswer::default() })
     }
 }

@@ -84,10 +84,22 @@ pub fn decide(
     own: &OwnAddresses,
     wanted: Destination<'_>,
 ) -> Decision {
+    decide_with_proxy(policy, rules, own, &[], wanted)
+}
+
+/// Like [`decide`], and also blocks the addresses of the node's proxy, through which a sandbox could
+/// reach anything.
+pub(crate) fn decide_with_proxy(
+    policy: Policy,
+    rules: &OperatorRules,
+    own: &OwnAddresses,
+    proxy: &[IpAddr],
+    wanted: Destination<'_>,
+) -> Decision {
     if policy == Policy::None {
         return closed();
     }
-    let blocks = blocks(wanted.address, own);
+    let blocks = blocks(wanted.address, own, proxy);
     if let Some(rule) = rules.for_port(wanted.port).find(|rule| admits(rule, &wanted, &blocks)) {
         return Decision { allowed: true, rule: rule.to_string(), hint: String::new() };
     }
@@ -102,10 +114,19 @@ pub fn decide(
     Decision { allowed: true, rule: "policy public".into(), hint: String::new() }
 }
 
+/// Returns whether an address lies outside all blocked ranges.
+pub(crate) fn is_public(address: IpAddr, own: &OwnAddresses, proxy: &[IpAddr]) -> bool {
+    blocks(address, own, proxy).is_empty()
+}
+
 /// Returns every blocked range that contains the address in any of its forms.
-fn blocks(address: IpAddr, own: &OwnAddresses) -> Vec<Special> {
+fn blocks(address: IpAddr, own: &OwnAddresses, proxy: &[IpAddr]) -> Vec<Special> {
     let forms = [address].into_iter().chain(carried(address).into_iter().map(IpAddr::V4));
-    forms.flat_map(|form| [owned(form, own), special(form)]).flatten().collect()
+    let of_proxy = |form: IpAddr| {
+        let block = Special { name: "the proxy's address", range: form.into(), guarded: false };
+        proxy.contains(&form).then_some(block)
+    };
+    forms.flat_map(|form| [owned(form, own), special(form), of_proxy(form)]).flatten().collect()
 }
 
 fn owned(address: IpAddr, own: &OwnAddresses) -> Option<Special> {

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
 
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
@@ -13,6 +14,9 @@ use crate::ProxyError;
 const HTTPS_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
 const HTTP_VARIABLES: [&str; 4] = ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
 const NO_PROXY_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
+
+/// Settings that replace those of the process's environment.
+static INHERITED: Mutex<Option<Proxies>> = Mutex::new(None);
 
 type Setting = Option<Result<Proxy, ProxyError>>;
 
@@ -25,9 +29,37 @@ pub struct Proxies {
 }
 
 impl Proxies {
-    /// Reads the process's environment.
+    /// Reads the process's environment, or what [`Self::inherit`] has put in its place.
     pub fn from_env() -> Self {
-        Self::from_variables(|name| std::env::var(name).ok())
+        let inherited = INHERITED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        inherited.unwrap_or_else(|| Self::from_variables(|name| std::env::var(name).ok()))
+    }
+
+    /// Returns the environment's variables for tunnels as `NAME=VALUE`, or nothing if it names no
+    /// proxy. They must not be logged.
+    pub fn variables() -> Vec<String> {
+        let pair = |name: &str| {
+            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+            Some(format!("{name}={value}"))
+        };
+        let mut variables: Vec<String> = HTTPS_VARIABLES.into_iter().filter_map(pair).collect();
+        if !variables.is_empty() {
+            variables.extend(NO_PROXY_VARIABLES.into_iter().filter_map(pair));
+        }
+        variables
+    }
+
+    /// Replaces this process's settings with the [`Self::variables`] of another, if it has any. For
+    /// a background process that outlives the shell that started it.
+    pub fn inherit(variables: &[String]) {
+        if variables.is_empty() {
+            return;
+        }
+        let proxies = Self::from_variables(|name| {
+            let mut pairs = variables.iter().filter_map(|pair| pair.split_once('='));
+            pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
+        });
+        *INHERITED.lock().unwrap_or_else(PoisonError::into_inner) = Some(proxies);
     }
 
     /// Reads the variables that `get` returns by name.

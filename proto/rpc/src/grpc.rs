@@ -257,7 +257,7 @@ impl AsyncWrite for PeerStream {
 /// The channel reconnects on its next use after a failure. Create clients for it with
 /// [`control_plane`] or [`node_uplink`].
 pub async fn connect(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
-    dial(target(endpoint)?, endpoint, tls, &Proxies::from_env()).await
+    dial(target(endpoint)?, endpoint, tls, Proxies::from_env).await
 }
 
 /// Like [`connect`], but detects a dead connection within seconds and never uses a proxy. Meant
@@ -270,21 +270,17 @@ pub async fn connect_with_fast_keepalive(
         .connect_timeout(FAST_KEEPALIVE_TIMEOUT)
         .http2_keep_alive_interval(FAST_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(FAST_KEEPALIVE_TIMEOUT);
-    dial(target, endpoint, tls, &Proxies::default()).await
+    dial(target, endpoint, tls, Proxies::default).await
 }
 
 async fn dial(
     target: Endpoint,
     endpoint: &str,
     tls: Arc<ClientConfig>,
-    proxies: &Proxies,
+    proxies: fn() -> Proxies,
 ) -> Result<Channel, RpcTransportError> {
-    let connector = tower::service_fn(tls_connector(
-        endpoint.to_owned(),
-        tls,
-        CONNECT_TIMEOUT,
-        Fallback::to(endpoint, proxies),
-    ));
+    let connector =
+        tower::service_fn(tls_connector(endpoint.to_owned(), tls, CONNECT_TIMEOUT, proxies));
     target
         .connect_with_connector(connector)
         .await
@@ -295,8 +291,7 @@ async fn dial(
 /// is down. Connection attempts are hedged, for clients on unreliable networks.
 pub fn connect_lazy(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
     let target = target(endpoint)?;
-    let fallback = Fallback::to(endpoint, &Proxies::from_env());
-    let connector = tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL, fallback);
+    let connector = tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL, Proxies::from_env);
     Ok(target.connect_with_connector_lazy(tower::service_fn(connector)))
 }
 
@@ -307,11 +302,11 @@ fn tls_connector(
     address: String,
     tls: Arc<ClientConfig>,
     hedge_interval: Duration,
-    fallback: Option<Fallback>,
+    proxies: fn() -> Proxies,
 ) -> impl FnMut(http::Uri) -> Connecting + Clone + Send + 'static {
     move |_| {
         let (address, connector) = (address.clone(), TlsConnector::from(Arc::clone(&tls)));
-        let fallback = fallback.clone();
+        let fallback = Fallback::to(&address, &proxies());
         Box::pin(async move {
             let handshake = |tcp| connect_tls(tcp, connector.clone());
             let direct = async {

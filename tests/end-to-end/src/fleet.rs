@@ -73,6 +73,14 @@ impl Fleet {
         Ok(fleet.with(members, nodes, On::OtherMachine))
     }
 
+    /// Like [`Self::on_lan`], with a prepared client and a LAN that may have further hosts.
+    #[track_caller]
+    pub fn on_given_lan(lan: Lan, laptop: Cluster, members: &[&str], nodes: &[&str]) -> Self {
+        let laptop = laptop.within(lan.netns("laptop"));
+        let (processes, builds) = Default::default();
+        Self { laptop, processes, lan: Some(lan), builds }.with(members, nodes, On::OtherMachine)
+    }
+
     /// Returns the simulated LAN. Panics if the fleet runs on loopback.
     pub fn lan(&self) -> &Lan {
         self.lan.as_ref().expect("the fleet runs on a LAN")

@@ -74,6 +74,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-sync",
             "towline-sdk",
             "towline-link",
+            "towline-proxy",
             "towline-rpc",
             "towline-telemetry",
             "towline-streams",

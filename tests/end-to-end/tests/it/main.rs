@@ -18,6 +18,7 @@ mod nemesis;
 mod network;
 mod operators;
 mod ports;
+mod proxy;
 mod ready;
 mod recovery;
 mod registries;
