@@ -141,6 +141,9 @@ pub enum Verb {
     /// Manage control plane members
     #[command(subcommand)]
     Member(commands::member::MemberVerb),
+    /// Rotate the cluster's CA and ticket key
+    #[command(subcommand)]
+    Keys(commands::keys::KeysVerb),
     /// Manage join tokens for users and machines
     #[command(subcommand)]
     Token(commands::token::TokenVerb),
@@ -202,6 +205,7 @@ impl Verb {
             Self::Pool(verb) => verb.json(),
             Self::Quota(verb) => verb.json(),
             Self::Member(verb) => verb.json(),
+            Self::Keys(verb) => verb.json(),
             Self::Token(verb) => verb.json(),
             Self::Access(verb) => verb.json(),
             Self::Context(verb) => verb.json(),

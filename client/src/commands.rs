@@ -18,6 +18,7 @@ pub mod fork;
 pub mod help;
 pub mod image;
 pub mod inspect;
+pub mod keys;
 pub mod kill;
 pub mod login;
 pub mod logs;
@@ -101,6 +102,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Pool(verb) => pool::run(verb, &env).await,
         Verb::Quota(verb) => quota::run(verb, &env).await,
         Verb::Member(verb) => member::run(verb, &env).await,
+        Verb::Keys(verb) => Box::pin(keys::run(verb, &env)).await,
         Verb::Token(verb) => token::run(verb, &env).await,
         Verb::Access(verb) => access::run(verb, &env).await,
         Verb::Login(args) => login::run(args, &env).await,

@@ -1,7 +1,10 @@
 //! The gRPC services. A handler authenticates the caller, sends one input to the core and returns
 //! its response.
 
+pub(crate) mod bootstrap;
 pub(crate) mod client;
+mod drain;
+pub(crate) mod keys;
 pub(crate) mod node;
 pub(crate) mod operator;
 mod replication;
@@ -16,14 +19,21 @@ use towline_rpc::identity::Role as LinkRole;
 use towline_rpc::peer::Peer;
 
 use crate::driver::Handle;
+use crate::health::Health;
 use crate::keys::Keys;
+use crate::rotation::Rotation;
+use crate::secrets::Secrets;
 use crate::snapshot_receiver::SnapshotReceiver;
 
 /// State shared by all services.
 #[derive(Debug, Clone)]
 pub(crate) struct Service {
     pub(crate) core: Handle,
+    /// This member's identity and the token key. The keys that sign are in `rotation`.
     pub(crate) keys: Arc<Keys>,
+    pub(crate) rotation: Arc<Rotation>,
+    pub(crate) secrets: Secrets,
+    pub(crate) health: Arc<Health>,
     /// The partial snapshot from another member.
     pub(crate) receiver: Arc<SnapshotReceiver>,
 }
@@ -95,7 +105,9 @@ mod tests {
         let (role, name) = (TokenRole::User.into(), "ada".to_owned());
         let revocation = v1::Revocation { role, name, revoked_ms: 1_000_000, admitted_ms: 0 };
         let core = Handle::with_revocations(Revoked::new(&[revocation]));
-        let service = Service { core, keys, receiver: Arc::default() };
+        let rotation = Arc::new(Rotation::load("m1", Arc::clone(&keys)).unwrap());
+        let (secrets, health, receiver) = Default::default();
+        let service = Service { core, keys, rotation, secrets, health, receiver };
         let identity = Identity::new("cluster_a", LinkRole::Operator, "ada").unwrap();
         let (identity, not_before) = (Some(identity), Some(UNIX_EPOCH));
         let ada = Peer { identity, not_before, ..Peer::default() };

@@ -2,7 +2,11 @@
 //!
 //! A member cannot distinguish its first start from a start after losing its disk, and unreachable
 //! peers prove nothing: they may all be restarting. So a member that names peers in `join` never
-//! founds a cluster by starting. The operator founds it once, with [`init`].
+//! founds a cluster by starting. The operator founds it once, with [`init`]. The exception is
+//! a member with `initial_members`, which can authenticate its peers before there is a cluster.
+
+mod decision;
+pub(crate) mod unattended;
 
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
@@ -40,6 +44,9 @@ pub(crate) fn check_start(config: &Config) -> Result<()> {
              empty the directory, {rejoin}; for an only member, `recover` a backup",
             dir.display()
         );
+        return Ok(());
+    }
+    if config.is_unattended() {
         return Ok(());
     }
     let joining = dir.join(JOINING_DIR).exists();
@@ -81,6 +88,10 @@ pub fn init(config: &Config) -> Result<Value> {
     let dir = &config.data_dir;
     let _lock = lock(dir)?;
     ensure!(!keys::is_member(dir), "`{}` already holds a member: start it", dir.display());
+    ensure!(
+        config.initial_members.is_empty(),
+        "members with initial_members found their cluster by themselves: start all of them"
+    );
     ensure!(
         config.token_file.is_none() && !dir.join(JOINING_DIR).exists(),
         "this member is set up to join a cluster: start it without `init`. To found a new cluster \

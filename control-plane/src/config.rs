@@ -10,6 +10,9 @@ use towline_rpc::config_file;
 /// Maximum length of `data_dir`: Linux's limit for a Unix socket path, less the socket's name.
 const SOCKET_DIR_MAX: usize = 107 - "/admin.sock".len();
 
+/// Maximum number of initial members, which is the largest group.
+const INITIAL_MEMBERS_MAX: usize = 9;
+
 /// The contents of `control-plane.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -25,8 +28,8 @@ pub struct Config {
     /// from `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// The address for `/metrics` and `/healthz`, served over plain HTTP without authentication.
-    /// Disabled by default.
+    /// The address for `/metrics`, `/healthz` and `/readyz`, served over plain HTTP without
+    /// authentication. Disabled by default.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
     /// `host:port` of other members, used only while the data directory is empty. If there are
@@ -42,6 +45,19 @@ pub struct Config {
     /// The command, with its arguments, that the leader runs to resize an autoscaled pool.
     #[serde(default)]
     pub autoscale_hook: Vec<String>,
+    /// `host:port` of all members, including this one. They found the cluster when all of them are
+    /// running and empty. Otherwise an empty member joins the others.
+    #[serde(default)]
+    pub initial_members: Vec<String>,
+    /// The file with the secrets that admit members, one per line.
+    #[serde(default)]
+    pub member_secret_file: Option<PathBuf>,
+    /// The file with the secrets that admit nodes, one per line.
+    #[serde(default)]
+    pub node_secret_file: Option<PathBuf>,
+    /// The file with the secrets that admit operators, one per line.
+    #[serde(default)]
+    pub operator_secret_file: Option<PathBuf>,
 }
 
 impl Config {
@@ -78,7 +94,56 @@ impl Config {
             self.autoscale_hook.first().is_none_or(|program| Path::new(program).is_absolute()),
             "autoscale_hook must start with the absolute path of a program"
         );
+        if !self.initial_members.is_empty() {
+            self.check_initial_members()?;
+        }
         towline_rpc::identity::check_name(&self.member_name).context("in member_name")
+    }
+
+    fn check_initial_members(&self) -> Result<()> {
+        let members = self.sorted_initial_members();
+        ensure!(
+            self.join.is_empty() && self.token_file.is_none() && !self.stays_learner,
+            "initial_members cannot be combined with join, token_file or stays_learner: remove them"
+        );
+        ensure!(
+            self.member_secret_file.is_some(),
+            "initial_members needs member_secret_file: a file with the same random secret on every \
+             member"
+        );
+        ensure!(
+            members.len() <= INITIAL_MEMBERS_MAX && members.windows(2).all(|two| two[0] != two[1]),
+            "initial_members must list 1 to {INITIAL_MEMBERS_MAX} different addresses"
+        );
+        for member in &members {
+            let (host, port) = member.rsplit_once(':').unwrap_or_default();
+            ensure!(
+                !host.is_empty()
+                    && host.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
+                    && port.parse::<u16>().is_ok_and(|port| port != 0),
+                "initial_members has {}: expected \"host:port\"",
+                config_file::shorten(&format!("{member:?}"))
+            );
+        }
+        let own = self.advertise.clone().unwrap_or_else(|| self.listen.to_string());
+        ensure!(
+            members.contains(&own),
+            "initial_members does not list this member's address, \"{own}\": add it, or set \
+             advertise to this member's entry"
+        );
+        Ok(())
+    }
+
+    pub(crate) fn sorted_initial_members(&self) -> Vec<String> {
+        let mut members = self.initial_members.clone();
+        members.sort();
+        members
+    }
+
+    /// Returns whether an empty member uses the member secret to find its cluster.
+    pub(crate) fn is_unattended(&self) -> bool {
+        let has_peers = !self.initial_members.is_empty() || !self.join.is_empty();
+        has_peers && self.member_secret_file.is_some() && self.token_file.is_none()
     }
 
     /// Returns the path of the admin socket, on which the machine's owner is an operator.
@@ -112,5 +177,16 @@ mod tests {
         let everywhere = good.replace("127.0.0.1:0", "[::]:7420");
         fails(&everywhere, "advertise");
         assert!(parse(&format!("{everywhere}advertise = \"cp1.corp:7420\"\n")).is_ok());
+
+        let initial = |members: &str| {
+            let more = "advertise = \"a:1\"\nmember_secret_file = \"/s\"";
+            format!("{good}{more}\ninitial_members = [{members}]\n")
+        };
+        assert!(parse(&initial(r#""b:1", "a:1""#)).unwrap().is_unattended());
+        fails(&initial(r#""b:1""#), "does not list this member");
+        fails(&initial(r#""a:1", "a:1""#), "different addresses");
+        fails(&initial(r#""a:1", "b""#), "host:port");
+        fails(&format!("{}join = [\"b:1\"]", initial(r#""a:1""#)), "cannot be combined");
+        fails(&initial(r#""a:1""#).replace("member_secret", "node_secret"), "member_secret_file");
     }
 }

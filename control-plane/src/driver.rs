@@ -4,8 +4,9 @@
 //! The driver makes no decisions. Invariant: the core emits an effect that depends on a write only
 //! after the driver has reported that write as complete.
 
+mod lifecycle;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,6 +28,7 @@ use crate::log_store::{LogStore, Write, Written};
 use crate::metrics::Durations;
 use crate::peers::Peers;
 use crate::traces::Traces;
+use lifecycle::Readiness;
 
 #[doc(hidden)]
 pub use crate::compat::Watched;
@@ -80,6 +82,8 @@ enum Message {
     Metrics(oneshot::Sender<Metrics>),
     Pools(oneshot::Sender<Vec<ScaledPool>>),
     Time(oneshot::Sender<u64>),
+    Readiness(oneshot::Sender<Readiness>),
+    TicketKeys(u64, Vec<v1::TicketKey>),
 }
 
 /// A cloneable handle to the driver.
@@ -91,6 +95,7 @@ pub struct Handle {
     removed: watch::Receiver<BTreeSet<u64>>,
     revoked: watch::Receiver<Revoked>,
     revocations: watch::Receiver<Vec<v1::Revocation>>,
+    key_ring: watch::Receiver<v1::KeyRing>,
 }
 
 impl Handle {
@@ -266,6 +271,7 @@ impl Handle {
             removed: watch::channel(BTreeSet::new()).1,
             revoked: watch::channel(revoked).1,
             revocations: watch::channel(Vec::new()).1,
+            key_ring: watch::channel(v1::KeyRing::default()).1,
         }
     }
 }
@@ -291,7 +297,11 @@ pub struct Driver {
     written: mpsc::UnboundedReceiver<Written>,
     /// Snapshots encoded for other members, one at a time.
     encoded: (mpsc::UnboundedSender<SnapshotRecord>, mpsc::UnboundedReceiver<SnapshotRecord>),
-    ticket_keys: Arc<[v1::TicketKey]>,
+    ticket_keys: Vec<v1::TicketKey>,
+    /// The generation of `ticket_keys`.
+    key_generation: u64,
+    /// The latest applied key ring.
+    key_ring: watch::Sender<v1::KeyRing>,
     members: watch::Sender<Vec<v1::MemberRecord>>,
     /// The ids of removed members.
     removed: watch::Sender<BTreeSet<u64>>,
@@ -331,7 +341,9 @@ impl Driver {
             inbox,
             written,
             encoded: mpsc::unbounded_channel(),
-            ticket_keys: ticket_keys.into(),
+            ticket_keys,
+            key_generation: 0,
+            key_ring: watch::Sender::default(),
             members,
             removed,
             revoked,
@@ -353,6 +365,7 @@ impl Driver {
             removed: gone,
             revoked: refused,
             revocations: revocation_list,
+            key_ring: driver.key_ring.subscribe(),
         };
         (driver, handle)
     }
@@ -415,6 +428,12 @@ impl Driver {
         let effects = self.core.step(Now { mono_ms, unix_ms: unix_ms() }, input);
         for effect in effects {
             self.perform(effect, peers)?;
+        }
+        let published = self.key_ring.borrow().generation;
+        if let Some(ring) =
+            self.core.state().key_ring.as_ref().filter(|it| it.generation > published)
+        {
+            self.key_ring.send_replace(ring.clone());
         }
         Ok(())
     }
@@ -495,6 +514,16 @@ impl Driver {
             Message::Pools(reply) => drop(reply.send(self.core.scaled_pools())),
             Message::Time(reply) => {
                 let _ = reply.send(self.core.state().now_ms);
+            }
+            Message::Readiness(reply) => {
+                let _ = reply
+                    .send(Readiness { unready: self.core.unready(), voters: self.core.voters() });
+            }
+            Message::TicketKeys(generation, keys) => {
+                (self.key_generation, self.ticket_keys) = (generation, keys);
+                inputs.extend(
+                    std::mem::take(&mut self.sessions).into_keys().map(Input::CloseSession),
+                );
             }
             Message::Hello(hello) => peers.update_address(hello.member, &hello.address),
             Message::Report(input) => {
@@ -580,7 +609,8 @@ impl Driver {
     fn send_directives(&mut self, id: SessionId, mut directives: Vec<v1::NodeDirective>) {
         for directive in &mut directives {
             if let Some(Directive::Registered(registered)) = &mut directive.directive {
-                registered.ticket_keys = self.ticket_keys.to_vec();
+                registered.ticket_keys.clone_from(&self.ticket_keys);
+                registered.key_generation = self.key_generation;
             }
             self.traces.annotate(directive);
         }

@@ -52,6 +52,31 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
     };
     let request = candidate.request(config, address)?;
     let joined = send_join(&config.join, &candidate.store, &candidate.ca, request).await?;
+    save(config, joined)
+}
+
+/// Makes one attempt to join through `members` with the member secret, in place of a member of the
+/// same name that does not respond. An interrupted attempt leaves such a member behind.
+pub(crate) async fn join_with_secret(
+    config: &Config,
+    address: &str,
+    members: &[String],
+    secret: &JoinToken,
+) -> Result<()> {
+    let (leader, enrolled) = enroll::enroll_at_leader(members, secret, &config.member_name).await?;
+    let request = v1::JoinRequest {
+        address: address.to_owned(),
+        stays_learner: config.stays_learner,
+        member: 0,
+        idempotency_key: random::<16>()?.to_vec(),
+        replaces: true,
+    };
+    let endpoints = [[leader].as_slice(), members].concat();
+    save(config, send_join(&endpoints, &enrolled.store()?, &enrolled.ca, request).await?)
+}
+
+/// Writes the keys and the identity that the leader returned.
+fn save(config: &Config, joined: v1::JoinResponse) -> Result<()> {
     let shared = joined.keys.context("the leader returned no keys")?;
     let authority = CertificateAuthority::shared(&shared.ca_pem, &shared.ca_key_pem)?;
     let member = MemberFile {
@@ -61,8 +86,9 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
         peers: joined.members.into_iter().map(PeerEntry::from).collect(),
         backup_ms: None,
     };
+    keys::write_ring(&config.data_dir, shared.key_ring.as_ref())?;
     keys::write(&config.data_dir, &authority, &shared.ticket_pkcs8, &shared.token_key, &member)?;
-    let _ = std::fs::remove_dir_all(&dir);
+    let _ = std::fs::remove_dir_all(config.data_dir.join(JOINING_DIR));
     info!(id = member.member, cluster = member.cluster_id, "joined the control plane");
     Ok(())
 }
@@ -119,6 +145,7 @@ impl Candidate {
             stays_learner: config.stays_learner,
             member: 0,
             idempotency_key: key.as_bytes().to_vec(),
+            replaces: false,
         })
     }
 

@@ -2,18 +2,21 @@
 //! which join tokens are derived.
 //!
 //! They are files in the data directory (mode 0600), never part of the log or a snapshot. They are
-//! generated at the first start, and never when a log already exists.
+//! generated at the first start, and never when a log already exists. After a rotation, the key
+//! ring supersedes the CA and the ticket key.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
+use prost::Message as _;
+use ring::aead::{CHACHA20_POLY1305, LessSafeKey, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use towline_proto::ids::{ClusterId, TokenId};
 use towline_proto::limits::LEAF_LIFE;
-use towline_proto::v1::{MemberKeys, MemberRecord, MemberRole};
+use towline_proto::v1::{KeyRing, MemberKeys, MemberRecord, MemberRole};
 use towline_rpc::authority::{CertificateAuthority, write_private};
 use towline_rpc::enroll::JoinToken;
 use towline_rpc::identity::{Identity, LeafKey, Role, hex};
@@ -23,6 +26,7 @@ use towline_rpc::tls::CertStore;
 pub(crate) const MEMBER_FILE: &str = "member.toml";
 const TICKET_KEY_FILE: &str = "ticket.key";
 const TOKEN_KEY_FILE: &str = "token.key";
+const RING_FILE: &str = "ring.key";
 
 /// The contents of `member.toml`: the member and cluster that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,9 +76,9 @@ impl From<PeerEntry> for MemberRecord {
 pub struct Keys {
     /// This member's identity.
     pub member: MemberFile,
-    /// The CA that issues certificates.
+    /// The CA that the cluster was founded with.
     pub authority: CertificateAuthority,
-    /// The key that signs tickets.
+    /// The ticket key that the cluster was founded with.
     pub tickets: TicketSigner,
     token_key: hmac::Key,
     dir: PathBuf,
@@ -134,7 +138,24 @@ impl Keys {
             ca_key_pem: self.authority.key_pem(),
             ticket_pkcs8: read_hex(&self.dir.join(TICKET_KEY_FILE))?,
             token_key: read_hex(&self.dir.join(TOKEN_KEY_FILE))?,
+            key_ring: self.read_ring()?,
         })
+    }
+
+    fn read_ring(&self) -> Result<Option<KeyRing>> {
+        let path = self.dir.join(RING_FILE);
+        if !path.exists() {
+            return Ok(None);
+        }
+        let ring = KeyRing::decode(read_hex(&path)?.as_slice());
+        ring.map(Some).with_context(|| describe("in", &path))
+    }
+
+    /// Returns the key that encrypts key rings. Its label is longer than a token id, so no token's
+    /// secret equals it.
+    pub(crate) fn ring_key(&self) -> Result<LessSafeKey> {
+        let key = hmac::sign(&self.token_key, b"towline key ring encryption");
+        Ok(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key.as_ref())?))
     }
 
     /// Returns the directory that holds the keys.
@@ -184,7 +205,18 @@ pub fn write(
     Ok(())
 }
 
-/// Creates a new cluster's keys, resuming an interrupted first start.
+/// Saves the key ring, or removes one that an interrupted join left behind.
+pub(crate) fn write_ring(dir: &Path, ring: Option<&KeyRing>) -> Result<()> {
+    let path = dir.join(RING_FILE);
+    match ring {
+        Some(ring) => write_private(&path, &hex(&ring.encode_to_vec()))?,
+        None if path.exists() => std::fs::remove_file(&path)?,
+        None => {}
+    }
+    Ok(())
+}
+
+/// Creates a new cluster's keys, replacing those of an interrupted first start.
 fn create(dir: &Path) -> Result<()> {
     ensure!(
         !dir.join("log").exists(),
@@ -192,14 +224,10 @@ fn create(dir: &Path) -> Result<()> {
          backup, or empty it to start over",
         dir.display()
     );
-    let ca_dir = dir.join("ca");
-    let authority = if ca_dir.join("ca.pem").exists() {
-        CertificateAuthority::load(&ca_dir)?
-    } else {
-        let id = ClusterId::from_parts(unix_ms(), random()?).to_string();
-        CertificateAuthority::create(&id, SystemTime::now())?
-    };
-    let cluster_id = authority.certificate().cluster().to_owned();
+    // Keys without a member file were never used, or are those of a cluster that was being joined.
+    let cluster_id = ClusterId::from_parts(unix_ms(), random()?).to_string();
+    let authority = CertificateAuthority::create(&cluster_id, SystemTime::now())?;
+    write_ring(dir, None)?;
     let (voters, peers) = (vec![1], Vec::new());
     let member = MemberFile { cluster_id, member: 1, voters, peers, backup_ms: None };
     write(dir, &authority, TicketSigner::generate()?.pkcs8(), &random::<32>()?, &member)

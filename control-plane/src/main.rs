@@ -129,10 +129,19 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let config = Config::load(&args.config)?;
     let mut terminate = signal(SignalKind::terminate()).context("listening for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listening for SIGINT")?;
-    let mut running = start(config).await?;
+    let mut stop = std::pin::pin!(async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    });
+    // An empty member can wait for its peers indefinitely.
+    let mut running = tokio::select! {
+        running = Box::pin(start(config)) => running?,
+        () = &mut stop => return Ok(()),
+    };
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        () = stop => {}
         error = running.failed() => return Err(error),
     }
     tracing::info!("stopping");

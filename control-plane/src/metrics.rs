@@ -1,6 +1,7 @@
 //! Prometheus metrics and the health check. A member is healthy if it knows a leader.
 //! `towline-link` serves both over HTTP.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -9,7 +10,7 @@ use towline_control_core::{Metrics, Resources};
 use towline_proto::v1;
 use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
-use crate::driver::Handle;
+use crate::health::Health;
 
 /// Latency histograms.
 #[derive(Debug, Clone)]
@@ -34,17 +35,23 @@ fn short() -> Histogram {
 /// Serves metrics until `stop` completes.
 pub(crate) async fn serve(
     listener: TcpListener,
-    core: Handle,
+    health: Arc<Health>,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
+    let for_readiness = Arc::clone(&health);
     let ask = move || {
-        let core = core.clone();
-        async move { condition(&core).await }
+        let health = Arc::clone(&health);
+        async move { condition(&health).await }
     };
-    metrics::serve(listener, ask, stop).await.context("serving metrics")
+    let unready = move || {
+        let health = Arc::clone(&for_readiness);
+        async move { health.unready().await }
+    };
+    metrics::serve_with_readiness(listener, ask, unready, stop).await.context("serving metrics")
 }
 
-async fn condition(core: &Handle) -> Result<Report, String> {
+async fn condition(health: &Health) -> Result<Report, String> {
+    let core = health.core().ok_or_else(|| health.waiting())?;
     let figures = core.metrics().await.map_err(|status| status.message().to_owned())?;
     let unwell = (!figures.has_leader).then(|| "no leader".to_owned());
     Ok(Report { unwell, figures: named(&figures, core.durations()) })

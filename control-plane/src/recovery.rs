@@ -44,6 +44,7 @@ pub fn backup(config: &Config, to: &Path) -> Result<Value> {
         write_log(&to.join("log"), keys.member.member, &recovered)?;
         let shared = keys.for_member()?;
         let member = MemberFile { backup_ms: Some(unix_ms()), ..keys.member.clone() };
+        keys::write_ring(to, shared.key_ring.as_ref())?;
         keys::write(to, &keys.authority, &shared.ticket_pkcs8, &shared.token_key, &member)
     };
     copied().with_context(|| format!("writing the backup `{}`", to.display()))?;

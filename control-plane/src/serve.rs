@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use tokio::net::{TcpListener, UnixListener};
@@ -14,21 +15,28 @@ use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 use towline_control_core::raft::wal::Wal;
 use towline_control_core::{Config as CoreConfig, ControlPlane};
-use towline_rpc::grpc::{self, Listener, Routes};
-use towline_rpc::tls::{ALPN_H2, CertStore, ClientAuth, server_config};
+use towline_rpc::authority::CaCertificate;
+use towline_rpc::grpc::{self, BootstrapServer, Listener, Routes};
+use towline_rpc::tls::{ALPN_H2, ClientAuth, server_config};
 use tracing::{info, warn};
 
 use crate::api::Service;
+use crate::api::bootstrap::Identifier;
+use crate::api::keys::WithKeyGeneration;
 use crate::api::revoked::RevocationInterceptor;
 use crate::api::status::WithDetails;
+use crate::bootstrap::unattended::{self, Forming};
 use crate::config::Config;
 use crate::disk::{FileDisk, lock};
 use crate::driver::{Driver, Handle};
+use crate::health::{self, Health};
 use crate::join::join;
-use crate::keys::{Keys, random};
+use crate::keys::{self, Keys, random};
 use crate::log_store::LogStore;
 use crate::metrics::{self, Durations};
 use crate::peers::{LocalMember, Peers};
+use crate::rotation::Rotation;
+use crate::secrets::Secrets;
 use crate::snapshot_receiver::SnapshotReceiver;
 use crate::{bootstrap, recovery};
 
@@ -58,12 +66,22 @@ pub async fn start(config: Config) -> Result<Running> {
     let lock = lock(&config.data_dir)?;
     recovery::finish(&config.data_dir)?;
     bootstrap::check_start(&config)?;
+    let secrets = Secrets::open(&config)?;
     let tcp = TcpListener::bind(config.listen)
         .await
         .with_context(|| format!("listening on {} (is it in use?)", config.listen))?;
     let address = tcp.local_addr()?;
     let advertise = config.advertise.clone().unwrap_or_else(|| address.to_string());
-    join(&config, &advertise).await.context("joining the cluster")?;
+    let (stop, stopped) = watch::channel(false);
+    let mut tasks = JoinSet::new();
+    let health = Arc::new(Health::default());
+    let probes = serve_health(&config, &health, &mut tasks, &stopped).await?;
+    if !config.is_unattended() {
+        Box::pin(join(&config, &advertise)).await.context("joining the cluster")?;
+    } else if !keys::is_member(&config.data_dir) {
+        let (tcp, probes) = (duplicate(&tcp)?, probes.clone());
+        Box::pin(unattended::form(&config, &advertise, tcp, probes, &secrets, &health)).await?;
+    }
     let keys = Keys::load_or_create(&config.data_dir)?;
     ensure!(
         keys.member.backup_ms.is_none(),
@@ -72,9 +90,11 @@ pub async fn start(config: Config) -> Result<Running> {
     );
     let (driver, handle) = open_core(&config, &keys, &advertise)?;
     let keys = Arc::new(keys);
-    let store = keys.own_store(&config.member_name).context("issuing this member's certificate")?;
-    let ca = keys.authority.certificate();
-    let tls = server_config(&store, ca, ClientAuth::Optional, &[ALPN_H2])?;
+    let rotation = Rotation::load(&config.member_name, Arc::clone(&keys));
+    let rotation = Arc::new(rotation.context("loading the keys and this member's certificate")?);
+    let (store, ca, current) = (&rotation.store, &rotation.trust, rotation.current());
+    handle.set_ticket_keys(current.ring.generation, current.ticket_keys()).await?;
+    let tls = server_config(store, ca, ClientAuth::Optional, &[ALPN_H2])?;
     let own = LocalMember {
         id: keys.member.member,
         address: advertise,
@@ -90,29 +110,59 @@ pub async fn start(config: Config) -> Result<Running> {
         &format!("{address}\n"),
     )?;
     let unix = bind_admin(&config.admin_socket())?;
-    let (stop, stopped) = watch::channel(false);
-    let mut tasks = JoinSet::new();
     tasks.spawn(driver.run(peers, until(stopped.clone())));
-    let receiver = Arc::default();
-    let service = Service { core: handle.clone(), keys: Arc::clone(&keys), receiver };
+    health.set_started(handle.clone(), Forming::load(&config));
+    let service = Service {
+        core: handle.clone(),
+        keys: Arc::clone(&keys),
+        rotation: Arc::clone(&rotation),
+        secrets,
+        health,
+        receiver: Arc::default(),
+    };
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
-        tasks.spawn(serve(listener, routes(&service), stopped.clone()));
+        let routes = routes(&service, probes.clone());
+        tasks.spawn(serve(listener, ca.clone(), routes, stopped.clone()));
     }
     tasks.spawn(drop_idle(service.receiver, stopped.clone()));
+    if !config.autoscale_hook.is_empty() {
+        let hook = config.autoscale_hook.clone();
+        tasks.spawn(crate::autoscale_hook::serve(hook, handle.clone(), until(stopped.clone())));
+    }
+    tasks.spawn(renew(Arc::clone(&rotation), stopped));
+    tasks.spawn(async move { rotation.follow(&handle).await });
+    info!(%address, cluster = keys.member.cluster_id, "control plane started");
+    Ok(Running { address, stop, tasks, _lock: lock })
+}
+
+/// Starts reporting this member's health, and returns the gRPC services for it.
+async fn serve_health(
+    config: &Config,
+    health: &Arc<Health>,
+    tasks: &mut JoinSet<Result<()>>,
+    stopped: &watch::Receiver<bool>,
+) -> Result<Routes> {
     if let Some(address) = config.metrics_listen {
         let listener = TcpListener::bind(address)
             .await
             .with_context(|| format!("listening on {address} for metrics (is it in use?)"))?;
         info!(address = %listener.local_addr()?, "serving metrics");
-        tasks.spawn(metrics::serve(listener, handle.clone(), until(stopped.clone())));
+        tasks.spawn(metrics::serve(listener, Arc::clone(health), until(stopped.clone())));
     }
-    if !config.autoscale_hook.is_empty() {
-        let hook = config.autoscale_hook.clone();
-        tasks.spawn(crate::autoscale_hook::serve(hook, handle.clone(), until(stopped.clone())));
-    }
-    tasks.spawn(renew(store, Arc::clone(&keys), config.member_name.clone(), stopped));
-    info!(%address, cluster = keys.member.cluster_id, "control plane started");
-    Ok(Running { address, stop, tasks, _lock: lock })
+    let (routes, update) = health::services(Arc::clone(health)).await?;
+    let stop = until(stopped.clone());
+    tasks.spawn(async move {
+        tokio::select! {
+            () = update => Ok(()),
+            () = stop => Ok(()),
+        }
+    });
+    Ok(routes)
+}
+
+/// Returns a second handle to a listening socket.
+fn duplicate(listener: &TcpListener) -> std::io::Result<TcpListener> {
+    TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
 }
 
 impl Running {
@@ -166,17 +216,21 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
     let log = LogStore::start(wal, snapshots, durations.syncs.clone(), move |done| {
         let _ = report.send(done);
     })?;
-    Ok(Driver::new(core, log, written, vec![keys.tickets.public_key()], durations))
+    Ok(Driver::new(core, log, written, Vec::new(), durations))
 }
 
-fn routes(service: &Service) -> Routes {
+fn routes(service: &Service, probes: Routes) -> Routes {
     let interceptor = RevocationInterceptor(service.core.clone());
     let (clients, nodes, members) = (
         grpc::control_plane_server(service.clone()),
         grpc::node_uplink_server(service.clone()),
         grpc::replication_server(service.clone()),
     );
-    Routes::new(WithDetails(InterceptedService::new(clients, interceptor.clone())))
+    let clients = WithKeyGeneration(clients, Arc::clone(&service.rotation));
+    let (secrets, statement) = (service.secrets.clone(), service.rotation.statement.subscribe());
+    probes
+        .add_service(WithDetails(BootstrapServer::new(Identifier { secrets, statement })))
+        .add_service(WithDetails(InterceptedService::new(clients, interceptor.clone())))
         .add_service(WithDetails(InterceptedService::new(nodes, interceptor.clone())))
         .add_service(WithDetails(InterceptedService::new(members, interceptor)))
 }
@@ -191,8 +245,13 @@ fn bind_admin(path: &Path) -> Result<UnixListener> {
     Ok(listener)
 }
 
-async fn serve(listener: Listener, routes: Routes, stopped: watch::Receiver<bool>) -> Result<()> {
-    let serving = grpc::serve(listener, routes, until(stopped.clone()));
+async fn serve(
+    listener: Listener,
+    ca: CaCertificate,
+    routes: Routes,
+    stopped: watch::Receiver<bool>,
+) -> Result<()> {
+    let serving = grpc::serve_trusting(listener, Some(ca), routes, until(stopped.clone()));
     let too_long = async {
         until(stopped).await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
@@ -219,25 +278,14 @@ async fn drop_idle(receiver: Arc<SnapshotReceiver>, stopped: watch::Receiver<boo
 }
 
 /// Renews this member's certificate at half its lifetime.
-async fn renew(
-    store: CertStore,
-    keys: Arc<Keys>,
-    name: String,
-    stopped: watch::Receiver<bool>,
-) -> Result<()> {
+async fn renew(rotation: Arc<Rotation>, stopped: watch::Receiver<bool>) -> Result<()> {
     let mut interval = tokio::time::interval(RENEW_INTERVAL);
     loop {
         tokio::select! {
             () = until(stopped.clone()) => return Ok(()),
             _ = interval.tick() => {}
         }
-        if !store.wants_renewal(SystemTime::now()) {
-            continue;
-        }
-        let renewed = keys.issue_own(&name).and_then(|(certificate, key)| {
-            Ok(store.replace(&certificate, &key, keys.authority.certificate())?)
-        });
-        if let Err(error) = renewed {
+        if let Err(error) = rotation.renew_if_due().await {
             warn!(%error, "cannot renew this member's certificate; will retry");
         }
     }

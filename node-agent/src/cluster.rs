@@ -1,4 +1,6 @@
 //! The node's part in the cluster: its certificate and its session with the control plane.
 
+pub mod drain;
 pub mod membership;
+pub(crate) mod spot;
 pub mod uplink;

@@ -4,6 +4,7 @@
 //! a default.
 
 mod relay;
+mod spot;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use crate::vm::cloud_hypervisor;
 use crate::vm::qemu::AccelChoice;
 
 pub use relay::RelayChoice;
+pub use spot::{Cloud, SpotNotice};
 
 /// Environment variable with the path of the static guest agent, if the file sets none.
 pub const GUEST_AGENT_VARIABLE: &str = "TOWLINE_GUEST_AGENT";
@@ -51,6 +53,8 @@ const KEYS: &[&str] = &[
     "link_advertise",
     "relay",
     "metrics_listen",
+    "spot_notice",
+    "spot_notice_url",
     "embedded",
     "pool",
     "labels",
@@ -140,6 +144,10 @@ enum ValueError {
     InvalidRelay,
     #[error("remove `link_advertise`: clients reach this node through `relay`")]
     RelayWithAdvertise,
+    #[error("`spot_notice` must be \"aws\" or \"google\"")]
+    InvalidSpotNotice,
+    #[error("`spot_notice_url` must be \"http://host\" or \"http://host:port\", without a path")]
+    InvalidSpotUrl,
 }
 
 /// The validated configuration.
@@ -154,7 +162,7 @@ pub struct Config {
     pub cache_dir: PathBuf,
     /// The control plane's members, as `host:port`.
     pub control_plane: Vec<String>,
-    /// File with the join token, used when the node has no valid certificate.
+    /// File with the join token or node secret, used when the node has no valid certificate.
     pub token_file: Option<PathBuf>,
     /// The address on which the node accepts QUIC links from clients.
     pub link_listen: SocketAddr,
@@ -166,6 +174,8 @@ pub struct Config {
     /// The address for `/metrics` and `/healthz`, served over plain HTTP without authentication.
     /// Off by default.
     pub metrics_listen: Option<SocketAddr>,
+    /// The source of spot notices, on which the node drains. Off by default.
+    pub spot_notice: Option<SpotNotice>,
     /// Whether the node runs on the client's own machine.
     pub embedded: bool,
     /// The node's pool, or empty for none. A node in a pool runs only sandboxes that request that
@@ -252,6 +262,8 @@ struct File {
     link_advertise: Option<String>,
     relay: Option<toml::Value>,
     metrics_listen: Option<String>,
+    spot_notice: Option<String>,
+    spot_notice_url: Option<String>,
     #[serde(default)]
     embedded: bool,
     #[serde(default)]
@@ -335,6 +347,11 @@ impl Config {
             link_advertise: file.link_advertise,
             relay: relay.map_err(invalid)?,
             metrics_listen: metrics.transpose()?,
+            spot_notice: SpotNotice::read(
+                file.spot_notice.as_deref(),
+                file.spot_notice_url.as_deref(),
+            )
+            .map_err(invalid)?,
             embedded: file.embedded,
             pool: file.pool,
             labels: file.labels,

@@ -1,12 +1,14 @@
-//! The `towline-node-agent --config F [prepare | doctor | kernel]` binary: arguments, signals and
-//! exit code. The rest is in the library.
+//! The `towline-node-agent --config F [COMMAND]` binary: arguments, signals and exit code.
+//! The rest is in the library.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
+use towline_node_agent::cluster::drain;
 use towline_node_agent::config::{Config, cache_of_environment};
 use towline_node_agent::doctor::{self, Check, Grade};
 use towline_node_agent::vm::kernel;
@@ -35,6 +37,17 @@ enum Verb {
         #[arg(long)]
         json: bool,
     },
+    /// Drain this node before a shutdown and wait until no sandbox runs; a reboot ends the drain
+    Drain {
+        /// Stop sandboxes that cannot move after this many seconds
+        #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+        stop_after: u32,
+        /// Exit with 1 if sandboxes still run after this many seconds
+        #[arg(long, value_name = "SECONDS", default_value_t = 80)]
+        timeout: u32,
+    },
+    /// End a drain that this node started, without a reboot
+    Resume,
     /// Check, update or pack the guest kernel
     #[command(subcommand)]
     Kernel(KernelVerb),
@@ -111,6 +124,13 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let missing = checks.iter().any(|check| check.grade == Grade::Missing);
             return Ok(if missing { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
+        Some(Verb::Drain { stop_after, timeout }) => {
+            let config = config.context("--config FILE is missing")?;
+            let [stop_after, timeout] =
+                [stop_after, timeout].map(|s| Duration::from_secs(s.into()));
+            drain::drain(&config, stop_after, timeout).await
+        }
+        Some(Verb::Resume) => drain::resume(&config.context("--config FILE is missing")?).await,
         None => {
             let config = config.context("--config FILE is missing")?;
             let mut terminate = signal(SignalKind::terminate()).context("listening for SIGTERM")?;

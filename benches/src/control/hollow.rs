@@ -105,7 +105,7 @@ async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<(
                 let now = clock_gettime(ClockId::Boottime);
                 let ms = now.tv_sec * 1000 + now.tv_nsec / 1_000_000;
                 let sent_boottime_ms = u64::try_from(ms)?;
-                up.send(wrap(Report::Heartbeat(v1::Heartbeat { sent_boottime_ms }))).await?;
+                up.send(wrap(Report::Heartbeat(v1::Heartbeat { sent_boottime_ms, key_generation: 0 }))).await?;
             }
             () = sleep_until(at.into()), if due.is_some() && !in_flight => {
                 (sequence, due, in_flight) = (sequence + 1, None, true);

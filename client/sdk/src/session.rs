@@ -5,7 +5,8 @@
 //! generated once with [`new_key`].
 //!
 //! The client certificate is renewed at half its lifetime, by the first process that notices. The
-//! private key does not change, because tickets are bound to it.
+//! private key does not change, because tickets are bound to it. It is also renewed as soon as a
+//! response announces new keys, which brings the new CA.
 
 mod cache;
 mod members;
@@ -15,6 +16,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{FlockOperation, flock};
@@ -104,6 +106,8 @@ pub struct Session {
     store: CertStore,
     channels: Channels,
     budget: RetryBudget,
+    /// The newest key generation that a member has announced.
+    announced: AtomicU64,
 }
 
 impl Session {
@@ -161,6 +165,7 @@ impl Session {
             store,
             channels,
             budget: RetryBudget::default(),
+            announced: AtomicU64::new(0),
         })
     }
 
@@ -205,8 +210,33 @@ impl Session {
         begun: Result<(String, impl Future<Output = Result<Response<T>, Status>>), RpcError>,
     ) -> Result<T, RpcError> {
         let (endpoint, answer) = begun?;
-        let answer = answer.await.map(Response::into_inner).map_err(RpcError::from);
-        answer.inspect_err(|error| self.channels.failed(&endpoint, error))
+        let answer = answer.await.map_err(RpcError::from).inspect_err(|error| {
+            self.channels.failed(&endpoint, error);
+            // The keys may have been rotated while this session was idle and others were not.
+            let is_newer = |ca: CaCertificate| ca.generation() > self.ca.generation();
+            if matches!(error, RpcError::Unreachable(_)) && self.stored_ca().is_ok_and(is_newer) {
+                let _ = self.reload();
+            }
+        })?;
+        let announced = answer.metadata().get(grpc::KEY_GENERATION_HEADER);
+        let announced: Option<u64> = announced.and_then(|it| it.to_str().ok()?.parse().ok());
+        if let Some(generation) = announced.filter(|it| *it > self.ca.generation()) {
+            Box::pin(self.follow_rotation(generation)).await;
+        }
+        Ok(answer.into_inner())
+    }
+
+    /// Renews the certificate and the CAs. After a failure, the next response repeats it.
+    async fn follow_rotation(&self, generation: u64) {
+        self.announced.fetch_max(generation, Ordering::Relaxed);
+        if let Ok(Err(error)) = tokio::time::timeout(RENEWAL_TIMEOUT, self.renew_if_due()).await {
+            tracing::warn!(%error, context = self.name, "certificate not renewed");
+        }
+    }
+
+    fn is_renewal_due(&self) -> bool {
+        self.store.wants_renewal(SystemTime::now())
+            || self.announced.load(Ordering::Relaxed) > self.ca.generation()
     }
 
     /// Streams the current state of a sandbox and every later change. Does not reconnect.
@@ -264,12 +294,12 @@ impl Session {
         retry(policy, &self.budget, || self.finish(self.begin(&mut call))).await
     }
 
-    /// Renews the certificate if half of its lifetime has passed.
+    /// Renews the certificate if half of its lifetime has passed, or the keys have changed.
     ///
     /// Returns at once if another process is renewing it, and reloads it from disk if another
     /// process has renewed it already.
     pub async fn renew_if_due(&self) -> Result<(), SessionError> {
-        if !self.store.wants_renewal(SystemTime::now()) {
+        if !self.is_renewal_due() {
             return Ok(());
         }
         let lock_path = self.context.cert_file.with_extension("lock");
@@ -282,22 +312,31 @@ impl Session {
             return Ok(()); // another process is renewing it
         }
         self.reload()?;
-        if !self.store.wants_renewal(SystemTime::now()) {
+        if !self.is_renewal_due() {
             return Ok(());
         }
         let key = read(&self.name, &self.context.key_file)?;
         let renew = |source| SessionError::Renew { context: self.name.clone(), source };
+        let mut rotated = None;
         let (certificate, members) = if self.store.info().not_after <= SystemTime::now() {
             renew_expired(&self.name, &self.context, RENEWAL_TIMEOUT).await?
         } else {
             let (_, channel) = self.channels.current()?;
-            enroll::renew(channel, &key).await.map_err(renew)?
+            let (answer, newer) =
+                enroll::renew_with_ca(channel, &key, &self.ca).await.map_err(renew)?;
+            rotated = newer.map(|ca| (ca, answer.ca_pem));
+            (answer.certificate_pem, answer.members)
         };
         let tls = |source| renew(EnrollError::Tls(source));
         self.store.replace(&certificate, &key, &self.ca).map_err(tls)?;
         let path = &self.context.cert_file;
         config::write_private(path, certificate.as_bytes())
             .map_err(|e| self.file("write", path, e))?;
+        if let Some((ca, pem)) = rotated {
+            let path = &self.context.ca_file;
+            config::write_private(path, pem.as_bytes()).map_err(|e| self.file("write", path, e))?;
+            self.ca.update(&ca);
+        }
         tracing::info!(context = self.name, "certificate renewed");
         self.store_members(members)
     }
@@ -320,16 +359,23 @@ impl Session {
         Ok(())
     }
 
-    /// Reloads the certificate if another process has written a newer one.
+    /// Reloads the certificate and the CAs if another process has written newer ones.
     fn reload(&self) -> Result<(), SessionError> {
         let tls = |source| SessionError::Tls { context: self.name.clone(), source };
+        // Read the CAs first, because they are written last.
+        let ca = self.stored_ca()?;
         let certificate = read(&self.name, &self.context.cert_file)?;
         let info = CertificateInfo::from_pem(&certificate).map_err(|e| tls(e.into()))?;
-        if info.not_after > self.store.info().not_after {
+        if self.ca.update(&ca) || info.not_after > self.store.info().not_after {
             let key = read(&self.name, &self.context.key_file)?;
             self.store.replace(&certificate, &key, &self.ca).map_err(tls)?;
         }
         Ok(())
+    }
+
+    fn stored_ca(&self) -> Result<CaCertificate, SessionError> {
+        CaCertificate::from_pem(&read(&self.name, &self.context.ca_file)?)
+            .map_err(|error| SessionError::Tls { context: self.name.clone(), source: error.into() })
     }
 
     fn file(&self, what: &'static str, path: &Path, source: io::Error) -> SessionError {
@@ -340,7 +386,7 @@ impl Session {
     fn has_same_identity(&self, other: &Self) -> bool {
         self.name == other.name
             && self.context == other.context
-            && self.ca == other.ca
+            && self.ca.cluster() == other.ca.cluster()
             && self.store.info().spki_sha256 == other.store.info().spki_sha256
     }
 

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod event;
+mod keys;
 mod node;
 mod sandbox;
 
@@ -13,6 +14,7 @@ pub use cluster::{
     token_role,
 };
 pub use event::{EgressView, EventKind, EventView};
+pub use keys::KeysView;
 pub use node::{
     AutoscalingView, CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained,
     node_state,

@@ -23,7 +23,7 @@ pub struct LoginArgs {
     /// Address of one or more control plane members
     #[arg(value_name = "HOST:PORT", required = true)]
     pub members: Vec<String>,
-    /// Read the join token from this file instead of stdin
+    /// Read the join token or operator secret from this file instead of stdin
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Name of the new context [default: the first member's host name]

@@ -100,6 +100,10 @@ pub enum Request {
     RemoveNode(v1::RemoveNodeRequest),
     /// Drains nodes.
     DrainNodes(v1::DrainNodesRequest),
+    /// Starts or cancels a drain of the calling node.
+    DrainSelf(v1::DrainSelfRequest),
+    /// Replaces the cluster's keys with a newer generation, which the driver encrypted.
+    SetKeyRing(v1::KeyRing),
     /// Reports, for each node, whether a sandbox would fit and why not.
     ExplainPlacement(v1::ExplainPlacementRequest),
     /// Counts how many sandboxes of a given spec would fit.

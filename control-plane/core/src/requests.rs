@@ -9,6 +9,7 @@ mod authorize;
 mod enrollment;
 pub(crate) mod follower_reads;
 mod images;
+mod lifecycle;
 mod members;
 pub(crate) mod names;
 pub(crate) mod reads;
@@ -123,6 +124,11 @@ impl ControlPlane {
                 Ok(())
             }
             Request::DrainNodes(drain) => self.drain_nodes(id, &caller, drain),
+            Request::DrainSelf(drain) => self.drain_self(id, &caller, &drain),
+            Request::SetKeyRing(ring) => {
+                self.queue_proposal(id, None, What::SetKeyRing(ring));
+                Ok(())
+            }
             Request::AddMember { name, request } => self.add_member(id, &caller, name, &request),
             Request::ChangeMember(request) => self.change_member(id, &caller, &request, effects),
             read @ (Request::GetSandbox(_)

@@ -12,6 +12,7 @@ pub mod expiry;
 pub mod forks;
 pub mod gangs;
 pub mod images;
+mod keys;
 pub mod labels;
 pub mod members;
 pub mod nodes;
@@ -64,6 +65,8 @@ pub struct State {
     pub dedup: dedup::Dedup,
     /// Members of the control plane.
     pub members: members::Members,
+    /// The encrypted keys, if they were ever rotated.
+    pub key_ring: Option<v1::KeyRing>,
     /// Data-loss windows: periods whose log entries may have been lost in a recovery.
     pub forgotten: Vec<v1::Forgotten>,
 }
@@ -203,6 +206,7 @@ impl State {
             Some(What::RecordRole(record)) => Ok(self.record_role(record)),
             Some(What::AddMember(add)) => self.add_member(add),
             Some(What::SetMember(set)) => self.set_member(set),
+            Some(What::SetKeyRing(ring)) => self.set_key_ring(ring),
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
             None => Err(Refusal::invalid("the command is empty")),

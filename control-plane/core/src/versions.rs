@@ -48,6 +48,8 @@ pub(crate) enum Feature {
     ProjectImages,
     /// The declarative API, pool objects, autoscaling and the roles of users.
     Resources,
+    /// Rotated keys, and drains that a node starts itself.
+    Lifecycle,
 }
 
 /// One row of the version table.
@@ -61,7 +63,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Resources;
+    pub(crate) const LATEST: Self = Self::Lifecycle;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -80,6 +82,7 @@ impl Feature {
             Self::OperatorLabels => (12, 11),
             Self::ProjectImages => (13, 12),
             Self::Resources => (14, 13),
+            Self::Lifecycle => (15, 14),
         };
         Versions { command, snapshot }
     }
@@ -230,6 +233,11 @@ fn of_token(token: &v1::TokenRecord) -> Feature {
 fn of_member(member: &v1::MemberRecord) -> Feature {
     let v1::MemberRecord { id: _, name: _, address: _, wanted: _, understands: _ } = member;
     Feature::Members
+}
+
+fn of_key_ring(ring: &v1::KeyRing) -> Feature {
+    let v1::KeyRing { generation: _, phase: _, since_ms: _, sealed: _ } = ring;
+    Feature::Lifecycle
 }
 
 fn of_amounts(amounts: &v1::Amounts) -> Feature {

@@ -310,7 +310,7 @@ impl ControlPlane for Service {
             keep_sha256: keep.as_deref().map(keep_digest).unwrap_or_default(),
         };
         Ok(Response::new(v1::IssueTicketResponse {
-            ticket: self.keys.tickets.sign(&ticket),
+            ticket: self.rotation.current().tickets().sign(&ticket),
             link_endpoint: node.link_endpoint,
             node_name: node.name,
             node_id: node.id,
@@ -417,6 +417,21 @@ impl ControlPlane for Service {
         let answer =
             self.call(&request, CoreRequest::DeclareNodeLost(request.get_ref().clone())).await?;
         expect!(answer, Answer::Node(node) => *node)
+    }
+
+    async fn drain_self(&self, request: Request<v1::DrainSelfRequest>) -> Reply<v1::Node> {
+        self.drain_caller(self.caller(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn get_key_status(
+        &self,
+        request: Request<v1::GetKeyStatusRequest>,
+    ) -> Reply<v1::KeyStatus> {
+        self.key_status(&self.caller(&request)?).await.map(Response::new)
+    }
+
+    async fn rotate_keys(&self, request: Request<v1::RotateKeysRequest>) -> Reply<v1::KeyStatus> {
+        self.rotate(self.caller(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn list_members(

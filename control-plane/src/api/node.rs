@@ -1,6 +1,7 @@
 //! The node API: one bidirectional session per node, with reports in and directives out.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{Stream, StreamExt};
@@ -17,6 +18,7 @@ use tracing::{debug, info};
 use super::status::permission_denied;
 use super::{Service, caller, peer, revoked};
 use crate::driver::Handle;
+use crate::rotation::Rotation;
 
 type DirectiveStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDirective, Status>> + Send>>;
 
@@ -39,12 +41,14 @@ impl NodeUplink for Service {
         let mut reports = request.into_inner();
         let node = register(&peer, &mut reports).await?;
         revoked::check(&self.core, &peer)?;
+        let (name, rotation) = (node.name.clone(), Arc::clone(&self.rotation));
+        let confirmation = Confirmation { name, rotation };
         let (id, directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
         let until = remaining_validity(&peer);
         let reader = tokio::spawn(async move {
             tokio::select! {
-                () = read_reports(&core, id, reports) => {}
+                () = read_reports(&core, id, reports, confirmation) => {}
                 () = tokio::time::sleep(until) => info!(session = id.0, "node certificate expired"),
                 () = core.wait_until_revoked(&peer) => info!(session = id.0, "node revoked"),
             }
@@ -79,6 +83,24 @@ impl Drop for SessionGuard {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { core.report(Input::CloseSession(id)).await });
         }
+    }
+}
+
+/// The record of a node's key generation, which lasts as long as its session.
+struct Confirmation {
+    name: String,
+    rotation: Arc<Rotation>,
+}
+
+impl Confirmation {
+    fn set(&self, generation: u64) {
+        self.rotation.set_node_generation(&self.name, generation);
+    }
+}
+
+impl Drop for Confirmation {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 
@@ -136,7 +158,12 @@ fn remaining_validity(peer: &Peer) -> Duration {
     not_after.duration_since(SystemTime::now()).unwrap_or(Duration::ZERO)
 }
 
-async fn read_reports(core: &Handle, id: SessionId, mut reports: Streaming<v1::NodeReport>) {
+async fn read_reports(
+    core: &Handle,
+    id: SessionId,
+    mut reports: Streaming<v1::NodeReport>,
+    confirmation: Confirmation,
+) {
     loop {
         let report = match tokio::time::timeout(IDLE_TIMEOUT, reports.message()).await {
             Ok(Ok(Some(report))) => report,
@@ -145,7 +172,10 @@ async fn read_reports(core: &Handle, id: SessionId, mut reports: Streaming<v1::N
             Err(_) => return info!(session = id.0, "node session timed out"),
         };
         let input = match report.report {
-            Some(Report::Heartbeat(beat)) => Input::Heartbeat(id, beat),
+            Some(Report::Heartbeat(beat)) => {
+                confirmation.set(beat.key_generation);
+                Input::Heartbeat(id, beat)
+            }
             Some(Report::Observed(batch)) => Input::Observed(id, batch),
             Some(Report::Forgotten(sandbox)) => Input::Forgotten(id, Box::new(sandbox)),
             Some(Report::Register(_)) | None => continue,

@@ -39,6 +39,8 @@ impl Service {
         };
         // A retried request returns the first token's id, and so the same secret.
         let token = self.keys.join_token(id).map_err(internal)?;
+        let servers = self.rotation.current().authority(LinkRole::Member).certificate().clone();
+        let token = token.pinning(&servers);
         Ok(v1::CreateTokenResponse { token: token.to_string(), token_id: id.to_vec() })
     }
 
@@ -55,6 +57,10 @@ impl Service {
             .token
             .parse()
             .map_err(|_| Status::invalid_argument("this is not a join token (`tow1.…`)"))?;
+        let (token, replaces) = match token.is_secret() {
+            true => self.token_for_secret(&token, &request.name).await?,
+            false => (token, false),
+        };
         let used = v1::UseTokenCommand {
             id: token.id.to_vec(),
             secret_sha256: secret_digest(&token.secret),
@@ -63,7 +69,8 @@ impl Service {
         let key_sha256 = csr_spki_sha256(&request.csr_pem)
             .map_err(|error| Status::invalid_argument(error.to_string()))?
             .to_vec();
-        let ask = Request::UseToken { used, key_sha256, is_back: self.is_back(&request)? };
+        let ask =
+            Request::UseToken { used, key_sha256, is_back: self.is_back(&request)? || replaces };
         let stranger = Caller { role: Role::Stranger, name: String::new() };
         let answer = self.core.request(stranger, ask).await?;
         let Answer::Admitted { role, project } = answer else {
@@ -93,7 +100,7 @@ impl Service {
             return Ok(false);
         }
         // A certificate from another cluster, or for another key, proves nothing.
-        let ca = self.keys.authority.certificate();
+        let ca = &self.rotation.trust;
         let Ok(former) = tls::verify_expired(pem, &request.csr_pem, ca) else { return Ok(false) };
         let identity = former.identity;
         let is_same_node = identity.role() == LinkRole::Node && identity.name() == request.name;
@@ -108,7 +115,7 @@ impl Service {
         &self,
         request: v1::EnrollRequest,
     ) -> Result<v1::EnrollResponse, Status> {
-        let ca = self.keys.authority.certificate();
+        let ca = &self.rotation.trust;
         let former = match request.former_pem.len() {
             0 | PEM_BYTES_MAX.. => None,
             _ => tls::verify_expired(&request.former_pem, &request.csr_pem, ca).ok(),
@@ -174,14 +181,14 @@ impl Service {
         issued: SystemTime,
     ) -> Result<v1::EnrollResponse, Status> {
         let age = SystemTime::now().duration_since(issued).unwrap_or_default();
-        let certificate_pem = self
-            .keys
-            .authority
+        let keys = self.rotation.current();
+        let certificate_pem = keys
+            .authority(identity.role())
             .issue(csr_pem, identity, issued, LEAF_LIFE + age)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(v1::EnrollResponse {
             certificate_pem,
-            ca_pem: self.keys.authority.certificate_pem().to_owned(),
+            ca_pem: keys.ca_pem(),
             identity: identity.to_string(),
             cluster_id: self.keys.member.cluster_id.clone(),
             members: self.core.members().into_iter().map(|member| member.address).collect(),
@@ -204,6 +211,6 @@ fn removed(name: &str) -> Status {
     .with_remedy(Reason::NotLoggedIn, &Remedy::CreateNodeToken { node: name.to_owned() })
 }
 
-fn internal(error: impl std::fmt::Display) -> Status {
+pub(super) fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }

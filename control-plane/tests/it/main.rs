@@ -10,3 +10,4 @@ mod metrics;
 mod nodes;
 mod service;
 mod snapshots;
+mod unattended;

@@ -5,6 +5,7 @@
 //! Nothing is sent to a control plane unless its CA matches the token or, later, the stored CA.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use towline_rpc::authority::{CaCertificate, write_private};
@@ -20,6 +21,8 @@ use crate::error::chain;
 
 /// Interval for checking the certificate's age.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between attempts to get rotated keys.
+const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout of one attempt to enrol or renew.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Total time for enrolment, enough for `tow up` to write a new token. The process then exits and
@@ -50,6 +53,12 @@ pub enum MembershipError {
         /// The member.
         endpoint: String,
     },
+    /// The node secret leads to another cluster than the one that this node belongs to.
+    #[error(
+        "the control plane is a new cluster, which would destroy this node's sandboxes: restore the \
+         old one from a backup, or remove `{0}` to join the new one"
+    )]
+    OtherCluster(PathBuf),
     /// The certificate could not be stored.
     #[error("could not store the certificate")]
     Keep(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -62,7 +71,9 @@ pub struct Membership {
     pub store: CertStore,
     /// The cluster's CA.
     pub ca: CaCertificate,
-    key_pem: std::sync::Arc<str>,
+    key_pem: Arc<str>,
+    /// Held during a renewal, so that an older one cannot overwrite a newer one.
+    renewing: Arc<tokio::sync::Mutex<()>>,
     dir: PathBuf,
 }
 
@@ -100,7 +111,9 @@ impl Membership {
                     Err(error @ MembershipError::NoToken) if Self::former(&dir).is_none() => {
                         return Err(error);
                     }
-                    Err(error @ MembershipError::Keep(_)) => return Err(error),
+                    Err(error @ (MembershipError::Keep(_) | MembershipError::OtherCluster(_))) => {
+                        return Err(error);
+                    }
                     Err(error) => {
                         if let Some(reason) = refused {
                             tracing::error!(endpoint, %reason, "the control plane refused to renew this node's expired certificate");
@@ -115,6 +128,11 @@ impl Membership {
         }
     }
 
+    /// Loads the stored certificate, if it is valid.
+    pub(crate) fn stored(config: &Config) -> Option<Self> {
+        Self::load(&config.data_dir.join("identity"), &config.name)
+    }
+
     fn load(dir: &Path, name: &str) -> Option<Self> {
         let read = |file: &str| std::fs::read_to_string(dir.join(file)).ok();
         let ca = CaCertificate::from_pem(&read("ca.pem")?).ok()?;
@@ -123,7 +141,13 @@ impl Membership {
         let info = store.info();
         let wanted = Identity::new(ca.cluster(), Role::Node, name).ok()?;
         let valid = info.not_after > SystemTime::now() && info.identity == wanted;
-        valid.then(|| Self { store, ca, key_pem: key_pem.into(), dir: dir.into() })
+        valid.then(|| Self {
+            store,
+            ca,
+            key_pem: key_pem.into(),
+            renewing: Arc::default(),
+            dir: dir.into(),
+        })
     }
 
     async fn enroll(config: &Config, endpoint: &str, dir: &Path) -> Result<Self, MembershipError> {
@@ -143,6 +167,11 @@ impl Membership {
             .await
             .map_err(|_| MembershipError::Silent { endpoint: endpoint.into() })?
             .map_err(MembershipError::Enroll)?;
+        // A join token names its cluster, but a secret outlives a cluster that lost all its disks.
+        let is_foreign = |info: CertificateInfo| info.identity.cluster() != enrolled.ca.cluster();
+        if token.is_secret() && CertificateInfo::from_pem(&former).is_ok_and(is_foreign) {
+            return Err(MembershipError::OtherCluster(dir.into()));
+        }
         let store = enrolled.store().map_err(|e| MembershipError::Keep(e.into()))?;
         crate::store::private_dir(dir).map_err(|e| MembershipError::Keep(e.into()))?;
         // Write the certificate last: its presence implies that of the other files.
@@ -151,7 +180,7 @@ impl Membership {
         persist(dir, "node.pem", &enrolled.certificate_pem)?;
         tracing::info!(identity = %enrolled.identity, "enrolled");
         let key_pem = enrolled.key_pem.into();
-        Ok(Self { store, ca: enrolled.ca, key_pem, dir: dir.into() })
+        Ok(Self { store, ca: enrolled.ca, key_pem, renewing: Arc::default(), dir: dir.into() })
     }
 
     /// Renews the node's expired certificate. Returns `None` if it has none.
@@ -206,8 +235,23 @@ impl Membership {
         }
     }
 
+    /// Renews the certificate at `endpoint` until the node has the keys of `generation`.
+    pub(crate) async fn follow_rotation(&self, endpoint: &str, generation: u64) {
+        while self.ca.generation() < generation {
+            let renewed = tokio::time::timeout(ATTEMPT_TIMEOUT, self.renew(endpoint)).await;
+            if let Ok(Err(error)) = renewed {
+                tracing::warn!(endpoint, reason = chain(&error), "could not get the rotated keys");
+            }
+            if self.ca.generation() < generation {
+                tokio::time::sleep(ROTATION_RETRY_INTERVAL).await;
+            }
+        }
+    }
+
     async fn renew(&self, endpoint: &str) -> Result<(), MembershipError> {
+        let _renewing = self.renewing.lock().await;
         let enroll = MembershipError::Enroll;
+        let mut rotated = None;
         let (certificate, _) = if self.store.info().not_after <= SystemTime::now() {
             let former = std::fs::read_to_string(self.dir.join("node.pem"));
             let former = former.map_err(|e| MembershipError::Keep(e.into()))?;
@@ -219,11 +263,20 @@ impl Membership {
             let tls = tls::client_config(Some(&self.store), trust, Role::Member, &[ALPN_H2])
                 .map_err(|e| enroll(e.into()))?;
             let channel = grpc::connect(endpoint, tls).await.map_err(|e| enroll(e.into()))?;
-            enroll::renew(channel, &self.key_pem).await.map_err(enroll)?
+            let renewed = enroll::renew_with_ca(channel, &self.key_pem, &self.ca).await;
+            let (answer, newer) = renewed.map_err(enroll)?;
+            rotated = newer.map(|ca| (ca, answer.ca_pem));
+            (answer.certificate_pem, answer.members)
         };
         let checked = self.store.replace(&certificate, &self.key_pem, &self.ca);
         checked.map_err(|e| MembershipError::Keep(e.into()))?;
-        persist(&self.dir, "node.pem", &certificate)
+        persist(&self.dir, "node.pem", &certificate)?;
+        if let Some((ca, pem)) = rotated {
+            persist(&self.dir, "ca.pem", &pem)?;
+            self.ca.update(&ca);
+            tracing::info!(generation = ca.generation(), "keys changed");
+        }
+        Ok(())
     }
 }
 

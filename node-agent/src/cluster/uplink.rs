@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -173,6 +174,8 @@ impl Uplink {
         }
         *is_registered = true;
         tracing::info!(endpoint, session, "registered with the control plane");
+        let generation = self.registered.borrow().as_ref().map_or(0, |it| it.key_generation);
+        let mut rotation = Box::pin(self.membership.follow_rotation(endpoint, generation).fuse());
         let mut beat = interval(HEARTBEAT_INTERVAL);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The send time of the latest acknowledged heartbeat.
@@ -186,12 +189,14 @@ impl Uplink {
                     }
                     self.directive(session, directive).await?;
                 }
+                () = &mut rotation => {}
                 _ = beat.tick() => {
                     if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
                         return Err(SessionError::Unanswered);
                     }
                     let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
-                    let report = Report::Heartbeat(Heartbeat { sent_boottime_ms });
+                    let key_generation = self.membership.ca.generation();
+                    let report = Report::Heartbeat(Heartbeat { sent_boottime_ms, key_generation });
                     // Drop the heartbeat if the queue is full: the next one follows in a second.
                     let _ = up.try_send(NodeReport { report: Some(report) });
                 }

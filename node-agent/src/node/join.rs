@@ -11,7 +11,9 @@ use towline_proto::v1::{Capacity, Driver as DriverInfo, NodeRegistered, Register
 use towline_rpc::members::Members;
 use towline_rpc::revoked::Revoked;
 
+use crate::cluster::drain::DrainClient;
 use crate::cluster::membership::Membership;
+use crate::cluster::spot;
 use crate::cluster::uplink::{Outgoing, Uplink};
 use crate::config::{Config, RelayChoice};
 use crate::error::chain;
@@ -50,6 +52,7 @@ impl Join<'_> {
         let known = known.map(|known| known.members).unwrap_or_default();
         let members = Members::new(first, others.iter().cloned().chain(known));
         executor.neighbours.joined(membership.clone(), members.clone());
+        let drain = DrainClient { membership: membership.clone(), members: members.clone() };
         let (held_images, to_hold) = watch::channel(Vec::new());
         let uplink = Uplink {
             membership,
@@ -65,6 +68,7 @@ impl Join<'_> {
             () = Box::pin(uplink.run(outgoing)) => {}
             () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
             () = renewal => {}
+            never = Box::pin(spot::watch(config.spot_notice.as_ref(), drain)) => match never {},
             () = executor.neighbours.replicate(executor.images.store(), to_hold) => {}
         }
         Ok(())

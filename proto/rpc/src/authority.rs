@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
@@ -16,6 +17,7 @@ use rcgen::{
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::identity::{
@@ -31,6 +33,8 @@ pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 const CERTIFICATE_FILE: &str = "ca.pem";
 const KEY_FILE: &str = "ca.key";
+/// The start of a bundle's first line. PEM parsers skip text between certificates.
+const GENERATION_PREFIX: &str = "Key generation: ";
 
 /// A failure to create, store or load the CA.
 #[derive(Debug, thiserror::Error)]
@@ -52,17 +56,84 @@ pub enum AuthorityError {
     NotPrivate(PathBuf),
 }
 
-/// The CA certificate without its key: the cluster's trust anchor.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The cluster's trust anchor: the CA certificate without its key, and during a key rotation the
+/// other CA too.
+///
+/// Clones share the trusted certificates, so [`Self::update`] reaches every TLS configuration that
+/// was built from one of them.
+#[derive(Debug, Clone)]
 pub struct CaCertificate {
     der: CertificateDer<'static>,
     cluster: String,
+    trusted: Arc<RwLock<Trusted>>,
+}
+
+#[derive(Debug, Clone)]
+struct Trusted {
+    generation: u64,
+    roots: Vec<CertificateDer<'static>>,
+    /// The number of updates that removed a root.
+    retirements: u64,
+}
+
+impl PartialEq for CaCertificate {
+    fn eq(&self, other: &Self) -> bool {
+        self.roots() == other.roots()
+    }
+}
+
+impl Eq for CaCertificate {}
+
+/// Returns the PEM bundle for a generation of keys. The CA that signs servers must come first.
+pub fn bundle(generation: u64, certificates_pem: &[&str]) -> String {
+    match generation {
+        0 => certificates_pem.concat(),
+        _ => format!("{GENERATION_PREFIX}{generation}\n{}", certificates_pem.concat()),
+    }
 }
 
 impl CaCertificate {
-    /// Parses a PEM certificate.
+    /// Parses a PEM certificate, or a [`bundle`].
     pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
-        Self::from_der(certificate_der(pem)?)
+        let first = Self::from_der(certificate_der(pem)?)?;
+        let roots = CertificateDer::pem_slice_iter(pem.as_bytes())
+            .collect::<Result<_, _>>()
+            .map_err(|e| IdentityError::Parse { what: "CA certificate", reason: e.to_string() })?;
+        let generation = pem.lines().next().and_then(|line| line.strip_prefix(GENERATION_PREFIX));
+        let generation = generation.and_then(|number| number.parse().ok()).unwrap_or(0);
+        let trusted = Trusted { generation, roots, retirements: 0 };
+        Ok(Self { trusted: Arc::new(RwLock::new(trusted)), ..first })
+    }
+
+    /// Returns the key generation of the trusted certificates. It is 0 until the first rotation.
+    pub fn generation(&self) -> u64 {
+        self.trusted().generation
+    }
+
+    /// Trusts the certificates of `newer` instead, if it is a later generation of the same cluster.
+    /// Returns whether it is.
+    pub fn update(&self, newer: &Self) -> bool {
+        let Trusted { generation, roots, .. } = newer.trusted().clone();
+        let mut trusted = self.trusted.write().unwrap_or_else(PoisonError::into_inner);
+        if newer.cluster != self.cluster || generation <= trusted.generation {
+            return false;
+        }
+        let retires = trusted.roots.iter().any(|root| !roots.contains(root));
+        let retirements = trusted.retirements + u64::from(retires);
+        *trusted = Trusted { generation, roots, retirements };
+        true
+    }
+
+    pub(crate) fn roots(&self) -> Vec<CertificateDer<'static>> {
+        self.trusted().roots.clone()
+    }
+
+    pub(crate) fn retirements(&self) -> u64 {
+        self.trusted().retirements
+    }
+
+    fn trusted(&self) -> RwLockReadGuard<'_, Trusted> {
+        self.trusted.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Parses a DER certificate, whose only URI name must be `spiffe://<cluster>`.
@@ -80,10 +151,11 @@ impl CaCertificate {
                 reason: "not a CA certificate".into(),
             });
         }
-        Ok(Self { der, cluster })
+        let trusted = Trusted { generation: 0, roots: vec![der.clone()], retirements: 0 };
+        Ok(Self { der, cluster, trusted: Arc::new(RwLock::new(trusted)) })
     }
 
-    /// Returns the certificate as DER.
+    /// Returns the first certificate that was parsed, as DER. Updates do not change it.
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }

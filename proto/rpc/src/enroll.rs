@@ -1,7 +1,8 @@
 //! The client side of enrollment: joining a cluster with a token, and renewing the certificate.
 //!
 //! A token has the form `tow1.<token id>.<secret>.<pin>`. The pin identifies the only CA to trust,
-//! so the secret is never sent to a server outside the cluster.
+//! so the secret is never sent to a server outside the cluster. A [bootstrap secret](crate::secret)
+//! is accepted wherever a token is.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,7 +25,10 @@ const PREFIX: &str = "tow1";
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
     /// The join token is malformed.
-    #[error("this is not a join token: tow1.<id>.<secret>.<pin> is expected")]
+    #[error(
+        "this is not a join token: tow1.<id>.<secret>.<pin> is expected, or one bootstrap secret \
+         of 32 to 256 ASCII characters without spaces"
+    )]
     Token,
     /// A key, signing request or certificate is invalid.
     #[error(transparent)]
@@ -46,7 +50,7 @@ impl From<IdentityError> for EnrollError {
     }
 }
 
-/// A join token.
+/// A join token, or the token that is derived from a bootstrap secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// The token's id.
@@ -55,6 +59,14 @@ pub struct JoinToken {
     pub secret: String,
     /// SHA-256 of the CA certificate.
     pub pin: [u8; 32],
+}
+
+impl JoinToken {
+    /// Returns the same token for servers whose certificates `ca` signs.
+    #[must_use]
+    pub fn pinning(self, ca: &CaCertificate) -> Self {
+        Self { pin: crate::identity::sha256(ca.der()), ..self }
+    }
 }
 
 impl fmt::Debug for JoinToken {
@@ -73,6 +85,9 @@ impl std::str::FromStr for JoinToken {
     type Err = EnrollError;
 
     fn from_str(text: &str) -> Result<Self, EnrollError> {
+        if let Some(token) = Self::from_secret(text.trim()) {
+            return Ok(token);
+        }
         let mut parts = text.trim().split('.');
         let (Some(PREFIX), Some(id), Some(secret), Some(pin), None) =
             (parts.next(), parts.next(), parts.next(), parts.next(), parts.next())
@@ -138,7 +153,8 @@ pub async fn enroll_with(
     key: &LeafKey,
     former_pem: &str,
 ) -> Result<Enrolled, EnrollError> {
-    let tls = tls::client_config(None, Trust::Pin(token.pin), Role::Member, &[ALPN_H2])?;
+    let pin = Box::pin(pin_for(endpoint, token)).await?;
+    let tls = tls::client_config(None, Trust::Pin(pin), Role::Member, &[ALPN_H2])?;
     let channel = grpc::connect(endpoint, tls).await?;
     let request = EnrollRequest {
         token: token.to_string(),
@@ -150,7 +166,7 @@ pub async fn enroll_with(
     let EnrollResponse { certificate_pem, ca_pem, identity, cluster_id: _, members } =
         answer.into_inner();
     let ca = CaCertificate::from_pem(&ca_pem)?;
-    if crate::identity::sha256(ca.der()) != token.pin {
+    if crate::identity::sha256(ca.der()) != pin {
         return Err(EnrollError::OtherCa);
     }
     let identity = identity.parse()?;
@@ -158,6 +174,19 @@ pub async fn enroll_with(
     let enrolled = Enrolled { identity, certificate_pem, key_pem, ca_pem, ca, members };
     enrolled.store()?; // checks that the key matches the certificate
     Ok(enrolled)
+}
+
+/// Returns the pin of the CA to trust: the token's own, or the one that the member proves.
+async fn pin_for(endpoint: &str, token: &JoinToken) -> Result<[u8; 32], EnrollError> {
+    if !token.is_secret() {
+        return Ok(token.pin);
+    }
+    let statement = crate::secret::identify(endpoint, token).await?;
+    if statement.ca_pem.is_empty() {
+        let reason = format!("member `{}` has not joined a cluster yet", statement.name);
+        return Err(RpcError::Elsewhere { reason, ask: None }.into());
+    }
+    Ok(crate::identity::sha256(CaCertificate::from_pem(&statement.ca_pem)?.der()))
 }
 
 /// Like [`enroll`], but finds the leader among `endpoints`, following redirects, and also returns
@@ -201,12 +230,34 @@ pub async fn enroll_at_leader(
 /// Returns the new certificate, which the caller must store and install, and the members' current
 /// addresses.
 pub async fn renew(channel: Channel, key_pem: &str) -> Result<(String, Vec<String>), EnrollError> {
-    let csr_pem = LeafKey::from_pem(key_pem)?.csr_pem()?;
-    let request = RenewCertificateRequest { csr_pem };
-    let answer =
-        grpc::control_plane(channel).renew_certificate(request).await.map_err(RpcError::from)?;
-    let answer = answer.into_inner();
+    let answer = request_renewal(channel, key_pem).await?;
     Ok((answer.certificate_pem, answer.members))
+}
+
+/// Like [`renew`], and follows key rotations. Also returns the response's CAs, if they are newer
+/// than `ca`. The caller stores the certificate first: it works with the previous CAs too.
+pub async fn renew_with_ca(
+    channel: Channel,
+    key_pem: &str,
+    ca: &CaCertificate,
+) -> Result<(EnrollResponse, Option<CaCertificate>), EnrollError> {
+    let answer = request_renewal(channel, key_pem).await?;
+    if answer.ca_pem.is_empty() {
+        return Ok((answer, None));
+    }
+    let offered = CaCertificate::from_pem(&answer.ca_pem)?;
+    if offered.generation() < ca.generation() {
+        let reason = "this member does not have the latest keys yet".to_owned();
+        return Err(RpcError::Elsewhere { reason, ask: None }.into());
+    }
+    let is_newer = offered.generation() > ca.generation();
+    Ok((answer, is_newer.then_some(offered)))
+}
+
+async fn request_renewal(channel: Channel, key_pem: &str) -> Result<EnrollResponse, EnrollError> {
+    let request = RenewCertificateRequest { csr_pem: LeafKey::from_pem(key_pem)?.csr_pem()? };
+    let answer = grpc::control_plane(channel).renew_certificate(request).await;
+    Ok(answer.map_err(RpcError::from)?.into_inner())
 }
 
 /// Like [`renew`], for an expired certificate. It cannot authenticate a connection, so it is sent

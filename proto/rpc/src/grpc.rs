@@ -27,6 +27,8 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tower::layer::layer_fn;
 use towline_proxy::{Fallback, Proxies};
 
+use crate::authority::CaCertificate;
+pub use crate::generated::bootstrap_server::{Bootstrap, BootstrapServer};
 use crate::generated::control_plane_client;
 pub use crate::generated::control_plane_server::{ControlPlane, ControlPlaneServer};
 pub use crate::generated::node_uplink_client::NodeUplinkClient;
@@ -40,6 +42,9 @@ use traced::TracedService;
 
 /// A control plane client that propagates the current trace span.
 pub type ControlPlaneClient<C> = control_plane_client::ControlPlaneClient<TracedChannel<C>>;
+
+/// The response header with a member's key generation. It is absent until the first rotation.
+pub const KEY_GENERATION_HEADER: &str = "towline-key-generation";
 
 /// Largest gRPC message either side accepts: a page of 1000 sandboxes with long environments.
 pub const MESSAGE_MAX: usize = 16 << 20;
@@ -111,10 +116,21 @@ pub async fn serve(
     routes: Routes,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), RpcTransportError> {
+    serve_trusting(listener, None, routes, shutdown).await
+}
+
+/// Like [`serve`], but when `ca` stops trusting a certificate, TLS connections that were accepted
+/// before are closed. Their peers reconnect, if their own certificate is still trusted.
+pub async fn serve_trusting(
+    listener: Listener,
+    ca: Option<CaCertificate>,
+    routes: Routes,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), RpcTransportError> {
     let (accepted, incoming) = mpsc::channel(16);
     let mut acceptor = JoinSet::new(); // aborted when this future is dropped or returns
     match listener {
-        Listener::Tcp(listener, tls) => acceptor.spawn(accept_tcp(listener, tls, accepted)),
+        Listener::Tcp(listener, tls) => acceptor.spawn(accept_tcp(listener, tls, ca, accepted)),
         Listener::Unix(listener) => acceptor.spawn(accept_unix(listener, accepted)),
     };
     Server::builder()
@@ -130,7 +146,12 @@ pub async fn serve(
 
 type Accepted = mpsc::Sender<io::Result<PeerStream>>;
 
-async fn accept_tcp(listener: TcpListener, tls: Arc<ServerConfig>, accepted: Accepted) {
+async fn accept_tcp(
+    listener: TcpListener,
+    tls: Arc<ServerConfig>,
+    ca: Option<CaCertificate>,
+    accepted: Accepted,
+) {
     let acceptor = TlsAcceptor::from(tls);
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     let mut handshakes = JoinSet::new();
@@ -143,12 +164,13 @@ async fn accept_tcp(listener: TcpListener, tls: Arc<ServerConfig>, accepted: Acc
         let Some(tcp) = tolerate_accept_error(tcp.map(|(tcp, _)| tcp)).await else { continue };
         while handshakes.try_join_next().is_some() {}
         let (acceptor, accepted) = (acceptor.clone(), accepted.clone());
+        let trust = ca.clone().map(|ca| (ca.retirements(), ca));
         handshakes.spawn(async move {
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(tcp, acceptor)).await;
             drop(permit);
             match handshake {
                 Ok(Ok(stream)) => {
-                    let _ = accepted.send(Ok(stream)).await;
+                    let _ = accepted.send(Ok(PeerStream { trust, ..stream })).await;
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "tls handshake failed"),
                 Err(_) => tracing::debug!("tls handshake timed out"),
@@ -163,7 +185,7 @@ async fn handshake(tcp: TcpStream, acceptor: TlsAcceptor) -> io::Result<PeerStre
     let tls = acceptor.accept(tcp).await?;
     let peer =
         Peer::from_chain(tls.get_ref().1.peer_certificates(), address).map_err(io::Error::other)?;
-    Ok(PeerStream { io: Box::new(tls), peer })
+    Ok(PeerStream { io: Box::new(tls), peer, trust: None })
 }
 
 async fn accept_unix(listener: UnixListener, accepted: Accepted) {
@@ -175,7 +197,7 @@ async fn accept_unix(listener: UnixListener, accepted: Accepted) {
         let Some(unix) = tolerate_accept_error(unix.map(|(unix, _)| unix)).await else { continue };
         let Ok(credentials) = unix.peer_cred() else { continue };
         let peer = Peer { uid: Some(credentials.uid()), ..Peer::default() };
-        if accepted.send(Ok(PeerStream { io: Box::new(unix), peer })).await.is_err() {
+        if accepted.send(Ok(PeerStream { io: Box::new(unix), peer, trust: None })).await.is_err() {
             return;
         }
     }
@@ -201,6 +223,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 struct PeerStream {
     io: Box<dyn Io>,
     peer: Peer,
+    /// The number of retired CAs before the handshake, and the trust anchor.
+    trust: Option<(u64, CaCertificate)>,
 }
 
 impl Connected for PeerStream {
@@ -217,6 +241,9 @@ impl AsyncRead for PeerStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.trust.as_ref().is_some_and(|(before, ca)| ca.retirements() != *before) {
+            return Poll::Ready(Err(io::Error::other("a CA was retired")));
+        }
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }

@@ -174,7 +174,11 @@ pub fn server_config(
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = provider();
-    let verifier = Arc::new(ClientVerifier::new(ca, client_auth, &provider)?);
+    let verifier = Arc::new(ClientVerifier {
+        ca: ca.clone(),
+        auth: client_auth,
+        provider: Arc::clone(&provider),
+    });
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
@@ -193,9 +197,23 @@ pub fn client_config(
     server: Role,
     alpn: &[&[u8]],
 ) -> Result<Arc<ClientConfig>, TlsError> {
+    build_client_config(store, Some((trust, server)), alpn)
+}
+
+/// Builds a gRPC client configuration that accepts any server. The caller must authenticate each
+/// response by other means, and send nothing secret.
+pub(crate) fn unverified_client_config() -> Result<Arc<ClientConfig>, TlsError> {
+    build_client_config(None, None, &[ALPN_H2])
+}
+
+fn build_client_config(
+    store: Option<&CertStore>,
+    expected: Option<(Trust, Role)>,
+    alpn: &[&[u8]],
+) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = provider();
     let algorithms = provider.signature_verification_algorithms;
-    let verifier = Arc::new(ServerVerifier { trust, role: server, algorithms });
+    let verifier = Arc::new(ServerVerifier { expected, algorithms });
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -246,7 +264,8 @@ pub fn verify_expired(
     let der = certificate_der(certificate_pem)?;
     let info = CertificateInfo::from_der(&der)?;
     let end = info.not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let verifier = ClientVerifier::new(ca, ClientAuth::Required, &provider())?;
+    let verifier =
+        ClientVerifier { ca: ca.clone(), auth: ClientAuth::Required, provider: provider() };
     verifier.verify_client_cert(&der, &[], UnixTime::since_unix_epoch(end))?;
     if csr_spki_sha256(csr_pem)? != info.spki_sha256 {
         return Err(refuse("the request is for another key").into());
@@ -256,16 +275,16 @@ pub fn verify_expired(
 
 #[derive(Debug)]
 struct ServerVerifier {
-    trust: Trust,
-    role: Role,
+    /// The server's CA and role. `None` accepts any server.
+    expected: Option<(Trust, Role)>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerVerifier {
+impl Trust {
     fn ca(&self, chain: &[CertificateDer<'_>]) -> Result<CaCertificate, Error> {
-        match &self.trust {
-            Trust::Ca(ca) => Ok(ca.clone()),
-            Trust::Pin(pin) => {
+        match self {
+            Self::Ca(ca) => Ok(ca.clone()),
+            Self::Pin(pin) => {
                 let der = chain.iter().find(|der| sha256(der) == *pin).ok_or_else(|| {
                     refuse("the server is not of the cluster that the token is for")
                 })?;
@@ -284,14 +303,16 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let ca = self.ca(intermediates)?;
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.der().clone())?;
+        let Some((trust, role)) = &self.expected else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let ca = trust.ca(intermediates)?;
+        let roots = root_store(&ca)?;
         let parsed = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, self.algorithms.all)?;
         let identity = identity_of(end_entity, &ca)?;
-        if identity.role() != self.role {
-            return Err(refuse(format!("{identity} is not a {}", self.role)));
+        if identity.role() != *role {
+            return Err(refuse(format!("{identity} is not a {role}")));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -319,43 +340,28 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// webpki's verifier, plus a check that the identity belongs to this cluster.
-#[derive(Debug)]
-struct ClientVerifier {
-    chain: Arc<dyn ClientCertVerifier>,
-    ca: CaCertificate,
+fn root_store(ca: &CaCertificate) -> Result<RootCertStore, Error> {
+    let mut roots = RootCertStore::empty();
+    ca.roots().into_iter().try_for_each(|root| roots.add(root))?;
+    Ok(roots)
 }
 
-impl ClientVerifier {
-    fn new(
-        ca: &CaCertificate,
-        auth: ClientAuth,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Self, TlsError> {
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.der().clone())?;
-        let builder =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
-        let builder = match auth {
-            ClientAuth::Required => builder,
-            ClientAuth::Optional => builder.allow_unauthenticated(),
-        };
-        let chain = builder.build().map_err(|e| Error::General(e.to_string()))?;
-        Ok(Self { chain, ca: ca.clone() })
-    }
+/// webpki's verifier for the CAs that are trusted at the time of the handshake, plus a check that
+/// the identity belongs to this cluster.
+#[derive(Debug)]
+struct ClientVerifier {
+    ca: CaCertificate,
+    auth: ClientAuth,
+    provider: Arc<CryptoProvider>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
-    fn offer_client_auth(&self) -> bool {
-        self.chain.offer_client_auth()
-    }
-
     fn client_auth_mandatory(&self) -> bool {
-        self.chain.client_auth_mandatory()
+        self.auth == ClientAuth::Required
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chain.root_hint_subjects()
+        &[]
     }
 
     fn verify_client_cert(
@@ -364,7 +370,10 @@ impl ClientCertVerifier for ClientVerifier {
         _intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chain.verify_client_cert(end_entity, &[], now)?;
+        let (roots, provider) = (Arc::new(root_store(&self.ca)?), Arc::clone(&self.provider));
+        let chain = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+        let chain = chain.map_err(|e| Error::General(e.to_string()))?;
+        let verified = chain.verify_client_cert(end_entity, &[], now)?;
         identity_of(end_entity, &self.ca)?;
         Ok(verified)
     }
@@ -384,10 +393,11 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chain.verify_tls13_signature(message, certificate, signature)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
+        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }

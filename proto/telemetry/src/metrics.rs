@@ -1,4 +1,5 @@
-//! A plain HTTP server for Prometheus metrics (`/metrics`) and health checks (`/healthz`).
+//! A plain HTTP server for Prometheus metrics (`/metrics`) and health checks (`/healthz`,
+//! `/readyz`).
 //!
 //! Each process defines its own metrics. Values are collected on every scrape; only histograms are
 //! stored between scrapes.
@@ -54,10 +55,46 @@ where
     A: Fn() -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Result<Report, String>> + Send + 'static,
 {
+    serve_router(listener, router(collect), stop).await
+}
+
+/// Like [`serve`], and also serves `/readyz`. `unready` returns the reason why the process cannot
+/// serve requests, or `None` if it can.
+pub async fn serve_with_readiness<A, F, R, G>(
+    listener: TcpListener,
+    collect: A,
+    unready: R,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ServeError>
+where
+    A: Fn() -> F + Clone + Send + Sync + 'static,
+    F: Future<Output = Result<Report, String>> + Send + 'static,
+    R: Fn() -> G + Clone + Send + Sync + 'static,
+    G: Future<Output = Option<String>> + Send + 'static,
+{
+    let readiness = get(move || {
+        let unready = unready();
+        health(async { Ok(Report { unwell: unready.await, figures: Metrics::default() }) })
+    });
+    serve_router(listener, router(collect).route("/readyz", readiness), stop).await
+}
+
+fn router<A, F>(collect: A) -> axum::Router
+where
+    A: Fn() -> F + Clone + Send + Sync + 'static,
+    F: Future<Output = Result<Report, String>> + Send + 'static,
+{
     let (for_metrics, for_health) = (collect.clone(), collect);
-    let router = axum::Router::new()
+    axum::Router::new()
         .route("/metrics", get(move || render_metrics(for_metrics())))
-        .route("/healthz", get(move || health(for_health())));
+        .route("/healthz", get(move || health(for_health())))
+}
+
+async fn serve_router(
+    listener: TcpListener,
+    router: axum::Router,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
     Server::builder()
         .accept_http1(true)
         .max_connection_age(MAX_CONNECTION_AGE)

@@ -1,6 +1,8 @@
 //! A cluster as operators run it: control plane members and node agents as separate processes, on
 //! loopback or a simulated LAN, and a client that logs in with a token.
 
+mod unattended;
+
 use std::collections::BTreeMap;
 use std::fs::{File, read_to_string, write};
 use std::path::{Path, PathBuf};

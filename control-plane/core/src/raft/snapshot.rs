@@ -76,6 +76,7 @@ impl Frozen {
                 .collect(),
             members: state.members.iter().cloned().collect(),
             forgotten: state.forgotten.clone(),
+            key_ring: state.key_ring.clone(),
             revoked: state.revoked.iter().cloned().collect(),
             image_uploads: state.images.uploads().cloned().collect(),
             pools: state.pools.by_name.values().cloned().collect(),
@@ -153,6 +154,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         revision: snapshot.revision,
         now_ms: snapshot.now_ms,
         forgotten: snapshot.forgotten,
+        key_ring: snapshot.key_ring,
         ..State::default()
     };
     for (field, bytes) in records {

@@ -53,6 +53,7 @@ fn allowed(request: &Request) -> Allowed {
         // A node fetches an image from another node.
         Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
         Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
+        Request::DrainSelf(_) => Allowed::Nodes,
         Request::AddMember { .. } => Allowed::Members,
 
         Request::GetResource(id) => may_read(id.kind()),
@@ -93,6 +94,7 @@ fn allowed(request: &Request) -> Allowed {
         | Request::CordonNode(_)
         | Request::LabelNode(_)
         | Request::DrainNodes(_)
+        | Request::SetKeyRing(_)
         | Request::SetQuota(_)
         | Request::RemoveNode(_)
         | Request::DeclareNodeLost(_) => Allowed::Operators,

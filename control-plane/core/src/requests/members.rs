@@ -75,6 +75,9 @@ impl ControlPlane {
             return Ok(());
         }
         let key = super::writes::idempotency_for(caller, &join.idempotency_key, join)?;
+        if join.replaces {
+            self.remove_predecessor(&name, &key);
+        }
         let wanted = if join.stays_learner { MemberRole::Learner } else { MemberRole::Voter };
         let add = v1::AddMemberCommand {
             name,

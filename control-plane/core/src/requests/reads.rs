@@ -91,6 +91,8 @@ impl ControlPlane {
             | Request::DeclareNodeLost(_)
             | Request::RemoveNode(_)
             | Request::DrainNodes(_)
+            | Request::DrainSelf(_)
+            | Request::SetKeyRing(_)
             | Request::AddMember { .. }
             | Request::ChangeMember(_) => {
                 Err(Refusal::invalid("a write was routed as a read").with_reason(Reason::Internal))

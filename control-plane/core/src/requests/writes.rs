@@ -125,6 +125,7 @@ impl ControlPlane {
             pool: drain.pool,
             at_once: drain.at_once.max(1),
             stop_after_s: drain.stop_after_s,
+            by_node: false,
         };
         self.queue_proposal(id, Some(key), What::DrainNodes(command));
         Ok(())

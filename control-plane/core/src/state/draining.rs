@@ -40,6 +40,11 @@ pub(crate) fn drain_of(record: &v1::NodeRecord) -> Option<&Drain> {
     record.node.as_ref()?.drain.as_ref()
 }
 
+/// Returns whether a node is cordoned only because of a drain that it started itself.
+pub(super) fn drains_itself(node: &v1::Node) -> bool {
+    node.drain.is_some_and(|drain| drain.by_node)
+}
+
 impl Sandboxes {
     /// Iterates over sandboxes that are moving, or have moved and are not running yet.
     pub fn moving(&self) -> impl Iterator<Item = (SandboxId, &Move)> {
@@ -84,10 +89,13 @@ impl State {
             0 => 0,
             seconds => self.now_ms.saturating_add(seconds.saturating_mul(1000)),
         };
-        let drain = Drain { number: self.revision, at_once: drain.at_once, stop_at_ms };
+        let (number, at_once) = (self.revision, drain.at_once);
         for id in chosen {
             if let Some(node) = self.nodes.get_mut(id) {
-                (node.cordoned, node.drain) = (true, Some(drain));
+                let is_nodes_own = !node.cordoned || drains_itself(node);
+                let by_node = drain.by_node && is_nodes_own;
+                node.cordoned = true;
+                node.drain = Some(Drain { number, at_once, stop_at_ms, by_node });
             }
         }
         Ok(ApplyResult::Nothing)

@@ -9,6 +9,7 @@ use towline_proto::ids::NodeId;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, NodeRecord, NodeState};
 
+use super::draining::drains_itself;
 use super::sandboxes::node_id;
 use super::table::Table;
 use super::{ApplyResult, Changes, State};
@@ -176,6 +177,8 @@ impl State {
         let epoch = known.epoch + 1;
         let reserved = reserved_of(&known);
         let ceiling = Resources::from(&capacity).max(reserved);
+        let has_rebooted = self.nodes.get(id).is_some_and(|it| it.boot_id != reported.boot_id);
+        let is_drain_over = has_rebooted && drains_itself(&known);
         let node = v1::Node {
             id: id.to_vec(),
             name: reported.name.clone(),
@@ -188,10 +191,10 @@ impl State {
             embedded: reported.embedded,
             version: reported.version.clone(),
             machine_cpus: reported.machine_cpus,
-            cordoned: known.cordoned,
+            cordoned: known.cordoned && !is_drain_over,
             declared_lost: false,
             pool: reported.pool.clone(),
-            drain: known.drain,
+            drain: known.drain.filter(|_| !is_drain_over),
             keeps_leases: reported.keeps_leases,
             gpus: gpus::renumber(&known.gpus, &reported.gpus),
             labels: reported.labels.clone(),
@@ -217,9 +220,9 @@ impl State {
         let node = id.and_then(|id| self.nodes.get_mut(id));
         let node = node.ok_or_else(|| no_node(&cordon.name))?;
         node.cordoned = cordon.cordoned;
-        if !node.cordoned {
-            (node.drain, node.released) = (None, false);
-        }
+        node.released &= cordon.cordoned;
+        let drain = node.drain.filter(|_| cordon.cordoned);
+        node.drain = drain.map(|drain| v1::Drain { by_node: false, ..drain });
         let node = node.clone();
         self.revision += 1;
         Ok(ApplyResult::Judged(Box::new(node)))

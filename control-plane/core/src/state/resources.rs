@@ -12,6 +12,7 @@ use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, Desired, Resource, ResourceId, ResourceKind};
 
+use super::draining::drains_itself;
 use super::images::SHARED;
 use super::{ApplyResult, Changes, State, tokens};
 use crate::input::{Caller, Role};
@@ -84,8 +85,10 @@ impl State {
             }
             ResourceKind::Node => {
                 let node = self.nodes.get(self.nodes.id_of(name)?)?.node.clone()?;
-                let (labels, cordoned) =
-                    (node.operator_labels.clone(), node.cordoned && !node.released);
+                let (labels, cordoned) = (
+                    node.operator_labels.clone(),
+                    node.cordoned && !node.released && !drains_itself(&node),
+                );
                 (Kind::Node(v1::NodeSpec { labels, cordoned }), Status::Node(node))
             }
             ResourceKind::Token => {
@@ -171,10 +174,11 @@ impl State {
             return;
         };
         node.operator_labels.clone_from(&spec.labels);
-        // The machine of a released node may already be shutting down.
-        if !node.released {
+        // The machine of a released node may already be shutting down, like one that drains itself.
+        if !node.released && (spec.cordoned || !drains_itself(node)) {
             node.cordoned = spec.cordoned;
-            node.drain = node.drain.filter(|_| spec.cordoned);
+            node.drain =
+                node.drain.filter(|_| spec.cordoned).map(|it| v1::Drain { by_node: false, ..it });
         }
     }
 

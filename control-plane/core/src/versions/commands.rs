@@ -4,7 +4,7 @@ use towline_proto::v1::{self, command::What};
 
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
-    of_member, of_observed, of_resource_id, of_resource_spec, of_spec, of_token,
+    of_key_ring, of_member, of_observed, of_resource_id, of_resource_spec, of_spec, of_token,
 };
 
 /// Returns the newest feature that a member must support to apply `command`.
@@ -69,8 +69,10 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             pool: _,
             at_once: _,
             stop_after_s: _,
-        })
-        | What::LeaveNode(v1::LeaveNodeCommand { id: _, expect_epoch: _, node_id: _ }) => {
+            by_node,
+        }) => Feature::Drains.max(Feature::Lifecycle.when(*by_node)),
+        What::SetKeyRing(ring) => of_key_ring(ring),
+        What::LeaveNode(v1::LeaveNodeCommand { id: _, expect_epoch: _, node_id: _ }) => {
             Feature::Drains
         }
         What::AdoptSandbox(v1::AdoptSandboxCommand { node_id: _, node_epoch: _, sandbox }) => {

@@ -4,7 +4,8 @@ use towline_proto::v1::{self, outcome::What};
 
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
-    of_member, of_observed, of_pool_spec, of_resource_id, of_resource_spec, of_spec, of_token,
+    of_key_ring, of_member, of_observed, of_pool_spec, of_resource_id, of_resource_spec, of_spec,
+    of_token,
 };
 
 /// Returns the newest feature that a member must support to read `snapshot`.
@@ -23,6 +24,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         users,
         members,
         forgotten,
+        key_ring,
         revoked,
         image_uploads,
         pools,
@@ -37,6 +39,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         newest(dedup.iter().map(of_dedup_record)),
         newest(users.iter().map(|v1::MembershipRecord { user: _, project: _ }| Feature::Base)),
         newest(members.iter().map(of_member)),
+        newest(key_ring.iter().map(of_key_ring)),
         newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _ }| Feature::Recovery)),
         newest(revoked.iter().map(of_revocation)),
         newest(image_uploads.iter().map(of_image_upload)),
@@ -148,9 +151,9 @@ fn of_node(node: &v1::Node) -> Feature {
         newest(drivers.iter().map(of_driver)),
         Feature::Members.when(*cordoned),
         Feature::LostNodes.when(*declared_lost || !pool.is_empty()),
-        newest(
-            drain.iter().map(|v1::Drain { number: _, at_once: _, stop_at_ms: _ }| Feature::Drains),
-        ),
+        newest(drain.iter().map(|v1::Drain { number: _, at_once: _, stop_at_ms: _, by_node }| {
+            Feature::Drains.max(Feature::Lifecycle.when(*by_node))
+        })),
         newest(gpus.iter().map(of_gpu)),
         Feature::NodeLabels.when(!labels.is_empty()),
         Feature::OperatorLabels.when(!operator_labels.is_empty()),

@@ -56,6 +56,7 @@ impl Sessions {
             cluster_id: state.cluster_id.clone(),
             // The driver holds the keys and fills them in.
             ticket_keys: Vec::new(),
+            key_generation: 0,
             members: state.members.present().map(|member| member.address.clone()).collect(),
             forgotten: state.forgotten.clone(),
         };

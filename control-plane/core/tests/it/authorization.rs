@@ -59,6 +59,8 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         DeclareNodeLost(empty()) => OPERATORS,
         RemoveNode(empty()) => OPERATORS,
         DrainNodes(empty()) => OPERATORS,
+        DrainSelf(empty()) => [Role::Node].as_slice(),
+        SetKeyRing(empty()) => OPERATORS,
         SetQuota(empty()) => OPERATORS,
         ChangeMember(empty()) => OPERATORS,
         CreateToken { request: empty(), id: token, secret_sha256: empty() } => OPERATORS,

@@ -10,6 +10,7 @@ mod group;
 mod images;
 mod labels;
 mod large_specs;
+mod lifecycle;
 mod members;
 mod newcomers;
 mod sandboxes;

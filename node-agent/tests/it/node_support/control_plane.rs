@@ -215,6 +215,7 @@ async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down)
         ticket_keys: shared.keys.clone(),
         members: shared.members.borrow().clone(),
         forgotten: Vec::new(),
+        key_generation: 0,
     };
     send(&down, Directive::Registered(registered)).await?;
     shared.registered.send_replace(Some(register));

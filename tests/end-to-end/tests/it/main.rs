@@ -30,5 +30,6 @@ mod sdk;
 mod sessions;
 mod shares;
 mod soak;
+mod unattended;
 mod upgrade;
 mod warm;

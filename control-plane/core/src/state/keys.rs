@@ -1,0 +1,18 @@
+//! The rotated keys. They are encrypted, and only the driver can read them.
+
+use towline_proto::v1::KeyRing;
+
+use super::{ApplyResult, State};
+use crate::refusal::{Refusal, RefusalKind};
+
+impl State {
+    /// Replaces the key ring. Of two successors of one generation, only the first is accepted.
+    pub(super) fn set_key_ring(&mut self, ring: &KeyRing) -> Result<ApplyResult, Refusal> {
+        if ring.generation <= self.key_ring.as_ref().map_or(0, |known| known.generation) {
+            return Err(Refusal::new(RefusalKind::Raced, "the keys have just changed: try again"));
+        }
+        self.key_ring = Some(ring.clone());
+        self.revision += 1;
+        Ok(ApplyResult::Nothing)
+    }
+}
