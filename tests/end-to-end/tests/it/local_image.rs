@@ -169,8 +169,7 @@ fn check_replaced_files(cluster: &Cluster, folder: &Path) {
     check_refusal_is_reported(cluster, &again, "tool");
 }
 
-/// Checks that a failed read names the changed file and the remedy: always in `tow inspect`, and in
-/// `tow run` if the report arrived before the command exited.
+/// Checks that `tow run` names the remedy for a failed read, and `tow inspect` also the file.
 fn check_refusal_is_reported(cluster: &Cluster, run: &Finished, file: &str) {
     if run.out() != "refused" {
         return;
@@ -181,8 +180,7 @@ fn check_refusal_is_reported(cluster: &Cluster, run: &Finished, file: &str) {
         names_file(cluster.inspect(&name)["reason"].as_str()?).then_some(())
     });
     let warnings = run.err().lines().filter(|line| line.starts_with("warning:")).count();
-    assert!(warnings <= 1, "{}", run.err());
-    assert!(warnings == 0 || names_file(&run.err()), "{}", run.err());
+    assert!(warnings == 1 && run.err().contains("--new"), "{}", run.err());
 }
 
 /// Runs the client's compiler while the node agent that serves it is killed.

@@ -1,5 +1,6 @@
 //! End-to-end tests of the real binaries, with real sandboxes. One binary, because each link costs seconds.
 
+mod dependencies;
 mod diff;
 mod docker_habits;
 mod drain;
@@ -32,4 +33,5 @@ mod shares;
 mod soak;
 mod unattended;
 mod upgrade;
+mod volumes;
 mod warm;
