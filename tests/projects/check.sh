@@ -18,23 +18,21 @@ finish() {
 }
 trap finish EXIT
 fail() { echo "error: $*" >&2; exit 1; }
-# Removes the current folder's sandbox, so that a small machine has room for the next.
-remove() { tow rm "$(tow run -- uname -n)"; }
 
 echo "== pytest in a virtualenv"
 cd "$work/python"
 (
   . .venv/bin/activate
-  tow run -- pytest -q
+  tow run --name python -- pytest -q
   [ "$(cat kernel.txt)" != "$(uname -r)" ] || fail "the tests ran on this machine's kernel"
   pip install --quiet --no-index --find-links "$work/wheels" six
   tow run -- python -c 'import six; print("installed later: six", six.__version__)'
 )
-remove
+tow rm python
 
 echo "== an npm workspace with a dev server"
 cd "$work/node"
-tow run -- npm run dev </dev/null &
+tow run --name node -- npm run dev </dev/null &
 server=$!
 get() { curl --silent --fail --noproxy '*' --max-time 300 "http://localhost:5173/$1"; }
 # Waits until a page contains a text.
@@ -53,12 +51,12 @@ await "@fs$work/node/packages/greeting/index.js" edited
 kill "$server"
 wait "$server" || true
 server=
-remove
+tow rm node
 [ -z "$(find . -name .vite)" ] || fail "the dev server's cache came back"
 
 echo "== cargo test"
 cd "$work/rust"
-tow run -- cargo test
+tow run --name rust -- cargo test
 [ ! -e target ] || fail "the build directory came back"
-remove
+tow rm rust
 echo "== all three projects work"
