@@ -16,7 +16,7 @@ define run_tests
 	@tests/setup/check-skips.sh $(REPORTS)/$(1)/junit.xml
 endef
 
-.PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade lint docs deny unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
+.PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade test-terraform bench-terraform lint docs deny unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -64,6 +64,7 @@ deny: ## Check the licences, sources and advisories of dependencies (needs cargo
 tools:
 	@tests/setup/packages.sh test
 	@tests/setup/tools.sh
+	@tests/setup/terraform.sh >/dev/null || ! command -v micromamba >/dev/null
 
 # Building the tests also builds the binaries. Running `make build` first would compile a fifth of
 # all crates twice, because tests enable more of their features.
@@ -118,6 +119,17 @@ test-upgrade: tools test-guests ## Upgrade a cluster from the last release's bin
 .PHONY: test-projects
 test-projects: setup build ## Run a pytest, an npm and a cargo project in microVMs, with no configuration
 	@tests/projects/run.sh $(TARGET)/debug
+
+test-terraform: tools test-guests ## Test the Terraform provider with OpenTofu and Terraform (needs root)
+	@tests/setup/terraform.sh all >/dev/null
+	cargo nextest run --workspace --locked --run-ignored all -E 'package(terraform-provider-towline)'
+
+bench-terraform: release ## Benchmark the Terraform provider (needs root)
+	@tests/setup/packages.sh bench
+	@tests/setup/terraform.sh >/dev/null
+	cargo build --release -p terraform-provider-towline -p towline-benches
+	$(TARGET)/release/towline-node-agent prepare
+	tests/setup/offline.sh $(TARGET)/release/towline-benches --bin-dir $(TARGET)/release --terraform
 
 cluster: build kernel ## Start a playground cluster of three members and two nodes in network namespaces
 	@tests/setup/packages.sh test

@@ -18,6 +18,7 @@ mod pull;
 mod save;
 mod ssh;
 mod stats;
+mod terraform;
 mod throughput;
 mod warm;
 
@@ -67,6 +68,9 @@ struct Args {
     /// Options for `--link`.
     #[command(flatten)]
     link_args: link::LinkArgs,
+    /// Run only the Terraform provider's benchmarks, without writing the table
+    #[arg(long)]
+    terraform: bool,
     /// Number of egress transfers, through the node and direct
     #[arg(long, default_value_t = 7)]
     egress_runs: usize,
@@ -117,6 +121,10 @@ fn main() -> anyhow::Result<()> {
         println!("{table}");
         let writes = args.write && args.link_args.only.is_empty();
         return if writes { write(&table, "make bench-link") } else { Ok(()) };
+    }
+    if args.terraform {
+        println!("{}", table(&terraform::measure(&bin_dir)?, None));
+        return Ok(());
     }
     let root = rustix::process::geteuid().is_root();
     if args.save {

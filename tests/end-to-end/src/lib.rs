@@ -21,6 +21,7 @@ pub mod registry;
 pub mod run;
 mod switch;
 pub mod terminal;
+pub mod terraform;
 pub mod wire;
 
 pub use cluster::Cluster;

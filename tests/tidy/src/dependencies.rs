@@ -100,6 +100,11 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
+        "terraform-provider-towline",
+        "terraform/provider",
+        &["towline-sdk", "towline-rpc", "towline-proto"],
+    ),
+    (
         "towline-simulator",
         "tests/simulator",
         &["towline-control-core", "towline-node-core", "towline-filesync", "towline-proto"],

@@ -1,0 +1,87 @@
+//! Refreshing and applying a resource, and the state that each outcome leaves.
+//!
+//! A failed apply returns a state as well as an error whenever the object may exist. Terraform marks
+//! a new one as tainted, so the next apply replaces it instead of orphaning it.
+
+use tokio_util::sync::CancellationToken;
+use towline_sdk::{Error, ErrorKind, Reason};
+
+use crate::connection::Connection;
+use crate::diagnostic::{Diagnostic, Result};
+use crate::operation::Operation;
+use crate::resources::Resource;
+use crate::schema::{self, Schema};
+use crate::value::Value;
+
+/// A resource type, with the connection that its operations use.
+pub(crate) struct Lifecycle<'a> {
+    pub(crate) resource: &'a dyn Resource,
+    pub(crate) schema: &'a Schema,
+    pub(crate) connection: &'a Connection,
+    pub(crate) stop: &'a CancellationToken,
+}
+
+impl Lifecycle<'_> {
+    fn begin(&self, action: &'static str, resource: &Value) -> Operation<'_> {
+        Operation::new(self.connection, self.stop, action, schema::timeout(resource, action))
+    }
+
+    /// Returns the current state, or null if the object is gone.
+    pub(crate) async fn refresh(&self, state: &Value) -> Result<Value> {
+        let observed = self.resource.read(&self.begin("read", state), state).await?;
+        Ok(observed.map_or(Value::Null, |observed| self.schema.refresh(state, &observed)))
+    }
+
+    /// Carries out a plan, and returns the new state with any errors and warnings.
+    pub(crate) async fn apply(
+        &self,
+        prior: &Value,
+        planned: &Value,
+        config: &Value,
+    ) -> (Value, Vec<Diagnostic>) {
+        let (op, result);
+        if planned.is_null() {
+            op = self.begin("delete", prior);
+            result = self.resource.delete(&op, prior).await.map(|()| Value::Null);
+        } else {
+            op = self.begin(if prior.is_null() { "create" } else { "update" }, planned);
+            let observed = if prior.is_null() {
+                self.create(&op, planned, config).await
+            } else if self.schema.changes_cluster(prior, planned) {
+                self.resource.update(&op, prior, planned, config).await
+            } else {
+                Ok(Value::Null)
+            };
+            result = observed.map(|observed| self.schema.resolve(planned, &observed));
+        }
+        let mut diagnostics = op.warnings.take();
+        let state = result.unwrap_or_else(|error| {
+            diagnostics.push(error);
+            self.after_failure(&op, prior, planned)
+        });
+        (state, diagnostics)
+    }
+
+    async fn create(&self, op: &Operation<'_>, planned: &Value, config: &Value) -> Result<Value> {
+        // After this check, an object with the name can be attributed to an unanswered write.
+        if self.resource.claims_name()
+            && let Some(existing) = self.resource.read(op, planned).await?
+        {
+            let (kind, id) = (self.schema.name, existing.text("id"));
+            let message = format!("A {kind} with the id `{id}` exists already.");
+            return Err(Error::new(ErrorKind::Refused(Reason::AlreadyExists), message).into());
+        }
+        self.resource.create(op, planned, config).await
+    }
+
+    fn after_failure(&self, op: &Operation<'_>, prior: &Value, planned: &Value) -> Value {
+        match (op.progress.take(), prior.is_null()) {
+            (Some(observed), true) => self.schema.refresh(planned, &observed),
+            (Some(observed), false) => self.schema.refresh(prior, &observed),
+            (None, true) if op.is_uncertain() && self.resource.claims_name() => {
+                self.schema.refresh(planned, &Value::Null)
+            }
+            (None, _) => prior.clone(),
+        }
+    }
+}

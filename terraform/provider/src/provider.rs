@@ -1,0 +1,238 @@
+//! The provider service: decodes each call, passes it on, and encodes the result.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::connection::{self, Connection};
+use crate::data_sources::{self, DataSource};
+use crate::diagnostic::{Diagnostic, Result, attribute_step};
+use crate::join_token;
+use crate::lifecycle::Lifecycle;
+use crate::operation::Operation;
+use crate::protocol::messages::{self as m, AttributePath};
+use crate::protocol::msgpack::{decode, decode_json, encode};
+use crate::resources::{self, Resource};
+use crate::schema::{STATE_VERSION, Schema};
+use crate::value::Value;
+
+pub(crate) struct Provider {
+    resources: Vec<(Schema, &'static dyn Resource)>,
+    data_sources: Vec<(Schema, DataSource)>,
+    connection: OnceCell<Connection>,
+    /// Cancelled when the user interrupts Terraform.
+    stop: CancellationToken,
+}
+
+impl Provider {
+    pub(crate) fn new() -> Self {
+        Self {
+            resources: resources::ALL.iter().map(|it| (it.schema(), *it)).collect(),
+            data_sources: DataSource::ALL.iter().map(|it| (it.schema(), *it)).collect(),
+            connection: OnceCell::new(),
+            stop: CancellationToken::new(),
+        }
+    }
+
+    /// Answers a call of the provider service.
+    pub(crate) async fn call(&self, method: &str, request: Bytes) -> Result<Vec<u8>, Status> {
+        Ok(match method {
+            "GetProviderSchema" => self.schemas().encode_to_vec(),
+            "GetFunctions" | "RenewEphemeralResource" => Vec::new(),
+            "ValidateProviderConfig" => {
+                let m::ValidateProviderRequest { config } = parse(request)?;
+                let diagnostics = validate(Ok(&connection::schema()), config);
+                m::ValidateProviderResponse { diagnostics }.encode_to_vec()
+            }
+            "ValidateResourceConfig"
+            | "ValidateDataResourceConfig"
+            | "ValidateEphemeralResourceConfig" => {
+                let m::ConfigRequest { type_name, config } = parse(request)?;
+                let diagnostics = match method {
+                    "ValidateResourceConfig" => validate(self.resource_schema(&type_name), config),
+                    "ValidateDataResourceConfig" => {
+                        validate(find(&self.data_sources, &type_name).map(|it| &it.0), config)
+                    }
+                    _ => validate(Ok(&join_token::schema()), config),
+                };
+                m::Diagnostics { diagnostics }.encode_to_vec()
+            }
+            "ConfigureProvider" => done(self.configure(parse(request)?)),
+            "UpgradeResourceState" => state(self.upgrade(parse(request)?)),
+            "ReadResource" => self.read(parse(request)?).await,
+            "PlanResourceChange" => {
+                let failed =
+                    |error| m::PlanResponse { diagnostics: one(error), ..Default::default() };
+                self.plan(parse(request)?).unwrap_or_else(failed).encode_to_vec()
+            }
+            "ApplyResourceChange" => {
+                let request: m::ChangeRequest = parse(request)?;
+                let state = request.prior.clone();
+                let failed = |error| m::ApplyResponse { state, diagnostics: one(error) };
+                self.apply(request).await.unwrap_or_else(failed).encode_to_vec()
+            }
+            "ImportResourceState" => {
+                let (resource, diagnostics) = split(self.import(parse(request)?).await);
+                m::ImportResponse { resources: Vec::from_iter(resource), diagnostics }
+                    .encode_to_vec()
+            }
+            "ReadDataSource" => state(self.read_data_source(parse(request)?).await),
+            "OpenEphemeralResource" => {
+                let failed =
+                    |error| m::OpenResponse { diagnostics: one(error), ..Default::default() };
+                self.open(parse(request)?).await.unwrap_or_else(failed).encode_to_vec()
+            }
+            "CloseEphemeralResource" => done(self.close(parse(request)?).await),
+            "StopProvider" => {
+                self.stop.cancel();
+                Vec::new()
+            }
+            _ => return Err(Status::unimplemented(method)),
+        })
+    }
+
+    fn schemas(&self) -> m::SchemaResponse {
+        let named = |schema: &Schema| (schema.name.to_owned(), m::Schema::from(schema));
+        m::SchemaResponse {
+            provider: Some((&connection::schema()).into()),
+            resources: self.resources.iter().map(|(schema, _)| named(schema)).collect(),
+            data_sources: self.data_sources.iter().map(|(schema, _)| named(schema)).collect(),
+            ephemeral_resources: BTreeMap::from([named(&join_token::schema())]),
+            capabilities: Some(m::Capabilities { schema_is_cacheable: true }),
+        }
+    }
+
+    fn configure(&self, request: m::ConfigureRequest) -> Result<()> {
+        let connection = Connection::new(decode(request.config)?);
+        self.connection.set(connection).map_err(|_| unexpected("a second provider configuration"))
+    }
+
+    fn connection(&self) -> Result<&Connection> {
+        self.connection.get().ok_or_else(|| unexpected("a call before the provider configuration"))
+    }
+
+    fn resource_schema(&self, type_name: &str) -> Result<&Schema> {
+        find(&self.resources, type_name).map(|(schema, _)| schema)
+    }
+
+    fn lifecycle(&self, type_name: &str) -> Result<Lifecycle<'_>> {
+        let (schema, resource) = find(&self.resources, type_name)?;
+        let (connection, stop) = (self.connection()?, &self.stop);
+        Ok(Lifecycle { resource: *resource, schema, connection, stop })
+    }
+
+    fn upgrade(&self, request: m::UpgradeRequest) -> Result<Value> {
+        if request.version != STATE_VERSION {
+            let detail = "A newer release of the Towline provider wrote this state. Install it.";
+            return Err(Diagnostic::error("Unsupported state version", detail));
+        }
+        let stored = decode_json(&request.raw_state.unwrap_or_default().json)?;
+        Ok(self.resource_schema(&request.type_name)?.conform(&stored))
+    }
+
+    async fn read(&self, request: m::ReadRequest) -> Vec<u8> {
+        if self.connection().is_ok_and(|connection| !connection.is_known()) {
+            let warning = Diagnostic::warning(
+                "Towline resources were not refreshed",
+                "The provider block depends on values that are known only after apply, so this plan \
+                 assumes that the cluster matches the state. If the cluster is being replaced, apply \
+                 once more afterwards.",
+            );
+            return m::StateResponse { state: request.state, diagnostics: one(warning) }
+                .encode_to_vec();
+        }
+        let refresh =
+            async { self.lifecycle(&request.type_name)?.refresh(&decode(request.state)?).await };
+        state(refresh.await)
+    }
+
+    fn plan(&self, request: m::ChangeRequest) -> Result<m::PlanResponse> {
+        let schema = self.resource_schema(&request.type_name)?;
+        let (prior, config) = (decode(request.prior)?, decode(request.config)?);
+        if decode(request.next)?.is_null() {
+            return Ok(m::PlanResponse { planned: encode(&Value::Null), ..Default::default() });
+        }
+        let planned = schema.plan(&prior, &config);
+        let path = |name| AttributePath { steps: vec![attribute_step(name)] };
+        let requires_replace = schema.replacing(&prior, &planned).into_iter().map(path).collect();
+        Ok(m::PlanResponse { planned: encode(&planned), requires_replace, diagnostics: Vec::new() })
+    }
+
+    async fn apply(&self, request: m::ChangeRequest) -> Result<m::ApplyResponse> {
+        let lifecycle = self.lifecycle(&request.type_name)?;
+        let (prior, planned) = (decode(request.prior)?, decode(request.next)?);
+        let (state, diagnostics) =
+            lifecycle.apply(&prior, &planned, &decode(request.config)?).await;
+        let diagnostics = diagnostics.into_iter().map(Into::into).collect();
+        Ok(m::ApplyResponse { state: encode(&state), diagnostics })
+    }
+
+    /// Returns a state that identifies the object. Terraform refreshes it next, and reports an
+    /// object that does not exist.
+    async fn import(&self, request: m::ImportRequest) -> Result<m::ImportedResource> {
+        let Lifecycle { resource, schema, connection, .. } = self.lifecycle(&request.type_name)?;
+        if !connection.is_known() {
+            // The refresh would be skipped. This explains why.
+            connection.cluster().await?;
+        }
+        let state = schema.conform(&resource.import(&request.id)?);
+        Ok(m::ImportedResource { type_name: request.type_name, state: encode(&state) })
+    }
+
+    async fn read_data_source(&self, request: m::ConfigRequest) -> Result<Value> {
+        let (schema, source) = find(&self.data_sources, &request.type_name)?;
+        let (config, connection) = (decode(request.config)?, self.connection()?);
+        let timeout = data_sources::timeout(&config).unwrap_or(connection.connect_timeout());
+        let op = Operation::new(connection, &self.stop, "read", timeout);
+        Ok(schema.refresh(&config, &source.read(&op, &config).await?))
+    }
+
+    async fn open(&self, request: m::ConfigRequest) -> Result<m::OpenResponse> {
+        let config = decode(request.config)?;
+        let (result, private) = join_token::open(self.connection()?, &self.stop, &config).await?;
+        Ok(m::OpenResponse { result: encode(&result), private, diagnostics: Vec::new() })
+    }
+
+    async fn close(&self, request: m::CloseRequest) -> Result<()> {
+        join_token::close(self.connection()?, &request.private).await
+    }
+}
+
+fn parse<T: Message + Default>(request: Bytes) -> Result<T, Status> {
+    T::decode(request).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn find<'a, T>(types: &'a [(Schema, T)], name: &str) -> Result<&'a (Schema, T)> {
+    let found = types.iter().find(|(schema, _)| schema.name == name);
+    found.ok_or_else(|| unexpected(&format!("the unknown type `{name}`")))
+}
+
+fn unexpected(what: &str) -> Diagnostic {
+    Diagnostic::error("Unexpected request", format!("The Towline provider received {what}."))
+}
+
+fn validate(schema: Result<&Schema>, config: Option<m::DynamicValue>) -> Vec<m::Diagnostic> {
+    let mistakes = schema.and_then(|schema| Ok(schema.validate(&decode(config)?)));
+    mistakes.unwrap_or_else(|error| vec![error]).into_iter().map(Into::into).collect()
+}
+
+fn one(diagnostic: Diagnostic) -> Vec<m::Diagnostic> {
+    vec![diagnostic.into()]
+}
+
+fn split<T>(result: Result<T>) -> (Option<T>, Vec<m::Diagnostic>) {
+    result.map_or_else(|error| (None, one(error)), |value| (Some(value), Vec::new()))
+}
+
+fn done(result: Result<()>) -> Vec<u8> {
+    m::Diagnostics { diagnostics: split(result).1 }.encode_to_vec()
+}
+
+fn state(result: Result<Value>) -> Vec<u8> {
+    let (state, diagnostics) = split(result);
+    m::StateResponse { state: state.as_ref().and_then(encode), diagnostics }.encode_to_vec()
+}

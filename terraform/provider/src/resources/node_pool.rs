@@ -1,0 +1,103 @@
+//! `towline_node_pool`.
+
+use std::time::Duration;
+
+use towline_sdk::admin::Object;
+use towline_sdk::v1;
+
+use super::Declarative;
+use crate::diagnostic::Diagnostic;
+use crate::schema::{Attribute, Schema, Type};
+use crate::value::{Value, object};
+
+const DESCRIPTION: &str = r#"A pool of nodes, and the bounds within which the control plane scales it. A node names its pool in its own configuration, before or after the pool is created.
+
+Lowering `max_size` below the number of nodes that hold sandboxes fails, and so does destroying a pool with sandboxes. The error names them.
+
+```hcl
+resource "towline_node_pool" "gpu" {
+  name         = "gpu"
+  labels       = { accelerator = "l4" }
+  max_size     = 8
+  idle_timeout = "10m"
+}
+```
+
+Import it by name: `tofu import towline_node_pool.gpu gpu`."#;
+
+const SIZE_MAX: u64 = 10_000;
+
+pub(super) struct NodePool;
+
+impl Declarative for NodePool {
+    type Spec = v1::PoolSpec;
+    const KEY: &'static str = "name";
+
+    fn describe() -> Schema {
+        let size = || Type::Integer(0, SIZE_MAX);
+        let status = |name, text| Attribute::computed(name, Type::COUNT, text).volatile();
+        let attributes = [
+            Attribute::required("name", Type::NAME, "The name.").replaces(),
+            Attribute::optional("labels", Type::Labels, "Labels that all of its nodes get.")
+                .or(Value::empty_map()),
+            Attribute::optional("min_size", size(), "The fewest nodes to keep.").or(0u32),
+            Attribute::optional(
+                "max_size",
+                size(),
+                "The most nodes to ask for. Without it the pool is not autoscaled.",
+            ),
+            Attribute::optional(
+                "idle_timeout",
+                Type::Duration(0, 30 * 24 * 3600),
+                "How long a node is empty before it is released. `0s` never releases one.",
+            )
+            .or("0s"),
+            Attribute::optional(
+                "is_default",
+                Type::Bool,
+                "Whether sandboxes that name no pool run here. At most one pool is the default.",
+            )
+            .or(false),
+            status("size", "The number of nodes."),
+            status("ready_nodes", "The number of nodes that accept sandboxes."),
+            status("desired_size", "The number of nodes that the control plane asks for."),
+        ];
+        Schema::new("towline_node_pool", DESCRIPTION, attributes).with_rules(check_sizes)
+    }
+
+    fn spec(planned: &Value) -> v1::PoolSpec {
+        v1::PoolSpec {
+            labels: planned.pairs("labels"),
+            min_size: planned.number("min_size").unwrap_or_default(),
+            max_size: planned.number("max_size"),
+            idle_timeout_s: planned.seconds("idle_timeout"),
+            is_default: planned.flag("is_default"),
+        }
+    }
+
+    fn observe(Object { spec, status, .. }: &Object<v1::PoolSpec>) -> Value {
+        object! {
+            labels: Value::from_pairs(&spec.labels),
+            min_size: spec.min_size,
+            max_size: spec.max_size,
+            idle_timeout: Duration::from_secs(spec.idle_timeout_s),
+            is_default: spec.is_default,
+            size: status.size,
+            ready_nodes: status.ready_nodes,
+            desired_size: status.desired_size,
+        }
+    }
+}
+
+fn check_sizes(config: &Value) -> Option<Diagnostic> {
+    let min: u64 = config.number("min_size").unwrap_or_default();
+    if config.get("max_size").is_null() {
+        let scaling = [("min_size", min), ("idle_timeout", config.seconds("idle_timeout"))];
+        let (name, _) = scaling.into_iter().find(|(_, value)| *value > 0)?;
+        let detail = format!("`{name}` applies only to an autoscaled pool: set `max_size` too.");
+        return Some(Diagnostic::invalid(name, detail));
+    }
+    let max: u64 = config.number("max_size")?;
+    let detail = format!("`min_size` is {min}, which exceeds `max_size`, {max}.");
+    (min > max).then(|| Diagnostic::invalid("min_size", detail))
+}

@@ -1,0 +1,46 @@
+//! `towline_project`.
+
+use towline_sdk::admin::Object;
+use towline_sdk::v1;
+
+use super::Declarative;
+use crate::schema::{Attribute, Format, Schema, Type};
+use crate::value::{Value, object};
+
+const DESCRIPTION: &str = r#"A project, which owns sandboxes and image names. It can be destroyed only when it has no users, sandboxes, image names or tokens. To rename a project that has users, set `create_before_destroy` in its `lifecycle` block, so that they move first.
+
+```hcl
+resource "towline_project" "ml" {
+  name        = "ml"
+  description = "Model training"
+}
+```
+
+Import it by name: `tofu import towline_project.ml ml`."#;
+
+pub(super) struct Project;
+
+impl Declarative for Project {
+    type Spec = v1::ProjectSpec;
+    const KEY: &'static str = "name";
+
+    fn describe() -> Schema {
+        let line = Format {
+            accepts: |text| text.len() <= 256 && !text.contains(char::is_control),
+            expected: "one line of up to 256 bytes",
+        };
+        let attributes = [
+            Attribute::required("name", Type::NAME, "The name.").replaces(),
+            Attribute::optional("description", Type::Text(line), "A note for people.").or(""),
+        ];
+        Schema::new("towline_project", DESCRIPTION, attributes)
+    }
+
+    fn spec(planned: &Value) -> v1::ProjectSpec {
+        v1::ProjectSpec { description: planned.text("description").into() }
+    }
+
+    fn observe(project: &Object<v1::ProjectSpec>) -> Value {
+        object! { description: project.spec.description.as_str() }
+    }
+}

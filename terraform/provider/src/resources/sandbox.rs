@@ -1,0 +1,223 @@
+//! `towline_sandbox`.
+
+mod attributes;
+
+use tonic::async_trait;
+use towline_proto::ids::SandboxId;
+use towline_sdk::admin::{Expect, Object, ResourceName};
+use towline_sdk::v1::{self, Desired, SandboxSettings};
+use towline_sdk::{Reason, ids};
+
+use super::{Resource, delete, expectation, get, invalid_import, put};
+use crate::diagnostic::{Diagnostic, Result};
+use crate::operation::Operation;
+use crate::schema::Schema;
+use crate::value::{Value, object};
+pub(crate) use attributes::{check_gpus, requirements, spec};
+use attributes::{desired, observe, state};
+
+type Record = Object<SandboxSettings>;
+
+pub(super) struct Sandbox;
+
+#[async_trait(?Send)]
+impl Resource for Sandbox {
+    fn schema(&self) -> Schema {
+        attributes::schema()
+    }
+
+    fn import(&self, id: &str) -> Result<Value> {
+        let name = id.split_once('/').map_or(id, |(_, name)| name);
+        let is_name = self.schema().check_attribute("name", &name.into()).is_none();
+        if !is_name && id.parse::<SandboxId>().is_err() {
+            return Err(invalid_import(id, "a sandbox's id, its name or `PROJECT/NAME`"));
+        }
+        Ok(object! { id: id, env: Value::Null, secret_env_wo_version: Value::Null })
+    }
+
+    async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
+        let found = get::<SandboxSettings>(op, &key(state)).await?;
+        let Some(record) = found.filter(|it| !is_deleted(it)) else { return Ok(None) };
+        let mut observed = observe(&record);
+        if state.get("env").is_null() && env(&record).is_empty() {
+            observed.set("env", Value::empty_map());
+            observed.set("secret_env_wo_version", 0u32);
+        }
+        Ok(Some(observed))
+    }
+
+    async fn create(&self, op: &Operation<'_>, planned: &Value, config: &Value) -> Result<Value> {
+        let name = key(planned);
+        if let Some(predecessor) = get::<SandboxSettings>(op, &name).await?.filter(is_deleted) {
+            op.call(async |it| it.client.wait_removed(&predecessor.status, op).await).await?;
+        }
+        let spec = spec(config);
+        let created = op
+            .write(async |it| {
+                it.client.create_sandbox_waiting(spec.clone(), op.remaining(), op).await
+            })
+            .await;
+        let key = match created {
+            Ok(sandbox) => {
+                let id = ids::id_text::<SandboxId>(&sandbox.id);
+                op.progress.replace(Some(object! { id: id.as_str() }));
+                ResourceName::from(&id)
+            }
+            // An unanswered attempt took the name.
+            Err(error) if error.is(Reason::AlreadyExists) && op.is_uncertain() => name,
+            Err(error) if error.is(Reason::NotFound) => {
+                return Err(error.hint("A `towline_image` resource adds an image to the cluster."));
+            }
+            Err(error) => return Err(error),
+        };
+        let record = settle(op, fetch(op, &key).await?).await?;
+        converge(op, record, planned).await
+    }
+
+    async fn update(
+        &self,
+        op: &Operation<'_>,
+        prior: &Value,
+        planned: &Value,
+        config: &Value,
+    ) -> Result<Value> {
+        let mut record = fetch(op, &key(prior)).await?;
+        if prior.get("env").is_null() {
+            check_imported_env(&record, config)?;
+        }
+        // The first write then fails if the sandbox has changed since the plan.
+        if let Expect::Version(version) = expectation(prior) {
+            record.version = version;
+        }
+        converge(op, record, planned).await
+    }
+
+    async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()> {
+        let Some(record) = get::<SandboxSettings>(op, &key(prior)).await? else { return Ok(()) };
+        if !is_deleted(&record) {
+            match delete::<SandboxSettings>(op, &id(&record), expectation(prior)).await {
+                Err(error) if error.is(Reason::Conflict) && op.is_uncertain() => {
+                    let now = get::<SandboxSettings>(op, &id(&record)).await?;
+                    now.is_none_or(|now| is_deleted(&now)).then_some(()).ok_or(error)?;
+                }
+                result => result?,
+            }
+        }
+        op.call(async |cluster| cluster.client.wait_removed(&record.status, op).await).await?;
+        Ok(())
+    }
+}
+
+/// Returns the sandbox's id, or its name before the id is known.
+fn key(sandbox: &Value) -> ResourceName {
+    sandbox.text(if sandbox.has("id") { "id" } else { "name" }).into()
+}
+
+fn id(record: &Record) -> ResourceName {
+    ResourceName::from(&ids::id_text::<SandboxId>(&record.status.id))
+}
+
+fn is_deleted(record: &Record) -> bool {
+    record.status.desired() == Desired::Deleted
+}
+
+fn env(record: &Record) -> &[Vec<u8>] {
+    record.status.spec.as_ref().map_or(&[], |spec| &spec.env)
+}
+
+fn check_imported_env(record: &Record, config: &Value) -> Result<()> {
+    let (mut actual, mut configured) = (env(record).to_vec(), spec(config).env);
+    actual.sort();
+    configured.sort();
+    if actual == configured {
+        return Ok(());
+    }
+    Err(Diagnostic::invalid(
+        "env",
+        "The imported sandbox has other variables than `env` and `secret_env_wo`, and they cannot \
+         change in place. Correct the configuration, or apply with `-replace`.",
+    ))
+}
+
+async fn fetch(op: &Operation<'_>, key: &ResourceName) -> Result<Record> {
+    get::<SandboxSettings>(op, key).await?.filter(|it| !is_deleted(it)).ok_or_else(|| {
+        let detail = "Someone removed the sandbox. Apply again to create it.";
+        Diagnostic::error("Changed since the plan", detail)
+    })
+}
+
+/// Returns the settings to write, in order, to get from `current` to `wanted`.
+fn steps(current: SandboxSettings, is_down: bool, wanted: SandboxSettings) -> Vec<SandboxSettings> {
+    let with = |settings, desired: Desired| SandboxSettings { desired: desired.into(), ..settings };
+    let mut steps = vec![current];
+    // Only a stopped sandbox can be resized, and one that went down by itself needs a new start.
+    if (current.cpus, current.memory_mib) != (wanted.cpus, wanted.memory_mib) || is_down {
+        steps.extend([with(current, Desired::Stopped), with(wanted, Desired::Stopped)]);
+    }
+    // Only a running sandbox can be paused.
+    let is_stopped = steps.last().is_some_and(|last| last.desired() == Desired::Stopped);
+    if is_stopped && wanted.desired() == Desired::Paused {
+        steps.push(with(wanted, Desired::Running));
+    }
+    steps.push(wanted);
+    steps.dedup();
+    steps.split_off(1)
+}
+
+/// Brings a sandbox to its planned state, size and lifetime.
+async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Result<Value> {
+    let wanted = SandboxSettings {
+        desired: desired(planned).into(),
+        cpus: planned.number("cpus").unwrap_or(record.spec.cpus),
+        memory_mib: planned.number("memory_mib").unwrap_or(record.spec.memory_mib),
+        timeout_s: planned.seconds("ttl"),
+    };
+    let is_down = ["failed", "stopped"].contains(&state(&record.status).as_str());
+    for step in steps(record.spec, is_down, wanted) {
+        record =
+            settle(op, put(op, &id(&record), step, Expect::Version(record.version)).await?).await?;
+    }
+    Ok(observe(&record))
+}
+
+/// Waits until the node has carried out the latest request.
+async fn settle(op: &Operation<'_>, record: Record) -> Result<Record> {
+    op.progress.replace(Some(observe(&record)));
+    let sandbox = &record.status;
+    let status: v1::Sandbox = op
+        .call(async |cluster| match sandbox.desired() {
+            Desired::Stopped => cluster.client.wait_stopped(sandbox, op).await,
+            Desired::Paused => cluster.client.wait_paused(sandbox, op).await,
+            _ => cluster.client.wait_running(sandbox, op).await,
+        })
+        .await?;
+    Ok(Object { status, ..record })
+}
+
+#[cfg(test)]
+mod tests {
+    use Desired::{Paused, Running, Stopped};
+
+    use super::*;
+
+    fn path(from: (Desired, u32), is_down: bool, to: (Desired, u32)) -> Vec<(Desired, u32)> {
+        let settings = |(desired, cpus): (Desired, u32)| SandboxSettings {
+            desired: desired.into(),
+            cpus,
+            ..Default::default()
+        };
+        let steps = steps(settings(from), is_down, settings(to));
+        steps.iter().map(|step| (step.desired(), step.cpus)).collect()
+    }
+
+    #[test]
+    fn each_step_is_one_that_the_api_allows() {
+        assert_eq!(path((Running, 1), false, (Running, 1)), []);
+        assert_eq!(path((Running, 1), false, (Paused, 1)), [(Paused, 1)]);
+        assert_eq!(path((Stopped, 1), true, (Stopped, 2)), [(Stopped, 2)]);
+        assert_eq!(path((Stopped, 1), true, (Paused, 1)), [(Running, 1), (Paused, 1)]);
+        assert_eq!(path((Running, 1), true, (Running, 1)), [(Stopped, 1), (Running, 1)]);
+        let resized = [(Stopped, 1), (Stopped, 2), (Running, 2), (Paused, 2)];
+        assert_eq!(path((Paused, 1), false, (Paused, 2)), resized);
+    }
+}

@@ -1,0 +1,249 @@
+//! The attributes of a sandbox, and their conversion to and from the API's records.
+
+use std::time::Duration;
+
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_sdk::admin::Object;
+use towline_sdk::v1::{self, Desired, Isolation, OnNodeLoss, Phase, Priority};
+use towline_sdk::{ids, sandboxes, views};
+
+use crate::diagnostic::Diagnostic;
+use crate::resources::{identified, with_common_attributes};
+use crate::schema::{Attribute, Format, Schema, Type};
+use crate::value::{Value, object};
+
+const DESCRIPTION: &str = r#"A long-lived sandbox in the project of the provider's user, such as a shared development machine. Creating it waits for capacity, which makes an autoscaled pool grow, and then until it runs.
+
+**Replacing or destroying a sandbox deletes its disk.** `cpus` and `memory_mib` change in place, with a restart. A sandbox that has failed or was stopped is started again by the next apply, and a lost one is replaced.
+
+**The state contains `env`.** Put secrets in `secret_env_wo`.
+
+```hcl
+resource "towline_sandbox" "dev" {
+  name       = "dev"
+  image      = towline_image.debian.name
+  cpus       = 8
+  memory_mib = 16384
+  env        = { EDITOR = "vim" }
+}
+```
+
+Import it by id or name: `tofu import towline_sandbox.dev dev`. Its variables may be secret, so they are not imported. If it has any, the next apply checks in place that they match the configuration."#;
+
+/// Returns the attributes that decide where a sandbox fits.
+pub(crate) fn requirements() -> Vec<Attribute> {
+    let model =
+        Format { accepts: |text| (1..=64).contains(&text.len()), expected: "1 to 64 bytes" };
+    vec![
+        Attribute::optional("cpus", Type::Integer(1, 1024), "Number of CPUs.").or_computed(),
+        Attribute::optional("memory_mib", Type::Integer(128, 16 << 20), "Memory, in MiB.")
+            .or_computed(),
+        Attribute::optional("disk_mib", Type::Integer(256, 64 << 20), "Disk size, in MiB.")
+            .or_computed()
+            .replaces(),
+        Attribute::optional("isolation", Type::Choice(&["vm", "process"]), "The isolation.")
+            .or("vm")
+            .replaces(),
+        Attribute::optional("node_labels", Type::Labels, "Labels that its node must have.")
+            .or(Value::empty_map())
+            .replaces(),
+        Attribute::optional("gpus", Type::Integer(0, 64), "Number of whole GPUs.")
+            .or(0u32)
+            .replaces(),
+        Attribute::optional(
+            "gpu_share_milli",
+            Type::Integer(0, 999),
+            "Thousandths of one GPU, instead of `gpus`.",
+        )
+        .or(0u32)
+        .replaces(),
+        Attribute::optional("gpu_models", Type::Strings(16, model), "The acceptable GPU models.")
+            .or(Value::List(Vec::new()))
+            .replaces(),
+    ]
+}
+
+pub(super) fn schema() -> Schema {
+    let status = |name, text| Attribute::computed(name, Type::STRING, text).volatile();
+    let image =
+        Format { accepts: |text| (1..=512).contains(&text.len()), expected: "1 to 512 bytes" };
+    // Null marks an imported sandbox whose variables are not confirmed yet.
+    let is_confirmed = |prior: &Value| !prior.is_null();
+    let mut attributes = vec![
+        Attribute::required("name", Type::SANDBOX_NAME, "The name.").replaces(),
+        Attribute::required("image", Type::Text(image), "The name or digest of a cluster's image.")
+            .replaces(),
+        Attribute::optional(
+            "state",
+            Type::Choice(&["running", "paused", "stopped"]),
+            "The state to keep it in. A refresh can also report `failed` or `lost`.",
+        )
+        .or("running")
+        .replaces_if(|prior| prior.as_text() == "lost"),
+    ];
+    attributes.extend(requirements());
+    attributes.extend([
+        Attribute::optional("pool", Type::NAME, "The pool to run in.").or_computed().replaces(),
+        Attribute::optional(
+            "ttl",
+            Type::Duration(0, 10 * 365 * 24 * 3600),
+            "How long after each start it is stopped. `0s` never stops it.",
+        )
+        .or("0s"),
+        Attribute::optional("policy", Type::Choice(&["public", "none"]), "The egress policy.")
+            .or("public")
+            .replaces(),
+        Attribute::optional(
+            "priority",
+            Type::Choice(&["normal", "low"]),
+            "`low` stops it when other sandboxes need its resources.",
+        )
+        .or("normal")
+        .replaces(),
+        Attribute::optional(
+            "on_node_loss",
+            Type::Choice(&["wait", "replace"]),
+            "`replace` restarts it from its image on another node.",
+        )
+        .or("wait")
+        .replaces(),
+        Attribute::optional("env", Type::Environment, "Variables for every command.")
+            .or(Value::empty_map())
+            .replaces_if(is_confirmed),
+        Attribute::optional(
+            "secret_env_wo",
+            Type::Environment,
+            "More variables. The cluster stores them; the state and the plan do not.",
+        )
+        .write_only(),
+        Attribute::optional(
+            "secret_env_wo_version",
+            Type::COUNT,
+            "Change this to apply a new `secret_env_wo`.",
+        )
+        .or(0u32)
+        .replaces_if(is_confirmed),
+        Attribute::computed("project", Type::STRING, "Its project."),
+        status("phase", "The phase that its node reports, such as `running`."),
+        status("node_id", "The id of its node."),
+        status("image_digest", "The manifest digest of the image in use."),
+    ]);
+    let schema = Schema::new("towline_sandbox", DESCRIPTION, attributes);
+    with_common_attributes(
+        schema.with_rules(|config| check_gpus(config).or_else(|| check_env(config))),
+    )
+}
+
+pub(crate) fn check_gpus(config: &Value) -> Option<Diagnostic> {
+    let amounts = ["gpus", "gpu_share_milli"];
+    if amounts.iter().any(|name| !config.get(name).is_known()) {
+        return None;
+    }
+    match amounts.map(|name| config.number::<u64>(name).is_some_and(|amount| amount > 0)) {
+        [true, true] => Some(Diagnostic::invalid(
+            "gpu_share_milli",
+            "Set `gpus` or `gpu_share_milli`, not both.",
+        )),
+        [false, false] if !config.strings("gpu_models").is_empty() => Some(Diagnostic::invalid(
+            "gpu_models",
+            "`gpu_models` needs `gpus` or `gpu_share_milli`.",
+        )),
+        _ => None,
+    }
+}
+
+fn check_env(config: &Value) -> Option<Diagnostic> {
+    let Value::Map(env) = config.get("env") else { return None };
+    let name = env.keys().find(|name| config.get("secret_env_wo").entry(name).is_some())?;
+    let detail = format!("`{name}` is also in `secret_env_wo`. Set it in one place.");
+    Some(Diagnostic::invalid("env", detail).at_key(name))
+}
+
+/// Returns the spec that a configuration asks for. Null attributes get the cluster's defaults.
+pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
+    let is = |name: &str, choice: &str| config.text(name) == choice;
+    let gpus = v1::GpuRequest {
+        count: config.number("gpus").unwrap_or_default(),
+        share_milli: config.number("gpu_share_milli").unwrap_or_default(),
+        models: config.strings("gpu_models"),
+    };
+    let shape = v1::Shape {
+        cpus: config.number("cpus").unwrap_or_default(),
+        memory_mib: config.number("memory_mib").unwrap_or_default(),
+        disk_mib: config.number("disk_mib").unwrap_or_default(),
+        ..Default::default()
+    };
+    let env = [config.pairs("env"), config.pairs("secret_env_wo")].concat();
+    let mut spec = v1::SandboxSpec {
+        name: config.text("name").into(),
+        shape: Some(shape),
+        policy: config.text("policy").into(),
+        env: env.into_iter().map(String::into_bytes).collect(),
+        timeout_s: config.seconds("ttl"),
+        pool: config.text("pool").into(),
+        gpus: (gpus.count > 0 || gpus.share_milli > 0).then_some(gpus),
+        node_labels: config.pairs("node_labels"),
+        ..sandboxes::spec(config.text("image"))
+    };
+    if is("isolation", "process") {
+        spec.set_isolation(Isolation::Process);
+    }
+    if is("priority", "low") {
+        spec.set_priority(Priority::Low);
+    }
+    if is("on_node_loss", "replace") {
+        spec.set_on_node_loss(OnNodeLoss::Replace);
+    }
+    spec
+}
+
+/// Returns the state that the attribute `state` asks for.
+pub(super) fn desired(planned: &Value) -> Desired {
+    match planned.text("state") {
+        "stopped" => Desired::Stopped,
+        "paused" => Desired::Paused,
+        _ => Desired::Running,
+    }
+}
+
+/// Returns the value of `state`: what was requested, unless the sandbox will not get there by itself.
+pub(super) fn state(sandbox: &v1::Sandbox) -> String {
+    let is_current =
+        sandbox.observed.as_ref().is_some_and(|it| it.generation >= sandbox.generation);
+    match sandboxes::phase(sandbox) {
+        Phase::Lost => views::phase(sandbox),
+        Phase::Failed | Phase::Stopped if is_current && sandbox.desired().is_up() => {
+            views::phase(sandbox)
+        }
+        _ => views::desired(sandbox),
+    }
+}
+
+pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSettings>) -> Value {
+    let spec = status.spec.clone().unwrap_or_default();
+    let (shape, gpus) = (spec.shape.unwrap_or_default(), spec.gpus.clone().unwrap_or_default());
+    let digest = status.observed.as_ref().map_or("", |observed| &observed.image_digest);
+    let observed = object! {
+        name: spec.name.as_str(),
+        image: views::image_name(&spec),
+        state: state(status),
+        cpus: shape.cpus,
+        memory_mib: shape.memory_mib,
+        disk_mib: shape.disk_mib,
+        isolation: if spec.isolation() == Isolation::Process { "process" } else { "vm" },
+        node_labels: Value::from_pairs(&spec.node_labels),
+        gpus: gpus.count,
+        gpu_share_milli: gpus.share_milli,
+        gpu_models: gpus.models,
+        pool: Value::non_empty(&spec.pool),
+        ttl: Duration::from_secs(spec.timeout_s),
+        policy: spec.policy.as_str(),
+        priority: views::priority(spec.priority()),
+        on_node_loss: views::on_node_loss(spec.on_node_loss()),
+        project: status.project.as_str(),
+        phase: views::phase(status),
+        node_id: ids::id_text::<NodeId>(&status.node_id),
+        image_digest: Value::non_empty(digest),
+    };
+    identified(observed, &ids::id_text::<SandboxId>(&status.id), *version)
+}
