@@ -133,8 +133,11 @@ pub enum Verb {
     #[command(subcommand)]
     Node(commands::node::NodeVerb),
     /// Manage node pools
-    #[command(subcommand)]
+    #[command(subcommand, after_help = examples::POOL)]
     Pool(commands::pool::PoolVerb),
+    /// Manage projects and their users
+    #[command(subcommand, after_help = examples::PROJECT)]
+    Project(commands::project::ProjectVerb),
     /// Manage project quotas
     #[command(subcommand)]
     Quota(commands::quota::QuotaVerb),
@@ -147,7 +150,7 @@ pub enum Verb {
     /// Manage join tokens for users and machines
     #[command(subcommand)]
     Token(commands::token::TokenVerb),
-    /// List and revoke access to the cluster
+    /// Manage roles and access to the cluster
     #[command(subcommand)]
     Access(commands::access::AccessVerb),
     /// Log in to a cluster with a join token
@@ -203,6 +206,7 @@ impl Verb {
             Self::Image(verb) => verb.json(),
             Self::Node(verb) => verb.json(),
             Self::Pool(verb) => verb.json(),
+            Self::Project(verb) => verb.json(),
             Self::Quota(verb) => verb.json(),
             Self::Member(verb) => verb.json(),
             Self::Keys(verb) => verb.json(),

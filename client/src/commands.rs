@@ -29,8 +29,10 @@ pub mod offer;
 pub mod pause;
 pub mod pool;
 pub mod ports;
+pub mod project;
 pub mod prune;
 pub mod ps;
+pub mod queue;
 pub mod quota;
 pub mod resize;
 pub mod rm;
@@ -100,6 +102,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Image(verb) => image::run(verb, &env).await,
         Verb::Node(verb) => node::run(verb, &env).await,
         Verb::Pool(verb) => pool::run(verb, &env).await,
+        Verb::Project(verb) => project::run(verb, &env).await,
         Verb::Quota(verb) => quota::run(verb, &env).await,
         Verb::Member(verb) => member::run(verb, &env).await,
         Verb::Keys(verb) => Box::pin(keys::run(verb, &env)).await,

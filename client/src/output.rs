@@ -49,6 +49,11 @@ impl Printer {
         self.style.json
     }
 
+    /// Returns whether only results and errors were requested.
+    pub(crate) fn quiet(&self) -> bool {
+        self.style.quiet
+    }
+
     /// Returns whether verbose output was requested.
     pub fn verbose(&self) -> bool {
         self.style.verbose

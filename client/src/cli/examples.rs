@@ -92,6 +92,22 @@ Examples:
   # List images
   tow image ls";
 
+pub(super) const PROJECT: &str = "\
+Examples:
+  # Create a project with a quota, and let a user join it
+  tow project create ml
+  tow quota set ml --cpus 64
+  tow project add-user ml ada
+  tow token create --name ada";
+
+pub(super) const POOL: &str = "\
+Examples:
+  # Create a pool that scales between 0 and 8 nodes
+  tow pool create gpu --max 8 --idle-timeout 10m
+
+  # Keep two nodes ready, and label all nodes of the pool
+  tow pool set gpu --min 2 --label disk=nvme";
+
 pub(super) const LOGIN: &str = "\
 Examples:
   # Join a cluster with a token from `tow token create`

@@ -18,7 +18,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("File and port commands", &["sync", "cp", "diff", "ports"]),
     ("Image commands", &["image", "images", "pull", "push", "save"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
-    ("Administration commands", &["node", "pool", "quota", "member", "keys", "token", "access"]),
+    (
+        "Administration commands",
+        &["node", "pool", "project", "quota", "member", "keys", "token", "access"],
+    ),
     ("Other commands", &["doctor", "completions", "version", "help"]),
 ];
 

@@ -1,9 +1,10 @@
-//! `tow access`: lists and revokes the access of users and nodes.
+//! `tow access`: manages the roles of users, and the access of users and nodes.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use towline_proto::v1::{self, TokenRole};
-use towline_sdk::human;
+use towline_sdk::admin::Expect;
 use towline_sdk::views::AccessView;
+use towline_sdk::{Admin, human};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -13,10 +14,55 @@ use crate::user;
 /// Subcommands of `tow access`.
 #[derive(Debug, Subcommand)]
 pub enum AccessVerb {
-    /// List enrolled and revoked users and nodes
+    /// List enrolled and revoked users and nodes, with their roles
     Ls(AccessLsArgs),
     /// Revoke a user's or node's access immediately, on all machines
     Revoke(AccessRevokeArgs),
+    /// Change a user's role immediately, on all machines
+    SetRole(AccessSetRoleArgs),
+    /// Remove a user who owns no sandboxes, and revoke their access
+    Rm(AccessRmArgs),
+}
+
+/// The role of a user.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum UserRole {
+    /// Runs their own sandboxes
+    User,
+    /// Administers the cluster and all sandboxes
+    Operator,
+}
+
+impl From<UserRole> for TokenRole {
+    fn from(role: UserRole) -> Self {
+        match role {
+            UserRole::User => Self::User,
+            UserRole::Operator => Self::Operator,
+        }
+    }
+}
+
+/// Arguments of `tow access set-role`.
+#[derive(Debug, Args)]
+pub struct AccessSetRoleArgs {
+    /// Name of the user, as shown by `tow access ls`
+    #[arg(value_name = "USER")]
+    pub name: String,
+    /// The new role
+    #[arg(value_enum)]
+    pub role: UserRole,
+    #[command(flatten)]
+    operator: OperatorArgs,
+}
+
+/// Arguments of `tow access rm`.
+#[derive(Debug, Args)]
+pub struct AccessRmArgs {
+    /// Name of the user, as shown by `tow access ls`
+    #[arg(value_name = "USER")]
+    pub name: String,
+    #[command(flatten)]
+    operator: OperatorArgs,
 }
 
 /// Arguments of `tow access ls`.
@@ -55,6 +101,8 @@ pub(super) async fn run(verb: AccessVerb, env: &Env) -> Outcome {
     match verb {
         AccessVerb::Ls(args) => list(&args, env).await,
         AccessVerb::Revoke(args) => revoke(args, env).await,
+        AccessVerb::SetRole(args) => set_role(&args, env).await,
+        AccessVerb::Rm(args) => remove(&args, env).await,
     }
 }
 
@@ -70,10 +118,7 @@ async fn list(args: &AccessLsArgs, env: &Env) -> Outcome {
 
 async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
-    // The admin socket of an embedded cluster does not identify the user, so the control plane
-    // cannot detect self-revocation.
-    let embedded = admin.is_admin_socket() && args.operator.admin_socket.is_none();
-    if embedded && !args.node && !args.force && args.name == user::identity_name() {
+    if !args.node && !args.force && is_embedded_owner(&admin, &args.operator, &args.name) {
         return Err(Failure::new("cannot revoke your own access: `tow run` would stop working")
             .hint("use --force to revoke it anyway")
             .into());
@@ -84,18 +129,45 @@ async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
+async fn set_role(args: &AccessSetRoleArgs, env: &Env) -> Outcome {
+    let admin = args.operator.connect(env).await?;
+    let user = admin.get::<v1::UserSpec>(&args.name).await?.ok_or_else(|| {
+        Failure::new(format!("there is no user `{}`", human::printable(&args.name)))
+            .hint("`tow access ls` lists users; `tow project add-user` creates one")
+    })?;
+    let spec = v1::UserSpec { role: TokenRole::from(args.role).into(), ..user.spec };
+    admin.put(&args.name, spec, Expect::Version(user.version)).await?;
+    Ok(Exit::OK)
+}
+
+async fn remove(args: &AccessRmArgs, env: &Env) -> Outcome {
+    let admin = args.operator.connect(env).await?;
+    if is_embedded_owner(&admin, &args.operator, &args.name) {
+        return Err(Failure::new("cannot remove yourself: `tow run` would stop working").into());
+    }
+    admin.delete::<v1::UserSpec>(&args.name, Expect::Any).await?;
+    Ok(Exit::OK)
+}
+
+/// Returns whether `name` is the caller in an embedded cluster. Its admin socket does not identify
+/// the user, so the control plane cannot detect self-revocation.
+fn is_embedded_owner(admin: &Admin, operator: &OperatorArgs, name: &str) -> bool {
+    admin.is_admin_socket() && operator.admin_socket.is_none() && name == user::identity_name()
+}
+
 fn table(all: &[v1::Access]) -> Vec<String> {
     let ago = |ms: u64| match ms {
         0 => "-".to_owned(),
         ms => format!("{} ago", human::age(ms)),
     };
-    let heading = ["NAME", "KIND", "PROJECT", "ENROLLED", "REVOKED"];
+    let heading = ["NAME", "KIND", "ROLE", "PROJECT", "ENROLLED", "REVOKED"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(all.iter().map(|access| {
         let project = if access.project.is_empty() { "-" } else { access.project.as_str() };
         vec![
             access.name.clone(),
             AccessView::from(access).kind.to_owned(),
+            AccessView::from(access).role.to_owned(),
             project.to_owned(),
             ago(access.since_ms),
             ago(access.revoked_ms),

@@ -47,6 +47,20 @@ enum Side {
 
 /// Parses an argument. It is a local path if it starts with `.` or has a slash before its colon.
 fn side(text: &OsStr) -> Side {
+    side_with(text, 0)
+}
+
+/// Parses both arguments. `PROJECT/NAME:PATH` looks like a local path, so it names a sandbox only if
+/// the other argument does not.
+fn sides(from: &OsStr, to: &OsStr) -> (Side, Side) {
+    match (side(from), side(to)) {
+        plain @ ((Side::Remote { .. }, _) | (_, Side::Remote { .. })) => plain,
+        _ => (side_with(from, 1), side_with(to, 1)),
+    }
+}
+
+/// Parses an argument whose sandbox name can have this many slashes.
+fn side_with(text: &OsStr, slashes: usize) -> Side {
     let bytes = text.as_bytes();
     if bytes == b"-" {
         return Side::Stdio;
@@ -54,7 +68,9 @@ fn side(text: &OsStr) -> Side {
     let colon = bytes.iter().position(|&b| b == b':').filter(|&at| at > 0);
     let name = colon.and_then(|at| std::str::from_utf8(&bytes[..at]).ok());
     match (name, colon) {
-        (Some(name), Some(at)) if !name.contains('/') && !name.starts_with('.') => {
+        (Some(name), Some(at))
+            if name.matches('/').count() <= slashes && !name.starts_with(['.', '/']) =>
+        {
             let path = bytes[at + 1..].to_vec();
             // As in Docker, an empty path means the root directory.
             let path = if path.is_empty() { b"/".to_vec() } else { path };
@@ -65,7 +81,7 @@ fn side(text: &OsStr) -> Side {
 }
 
 pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
-    let (from, to) = (side(&args.from), side(&args.to));
+    let (from, to) = sides(&args.from, &args.to);
     let name = match (&from, &to) {
         (Side::Remote { .. }, Side::Remote { .. }) => {
             let text = "cannot copy between sandboxes: copy to this machine first";
@@ -167,5 +183,8 @@ mod tests {
         for (text, wanted) in cases {
             assert_eq!(side(OsStr::new(text)), wanted, "{text}");
         }
+        let both = |from: &str, to: &str| sides(OsStr::new(from), OsStr::new(to));
+        assert_eq!(both("ml/web:/x", "."), (remote("ml/web", "/x"), local(".")));
+        assert_eq!(both("dir/a:b", "web:/x"), (local("dir/a:b"), remote("web", "/x")));
     }
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use towline_proto::v1;
 use towline_sync::git;
 
+use super::queue::WaitArgs;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -30,6 +31,9 @@ pub struct CreateArgs {
     /// Volume and dependency flags.
     #[command(flatten)]
     pub synced: SyncFlags,
+    /// Queueing flags.
+    #[command(flatten)]
+    pub wait: WaitArgs,
     /// Create N sandboxes atomically, named NAME-1, NAME-2 and so on, without a project folder
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub count: u32,
@@ -59,16 +63,16 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     spec.git = git::identity(folder.as_ref().map_or(Path::new("."), |f| &f.path)).await;
     let wanted = args.ports.wanted(&config)?;
     let cluster = Cluster::open(env, Start::Always).await?;
-    super::image::pull::ensure(&cluster, &spec, env).await?;
+    args.wait.pull(&cluster, &spec, env).await?;
     if args.count > 1 {
         if !wanted.is_empty() {
             let text = "cannot publish a local port to more than one sandbox";
             return Err(Failure::usage(text).hint("publish them later: `tow ports NAME`").into());
         }
-        let made = sandbox::create_gang(&cluster, spec, args.count).await?;
+        let made = args.wait.create_gang(&cluster, spec, args.count, env).await?;
         return print_when_running(&cluster, &made, args.no_wait, env).await;
     }
-    let mut created = sandbox::create(&cluster, spec, &env.printer).await?;
+    let mut created = args.wait.create(&cluster, spec, env).await?;
     if let Some(synced) = synced {
         applied_config::store(&created, &config)?;
         synced.apply(&created)?;

@@ -32,6 +32,9 @@ pub struct LsArgs {
     /// Read from one member's local state, which may be out of date but needs no quorum
     #[arg(long, conflicts_with = "watch")]
     pub stale: bool,
+    /// Show each sandbox's ID, project, owner and node; operators see those of all users
+    #[arg(long, conflicts_with_all = ["watch", "stale"])]
+    pub all_projects: bool,
 }
 
 pub(super) const HEADING: [&str; 7] =
@@ -69,6 +72,9 @@ struct AsOfView {
 
 pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    if args.all_projects {
+        return list_all_projects(&cluster, args.names, env).await;
+    }
     if args.watch {
         return watch(&cluster, env).await;
     }
@@ -90,6 +96,39 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     } else {
         let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
         rows.extend(all.iter().map(row));
+        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    }
+    Ok(Exit::OK)
+}
+
+/// Lists every sandbox that the caller may see, in order of project and name.
+async fn list_all_projects(cluster: &Cluster, names_only: bool, env: &Env) -> Outcome {
+    let admin = crate::operator::admin(cluster).await?;
+    let mut all = admin.list_sandboxes().await?;
+    all.sort_by_cached_key(|one| (one.project.clone(), sandbox::name(one)));
+    let nodes: BTreeMap<Vec<u8>, String> =
+        admin.list_nodes().await?.into_iter().map(|node| (node.id, node.name)).collect();
+    let heading =
+        ["ID", "PROJECT", "OWNER", "NODE"].into_iter().chain(HEADING.into_iter().take(AGE + 1));
+    let mut rows: Vec<Vec<String>> = vec![heading.map(str::to_owned).collect()];
+    for one in &all {
+        let node = nodes.get(&one.node_id).cloned().unwrap_or_default();
+        if env.printer.json() {
+            let mut object = object(one, None);
+            object["node_name"] = node.into();
+            env.printer.object(&object)?;
+        } else if names_only {
+            env.printer.answer(format!(
+                "{}/{}",
+                human::printable(&one.project),
+                sandbox::name(one)
+            ))?;
+        } else {
+            let place = [SandboxView::from(one).id, one.project.clone(), one.owner.clone(), node];
+            rows.push(place.into_iter().chain(row(one).into_iter().take(AGE + 1)).collect());
+        }
+    }
+    if !env.printer.json() && !names_only {
         human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)

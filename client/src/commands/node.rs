@@ -139,6 +139,7 @@ async fn list(env: &Env) -> Outcome {
 fn state(node: &v1::Node) -> String {
     match (node.declared_lost, node.cordoned) {
         (true, _) => "lost".to_owned(),
+        (false, _) if node.released => json::node_state(node) + ", released",
         (false, true) if json::is_drained(node) => json::node_state(node) + ", drained",
         (false, true) if node.drain.is_some() => json::node_state(node) + ", draining",
         (false, true) => json::node_state(node) + ", cordoned",

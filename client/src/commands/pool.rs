@@ -1,18 +1,29 @@
-//! `tow pool`: lists pools, the groups of nodes reserved for sandboxes that request them.
+//! `tow pool`: manages pools, the groups of nodes reserved for sandboxes that request them.
 
 use clap::{Args, Subcommand};
+use towline_proto::labels;
+use towline_proto::v1::PoolSpec;
+use towline_sdk::admin::Expect;
 use towline_sdk::human;
 use towline_sdk::views::PoolView;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
-use crate::error::{Exit, Outcome};
+use crate::error::{Exit, Failure, Outcome};
+use crate::operator::OperatorArgs;
+use crate::parse;
 
 /// Subcommands of `tow pool`.
 #[derive(Debug, Subcommand)]
 pub enum PoolVerb {
-    /// List pools with their total and reserved resources
+    /// List pools with their resources and desired sizes
     Ls(PoolLsArgs),
+    /// Create a pool; nodes join it by naming it in their configuration
+    Create(PoolSetArgs),
+    /// Change a pool; settings that are not given stay unchanged
+    Set(PoolSetArgs),
+    /// Remove a pool that has no sandboxes; its nodes are not removed
+    Rm(PoolRmArgs),
 }
 
 /// Arguments of `tow pool ls`.
@@ -23,40 +34,181 @@ pub struct PoolLsArgs {
     pub json: bool,
 }
 
+/// Arguments of `tow pool create` and `set`.
+#[derive(Debug, Args)]
+pub struct PoolSetArgs {
+    /// Name of the pool
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// Minimum number of nodes
+    #[arg(long, value_name = "N")]
+    pub min: Option<u32>,
+    /// Maximum number of nodes, which turns autoscaling on; `none` turns it off
+    #[arg(long, value_name = "N", value_parser = parse::count_or_none)]
+    pub max: Option<u64>,
+    /// Release nodes that have been empty for this long, or `never`
+    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
+    pub idle_timeout: Option<u64>,
+    /// Label all nodes of the pool with KEY=VALUE, or remove a label with KEY-
+    #[arg(long = "label", value_name = "LABEL")]
+    pub labels: Vec<String>,
+    /// Run sandboxes that request no pool in this one
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub default: Option<bool>,
+    #[command(flatten)]
+    operator: OperatorArgs,
+}
+
+/// Arguments of `tow pool rm`.
+#[derive(Debug, Args)]
+pub struct PoolRmArgs {
+    /// Name of the pool
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    #[command(flatten)]
+    operator: OperatorArgs,
+}
+
 impl PoolVerb {
     pub(crate) fn json(&self) -> bool {
-        let Self::Ls(args) = self;
-        args.json
+        matches!(self, Self::Ls(PoolLsArgs { json: true }))
+    }
+}
+
+impl PoolSetArgs {
+    /// Returns `spec` with the given settings. The control plane validates the result.
+    fn applied_to(&self, mut spec: PoolSpec) -> PoolSpec {
+        match self.max {
+            Some(u64::MAX) => (spec.min_size, spec.max_size, spec.idle_timeout_s) = (0, None, 0),
+            Some(max) => spec.max_size = Some(u32::try_from(max).unwrap_or(u32::MAX)),
+            None => {}
+        }
+        spec.min_size = self.min.unwrap_or(spec.min_size);
+        spec.idle_timeout_s = self.idle_timeout.unwrap_or(spec.idle_timeout_s);
+        spec.is_default = self.default.unwrap_or(spec.is_default);
+        for label in &self.labels {
+            let removed = label.strip_suffix('-').filter(|key| !key.contains('='));
+            spec.labels.retain(|old| labels::key(old) != removed.unwrap_or(labels::key(label)));
+            spec.labels.extend(removed.is_none().then(|| label.clone()));
+        }
+        spec
     }
 }
 
 pub(super) async fn run(verb: PoolVerb, env: &Env) -> Outcome {
-    let PoolVerb::Ls(_) = verb;
-    let pools = Cluster::open(env, Start::UnlessDown).await?.list_pools().await?;
-    match env.printer.json() {
-        true => pools.iter().try_for_each(|pool| env.printer.view(pool))?,
-        false => table(&pools).iter().try_for_each(|line| env.printer.answer(line))?,
+    match verb {
+        PoolVerb::Ls(_) => list(env).await?,
+        PoolVerb::Create(args) => create(&args, env).await?,
+        PoolVerb::Set(args) => set(&args, env).await?,
+        PoolVerb::Rm(args) => remove(&args, env).await?,
     }
     Ok(Exit::OK)
 }
 
+async fn create(args: &PoolSetArgs, env: &Env) -> anyhow::Result<()> {
+    let admin = args.operator.connect(env).await?;
+    let pool = admin.put(&args.name, args.applied_to(PoolSpec::default()), Expect::Absent).await?;
+    if pool.spec.max_size.is_some() && args.idle_timeout.is_none() {
+        env.printer.hint("the pool only grows: `--idle-timeout 10m` lets it shrink again");
+    }
+    Ok(())
+}
+
+async fn set(args: &PoolSetArgs, env: &Env) -> anyhow::Result<()> {
+    let PoolSetArgs { min, max, idle_timeout, default, .. } = args;
+    if min.is_none()
+        && max.or(*idle_timeout).is_none()
+        && default.is_none()
+        && args.labels.is_empty()
+    {
+        let text = "specify at least one of --min, --max, --idle-timeout, --label and --default";
+        return Err(Failure::usage(text).into());
+    }
+    let admin = args.operator.connect(env).await?;
+    let pool = admin.get::<PoolSpec>(&args.name).await?.ok_or_else(|| no_pool(&args.name))?;
+    admin.put(&args.name, args.applied_to(pool.spec), Expect::Version(pool.version)).await?;
+    Ok(())
+}
+
+async fn remove(args: &PoolRmArgs, env: &Env) -> anyhow::Result<()> {
+    let admin = args.operator.connect(env).await?;
+    let pool = admin.get::<PoolSpec>(&args.name).await?.ok_or_else(|| no_pool(&args.name))?;
+    let name = human::printable(&args.name);
+    if pool.version == 0 {
+        let text =
+            format!("pool `{name}` exists only because nodes name it in their configuration");
+        return Err(Failure::new(text).hint("change their `pool`, or remove the nodes").into());
+    }
+    admin.delete::<PoolSpec>(&args.name, Expect::Version(pool.version)).await?;
+    if pool.status.size > 0 {
+        env.printer
+            .note(format!("`{name}` stays listed while nodes name it in their configuration"));
+    }
+    Ok(())
+}
+
+fn no_pool(name: &str) -> Failure {
+    Failure::new(format!("there is no pool `{}`", human::printable(name)))
+        .hint("`tow pool ls` lists the pools; `tow pool create` adds one")
+}
+
+async fn list(env: &Env) -> anyhow::Result<()> {
+    let pools = Cluster::open(env, Start::UnlessDown).await?.list_pools().await?;
+    if env.printer.json() {
+        return Ok(pools.iter().try_for_each(|pool| env.printer.view(pool))?);
+    }
+    table(&pools).iter().try_for_each(|line| env.printer.answer(line))?;
+    for pool in &pools {
+        if let Some(message) = pool.autoscaling.as_ref().and_then(|it| it.message.as_ref()) {
+            env.printer.note(human::printable(&format!("pool `{}`: {message}", pool.name)));
+        }
+    }
+    Ok(())
+}
+
 fn table(pools: &[PoolView]) -> Vec<String> {
-    let heading = ["POOL", "NODES", "OPEN", "CPUS", "MEMORY", "DISK"];
-    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    let has_settings =
+        pools.iter().any(|pool| pool.autoscaling.is_some() || !pool.labels.is_empty());
+    let mut heading = vec!["POOL", "NODES", "OPEN", "CPUS", "MEMORY", "DISK"];
+    if has_settings {
+        heading.extend(["MIN", "MAX", "DESIRED", "WAITING", "IDLE TIMEOUT", "LABELS"]);
+    }
+    let mut rows = vec![heading.into_iter().map(str::to_owned).collect()];
     rows.extend(pools.iter().map(|pool| {
         let PoolView { name, reserved, capacity, .. } = pool;
         let of =
             |reserved: u64, all: u64| format!("{} of {}", human::mib(reserved), human::mib(all));
-        vec![
-            if name.is_empty() { "-".to_owned() } else { name.clone() },
+        let mut row = vec![
+            match name.as_str() {
+                "" => "-".to_owned(),
+                name if pool.is_default => format!("{name} (default)"),
+                name => name.to_owned(),
+            },
             pool.nodes.to_string(),
             pool.open_nodes.to_string(),
             format!("{} of {}", reserved.cpus, capacity.cpus),
             of(reserved.memory_mib, capacity.memory_mib),
             of(reserved.disk_mib, capacity.disk_mib),
-        ]
+        ];
+        if has_settings {
+            row.extend(settings(pool));
+        }
+        row
     }));
     human::table(&rows)
+}
+
+fn settings(pool: &PoolView) -> Vec<String> {
+    let mut cells = pool.autoscaling.as_ref().map_or_else(
+        || vec!["-".to_owned(); 5],
+        |it| {
+            let numbers = [it.min_size, it.max_size, it.desired_size, it.waiting];
+            let timeout = human::timeout(it.idle_timeout_s.unwrap_or(0));
+            numbers.iter().map(u32::to_string).chain([timeout]).collect()
+        },
+    );
+    cells.push(if pool.labels.is_empty() { "-".to_owned() } else { pool.labels.join(", ") });
+    cells
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub struct QuotaLsArgs {
 /// Arguments of `tow quota set`.
 #[derive(Debug, Args)]
 pub struct QuotaSetArgs {
-    /// Name of the project, as shown by `tow quota ls`
+    /// Name of the project, as shown by `tow project ls`
     #[arg(value_name = "PROJECT")]
     pub project: String,
     /// Maximum number of sandboxes, or `none` for no limit

@@ -21,6 +21,7 @@ use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
 use super::exec::{check, finish, missing, report_failure_cause};
+use super::queue::WaitArgs;
 use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -60,6 +61,9 @@ pub struct RunArgs {
     /// Volume and dependency flags.
     #[command(flatten)]
     pub synced: SyncFlags,
+    /// Queueing flags.
+    #[command(flatten)]
+    pub wait: WaitArgs,
     /// Create a new sandbox even if this folder has one
     #[arg(long)]
     pub new: bool,
@@ -98,6 +102,7 @@ struct RunPlan {
     ports: Vec<v1::PortMapping>,
     auto_forward: bool,
     forward: ForwardArgs,
+    wait: WaitArgs,
     always_new: bool,
     remove: bool,
     sync: bool,
@@ -151,6 +156,7 @@ impl RunPlan {
             spec,
             start,
             tty: args.tty,
+            wait: args.wait,
             always_new,
             remove: args.rm,
             sync: !args.no_sync && folder.is_some(),
@@ -335,10 +341,10 @@ async fn find_or_create(
 ) -> anyhow::Result<v1::Sandbox> {
     // Pull before taking the lock: a pull can take long, and other runs would have to wait.
     if super::image::pull::may_need(&plan.spec) && existing(cluster, plan).await?.is_none() {
-        super::image::pull::ensure(cluster, &plan.spec, env).await?;
+        plan.wait.pull(cluster, &plan.spec, env).await?;
     }
     let _lock = match &plan.folder {
-        Some(folder) => Some(lock_folder(folder).await?),
+        Some(folder) => Some(lock_folder(folder, plan.wait.timeout()).await?),
         None => None,
     };
     if let Some(found) = existing(cluster, plan).await? {
@@ -363,7 +369,7 @@ async fn find_or_create(
     }
     let folder = plan.folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
     let spec = v1::SandboxSpec { git: git::identity(folder).await, ..plan.spec.clone() };
-    let created = sandbox::create(cluster, spec, &env.printer).await?;
+    let created = plan.wait.create(cluster, spec, env).await?;
     if plan.folder.is_some() {
         applied_config::store(&created, &plan.config)?;
         if !plan.sync {
@@ -444,22 +450,22 @@ fn usable(found: &v1::Sandbox) -> bool {
 /// Timeout for another `tow run` to find or create the folder's sandbox.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Takes the folder's lock. Dropping the file releases it.
-async fn lock_folder(folder: &ProjectFolder) -> anyhow::Result<File> {
+/// Takes the folder's lock, waiting `extra` longer than usual. Dropping the file releases it.
+async fn lock_folder(folder: &ProjectFolder, extra: Duration) -> anyhow::Result<File> {
     let key = blake3::hash(folder.path.as_os_str().as_bytes()).to_hex();
     let name = format!("folder-{}.lock", &key.as_str()[..16]);
     let path = RuntimeDir::discover()?.lock().with_file_name(name);
     let file = File::options().create(true).append(true).open(&path);
     let file = file.with_context(|| format!("could not open `{}`", path.display()))?;
-    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let (began, timeout) = (Instant::now(), LOCK_TIMEOUT.saturating_add(extra));
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => {
+            Err(Errno::WOULDBLOCK) if began.elapsed() < timeout => {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             Err(Errno::WOULDBLOCK) => {
-                let text = "timed out after a minute waiting for another `tow run` in this folder";
+                let text = "timed out waiting for another `tow run` in this folder";
                 return Err(Failure::new(text)
                     .hint("`tow ls` shows the state of its sandbox")
                     .into());

@@ -25,6 +25,11 @@ impl Progress {
         Self(Some(bar))
     }
 
+    /// Returns whether the line is visible.
+    pub(crate) fn is_shown(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Replaces the message.
     pub fn set(&self, text: impl Into<String>) {
         if let Some(bar) = &self.0 {

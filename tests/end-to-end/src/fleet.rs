@@ -291,6 +291,11 @@ impl Fleet {
     }
 
     fn start_node(&self, name: &str, on: On) {
+        self.configure_node(name, on);
+        self.start_node_agent(name);
+    }
+
+    fn configure_node(&self, name: &str, on: On) {
         let dir = self.dir(name);
         let embedded = on == On::Laptop;
         let cache = match on {
@@ -314,7 +319,20 @@ impl Fleet {
             !self.laptop.without_vms,
         );
         write(dir.with_extension("toml"), text).expect("a configuration");
+    }
+
+    /// Adds a remote node in a pool.
+    pub fn add_node_in(&self, pool: &str, name: &str) {
+        self.configure_node(name, On::OtherMachine);
+        self.extend_config(name, &format!("pool = {pool:?}\n"));
         self.start_node_agent(name);
+    }
+
+    /// Adds top-level keys to a server's configuration, for its next start.
+    pub fn extend_config(&self, name: &str, keys: &str) {
+        let path = self.dir(name).with_extension("toml");
+        let before = read_to_string(&path).expect("a configuration");
+        write(path, format!("{keys}{before}")).expect("a configuration");
     }
 
     /// Starts the node agent of a node that is already configured.

@@ -3,7 +3,7 @@
 //! `TOWLINE_SIM_SEED` replays one.
 
 use towline_control_core::planted::Planted::*;
-use towline_simulator::{Bug, Setup, run};
+use towline_simulator::{Bug, Setup, run, run_day};
 
 fn seeds(usual: u64) -> u64 {
     std::env::var("TOWLINE_SIM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(usual)
@@ -232,5 +232,16 @@ fn replay() {
             Ok(report) => println!("{setup:?}: {report:?}"),
             Err(failure) => panic!("{setup:?}: {failure}"),
         }
+    }
+}
+
+#[test]
+fn a_bursty_day_scales_a_pool_up_and_down_without_flapping_or_losing_a_sandbox() {
+    for seed in 1..=seeds(16).div_ceil(16) {
+        let day = run_day(seed)
+            .unwrap_or_else(|it| panic!("seed {seed}, round {}: {}", it.event, it.what));
+        assert_eq!(day.peak_size, 6, "the pool reaches its maximum: {day:?}");
+        assert!((2..=day.bursts).contains(&day.rises), "one rise per burst at most: {day:?}");
+        assert!(day.longest_wait_ms < 2 * 3600 * 1000 && day.crashes > 1, "{day:?}");
     }
 }

@@ -58,10 +58,11 @@ pub(super) async fn run(args: NodeLabelArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Formats a node's labels, marking those that an operator set.
+/// Formats a node's labels, marking those that an operator or the pool set.
 pub(super) fn describe(node: &v1::Node) -> String {
     let describe = |label: &str| match node.operator_labels.iter().any(|given| given == label) {
         true => format!("{label} (operator)"),
+        false if node.pool_labels.iter().any(|given| given == label) => format!("{label} (pool)"),
         false => label.to_owned(),
     };
     let all: Vec<String> = labels::of(node).map(describe).collect();

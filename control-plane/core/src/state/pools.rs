@@ -153,7 +153,8 @@ impl State {
         }
         for id in release {
             if let Some(node) = self.nodes.get_mut(id) {
-                (node.cordoned, node.released) = (true, true);
+                // Cancelling an earlier drain must not take the release back.
+                (node.cordoned, node.released, node.drain) = (true, true, None);
             }
         }
         if let Some(record) = self.pools.by_name.get_mut(&scale.name) {

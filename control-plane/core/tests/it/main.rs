@@ -13,6 +13,8 @@ mod large_specs;
 mod lifecycle;
 mod members;
 mod newcomers;
+mod pools;
+mod resources;
 mod sandboxes;
 mod shares;
 mod snapshots;

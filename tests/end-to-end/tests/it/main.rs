@@ -19,6 +19,7 @@ mod nemesis;
 mod network;
 mod operators;
 mod ports;
+mod projects;
 mod proxy;
 mod ready;
 mod recovery;

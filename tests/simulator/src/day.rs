@@ -1,0 +1,327 @@
+//! A day of an autoscaled pool: bursts of jobs, a cloud with slow and unreliable hook runs, and
+//! leader crashes.
+//!
+//! It runs the real cores of three members and of every node. To cover 24 hours in seconds, a round
+//! takes two simulated seconds, and messages and writes complete within it.
+
+mod cloud;
+mod jobs;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use towline_control_core::{
+    Answer, Caller, ControlPlane, Effect, Input, Refusal, Request, RequestId, Role, SessionId,
+    invariants,
+};
+use towline_node_core::{Assignment, Effect as NodeEffect, Input as NodeInput};
+use towline_proto::v1::{self, node_directive::Directive};
+
+use crate::member::Member;
+use crate::rng::Rng;
+use crate::world::Bug;
+use cloud::Cloud;
+use jobs::Job;
+
+const ROUND_MS: u64 = 2000;
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
+const MEMBERS: u64 = 3;
+const POOL: &str = "cpu";
+const MAX_SIZE: u32 = 6;
+const IDLE_TIMEOUT_MS: u64 = 10 * MINUTE_MS;
+
+/// The statistics of a day without violations.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DayReport {
+    /// The number of jobs, all of which ran to their end.
+    pub jobs: usize,
+    /// The number of bursts in which they arrived.
+    pub bursts: usize,
+    /// The longest time that a job waited for a node.
+    pub longest_wait_ms: u64,
+    /// The number of machines that were launched.
+    pub launched: usize,
+    /// The highest desired size.
+    pub peak_size: u32,
+    /// The number of times that the desired size began to rise, at first or after a fall.
+    pub rises: usize,
+    /// The number of leader crashes.
+    pub crashes: u64,
+}
+
+/// Plays one day, and checks that the pool is empty again at its end.
+pub fn run_day(seed: u64) -> Result<DayReport, crate::Failure> {
+    let mut day = Day::new(seed);
+    match day.play() {
+        Ok(()) => Ok(day.report),
+        Err(what) => Err(crate::Failure { seed, event: day.now / ROUND_MS, what }),
+    }
+}
+
+/// A message within a round.
+#[derive(Debug)]
+enum Message {
+    ToMember(usize, Box<Input>),
+    ToNode(usize, Box<NodeInput>),
+}
+
+#[derive(Debug)]
+struct Day {
+    seed: u64,
+    rng: Rng,
+    now: u64,
+    members: Vec<Member>,
+    cloud: Cloud,
+    jobs: Vec<Job>,
+    messages: VecDeque<Message>,
+    /// The machine and the member of each session.
+    sessions: BTreeMap<u64, (usize, usize)>,
+    last_id: u64,
+    answer: Option<(RequestId, Result<Answer, Refusal>)>,
+    report: DayReport,
+}
+
+impl Day {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let (jobs, bursts) = jobs::generate(&mut rng);
+        Self {
+            seed,
+            rng,
+            now: 0,
+            members: (1..=MEMBERS).map(Member::new).collect(),
+            cloud: Cloud::default(),
+            report: DayReport { jobs: jobs.len(), bursts, ..DayReport::default() },
+            jobs,
+            messages: VecDeque::new(),
+            sessions: BTreeMap::new(),
+            last_id: 0,
+            answer: None,
+        }
+    }
+
+    fn play(&mut self) -> Result<(), String> {
+        let (mut has_pool, mut crash_at, mut restart_at) = (false, HOUR_MS, 0);
+        while self.now < DAY_MS {
+            self.now += ROUND_MS;
+            // Crashes come while jobs are active, when they matter.
+            if self.now >= crash_at && self.jobs.iter().any(|job| job.is_active(self.now)) {
+                self.crash_leader();
+                restart_at = self.now + MINUTE_MS;
+                crash_at = self.now + self.rng.range(5 * MINUTE_MS, 2 * HOUR_MS);
+            }
+            for member in 0..self.members.len() {
+                if self.members[member].core.is_none() && self.now >= restart_at {
+                    self.members[member].start(self.seed, MEMBERS, Bug::None)?;
+                }
+                self.tell_member(member, Input::Tick);
+            }
+            self.tick_machines();
+            self.deliver()?;
+            has_pool = has_pool || self.create_pool()?;
+            self.tick_jobs()?;
+            self.tick_cloud()?;
+        }
+        if let Some(job) = self.jobs.iter().find(|job| !job.is_done()) {
+            return Err(format!("a job has not ended: {job:?}"));
+        }
+        let records = self.leader_core().map(|core| core.state().nodes.iter().count());
+        match (self.cloud.alive().count(), records) {
+            (0, Some(0)) => Ok(()),
+            (machines, _) => {
+                Err(format!("the day ends with {machines} machines and {records:?} nodes"))
+            }
+        }
+    }
+
+    fn leader(&self) -> Option<usize> {
+        self.members.iter().position(|it| it.core.as_ref().is_some_and(ControlPlane::leads))
+    }
+
+    fn leader_core(&self) -> Option<&ControlPlane> {
+        self.members[self.leader()?].core.as_ref()
+    }
+
+    fn crash_leader(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        self.members[leader].crash();
+        self.report.crashes += 1;
+        let open = self.sessions.iter().filter(|(_, (_, member))| *member == leader);
+        for session in open.map(|(session, _)| *session).collect::<Vec<_>>() {
+            self.close(session);
+        }
+    }
+
+    fn create_pool(&mut self) -> Result<bool, String> {
+        let spec = v1::PoolSpec {
+            max_size: Some(MAX_SIZE),
+            idle_timeout_s: IDLE_TIMEOUT_MS / 1000,
+            is_default: true,
+            ..Default::default()
+        };
+        let request = v1::PutResourceRequest {
+            idempotency_key: b"create the pool".to_vec(),
+            id: Some(v1::ResourceId {
+                kind: v1::ResourceKind::Pool.into(),
+                name: POOL.into(),
+                project: String::new(),
+            }),
+            spec: Some(v1::ResourceSpec { kind: Some(v1::resource_spec::Kind::Pool(spec)) }),
+            expect_version: Some(0),
+        };
+        Ok(matches!(self.call(Role::Operator, Request::PutResource(request))?, Some(Ok(_))))
+    }
+
+    /// Sends a request to the leader. Returns `None` if there is none, or the response is lost.
+    fn call(
+        &mut self,
+        role: Role,
+        request: Request,
+    ) -> Result<Option<Result<Answer, Refusal>>, String> {
+        let Some(leader) = self.leader() else { return Ok(None) };
+        self.last_id += 1;
+        let id = RequestId(self.last_id);
+        self.tell_member(leader, Input::Request(id, Caller { role, name: "ada".into() }, request));
+        self.deliver()?;
+        let answer = self.answer.take().filter(|(to, _)| *to == id && !self.rng.percent(10));
+        Ok(answer.map(|(_, answer)| answer))
+    }
+
+    /// Ticks each node agent, and sends its heartbeat or opens its session.
+    fn tick_machines(&mut self) {
+        for number in self.cloud.booted(self.now) {
+            self.tell_node(number, NodeInput::Tick);
+            let node = &self.cloud.machines[number].node;
+            if let Some(session) = node.session {
+                let sent_boottime_ms = u64::try_from(node.clock(self.now).as_millis()).unwrap_or(0);
+                self.tell_session(
+                    session,
+                    Input::Heartbeat(
+                        SessionId(session),
+                        v1::Heartbeat { sent_boottime_ms, ..Default::default() },
+                    ),
+                );
+            } else if let Some(leader) = self.leader() {
+                let register = v1::RegisterNode { pool: POOL.into(), ..node.register() };
+                self.last_id += 1;
+                self.cloud.machines[number].node.session = Some(self.last_id);
+                self.sessions.insert(self.last_id, (number, leader));
+                self.tell_member(leader, Input::OpenSession(SessionId(self.last_id), register));
+            }
+        }
+    }
+
+    fn close(&mut self, session: u64) {
+        let Some((machine, member)) = self.sessions.remove(&session) else { return };
+        self.cloud.machines[machine].node.session = None;
+        self.tell_member(member, Input::CloseSession(SessionId(session)));
+        self.tell_node(machine, NodeInput::Disconnected { session });
+    }
+
+    fn tell_member(&mut self, member: usize, input: Input) {
+        self.messages.push_back(Message::ToMember(member, Box::new(input)));
+    }
+
+    fn tell_node(&mut self, machine: usize, input: NodeInput) {
+        self.messages.push_back(Message::ToNode(machine, Box::new(input)));
+    }
+
+    fn tell_session(&mut self, session: u64, input: Input) {
+        if let Some((_, member)) = self.sessions.get(&session) {
+            self.tell_member(*member, input);
+        }
+    }
+
+    /// Delivers messages until none is left.
+    fn deliver(&mut self) -> Result<(), String> {
+        while let Some(message) = self.messages.pop_front() {
+            match message {
+                Message::ToMember(member, input) => self.step_member(member, *input)?,
+                Message::ToNode(machine, input) => self.step_node(machine, *input)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn step_member(&mut self, member: usize, input: Input) -> Result<(), String> {
+        let applied = self.members[member].core.as_ref().map(ControlPlane::applied_index);
+        for effect in self.members[member].step(self.now, input) {
+            match effect {
+                Effect::Send(messages) => {
+                    for message in messages {
+                        if message.snapshot.is_some() {
+                            self.tell_member(
+                                member,
+                                Input::SnapshotSent { to: message.to, arrived: true },
+                            );
+                        }
+                        self.tell_member(
+                            usize::try_from(message.to).unwrap_or(1) - 1,
+                            Input::Received(message),
+                        );
+                    }
+                }
+                Effect::Answer(id, answer) => self.answer = Some((id, answer)),
+                Effect::Directives(SessionId(session), directives) => {
+                    directives.into_iter().try_for_each(|it| self.direct(session, it))?;
+                }
+                Effect::EndSession(SessionId(session), _) => self.close(session),
+                Effect::Halt(why) => return Err(format!("a member halts: {why}")),
+                write => {
+                    if let Some(written) = self.members[member].write(write)? {
+                        self.members[member].sync()?;
+                        self.tell_member(member, written.input);
+                    }
+                }
+            }
+        }
+        let changed =
+            self.members[member].core.as_ref().filter(|it| Some(it.applied_index()) != applied);
+        changed.map_or(Ok(()), |core| invariants::check(core.state()).map_err(|it| it.to_string()))
+    }
+
+    fn direct(&mut self, session: u64, directive: v1::NodeDirective) -> Result<(), String> {
+        let Some((machine, _)) = self.sessions.get(&session).copied() else { return Ok(()) };
+        let input = match directive.directive {
+            Some(Directive::Registered(it)) => {
+                let node = it.node_id.as_slice().try_into().map_err(|_| "a bad node id")?;
+                NodeInput::Registered { session, node, forgotten: it.forgotten }
+            }
+            Some(Directive::Desired(desired)) => {
+                let assignment = Assignment::try_from(desired).map_err(|it| it.to_string())?;
+                NodeInput::Desired { session, assignment: Box::new(assignment) }
+            }
+            Some(Directive::Bookmark(it)) => NodeInput::Bookmark { session, revision: it.revision },
+            Some(Directive::ObservedAck(it)) => {
+                NodeInput::Acknowledged { session, sequence: it.sequence }
+            }
+            Some(Directive::Heartbeat(it)) => NodeInput::Lease {
+                session,
+                until: Duration::from_millis(it.sent_boottime_ms + it.lease_ms),
+            },
+            Some(Directive::MustReset(_)) => {
+                self.close(session);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        self.tell_node(machine, input);
+        Ok(())
+    }
+
+    fn step_node(&mut self, machine: usize, input: NodeInput) -> Result<(), String> {
+        for effect in self.cloud.machines[machine].node.step(self.now, input)? {
+            if let NodeEffect::Report { session, sequence, observed } = effect {
+                self.tell_session(
+                    session,
+                    Input::Observed(SessionId(session), v1::ObservedBatch { sequence, observed }),
+                );
+            } else if let Some(done) = self.cloud.machines[machine].node.perform(effect) {
+                self.tell_node(machine, done);
+            }
+        }
+        self.cloud.machines[machine].node.check()
+    }
+}
