@@ -5,6 +5,8 @@ pub(super) const MAGIC: &[u8] = b"\x7fELF";
 const MAGIC_64: &[u8] = b"\x7fELF\x02\x01";
 const EM_X86_64: usize = 62;
 const PT_NOTE: usize = 4;
+/// Maximum segments that are searched for notes. A kernel has about five.
+const SEGMENTS_MAX: usize = 64;
 /// The note with the address of the PVH entry point.
 const XEN_ELFNOTE_PHYS32_ENTRY: usize = 18;
 /// The start of the text in `/proc/version`.
@@ -33,7 +35,7 @@ pub(super) fn has_pvh_entry(elf: &[u8]) -> bool {
         read(elf, at, 4).filter(|&kind| kind == PT_NOTE)?;
         elf.get(read(elf, at + 0x08, 8)?..)?.get(..read(elf, at + 0x20, 8)?)
     };
-    let count = read(elf, 0x38, 2).unwrap_or(0);
+    let count = read(elf, 0x38, 2).unwrap_or(0).min(SEGMENTS_MAX);
     (0..count).filter_map(segment).any(|notes| find_pvh_note(notes).is_some())
 }
 
