@@ -6,6 +6,7 @@ SHELL := /bin/sh
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # nextest keeps its reports in the checkout, wherever cargo builds.
 REPORTS := target/nextest
+PREFIX ?= /usr/local
 GUEST_TRIPLE := x86_64-unknown-linux-gnu
 BINARIES := -p towline-client -p towline-control-plane -p towline-node-agent -p towline-node-helper
 STATIC := RUSTFLAGS="-C target-feature=+crt-static" cargo build --quiet --target $(GUEST_TRIPLE)
@@ -17,6 +18,7 @@ define run_tests
 endef
 
 .PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade test-terraform bench-terraform lint docs deny unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
+.PHONY: install dist dist-tools test-install lint-terraform
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -43,6 +45,18 @@ build: guest-dev ## Build tow, the control plane and the node agent (debug)
 
 release: setup guest ## Build optimised binaries into target/release
 	cargo build --release $(BINARIES)
+
+# Under sudo there is usually no cargo, and the binaries of an earlier `make release` are installed.
+install: $(if $(shell command -v cargo),release) ## Install under PREFIX (default /usr/local)
+	packaging/install.sh $(TARGET)/release "$(PREFIX)"
+
+dist-tools:
+	@tests/setup/packages.sh dist
+	@tests/setup/tools.sh dist
+
+dist: dist-tools guest ## Build the tarball, Debian packages, kernel archive and Terraform provider into target/dist
+	cargo build --release $(BINARIES) -p terraform-provider-towline
+	@packaging/dist.sh $(TARGET)/release
 
 kernel: build ## Download the guest kernel ahead of the first start
 	$(TARGET)/debug/towline-node-agent prepare
@@ -86,7 +100,7 @@ check: tools lint ## The inner loop: fmt, clippy and the tests that need no VM
 	$(call run_tests,check)
 
 test: ## Install test dependencies, lint, build and run every test (long ones in their short form)
-	@tests/setup/steps.sh tools lint docs test-build test-guests test-run
+	@tests/setup/steps.sh tools lint docs test-build lint-terraform test-guests test-run
 
 .PHONY: test-kernels
 test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked ones and a kernel archive
@@ -113,6 +127,13 @@ bench-link: release ## Benchmark file sync and ports over an emulated link again
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Benchmark with a real Cloud Hypervisor, nested
 	@tests/nested/run.sh $(TARGET)/release bench
 
+test-install: dist ## Install by cargo, tarball, packages and `make install`, as a new user would (needs root)
+	@tests/setup/packages.sh machines
+	@tests/install/prefix.sh
+	@tests/install/user.sh tarball target/dist
+	@tests/install/packages.sh target/dist
+	@tests/install/user.sh cargo
+
 test-upgrade: tools test-guests ## Upgrade a cluster from the last release's binaries, and back, under load
 	@tests/upgrade/run.sh $(TARGET)/debug
 
@@ -120,9 +141,17 @@ test-upgrade: tools test-guests ## Upgrade a cluster from the last release's bin
 test-projects: setup build ## Run a pytest, an npm and a cargo project in microVMs, with no configuration
 	@tests/projects/run.sh $(TARGET)/debug
 
-test-terraform: tools test-guests ## Test the Terraform provider with OpenTofu and Terraform (needs root)
+test-terraform: tools test-guests lint-terraform ## Test the Terraform provider and modules (needs root)
 	@tests/setup/terraform.sh all >/dev/null
 	cargo nextest run --workspace --locked --run-ignored all -E 'package(terraform-provider-towline)'
+	@tests/setup/packages.sh machines
+	@tests/setup/packages.sh dist
+	@tests/setup/tools.sh dist
+	@tests/terraform/machines.sh $(TARGET)/debug
+	@tests/terraform/aws.sh $(TARGET)/debug
+
+lint-terraform: test-build
+	@tests/terraform/lint.sh $(TARGET)/debug
 
 bench-terraform: release ## Benchmark the Terraform provider (needs root)
 	@tests/setup/packages.sh bench

@@ -21,6 +21,7 @@ mod supervisor;
 pub(crate) use configs::configured_kernel;
 pub use enroll::renew_user;
 pub use health::{Health, health};
+pub(crate) use layout::INSTALL_HINT;
 pub use layout::Layout;
 pub use lock::Holder;
 pub use start::{ensure_started, own_session, start_detached};

@@ -25,7 +25,7 @@ APT_CONFIG="$apt/apt.conf" apt-get update -qq >&2
 # Try the newest version first; a mirror may list a version whose source it does not have.
 export APT_CONFIG="$apt/apt.conf"
 for version in $(apt-cache showsrc "$package" | sed -n 's/^Version: //p' | sort -ruV); do
-  if apt-get source --download-only -qq "$package=$version" >&2; then
+  if apt-get source --download-only --tar-only -qq "$package=$version" >&2; then
     found
     exit 0
   fi

@@ -18,7 +18,7 @@ use towline_rpc::identity::CertificateInfo;
 use towline_sdk::config::{Config, EMBEDDED};
 use towline_sdk::{env_vars, human};
 
-use crate::embedded::{self, Holder, Layout};
+use crate::embedded::{self, Holder, INSTALL_HINT, Layout};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use fix::Fix;
@@ -271,7 +271,7 @@ fn program(name: &'static str, package: Package) -> Check {
 fn binary(name: &'static str) -> Check {
     match Layout::binary(name) {
         Ok(path) => Check::ok(name, path.display().to_string()),
-        Err(error) => Check::missing(name, error.to_string(), "make build"),
+        Err(error) => Check::missing(name, error.to_string(), INSTALL_HINT),
     }
 }
 
@@ -280,16 +280,16 @@ fn guest_agent() -> Check {
     let named = env_vars::get(env_vars::TOWLINE_GUEST_AGENT).map(PathBuf::from);
     let path = match named.map_or_else(|| Layout::binary("towline-guest-agent-static"), Ok) {
         Ok(path) => path,
-        Err(error) => return Check::missing(NAME, error.to_string(), "make build"),
+        Err(error) => return Check::missing(NAME, error.to_string(), INSTALL_HINT),
     };
     match std::fs::read(&path) {
         Ok(bytes) if is_static(&bytes) => Check::ok(NAME, path.display().to_string()),
         Ok(_) => Check::missing(
             NAME,
             format!("`{}` is not statically linked", path.display()),
-            "make build",
+            INSTALL_HINT,
         ),
-        Err(error) => Check::missing(NAME, format!("`{}`: {error}", path.display()), "make build"),
+        Err(error) => Check::missing(NAME, format!("`{}`: {error}", path.display()), INSTALL_HINT),
     }
 }
 

@@ -5,6 +5,10 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use towline_sdk::env_vars;
 
+/// The next step when one of Towline's binaries is missing or unusable.
+pub(crate) const INSTALL_HINT: &str = "install all five of Towline's binaries in one directory; \
+    on Debian, they are in the packages towline, towline-control-plane and towline-node";
+
 /// The paths of one user's embedded cluster.
 #[derive(Debug, Clone)]
 pub struct Layout {
@@ -86,9 +90,7 @@ impl Layout {
                 "`{}` is missing: it must be in the same directory as `tow`",
                 path.display()
             );
-            return Err(crate::error::Failure::new(text)
-                .hint("install all of Towline's binaries in one folder (`make build`)")
-                .into());
+            return Err(crate::error::Failure::new(text).hint(INSTALL_HINT).into());
         }
         Ok(path)
     }

@@ -114,6 +114,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-fuzz-targets", "tests/fuzz-targets", &["*"]),
     ("towline-test-support", "tests/support", &["towline-proto", "towline-rpc"]),
     ("towline-tidy", "tests/tidy", &[]),
+    ("towline", "packaging", &["*"]),
     ("towline-benches", "benches", &["*"]),
 ];
 
