@@ -2,17 +2,19 @@
 # Installs the tools for the Terraform tests into a cache directory, if they are missing, and prints
 # that directory. Programs end up in its `bin`, and providers in the filesystem mirror `plugins`.
 #
-#   tests/setup/terraform.sh         OpenTofu, which is enough for `make test`
-#   tests/setup/terraform.sh all     also Terraform, the providers that the modules use, and moto
+#   tests/setup/terraform.sh              OpenTofu
+#   tests/setup/terraform.sh providers    also the providers that the modules use
+#   tests/setup/terraform.sh all          also Terraform, moto and the AWS CLI
 set -eu
 opentofu=1.11.5
 terraform=1.15.5
-providers="aws=6.46.0 google=7.33.0 cloudinit=2.4.0 random=3.9.0 tls=4.3.0"
+providers="aws=6.46.0 google=7.33.0 random=3.9.0"
 moto=5.2.7
+awscli=1.45.11
 
 case "${1:-}" in
-  "" | all) ;;
-  *) echo "usage: $0 [all]" >&2; exit 2 ;;
+  "" | providers | all) ;;
+  *) echo "usage: $0 [providers|all]" >&2; exit 2 ;;
 esac
 dir="${TOWLINE_TERRAFORM_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/towline-terraform}"
 mkdir -p "$dir/bin" "$dir/packages"
@@ -56,10 +58,20 @@ program() {
   ln -sfn "$found" "$dir/bin/$1"
 }
 
-program tofu opentofu "$opentofu"
-if [ "${1:-}" = all ]; then
-  program terraform terraform "$terraform"
+# Links the program $1 into `bin` from version $3 of the Python package $2, installed as $4.
+python_program() {
+  prefix="$dir/packages/$2-$3"
+  if [ ! -e "$prefix/.complete" ]; then
+    echo "installing $2 $3" >&2
+    python3 -m venv --clear "$prefix" >&2
+    "$prefix/bin/pip" install --quiet --disable-pip-version-check --no-compile "$4==$3" >&2
+    touch "$prefix/.complete"
+  fi
+  ln -sfn "$prefix/bin/$1" "$dir/bin/$1"
+}
 
+program tofu opentofu "$opentofu"
+if [ -n "${1:-}" ]; then
   # OpenTofu and Terraform expand a source such as `hashicorp/aws` with different hosts, and the
   # packages use Terraform's.
   echo 'provider "aws" {}' >"$dir/packages/main.tf"
@@ -70,18 +82,10 @@ if [ "${1:-}" = all ]; then
     cp -rlf "$prefix/plugins/." "$dir/plugins/"
     cp -rlf "$prefix"/plugins/*/. "$dir/plugins/$host/"
   done
-
-  found=$(command -v moto_server || true)
-  if [ -z "$found" ] || [ "$found" = "$dir/bin/moto_server" ]; then
-    prefix="$dir/packages/moto-$moto"
-    if [ ! -e "$prefix/.complete" ]; then
-      echo "installing moto $moto" >&2
-      python3 -m venv --clear "$prefix" >&2
-      "$prefix/bin/pip" install --quiet --disable-pip-version-check --no-compile "moto[server]==$moto" >&2
-      touch "$prefix/.complete"
-    fi
-    found="$prefix/bin/moto_server"
-  fi
-  ln -sfn "$found" "$dir/bin/moto_server"
+fi
+if [ "${1:-}" = all ]; then
+  program terraform terraform "$terraform"
+  python_program moto_server moto "$moto" "moto[server]"
+  python_program aws awscli "$awscli" awscli
 fi
 echo "$dir"

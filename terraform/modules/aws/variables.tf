@@ -1,0 +1,88 @@
+variable "name" {
+  description = "The cluster's name, which prefixes the names of its resources."
+  type        = string
+
+  validation {
+    condition     = can(regex("^[a-z][a-z0-9-]{0,22}[a-z0-9]$", var.name))
+    error_message = "The name must be 2 to 24 lower-case letters, digits and hyphens, and start with a letter."
+  }
+}
+
+variable "vpc_id" {
+  description = "The VPC. With `public`, it must have DNS host names enabled."
+  type        = string
+}
+
+variable "subnets" {
+  description = "A subnet for each availability zone, by zone name. Machines need a route to Debian's mirrors and to the AWS APIs."
+  type        = map(string)
+}
+
+variable "client_cidrs" {
+  description = "The IPv4 ranges from which `tow` and Terraform connect."
+  type        = set(string)
+
+  validation {
+    condition     = alltrue([for range in var.client_cidrs : can(cidrnetmask(range))])
+    error_message = "Each range must be in CIDR notation, such as 203.0.113.0/24."
+  }
+}
+
+variable "public" {
+  description = "Whether machines get public addresses. Without them, clients must be able to reach the VPC's private addresses."
+  type        = bool
+  default     = false
+}
+
+variable "ami" {
+  description = "A Debian 12 or 13 image for x86-64."
+  type        = string
+}
+
+variable "package_directory" {
+  description = "The directory with the Debian packages from `make dist`."
+  type        = string
+}
+
+variable "members" {
+  description = "The control plane's members by name."
+  type = map(object({
+    zone          = string
+    instance_type = optional(string, "m7i.large")
+    disk_gib      = optional(number, 20)
+  }))
+
+  validation {
+    condition     = alltrue([for member in var.members : contains(keys(var.subnets), member.zone)])
+    error_message = "Each member's zone needs an entry in subnets."
+  }
+  validation {
+    condition = length(var.members) == 1 || alltrue([
+      for names in { for name, member in var.members : member.zone => name... } : 2 * length(names) < length(var.members)
+    ])
+    error_message = "One zone has a majority of the members, so its failure would stop the cluster. Spread them over three zones."
+  }
+}
+
+variable "pools" {
+  description = "The node pools by name. Turn `nested_virtualization` off for bare-metal instance types. `extra_config` is TOML that is appended to node-agent.toml."
+  type = map(object({
+    instance_type         = string
+    min_size              = optional(number, 0)
+    max_size              = number
+    disk_gib              = optional(number, 200)
+    spot                  = optional(bool, false)
+    nested_virtualization = optional(bool, true)
+    zones                 = optional(set(string))
+    extra_config          = optional(string, "")
+  }))
+
+  validation {
+    condition     = alltrue([for pool in var.pools : 0 <= pool.min_size && pool.min_size <= pool.max_size])
+    error_message = "A pool's min_size must be between 0 and its max_size."
+  }
+  validation {
+    condition     = alltrue([for pool in var.pools : length(setsubtract(coalesce(pool.zones, []), keys(var.subnets))) == 0])
+    error_message = "Each of a pool's zones needs an entry in subnets."
+  }
+}

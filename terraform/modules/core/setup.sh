@@ -1,0 +1,102 @@
+#!/bin/sh
+# Sets up a Towline member or node on Debian or Ubuntu. Run it as root; it is idempotent.
+set -eu
+umask 022
+export DEBIAN_FRONTEND=noninteractive
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+service_action=start
+
+fail() { echo "towline-setup: $*" >&2; exit 1; }
+
+# Runs a command until it succeeds, for up to ten minutes, and saves its output in $scratch/output.
+# Permissions, addresses and disks can arrive after the machine has booted.
+retry() {
+  attempts=0
+  until "$@" >"$scratch/output" </dev/null; do
+    attempts=$((attempts + 1))
+    [ "$attempts" -lt 120 ] || fail "\`$*\` still fails after $attempts attempts"
+    sleep 5
+  done
+}
+
+apt_get() { retry apt-get -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 "$@"; }
+
+# Also fetches the package lists, from which a node finds its guest kernel.
+install_prerequisites() {
+  apt_get update
+  [ $# = 0 ] || apt_get install -- "$@"
+}
+
+# mount_disk DEVICE DIRECTORY. Formats the device only if it is blank.
+mount_disk() {
+  retry test -b "$1"
+  status=0
+  blkid --probe "$1" >/dev/null || status=$?
+  [ "$status" != 2 ] || mkfs.ext4 -q "$1"
+  mkdir -p "$2"
+  grep -q " $2 " /etc/fstab || echo "$1 $2 ext4 defaults,nofail 0 2" >>/etc/fstab
+  systemctl daemon-reload
+  mountpoint -q "$2" || mount "$2"
+}
+
+# install_package SHA256 COMMAND...
+install_package() {
+  digest=$1
+  shift
+  [ ! -e "/var/lib/towline-setup/$digest" ] || return 0
+  retry "$@"
+  mv "$scratch/output" "$scratch/package.deb"
+  echo "$digest  $scratch/package.deb" | sha256sum --check --status ||
+    fail "the package from \`$*\` does not have the SHA-256 digest $digest"
+  apt_get install --reinstall --allow-downgrades "$scratch/package.deb"
+  # Records the digest of each installed package.
+  package=$(dpkg-deb --field "$scratch/package.deb" Package)
+  mkdir -p /var/lib/towline-setup
+  grep -lx "$package" /var/lib/towline-setup/* 2>/dev/null | xargs -r rm
+  echo "$package" >"/var/lib/towline-setup/$digest"
+}
+
+# write_secret PATH OWNER COMMAND...
+write_secret() {
+  path=$1 owner=$2
+  shift 2
+  retry "$@"
+  install -D -m 600 -o "$owner" "$scratch/output" "$path.new"
+  mv "$path.new" "$path"
+}
+
+# write_file PATH MODE TEXT. A changed file makes the service restart.
+write_file() {
+  printf '%s' "$3" >"$scratch/file"
+  cmp -s "$scratch/file" "$1" || service_action=restart
+  install -D -m "$2" "$scratch/file" "$1"
+}
+
+# Prints the output of a command, which must be one word that is safe inside a TOML string.
+word_from() {
+  retry "$@"
+  word=$(cat "$scratch/output")
+  case $word in '' | *[!A-Za-z0-9._-]*) fail "\`$*\` printed \`$word\`, which is not a name or address" ;; esac
+  echo "$word"
+}
+
+find_name() { name=$(word_from "$@"); }
+find_address() { address=$(word_from "$@"); }
+
+# start_member CONFIGURATION
+start_member() {
+  write_file /etc/towline/control-plane.toml 644 "$1"
+  systemctl "$service_action" towline-control-plane
+}
+
+# start_node CONFIGURATION enable|disable
+start_node() {
+  write_file /etc/towline/node-agent.toml 644 "name = \"$name\"
+link_advertise = \"$address\"
+$1"
+  systemctl "$service_action" towline-node-agent
+  # Stopping the drain unit would drain the node, so a disabled one stays until the next boot.
+  systemctl --quiet "$2" towline-node-drain
+  [ "$2" = disable ] || systemctl start towline-node-drain
+}

@@ -1,0 +1,65 @@
+variables {
+  members = {
+    cp1 = { address = "10.0.1.10" }
+    cp2 = { address = "10.0.2.10" }
+    cp3 = { address = "cp3.example" }
+  }
+  node_groups = {
+    cpu = { name_command = ["hostname"], address_command = ["hostname"], pool = "cpu", labels = { zone = "a" } }
+  }
+  secret_commands = { member = ["cat", "m"], node = ["cat", "n"], operator = ["cat", "o"] }
+}
+
+run "members_list_each_other" {
+  assert {
+    condition     = strcontains(output.members.cp2.config, "initial_members = [\"10.0.1.10:7420\",\"10.0.2.10:7420\",\"cp3.example:7420\"]")
+    error_message = "A member's configuration lacks its peers."
+  }
+  assert {
+    condition     = yamldecode(output.members.cp1.cloud_init).write_files[0].content == output.members.cp1.script
+    error_message = "The user data does not hold the script."
+  }
+  assert {
+    condition     = length(output.members.cp1.cloud_init) < 12000
+    error_message = "The user data leaves too little of the 16 KiB that EC2 allows."
+  }
+}
+
+run "nodes_fetch_only_the_node_secret" {
+  assert {
+    condition     = length(regexall("'write_secret'", output.node_groups.cpu.script)) == 1 && strcontains(output.node_groups.cpu.script, "'cat' 'n'")
+    error_message = "A node fetches another secret than its own."
+  }
+}
+
+run "a_name_with_a_quote_is_refused" {
+  command = plan
+  variables {
+    members = { "cp\"1" = { address = "10.0.1.10" } }
+  }
+  expect_failures = [var.members]
+}
+
+run "an_address_with_a_newline_is_refused" {
+  command = plan
+  variables {
+    members = { cp1 = { address = "10.0.1.10\n" } }
+  }
+  expect_failures = [var.members]
+}
+
+run "a_pool_with_an_expansion_is_refused" {
+  command = plan
+  variables {
+    node_groups = { cpu = { name_command = ["hostname"], address_command = ["hostname"], pool = "$${HOME}" } }
+  }
+  expect_failures = [var.node_groups]
+}
+
+run "two_members_are_refused" {
+  command = plan
+  variables {
+    members = { cp1 = { address = "10.0.1.10" }, cp2 = { address = "10.0.2.10" } }
+  }
+  expect_failures = [var.members]
+}

@@ -1,0 +1,89 @@
+variable "members" {
+  description = "The control plane's members by name, each with a stable host name or IPv4 address, and optionally a block device for its data."
+  type = map(object({
+    address     = string
+    data_device = optional(string)
+  }))
+
+  validation {
+    condition     = contains([1, 3, 5], length(var.members))
+    error_message = "A cluster needs 1, 3 or 5 members."
+  }
+  validation {
+    condition     = alltrue([for name in keys(var.members) : can(regex("^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$", name))])
+    error_message = "A member's name must be 1 to 63 letters, digits, dots, underscores and hyphens."
+  }
+  validation {
+    condition     = alltrue([for member in var.members : can(regex("^[A-Za-z0-9.-]{1,253}$", member.address))])
+    error_message = "A member's address must be a host name or an IPv4 address, without a port."
+  }
+  validation {
+    condition     = length(distinct([for member in var.members : member.address])) == length(var.members)
+    error_message = "Each member needs an address of its own."
+  }
+}
+
+variable "node_groups" {
+  description = "Groups of nodes that share a configuration. Each machine runs the two commands to learn its name and the address that clients dial. `extra_config` is TOML that is appended to node-agent.toml."
+  type = map(object({
+    name_command      = list(string)
+    address_command   = list(string)
+    pool              = optional(string)
+    labels            = optional(map(string), {})
+    spot_notice       = optional(string)
+    drain_on_shutdown = optional(bool, true)
+    extra_config      = optional(string, "")
+  }))
+  default = {}
+
+  validation {
+    condition     = alltrue([for group in var.node_groups : group.pool == null || can(regex("^[A-Za-z0-9._-]{1,63}$", group.pool))])
+    error_message = "A pool's name must be 1 to 63 letters, digits, dots, underscores and hyphens."
+  }
+  validation {
+    condition = alltrue(flatten([for group in var.node_groups : [
+      for key, value in group.labels : can(regex("^[A-Za-z0-9._/-]{1,63}=[A-Za-z0-9._/-]{1,63}$", "${key}=${value}"))
+    ]]))
+    error_message = "A label's key and value must each be 1 to 63 letters, digits, dots, slashes, underscores and hyphens."
+  }
+  validation {
+    condition     = alltrue([for group in var.node_groups : contains(["aws", "google"], coalesce(group.spot_notice, "aws"))])
+    error_message = "spot_notice must be \"aws\" or \"google\"."
+  }
+}
+
+variable "secret_commands" {
+  description = "For each bootstrap secret, a command that prints it on the machine. Nodes run only the `node` command."
+  type = object({
+    member   = list(string)
+    node     = list(string)
+    operator = list(string)
+  })
+}
+
+variable "packages" {
+  description = "For each Debian package, a command that prints it on the machine, and its SHA-256 digest. Null if the machine image has the packages."
+  type = object({
+    control_plane = object({ command = list(string), sha256 = string })
+    node          = object({ command = list(string), sha256 = string })
+  })
+  default = null
+}
+
+variable "prerequisites" {
+  description = "Debian packages that the commands need, such as a cloud's command-line tool."
+  type        = list(string)
+  default     = []
+}
+
+variable "autoscale_script" {
+  description = "The text of a script that members run as their autoscaling hook."
+  type        = string
+  default     = null
+}
+
+variable "metrics_address" {
+  description = "The IP address on whose port 7421 members serve /readyz and /metrics, without authentication."
+  type        = string
+  default     = "127.0.0.1"
+}

@@ -1,0 +1,83 @@
+# The bootstrap secrets, each machine's permissions, and the firewall. The secrets are never in the
+# state.
+
+locals {
+  secrets = toset(["member", "node", "operator"])
+  readers = merge(
+    { for secret in local.secrets : "member ${secret}" => { role = "member", secret = secret } },
+    { "node node" = { role = "node", secret = "node" } },
+  )
+  # Each role's open port, and the machines that may reach it besides clients.
+  ports = {
+    member = { protocols = ["tcp"], port = module.core.control_port, from = ["member", "node"] }
+    node   = { protocols = ["udp", "tcp"], port = module.core.link_port, from = ["node"] }
+  }
+}
+
+ephemeral "random_password" "secret" {
+  for_each = local.secrets
+  length   = 48
+  special  = false
+}
+
+resource "google_secret_manager_secret" "secret" {
+  for_each  = local.secrets
+  project   = var.project
+  secret_id = "${var.name}-${each.key}-secret"
+
+  replication {
+    auto {}
+  }
+}
+
+resource "google_secret_manager_secret_version" "secret" {
+  for_each               = local.secrets
+  secret                 = google_secret_manager_secret.secret[each.key].id
+  secret_data_wo         = ephemeral.random_password.secret[each.key].result
+  secret_data_wo_version = 1
+}
+
+ephemeral "google_secret_manager_secret_version" "operator" {
+  project = var.project
+  secret  = google_secret_manager_secret.secret["operator"].secret_id
+  version = google_secret_manager_secret_version.secret["operator"].version
+}
+
+resource "google_service_account" "machine" {
+  for_each   = toset(["member", "node"])
+  project    = var.project
+  account_id = "${var.name}-${each.key}"
+}
+
+resource "google_secret_manager_secret_iam_member" "reader" {
+  for_each  = local.readers
+  project   = var.project
+  secret_id = google_secret_manager_secret.secret[each.value.secret].secret_id
+  role      = "roles/secretmanager.secretAccessor"
+  member    = google_service_account.machine[each.value.role].member
+}
+
+resource "google_storage_bucket_iam_member" "reader" {
+  for_each = google_service_account.machine
+  bucket   = google_storage_bucket.packages.name
+  role     = "roles/storage.objectViewer"
+  member   = each.value.member
+}
+
+resource "google_compute_firewall" "port" {
+  for_each                = local.ports
+  project                 = var.project
+  name                    = "${var.name}-${each.key}"
+  network                 = var.network
+  source_ranges           = var.client_cidrs
+  source_service_accounts = [for role in each.value.from : google_service_account.machine[role].email]
+  target_service_accounts = [google_service_account.machine[each.key].email]
+
+  dynamic "allow" {
+    for_each = each.value.protocols
+    content {
+      protocol = allow.value
+      ports    = [each.value.port]
+    }
+  }
+}

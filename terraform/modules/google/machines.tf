@@ -1,0 +1,124 @@
+# A member's address and disk outlive its instance, so a replacement is the same member.
+resource "google_compute_address" "member" {
+  for_each     = var.members
+  project      = var.project
+  region       = var.region
+  name         = "${var.name}-${each.key}"
+  address_type = "INTERNAL"
+  subnetwork   = var.subnetwork
+}
+
+resource "google_compute_disk" "member" {
+  for_each = var.members
+  project  = var.project
+  zone     = each.value.zone
+  name     = "${var.name}-${each.key}-data"
+  type     = "pd-ssd"
+  size     = each.value.disk_gib
+}
+
+# A changed startup script takes effect at the member's next boot.
+resource "google_compute_instance" "member" {
+  for_each     = var.members
+  project      = var.project
+  zone         = each.value.zone
+  name         = "${var.name}-${each.key}"
+  machine_type = each.value.machine_type
+  metadata     = { startup-script = module.core.members[each.key].script }
+
+  boot_disk {
+    initialize_params {
+      image = var.image
+    }
+  }
+
+  attached_disk {
+    source      = google_compute_disk.member[each.key].id
+    device_name = "towline"
+  }
+
+  network_interface {
+    subnetwork = var.subnetwork
+    network_ip = google_compute_address.member[each.key].address
+  }
+
+  service_account {
+    email  = google_service_account.machine["member"].email
+    scopes = ["cloud-platform"]
+  }
+
+  # Replacing all members at once would stop the cluster. Use `-replace`, one member at a time.
+  lifecycle {
+    ignore_changes = [boot_disk[0].initialize_params[0].image]
+  }
+}
+
+resource "google_compute_instance_template" "pool" {
+  for_each     = var.pools
+  project      = var.project
+  region       = var.region
+  name_prefix  = "${var.name}-${each.key}-"
+  machine_type = each.value.machine_type
+  metadata     = { startup-script = module.core.node_groups[each.key].script }
+
+  disk {
+    source_image = var.image
+    disk_size_gb = each.value.disk_gib
+  }
+
+  network_interface {
+    subnetwork = var.subnetwork
+  }
+
+  service_account {
+    email  = google_service_account.machine["node"].email
+    scopes = ["cloud-platform"]
+  }
+
+  advanced_machine_features {
+    enable_nested_virtualization = each.value.nested_virtualization
+  }
+
+  scheduling {
+    provisioning_model          = each.value.spot ? "SPOT" : "STANDARD"
+    preemptible                 = each.value.spot
+    automatic_restart           = !each.value.spot
+    instance_termination_action = each.value.spot ? "STOP" : null
+    on_host_maintenance         = each.value.spot || each.value.gpus != null ? "TERMINATE" : "MIGRATE"
+  }
+
+  dynamic "guest_accelerator" {
+    for_each = each.value.gpus[*]
+    content {
+      type  = guest_accelerator.value.type
+      count = guest_accelerator.value.count
+    }
+  }
+
+  lifecycle {
+    create_before_destroy = true
+  }
+}
+
+# Nodes hold sandboxes' disks, so the group never replaces or moves one by itself.
+resource "google_compute_region_instance_group_manager" "pool" {
+  for_each                  = var.pools
+  project                   = var.project
+  region                    = var.region
+  name                      = "${var.name}-${each.key}"
+  base_instance_name        = "${var.name}-${each.key}"
+  target_size               = each.value.size
+  distribution_policy_zones = each.value.zones
+
+  version {
+    instance_template = google_compute_instance_template.pool[each.key].self_link_unique
+  }
+
+  update_policy {
+    type                         = "OPPORTUNISTIC"
+    minimal_action               = "REPLACE"
+    instance_redistribution_type = "NONE"
+    max_unavailable_fixed        = 0
+    max_surge_fixed              = each.value.zones == null ? 3 : length(each.value.zones)
+  }
+}

@@ -1,0 +1,85 @@
+variable "name" {
+  description = "The cluster's name, which prefixes the names of its resources."
+  type        = string
+
+  validation {
+    condition     = can(regex("^[a-z][a-z0-9-]{0,21}[a-z0-9]$", var.name))
+    error_message = "The name must be 2 to 23 lower-case letters, digits and hyphens, and start with a letter."
+  }
+}
+
+variable "project" {
+  description = "The Google Cloud project."
+  type        = string
+}
+
+variable "region" {
+  description = "The subnetwork's region."
+  type        = string
+}
+
+variable "network" {
+  description = "The VPC network."
+  type        = string
+}
+
+variable "subnetwork" {
+  description = "The subnetwork. Machines have no public address, so it needs Cloud NAT, and clients must be able to reach it."
+  type        = string
+}
+
+variable "client_cidrs" {
+  description = "The IPv4 ranges from which `tow` and Terraform connect."
+  type        = set(string)
+
+  validation {
+    condition     = length(var.client_cidrs) > 0 && alltrue([for range in var.client_cidrs : can(cidrnetmask(range))])
+    error_message = "Give at least one range in CIDR notation, such as 10.8.0.0/24."
+  }
+}
+
+variable "image" {
+  description = "A Debian 12 or 13 image for x86-64 that has gcloud."
+  type        = string
+  default     = "debian-cloud/debian-12"
+}
+
+variable "package_directory" {
+  description = "The directory with the Debian packages from `make dist`."
+  type        = string
+}
+
+variable "members" {
+  description = "The control plane's members by name."
+  type = map(object({
+    zone         = string
+    machine_type = optional(string, "n2-standard-2")
+    disk_gib     = optional(number, 20)
+  }))
+
+  validation {
+    condition = length(var.members) == 1 || alltrue([
+      for names in { for name, member in var.members : member.zone => name... } : 2 * length(names) < length(var.members)
+    ])
+    error_message = "One zone has a majority of the members, so its failure would stop the cluster. Spread them over three zones."
+  }
+}
+
+variable "pools" {
+  description = "The node pools by name, each of a fixed size. `extra_config` is TOML that is appended to node-agent.toml."
+  type = map(object({
+    machine_type          = string
+    size                  = number
+    disk_gib              = optional(number, 200)
+    spot                  = optional(bool, false)
+    nested_virtualization = optional(bool, true)
+    gpus                  = optional(object({ type = string, count = number }))
+    zones                 = optional(set(string))
+    extra_config          = optional(string, "")
+  }))
+
+  validation {
+    condition     = alltrue([for name in concat(keys(var.pools), keys(var.members)) : can(regex("^[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?$", name))])
+    error_message = "The name of a pool or member must be 1 to 12 lower-case letters, digits and hyphens."
+  }
+}

@@ -1,0 +1,127 @@
+#!/bin/sh
+# Boots real clusters from the modules' output, on Debian machines in containers. Run it as root.
+#
+#   tests/terraform/machines.sh BINARIES
+set -eu
+checkout=$(cd "$(dirname "$0")/../.." && pwd)
+. "$checkout/tests/setup/assert.sh"
+. "$checkout/tests/setup/machines.sh"
+. "$checkout/tests/terraform/workspace.sh"
+root=${TOWLINE_MACHINE_ROOT:-$checkout/target/install/machine}
+dist=$root.dist kernel=$root.kernel.tar.zst
+if [ "$1" != --offline ]; then
+  tools=$("$checkout/tests/setup/terraform.sh")
+  machines_root "$root"
+  rm -rf "$dist"
+  "$checkout/packaging/debs.sh" "$1" "$dist" --compress-type gzip --fast
+  [ -e "$kernel" ] || "$1/towline-node-agent" kernel pack "$kernel"
+  exec "$checkout/tests/setup/offline.sh" unshare --mount "$0" --offline "$(realpath "$1")" "$tools"
+fi
+binaries=$2 tools=$3
+PATH=$binaries:$PATH
+work=$(mktemp -d "$root.XXXXXX")
+agent=
+finish() {
+  status=$?
+  daemon=$(tow doctor 2>&1 | sed -n 's/.*daemon.*, pid \([0-9]*\),.*/\1/p')
+  for pid in $agent $daemon; do kill "$pid" || true; done
+  machines_finish "$status"
+  rm -rf "$work"
+}
+trap finish EXIT
+terraform_workspace "$binaries/terraform-provider-towline"
+machines_network
+busybox_image "$work/image"
+mkdir "$work/project" "$work/secrets"
+for role in member node operator; do head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >"$work/secrets/$role"; done
+
+# The machines cannot download a guest kernel.
+add_kernel() { install -D -m 644 "$kernel" "$work/$1/usr/share/towline/towline-kernel.tar.zst"; }
+
+# Logs in at the given members, waits for the node, and runs a command in a VM.
+use_cluster() {
+  eventually 180 tow login "$@" --token-file "$work/secrets/operator"
+  eventually 180 sh -c 'tow node ls | grep -q "^node1 .*ready"'
+  tow image import "$work/image" busybox
+  echo "$1" >"$work/project/in"
+  (cd "$work/project" && tow run --rm --image busybox --memory 256m -- sh -c 'cat in >out')
+  equal "$(cat "$work/project/out")" "$1"
+}
+
+step "cloud-init from the core module starts three members and a node"
+mkdir "$work/terraform/cluster"
+cat >"$work/terraform/cluster/main.tf" <<END
+module "packages" {
+  source    = "../modules/packages"
+  directory = "$dist"
+}
+module "core" {
+  source          = "../modules/core"
+  members         = { for i in [1, 2, 3] : "cp\${i}" => { address = "10.74.0.1\${i}" } }
+  node_groups     = { any = { name_command = ["hostname"], address_command = ["echo", "10.74.0.20"], labels = { zone = "a" } } }
+  secret_commands = { for role in ["member", "node", "operator"] : role => ["cat", "/opt/\${role}"] }
+  packages        = { for key, file in module.packages.files : key => { command = ["cat", "/opt/\${basename(file.path)}"], sha256 = file.sha256 } }
+}
+output "cp1" { value = module.core.members.cp1.cloud_init }
+output "cp2" { value = module.core.members.cp2.cloud_init }
+output "cp3" { value = module.core.members.cp3.cloud_init }
+output "node1" { value = module.core.node_groups.any.cloud_init }
+END
+tofu cluster init
+tofu cluster apply -auto-approve
+
+# cloud_machine NAME ADDRESS FILE...: boots a machine with its user data, and with files in /opt.
+cloud_machine() {
+  name=$1 address=$2 seed=$work/$1/var/lib/cloud/seed/nocloud
+  shift 2
+  machine_create "$name" "$root"
+  cp "$@" "$work/$name/opt/"
+  [ "$name" != node1 ] || add_kernel "$name"
+  mkdir -p "$seed"
+  output cluster "$name" >"$seed/user-data"
+  printf 'instance-id: %s\nlocal-hostname: %s\n' "$name" "$name" >"$seed/meta-data"
+  rm "$work/$name/etc/cloud/cloud-init.disabled"
+  machine_boot "$name" "$address"
+}
+cloud_machine node1 10.74.0.20 "$work/secrets/node" "$dist"/towline-node_*.deb
+for i in 3 1 2; do cloud_machine "cp$i" "10.74.0.1$i" "$work"/secrets/* "$dist"/towline-control-plane_*.deb; done
+use_cluster 10.74.0.11:7420 10.74.0.12:7420 10.74.0.13:7420 --name three
+equal "$(tow member ls | grep -cE '^cp[123] .*(leader|voter|follower)')" 3
+for name in cp1 node1; do
+  on "$name" cloud-init schema --config-file /var/lib/cloud/seed/nocloud/user-data
+  equal "$(on "$name" sh -c 'systemd-analyze verify --man=no /usr/lib/systemd/system/towline-*.service 2>&1')" ""
+done
+
+step "a node drains when it shuts down, and returns after a reboot"
+(cd "$work/project" && tow run --name kept --image busybox --memory 256m -- sh -c 'echo data >/kept')
+machine_halt node1
+tow ls | grep -q '^kept  *stopped' || fail "the sandbox was not stopped: $(tow ls)"
+machine_boot node1 10.74.0.20
+eventually 120 tow start kept
+equal "$(tow exec kept -- cat /kept </dev/null)" data
+tow rm --force kept
+for name in node1 cp1 cp2 cp3; do machine_halt "$name"; done
+
+step "the one-machine example sets up a machine over SSH"
+machine_create host "$root"
+add_kernel host
+ssh-keygen -q -t ed25519 -N '' -f "$work/key"
+install -D -m 600 "$work/key.pub" "$work/host/root/.ssh/authorized_keys"
+eval "$(ssh-agent -s)" >/dev/null
+agent=$SSH_AGENT_PID
+ssh-add -q "$work/key"
+machine_boot host 10.74.0.30
+secret() { echo "$1 = \"$(cat "$work/secrets/$1")\""; }
+export TF_VAR_address=10.74.0.30 TF_VAR_package_directory="$dist"
+TF_VAR_ssh_host_key=$(cat "$work/host/etc/ssh/ssh_host_ecdsa_key.pub")
+TF_VAR_secrets="{ $(secret member), $(secret node), $(secret operator) }"
+export TF_VAR_ssh_host_key TF_VAR_secrets
+tofu examples/one-machine init
+tofu examples/one-machine apply -auto-approve
+for role in member node operator; do
+  ! grep -rlf "$work/secrets/$role" "$work/terraform/examples" "$work/tofu.log" "$work/host/root" || fail "the $role secret leaked"
+done
+tofu examples/one-machine plan -detailed-exitcode
+use_cluster 10.74.0.30:7420 --name one
+tow project ls | grep -q '^team '
+echo "passed: clusters on machines"
