@@ -18,7 +18,7 @@ define run_tests
 endef
 
 .PHONY: help setup tools build release guest guest-dev kernel demo check test test-build test-guests test-run test-nested test-upgrade test-terraform bench-terraform lint docs deny unit cluster soak sim fuzz bench bench-control bench-link bench-nested bench-save clean
-.PHONY: install dist dist-tools test-install lint-terraform
+.PHONY: test-podman install dist dist-tools test-install lint-terraform
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -134,6 +134,10 @@ test-install: dist ## Install by cargo, tarball, packages and `make install`, as
 	@tests/install/packages.sh target/dist
 	@tests/install/user.sh cargo
 
+test-podman: tools test-guests ## Verify podman's recorded results, with which sandboxes are compared
+	@tests/setup/packages.sh podman
+	TOWLINE_LONG=1 cargo nextest run --profile soak --workspace -E 'test(=docker::the_recording_is_what_podman_does)'
+
 test-upgrade: tools test-guests ## Upgrade a cluster from the last release's binaries, and back, under load
 	@tests/upgrade/run.sh $(TARGET)/debug
 
@@ -168,6 +172,7 @@ sim: ## Simulate clusters with faults for SIM_SECONDS (default 3600)
 	cargo sim --for $${SIM_SECONDS:-3600}
 
 soak: tools test-guests ## Run the long forms: 200 kills, 30 minutes of fault injection, an hour of a hostile guest, many seeds
+	@tests/setup/packages.sh podman
 	TOWLINE_LONG=1 TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
 	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 TOWLINE_SAVE_FOLDERS=100 \
 	  cargo nextest run --profile soak --workspace \

@@ -24,6 +24,7 @@ pub mod operator;
 pub mod output;
 pub mod parse;
 pub mod ports;
+mod preferences;
 pub mod registry_login;
 pub mod sandbox;
 mod signal;

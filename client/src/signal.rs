@@ -24,18 +24,48 @@ fn actions() -> MutexGuard<'static, BTreeMap<i32, Actions>> {
     ACTIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the current action of a signal and installs `new`, which must be an action that this
-/// function returned for the same signal.
+/// Returns the current action of a signal and installs `new`, which must have no handler or be
+/// an action that this function returned for the same signal.
 fn sigaction(number: i32, new: Option<&libc::sigaction>) -> io::Result<libc::sigaction> {
     let new = new.map_or(ptr::null(), ptr::from_ref);
     // SAFETY: all zeros is a valid `sigaction`. Both pointers are valid during the call, and `new`
-    // is null or an action that was installed for this signal before.
+    // is null, has no handler, or was installed for this signal before.
     unsafe {
         let mut old = mem::zeroed();
         match libc::sigaction(number, new, &raw mut old) {
             0 => Ok(old),
             _ => Err(io::Error::last_os_error()),
         }
+    }
+}
+
+/// Stops this process as ctrl-z does, optionally with its process group, and returns once it is
+/// continued. Returns at once if no shell could continue it.
+pub(crate) fn suspend(with_group: bool) {
+    let number = Signal::TSTP.as_raw();
+    let _listeners = actions();
+    let Ok(before) = sigaction(number, None) else { return };
+    let set =
+        |handler| sigaction(number, Some(&libc::sigaction { sa_sigaction: handler, ..before }));
+    // Only `raise` stops this thread before it returns, so ignore the group's signal.
+    if with_group && set(libc::SIG_IGN).is_ok() {
+        let _ = rustix::process::kill_current_process_group(Signal::TSTP);
+    }
+    if set(libc::SIG_DFL).is_ok() {
+        // SAFETY: raise has no memory effects.
+        unsafe { libc::raise(number) };
+    }
+    let _ = sigaction(number, Some(&before));
+}
+
+/// Blocks a signal in the calling thread.
+pub(crate) fn block(signal: Signal) {
+    // SAFETY: plain calls on a local set, for which all zeros is valid.
+    unsafe {
+        let mut set = mem::zeroed();
+        libc::sigemptyset(&raw mut set);
+        libc::sigaddset(&raw mut set, signal.as_raw());
+        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, ptr::null_mut());
     }
 }
 

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use rustix::process::{getgid, getgroups, getuid};
 use towline_proto::v1;
 use towline_sdk::env_vars;
+use towline_sdk::user::UserSpec;
 
 use crate::error::Failure;
 
@@ -35,13 +36,10 @@ fn home_of_environment() -> Option<PathBuf> {
     env_vars::get(env_vars::HOME).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-/// Parses `--user`: `root` or `UID[:GID]`. The guest looks up the remaining fields.
+/// Parses `root` or `UID[:GID]`. [`UserSpec`] also accepts names.
 pub fn parse_typed(text: &str) -> Result<v1::User, String> {
-    let wrong = || format!("`{text}` is not a user: use root, or a number as UID[:GID]");
-    let (uid, gid) = text.split_once(':').unwrap_or((text, ""));
-    let uid: u32 = if uid == "root" { 0 } else { uid.parse().map_err(|_| wrong())? };
-    let gid = if gid.is_empty() { uid } else { gid.parse().map_err(|_| wrong())? };
-    Ok(v1::User { uid, gid, ..Default::default() })
+    let user = text.parse::<UserSpec>().ok().and_then(|user| user.numeric());
+    user.ok_or_else(|| format!("`{text}` is not a user: use root, or a number as UID[:GID]"))
 }
 
 /// Returns the home directory: `HOME`, else the user database's.
@@ -110,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn user_flag_accepts_root_or_numeric_ids() {
+    fn root_and_numeric_ids_are_parsed() {
         assert_eq!(parse_typed("root").map(|user| (user.uid, user.gid)), Ok((0, 0)));
         assert_eq!(parse_typed("1000:7").map(|user| (user.uid, user.gid)), Ok((1000, 7)));
         assert!(

@@ -27,6 +27,8 @@ pub(super) const SHELL: &str = "\
 Examples:
   # Open a shell in this folder's sandbox
   tow shell
+  # Create this folder's sandbox from an image, and open a shell in it
+  tow shell --image debian:12
   # Open a root shell in the sandbox named web
   tow shell -u root web";
 

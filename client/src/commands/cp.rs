@@ -22,7 +22,7 @@ use crate::tunnel::guest::Guest;
 /// Arguments of `tow cp`.
 #[derive(Debug, Args)]
 pub struct CpArgs {
-    /// Access files as this user instead of the sandbox's default: USER[:GROUP], by name or number
+    /// Access files as this user instead of the sandbox's default: USER or USER:GROUP, by name or number
     #[arg(short, long, value_name = "USER")]
     pub user: Option<UserSpec>,
     /// Source: a local path, NAME:PATH, or - to read a tar archive from stdin

@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::user::UserSpec;
 use towline_sdk::{human, ids};
 
 use super::sync_hooks;
@@ -25,7 +26,7 @@ use crate::sync::settings::SyncFlags;
 use crate::tunnel::exec::{self, Dialer as _, Ended, Io};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{applied_config, sandbox, sync, user};
+use crate::{applied_config, preferences, sandbox, sync};
 
 /// Arguments of `tow exec`.
 #[derive(Debug, Args)]
@@ -42,9 +43,9 @@ pub struct ExecArgs {
     /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
-    /// Run as this user instead of the sandbox's default: root, UID or UID:GID
-    #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
-    pub user: Option<v1::User>,
+    /// Run as this user instead of the sandbox's default: USER or USER:GROUP, by name or number
+    #[arg(short, long, value_name = "USER")]
+    pub user: Option<UserSpec>,
     /// Working directory in the sandbox
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<OsString>,
@@ -75,13 +76,16 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
         argv: spec::argv(args.command),
         env: args.env.collect()?,
         cwd: args.workdir.map(OsString::into_vec).unwrap_or_default(),
-        user: args.user,
         terminal,
         detached: args.detach,
         main: false,
         stdin_closed: args.detach,
+        no_entrypoint: true,
+        preferences: Some(preferences::current()),
+        job_control: args.tty.job_control(),
         ..Default::default()
     };
+    args.user.iter().for_each(|user| user.apply(&mut start));
     check(&start)?;
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
     let (guest, synced) = Box::pin(connect(&args.name, args.no_sync, &mut start, env)).await?;

@@ -17,6 +17,7 @@ use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::exec::{ExecClient, ExecMode};
 use towline_sdk::ids;
+use towline_sdk::user::UserSpec;
 use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
@@ -35,10 +36,10 @@ use crate::sync::settings::{Settings, SyncFlags, volume_advice};
 use crate::tunnel::exec::{self, CommandState, Ended};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{applied_config, sandbox, sync, user};
+use crate::{applied_config, preferences, sandbox, sync, user};
 
 /// Arguments of `tow run`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct RunArgs {
     /// Sandbox spec flags.
     #[command(flatten)]
@@ -70,12 +71,15 @@ pub struct RunArgs {
     /// Create a new sandbox and remove it on exit, unless it has unsynced changes
     #[arg(long, conflicts_with = "detach")]
     pub rm: bool,
-    /// Run as this user instead of the sandbox's default: root, UID or UID:GID
-    #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
-    pub user: Option<v1::User>,
+    /// Run as this user instead of the sandbox's default: USER or USER:GROUP, by name or number
+    #[arg(short, long, value_name = "USER")]
+    pub user: Option<UserSpec>,
     /// Working directory in the sandbox
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<OsString>,
+    /// Run this program instead of the image's entrypoint and command; "" runs CMD directly
+    #[arg(long, value_name = "PROGRAM")]
+    pub entrypoint: Option<OsString>,
     /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
@@ -130,18 +134,28 @@ impl RunPlan {
         spec.remove_on_exit = args.rm;
         let mut env = config.variables();
         env.extend(args.env.collect()?);
-        let start = v1::ExecStart {
-            argv: spec::argv(args.command),
+        let no_entrypoint = args.entrypoint.is_some();
+        let program = args.entrypoint.filter(|program| !program.is_empty());
+        let mut start = v1::ExecStart {
+            argv: spec::argv(program.into_iter().chain(args.command).collect()),
             env,
             cwd: workdir(args.workdir, folder.as_ref(), cwd),
-            user: args.user,
             terminal: if args.detach { None } else { args.tty.terminal() },
             detached: args.detach,
             main: true,
             stdin_closed: args.detach,
+            no_entrypoint,
+            preferences: Some(preferences::current()),
+            job_control: args.tty.job_control(),
             ..Default::default()
         };
+        args.user.iter().for_each(|user| user.apply(&mut start));
         check(&start)?;
+        if no_entrypoint && start.argv.is_empty() {
+            return Err(Failure::usage("an empty --entrypoint needs a command")
+                .hint("`tow run --entrypoint \"\" -- CMD…`")
+                .into());
+        }
         forward::refuse_detached(&args.forward, args.detach)?;
         if start.argv.is_empty() && spec.user.is_some() {
             return Err(Failure::usage("the local image has no default command")
@@ -438,6 +452,22 @@ pub(super) async fn named_or_current(
         let text = format!("there is no sandbox for the folder `{}`", folder.path.display());
         Failure::new(text).hint("`tow run -- CMD` creates one; `tow ls` lists all").into()
     })
+}
+
+/// Returns the current folder's sandbox, which is created as by `tow run` if there is none.
+pub(super) async fn current_or_new(
+    spec: SpecArgs,
+    no_sync: bool,
+    env: &Env,
+) -> anyhow::Result<(Cluster, v1::Sandbox)> {
+    // Without a folder, a new sandbox could not be found again.
+    ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?;
+    // The plan needs a command, but is not run.
+    let command = vec!["sh".into()];
+    let plan = RunPlan::new(RunArgs { spec, no_sync, command, ..RunArgs::default() })?;
+    let cluster = Cluster::open(env, Start::Always).await?;
+    let found = find_or_create(&cluster, &plan, env).await?;
+    Ok((cluster, found))
 }
 
 /// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by

@@ -1,27 +1,32 @@
-//! `tow shell`: opens a login shell in the named sandbox, or in the current folder's.
+//! `tow shell`: opens a shell in the named sandbox, or in the current folder's, which it creates
+//! if necessary.
 
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::ids;
+use towline_sdk::user::UserSpec;
 
 use super::exec::{apply_config, finish, start_and_follow};
-use super::run::named_or_current;
+use super::run::current_or_new;
 use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
-use crate::error::Outcome;
+use crate::error::{Failure, Outcome};
 use crate::folder::ProjectFolder;
 use crate::forward::ForwardArgs;
 use crate::ports::{self, AutoPublishArgs};
-use crate::spec::EnvArgs;
+use crate::spec::{EnvArgs, SpecArgs};
 use crate::tunnel::exec::Dialer as _;
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::TtyArgs;
-use crate::{sandbox, user};
+use crate::{preferences, sandbox};
 
 /// Arguments of `tow shell`.
 #[derive(Debug, Args)]
 pub struct ShellArgs {
+    /// Sandbox spec flags.
+    #[command(flatten)]
+    pub spec: SpecArgs,
     /// Terminal flags.
     #[command(flatten)]
     pub tty: TtyArgs,
@@ -34,29 +39,45 @@ pub struct ShellArgs {
     /// Forwarding flags.
     #[command(flatten)]
     pub forward: ForwardArgs,
-    /// Run as this user instead of the sandbox's default: root, UID or UID:GID
-    #[arg(short, long, value_name = "USER", value_parser = user::parse_typed)]
-    pub user: Option<v1::User>,
+    /// Run as this user instead of the sandbox's default: USER or USER:GROUP, by name or number
+    #[arg(short, long, value_name = "USER")]
+    pub user: Option<UserSpec>,
+    /// Start a login shell, whose profile may replace PATH
+    #[arg(short, long)]
+    pub login: bool,
     /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
-    /// Name or ID of the sandbox [default: the current folder's]
-    #[arg(value_name = "NAME")]
+    /// Name or ID of the sandbox [default: the current folder's, created if missing]
+    #[arg(id = "sandbox", value_name = "NAME")]
     pub name: Option<String>,
 }
 
 pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     args.forward.check().await?;
-    let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, args.name.as_deref()).await?;
-    let terminal = args.tty.terminal();
+    let variables = args.env.collect()?;
+    let (cluster, found) = match &args.name {
+        None => Box::pin(current_or_new(args.spec, args.no_sync, env)).await?,
+        Some(_) if args.spec != SpecArgs::default() => {
+            let text = "flags that describe a new sandbox cannot be combined with NAME";
+            return Err(Failure::usage(text).hint("`--name NAME` names a new sandbox").into());
+        }
+        Some(name) => {
+            let cluster = Cluster::open(env, Start::UnlessDown).await?;
+            let found = sandbox::find(&cluster, name).await?;
+            (cluster, found)
+        }
+    };
+    // An interactive shell does its own job control.
     let mut start = v1::ExecStart {
-        argv: shell(&found),
-        env: args.env.collect()?,
-        terminal,
-        user: args.user,
+        argv: shell(&found, args.login),
+        env: variables,
+        terminal: args.tty.terminal(),
+        no_entrypoint: true,
+        preferences: Some(preferences::current()),
         ..Default::default()
     };
+    args.user.iter().for_each(|user| user.apply(&mut start));
     let io = args.tty.io(start.terminal.is_some());
     let guest = Guest::of(env, cluster.clone(), &found)?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
@@ -80,13 +101,15 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
 }
 
 /// Returns the user's own shell for the local image, and otherwise bash with a fallback to sh.
-fn shell(found: &v1::Sandbox) -> Vec<Vec<u8>> {
+fn shell(found: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
     let user = found.spec.as_ref().and_then(|spec| spec.user.as_ref());
-    match user.map(|user| user.shell.clone()).filter(|shell| !shell.is_empty()) {
-        Some(shell) => vec![shell, b"-l".to_vec()],
+    let mut argv = match user.map(|user| user.shell.clone()).filter(|shell| !shell.is_empty()) {
+        Some(shell) => vec![shell],
         None => {
-            let best = "command -v bash >/dev/null 2>&1 && exec bash -l; exec sh -l";
-            vec![b"/bin/sh".to_vec(), b"-c".to_vec(), best.into()]
+            let best = r#"command -v bash >/dev/null 2>&1 && exec bash "$@"; exec /bin/sh "$@""#;
+            ["/bin/sh", "-c", best, "sh"].map(Vec::from).into()
         }
-    }
+    };
+    argv.extend(login.then(|| b"-l".to_vec()));
+    argv
 }

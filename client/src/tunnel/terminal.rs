@@ -5,14 +5,22 @@
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd;
 use std::sync::{Mutex, Once, PoisonError};
+use std::time::Duration;
 
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
 
 #[doc(hidden)]
 pub use crate::compat::terminal::*;
 
 /// Rows and columns assumed without a terminal.
 const DEFAULT_SIZE: (u32, u32) = (24, 80);
+/// Polling interval of [`is_foreground`]. A shell's `fg` sends no signal to a job that is running.
+pub(crate) const FOREGROUND_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Whether `tow` may use standard input, which a background job may not if it is the terminal.
+pub(crate) fn is_foreground() -> bool {
+    tcgetpgrp(io::stdin()).ok().is_none_or(|group| group == rustix::process::getpgrp())
+}
 
 /// Whether stdin, stdout and stderr are all terminals.
 pub fn is_stdio_terminal() -> bool {

@@ -1,5 +1,7 @@
 //! The terminal flags shared by `run`, `exec`, `shell` and `attach`.
 
+use std::io::IsTerminal as _;
+
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::env_vars;
@@ -38,6 +40,11 @@ impl TtyArgs {
     /// all terminals.
     pub fn wanted(&self) -> bool {
         !self.no_tty && (self.tty || terminal::is_stdio_terminal())
+    }
+
+    /// Whether ctrl-z reaches the command as a key.
+    pub(crate) fn job_control(&self) -> bool {
+        self.wanted() && std::io::stdin().is_terminal()
     }
 
     /// Returns the terminal to allocate for the command, if any.

@@ -31,7 +31,7 @@ use crate::fuse;
 use crate::net::Network;
 use crate::refusal::Refusal;
 use crate::serve::{Services, serve};
-use crate::shutdown::shut_down;
+use crate::shutdown;
 
 /// Unconfigured -> Configuring -> Ready or Failed. A failed guest only reports its error.
 #[derive(Debug, Clone)]
@@ -251,8 +251,8 @@ fn handle_command(agent: &Arc<Agent>, message: GuestCommand, services: Option<&A
         Some(Command::Shutdown(Shutdown { grace_ms })) => {
             let services = services.cloned();
             tokio::spawn(async move {
-                let workload = services.as_ref().map(|services| services.execs.workload());
-                shut_down(workload, Duration::from_millis(grace_ms.into()), kernel).await;
+                let execs = services.as_ref().map(|services| &*services.execs);
+                shutdown::stop(execs, Duration::from_millis(grace_ms.into()), kernel).await;
             });
         }
         Some(Command::SetClock(clock)) => {

@@ -10,7 +10,7 @@ use rustix::time::{ClockId, Timespec};
 use towline_proto::v1::{GuestConfigure, User};
 
 use crate::boot::{self, Kernel};
-use crate::credentials::{self, RootFiles};
+use crate::credentials::RootFiles;
 use crate::diff::Trees;
 use crate::exec::ExecTable;
 use crate::refusal::Refusal;
@@ -68,6 +68,15 @@ pub async fn configure(
     let settings = Settings::new(configure, files);
     let user = user(&settings).await?;
     made.push(user.home.clone());
+    if !configure.local_image {
+        // As in Docker, any user may listen on any port.
+        let _ = std::fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
+        let (volumes, owner) = (configure.image_volumes.clone(), user.clone());
+        made.extend_from_slice(&volumes);
+        blocking(move || root::make_volumes(&volumes, &owner))
+            .await
+            .map_err(|error| Refusal::io("cannot create the image's volumes", &error))?;
+    }
     let owner = user.clone();
     blocking(move || root::make_home(&owner))
         .await
@@ -112,12 +121,7 @@ async fn blocking<T: Send + 'static>(
 /// Resolves the user who owns the project folder and the home directory.
 async fn user(settings: &Settings) -> Result<User, Refusal> {
     let settings = settings.clone();
-    let user = move || match &settings.user {
-        Some(user) => credentials::complete(user.clone(), &settings.files)
-            .map_err(|error| Refusal::io("cannot read the image's /etc/passwd", &error)),
-        None => credentials::of_image(&settings.image_user, &settings.files),
-    };
-    tokio::task::spawn_blocking(user)
+    tokio::task::spawn_blocking(move || settings.resolve_user("", None))
         .await
         .map_err(|error| Refusal::io("cannot look up the user", &io::Error::other(error)))?
 }

@@ -28,6 +28,14 @@ impl RootFiles {
         Self(Some(Arc::new(root)))
     }
 
+    /// Returns whether a path exists.
+    pub(crate) fn exists(&self, path: &str) -> bool {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        let open = |root| rustix::fs::openat2(root, path, flags, Mode::empty(), resolve);
+        self.0.as_deref().is_some_and(|root| open(root).is_ok())
+    }
+
     /// Reads an account file. A missing or non-regular file reads as empty.
     pub(crate) fn read(&self, path: &str) -> io::Result<Vec<u8>> {
         self.read_up_to(path, FILE_MAX)
@@ -82,6 +90,14 @@ pub fn complete(mut user: User, files: &RootFiles) -> io::Result<User> {
 
 /// Resolves `user[:group]` of an image's config; empty means root.
 pub fn of_image(spec: &str, files: &RootFiles) -> Result<User, Refusal> {
+    lookup(spec, files).map_err(|refusal| Refusal {
+        message: format!("cannot run as the image's user: {}", refusal.message),
+        ..refusal
+    })
+}
+
+/// Resolves `user[:group]` as Docker does.
+pub(crate) fn lookup(spec: &str, files: &RootFiles) -> Result<User, Refusal> {
     let read = |path: &str| {
         files.read(path).map_err(|error| Refusal::io(format!("cannot read /{path}"), &error))
     };
@@ -95,7 +111,7 @@ fn resolve(spec: &str, passwd: &[u8], group: &[u8]) -> Result<User, Refusal> {
         None => (spec, None),
     };
     let name = if name.is_empty() { "0" } else { name };
-    let number = name.parse::<u32>().ok();
+    let number = id_without_entry(name);
     let entry = accounts(passwd)
         .find(|entry| entry.name == name.as_bytes())
         .or_else(|| accounts(passwd).find(|entry| Some(entry.uid) == number));
@@ -111,7 +127,7 @@ fn resolve(spec: &str, passwd: &[u8], group: &[u8]) -> Result<User, Refusal> {
         (None, Some(uid)) => User { uid, ..User::default() },
         (None, None) => {
             return Err(Refusal::invalid(format!(
-                "the image runs as user `{name}`, which is not in its /etc/passwd"
+                "user `{name}` is not in the sandbox's /etc/passwd: use a name from it, or a UID"
             )));
         }
     };
@@ -120,22 +136,32 @@ fn resolve(spec: &str, passwd: &[u8], group: &[u8]) -> Result<User, Refusal> {
         Some(wanted) => user.gid = group_id(wanted, group)?,
         None => user.groups = member_of(&user.name, group),
     }
+    // The primary group is also a supplementary one, so that a setgid program cannot drop it.
+    user.groups.retain(|&gid| gid != user.gid);
+    user.groups.insert(0, user.gid);
+    user.groups.truncate(GROUPS_MAX);
     fill(&mut user);
     Ok(user)
 }
 
+/// Returns the id of a user or group that needs no entry: a number, or root.
+fn id_without_entry(name: &str) -> Option<u32> {
+    if name == "root" { Some(0) } else { number(name.as_bytes()) }
+}
+
 fn group_id(wanted: &str, group: &[u8]) -> Result<u32, Refusal> {
     let found = groups(group).find(|(name, _, _)| *name == wanted.as_bytes());
-    match (found, wanted.parse()) {
-        (Some((_, gid, _)), _) | (None, Ok(gid)) => Ok(gid),
-        (None, Err(_)) => Err(Refusal::invalid(format!(
-            "the image runs as group `{wanted}`, which is not in its /etc/group"
+    match (found, id_without_entry(wanted)) {
+        (Some((_, gid, _)), _) | (None, Some(gid)) => Ok(gid),
+        (None, None) => Err(Refusal::invalid(format!(
+            "group `{wanted}` is not in the sandbox's /etc/group: use a name from it, or a GID"
         ))),
     }
 }
 
 fn member_of(name: &str, group: &[u8]) -> Vec<u32> {
     groups(group)
+        .filter(|_| !name.is_empty())
         .filter(|(_, _, members)| members.split(|&b| b == b',').any(|m| m == name.as_bytes()))
         .map(|(_, gid, _)| gid)
         .take(GROUPS_MAX)
@@ -181,8 +207,9 @@ fn groups(group: &[u8]) -> impl Iterator<Item = (&[u8], u32, &[u8])> {
     })
 }
 
+/// Parses an id. The highest is excluded, because `setresuid` takes it to mean "stay root".
 fn number(field: &[u8]) -> Option<u32> {
-    std::str::from_utf8(field).ok()?.parse().ok()
+    std::str::from_utf8(field).ok()?.parse().ok().filter(|&id| id != u32::MAX)
 }
 
 #[cfg(test)]
@@ -198,11 +225,14 @@ mod tests {
         let ids = |spec: &str| {
             resolve(spec, PASSWD, GROUP).map(|user| (user.uid, user.gid, user.groups)).ok()
         };
-        assert_eq!(ids(""), Some((0, 0, vec![])));
-        assert_eq!(ids("node"), Some((1000, 1001, vec![10])));
-        assert_eq!(ids("1000"), Some((1000, 1001, vec![10])));
-        assert_eq!(ids("node:wheel"), Some((1000, 10, vec![])));
-        assert_eq!(ids("4242:77"), Some((4242, 77, vec![])));
+        assert_eq!(ids(""), Some((0, 0, vec![0])));
+        assert_eq!(ids("node"), Some((1000, 1001, vec![1001, 10])));
+        assert_eq!(ids("1000"), Some((1000, 1001, vec![1001, 10])));
+        assert_eq!(ids("node:wheel"), Some((1000, 10, vec![10])));
+        assert_eq!(ids(":wheel"), Some((0, 10, vec![10])));
+        assert_eq!(ids("4242"), Some((4242, 0, vec![0])));
+        assert_eq!(ids("4242:77"), Some((4242, 77, vec![77])));
+        assert_eq!(ids("4294967295"), None);
         assert_eq!(ids("nobody"), None);
         assert_eq!(ids("node:nogroup"), None);
     }
@@ -228,6 +258,6 @@ mod tests {
         assert_eq!(of_image("0", &files).unwrap().uid, 0);
         std::fs::remove_file(&passwd).unwrap();
         std::os::unix::fs::symlink("/../../etc/passwd", &passwd).unwrap();
-        assert!(of_image("root", &files).is_err());
+        assert!(of_image("daemon", &files).is_err());
     }
 }

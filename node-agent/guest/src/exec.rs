@@ -8,8 +8,10 @@
 mod attach;
 mod child;
 mod end;
+mod job;
 mod output;
 mod plan;
+mod preferences;
 mod pumps;
 mod spawner;
 mod spool;
@@ -30,9 +32,11 @@ use crate::nonblocking::NonBlocking;
 use crate::refusal::Refusal;
 
 pub use attach::serve;
+pub use job::{HELPER_NAME, run_helper};
 pub(crate) use spawner::Spawner;
 pub use table::ExecTable;
 
+use job::Job;
 use output::Output;
 use stdin::Stdin;
 
@@ -53,6 +57,7 @@ pub(crate) struct Exec {
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) phase: Phase,
+    pub(crate) job: Job,
     pub(crate) stdin: Stdin,
     pub(crate) stdout: Output,
     pub(crate) stderr: Output,
@@ -97,6 +102,7 @@ impl Exec {
             started: Instant::now(),
             state: Mutex::new(State {
                 phase: Phase::Starting,
+                job: Job::Running,
                 stdin: Stdin::default(),
                 stdout,
                 stderr,

@@ -132,12 +132,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl StreamListener {
-    /// Creates a Unix socket under the workload's /run.
+    /// Creates a Unix socket under the workload's /run/towline.
     fn socket(run: &Path, user: &User) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let run = rustix::fs::open(run, flags, Mode::empty())?;
         // Use a random name, because the forward's id is the client's secret.
-        let name = format!("towline-{}", hex(&random::<8>()?));
+        let name = format!("ssh-{}", hex(&random::<8>()?));
         rustix::fs::mkdirat(&run, &name, Mode::from_raw_mode(0o700))?;
         let folder = Folder { run, name };
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -149,7 +149,7 @@ impl StreamListener {
         rustix::fs::chmodat(&inside, SOCKET, Mode::from_raw_mode(0o600), AtFlags::empty())?;
         let flags = AtFlags::SYMLINK_NOFOLLOW;
         rustix::fs::chownat(&folder.run, &folder.name, Some(uid), Some(gid), flags)?;
-        let path = format!("/run/{}/{SOCKET}", folder.name).into_bytes();
+        let path = format!("/run/towline/{}/{SOCKET}", folder.name).into_bytes();
         Ok(Self::Socket { path, _folder: folder, listener })
     }
 
@@ -215,7 +215,7 @@ impl Drop for Folder {
 }
 
 /// Serves one forward stream after its OPEN frame. `run` is the guest agent's path to the
-/// workload's /run.
+/// workload's /run/towline.
 pub async fn serve<R, W>(
     forwards: &Arc<Forwards>,
     open: ForwardOpen,

@@ -1,5 +1,5 @@
 //! The guest agent's binary. Depending on `argv[0]` it is PID 1 of a microVM, PID 1 of a sandbox on
-//! the node's kernel, or the workload's init.
+//! the node's kernel, the workload's init, or a job control helper.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_guest_agent::boot::Kernel;
 use towline_guest_agent::vsock::Vsock;
-use towline_guest_agent::{agent, boot, net, process, shutdown, workload};
+use towline_guest_agent::{agent, boot, exec, net, process, shutdown, workload};
 use towline_proto::mux::PORT_NAME;
 use towline_proto::process::PROCESS_NAME;
 use towline_streams::{LinkListener, Marker, MuxDriver, Port};
@@ -30,6 +30,10 @@ fn main() -> ExitCode {
         // The error is reported to the parent through the pipe.
         let _ = workload::run_init(Path::new(&root));
         return ExitCode::FAILURE;
+    }
+    if name.as_encoded_bytes() == exec::HELPER_NAME.to_bytes() {
+        exec::run_helper();
+        return ExitCode::SUCCESS;
     }
     if std::process::id() != 1 {
         use std::io::Write;

@@ -86,6 +86,7 @@ pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
     let below = mount_below(&lower, spec.kernel)?;
     let root = open_root()?;
     mount_system(&root, spec.kernel)?;
+    mount_run(&root, spec.fuse.is_some())?;
     mount_modules(&root, &disks)?;
     write_names(&root, spec)?;
     if !spec.cwd.is_empty() {
@@ -183,7 +184,8 @@ fn open_root() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(ROOT, flags, Mode::empty())?)
 }
 
-/// Mounts /sys, /dev and /run. The workload's init mounts /proc, and /tmp stays in the overlay.
+/// Mounts /sys and /dev. The workload's init mounts /proc and /dev/mqueue, and /tmp stays in the
+/// overlay.
 fn mount_system(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
     for (path, mode) in [("proc", 0o555), ("sys", 0o555), ("dev", 0o755), ("run", 0o755)] {
         ensure_folder(root, path, mode)?;
@@ -191,15 +193,26 @@ fn mount_system(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
     ensure_folder(root, "tmp", 0o1777)?;
     let hard = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount_at(root, "sys", "sysfs", hard | MountFlags::RDONLY, "")?;
-    mount_at(root, "run", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, "mode=755")?;
     mount_at(root, "dev", "tmpfs", MountFlags::NOSUID, "mode=755,size=1m")?;
-    for folder in ["dev/pts", "dev/shm"] {
+    for folder in ["dev/pts", "dev/shm", "dev/mqueue"] {
         ensure_folder(root, folder, 0o755)?;
     }
     let terminals = format!("newinstance,ptmxmode=0666,mode=0620,gid={TTY_GROUP}");
     mount_at(root, "dev/pts", "devpts", MountFlags::NOSUID | MountFlags::NOEXEC, &terminals)?;
     mount_at(root, "dev/shm", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     make_devices(root, kernel)
+}
+
+/// Prepares /run. An OCI image keeps its own, as in Docker. The local image gets an empty one, as a
+/// machine does at boot.
+fn mount_run(root: &OwnedFd, is_local: bool) -> io::Result<()> {
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    if is_local {
+        mount_at(root, "run", "tmpfs", flags, "mode=755")?;
+        ensure_folder(root, "run/lock", 0o1777)?;
+    }
+    make_folders(root, RUN_TOWLINE, None)?;
+    mount_at(root, "run/towline", "tmpfs", flags, "mode=755")
 }
 
 /// Mounts the running kernel's modules, which no image contains, for `modprobe` in the sandbox.
@@ -359,6 +372,19 @@ pub fn make_home(user: &User) -> io::Result<()> {
     }
     let root = open_root()?;
     make_folders(&root, &user.home, Some(user)).map(drop)
+}
+
+/// Creates the missing directories of the image's volumes for the user. One that cannot be a
+/// directory is skipped.
+pub(crate) fn make_volumes(paths: &[Vec<u8>], user: &User) -> io::Result<()> {
+    let root = open_root()?;
+    for path in paths {
+        let owner = User { home: path.clone(), ..user.clone() };
+        if let Err(error) = make_folders(&root, path, Some(&owner)) {
+            crate::agent::log(&format!("cannot create a volume of the image: {error}"));
+        }
+    }
+    Ok(())
 }
 
 /// Creates a directory and its parents inside the root, following the image's symlinks. New

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::exec_open::How;
 use towline_proto::v1::{
-    ExecOpen, FilesOpen, StreamErrorCode, StreamOpen, User, stream_open::Kind,
+    CopyOpen, ExecOpen, FilesOpen, StreamErrorCode, StreamOpen, User, stream_open::Kind,
 };
 use towline_streams::{FrameReader, FrameWriter};
 
@@ -21,7 +21,7 @@ use crate::forward::{self, Forwards};
 use crate::refusal::Refusal;
 use crate::tcp::{self, TcpTable};
 use crate::udp::{self, Flows};
-use crate::{credentials, files, kill, layer, listening, log, stats, volumes};
+use crate::{files, kill, layer, listening, log, stats, volumes};
 
 /// Time allowed for a stream's OPEN frame.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,18 +72,16 @@ impl Services {
         }
     }
 
-    /// Returns the context for a copy as this user, by default the sandbox's.
-    async fn copier(&self, user: Option<User>) -> Result<Copier<'_>, Refusal> {
-        let settings = self.execs.settings();
-        let user = match user {
-            None => self.user.clone(),
+    /// Returns the context for a copy as the requested user, by default the sandbox's.
+    async fn copier(&self, open: &CopyOpen) -> Result<Copier<'_>, Refusal> {
+        let (settings, spec) = (self.execs.settings(), open.user_spec.clone());
+        let user = match open.user.clone() {
+            None if spec.is_empty() => self.user.clone(),
             // Reads sandbox files, which may block on a remote image.
-            Some(user) => {
-                tokio::task::spawn_blocking(move || credentials::complete(user, &settings.files))
+            user => {
+                tokio::task::spawn_blocking(move || settings.resolve_user(&spec, user.as_ref()))
                     .await
-                    .map_err(std::io::Error::other)
-                    .and_then(|user| user)
-                    .map_err(|error| Refusal::io("cannot look up the user", &error))?
+                    .map_err(|error| Refusal::io("cannot look up the user", &error.into()))??
             }
         };
         let folder = self.execs.folder();
@@ -134,10 +132,10 @@ where
         Ok(Kind::Tcp(open)) => return tcp::serve(&services.tcp, open, reader, writer).await,
         Ok(Kind::Udp(open)) => return udp::serve(&services.udp, open, reader, writer).await,
         Ok(Kind::Forward(open)) => {
-            let (run, user) = (services.root.join("run"), &services.user);
+            let (run, user) = (services.root.join("run/towline"), &services.user);
             return forward::serve(&services.forwards, open, &run, user, reader, writer).await;
         }
-        Ok(Kind::Copy(open)) => match services.copier(open.user.clone()).await {
+        Ok(Kind::Copy(open)) => match services.copier(&open).await {
             Ok(copier) => return copy::serve(copier, open, reader, writer).await,
             Err(refusal) => refusal,
         },

@@ -4,7 +4,8 @@
 
 use towline_proto::v1::{GuestConfigure, User};
 
-use crate::credentials::RootFiles;
+use crate::credentials::{self, RootFiles};
+use crate::refusal::Refusal;
 
 /// The PATH used if the environment sets none.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -26,6 +27,8 @@ pub struct Settings {
     pub user: Option<User>,
     /// `user[:group]` of the image.
     pub image_user: String,
+    /// The image's stop signal.
+    pub stop_signal: Option<i32>,
     /// Access to /etc/passwd and /etc/group. Empty in tests outside a sandbox.
     pub files: RootFiles,
 }
@@ -41,7 +44,24 @@ impl Settings {
             cmd: configure.cmd.clone(),
             user: configure.user.clone(),
             image_user: configure.image_user.clone(),
+            stop_signal: Some(configure.stop_signal).filter(|&signal| signal > 0),
             files,
+        }
+    }
+
+    /// Resolves a request's user: `spec`, else `user`, else the sandbox's, else the image's. Blocks
+    /// on the sandbox's root file system.
+    pub(crate) fn resolve_user(&self, spec: &str, user: Option<&User>) -> Result<User, Refusal> {
+        let user = match &self.user {
+            own if spec.is_empty() => user.or(own.as_ref()),
+            // The sandbox's user may come from a directory service instead of /etc/passwd.
+            Some(own) if own.name == spec => Some(own),
+            _ => return credentials::lookup(spec, &self.files),
+        };
+        match user {
+            Some(user) => credentials::complete(user.clone(), &self.files)
+                .map_err(|error| Refusal::io("cannot read the sandbox's /etc/passwd", &error)),
+            None => credentials::of_image(&self.image_user, &self.files),
         }
     }
 

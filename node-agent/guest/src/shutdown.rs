@@ -8,13 +8,26 @@ use std::time::Duration;
 
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::system::RebootCommand;
+use tokio::time::{Instant, timeout_at};
 
 use crate::boot::Kernel;
+use crate::exec::ExecTable;
 use crate::files;
 use crate::workload::Workload;
 
 /// Upper limit on the grace period that a node requests.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(600);
+
+/// Gives the main commands the image's stop signal, and shuts down with the rest of the grace
+/// period.
+pub(crate) async fn stop(execs: Option<&ExecTable>, grace: Duration, kernel: Kernel) {
+    let deadline = Instant::now() + grace.min(MAX_GRACE_PERIOD);
+    if let Some(execs) = execs {
+        let _ = timeout_at(deadline, execs.stop_main_commands()).await;
+    }
+    let grace = deadline.saturating_duration_since(Instant::now());
+    shut_down(execs.map(ExecTable::workload), grace, kernel).await;
+}
 
 /// Ends the workload and powers off. Does not return in a guest.
 pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Kernel) {

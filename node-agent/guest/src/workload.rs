@@ -212,3 +212,10 @@ pub(crate) fn signal_group(group: Pid, number: i32) {
     // SAFETY: kill has no memory effects; a group's number is over 0, so never "all processes".
     unsafe { libc::kill(-group.as_raw_nonzero().get(), number) };
 }
+
+/// Sends a signal to a process, ignoring one that no longer exists.
+#[expect(unsafe_code, reason = "rustix has no type for real-time signals")]
+pub(crate) fn signal_process(process: Pid, number: i32) {
+    // SAFETY: kill has no memory effects.
+    unsafe { libc::kill(process.as_raw_nonzero().get(), number) };
+}

@@ -5,18 +5,21 @@
 //! the command is left running and an error is returned. Local output and reads from the guest
 //! never block each other.
 
+mod suspend;
+
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use towline_proto::frame::Frame;
+use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
 use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, write_queue};
 use towline_sdk::network;
 
+use self::suspend::JobControl;
 use super::detach::DetachKeys;
 use super::dialer::{Dialer, ExecStream, Verdict};
 use super::outage::{Outage, interrupts};
@@ -95,6 +98,7 @@ struct Session<'a, D> {
     /// Dropped before `signals`: no signal may end `tow` in raw mode.
     raw: Option<RawMode>,
     signals: Signals,
+    job: JobControl,
     /// Whether stdout and stderr have been closed by their readers.
     closed: [bool; 2],
     output_closed_at: Option<Instant>,
@@ -127,6 +131,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             output: Output::spawn().context("starting the output thread")?,
             signals: Signals::listen().context("installing signal handlers")?,
             raw: None,
+            job: JobControl::default(),
             closed: [false; 2],
             output_closed_at: None,
             start_requests: 0,
@@ -249,6 +254,10 @@ impl<'a, D: Dialer> Session<'a, D> {
                 done = &mut work => return Ok(done),
                 received = self.signals.next() => self.on_signal_in_outage(received),
                 bytes = next_input(&mut self.input), if takes_keys => self.on_keys_in_outage(bytes),
+                () = sleep_until(self.job.poll_at) => {
+                    self.poll_job_control(true);
+                    None
+                }
                 () = sleep_until(next_notice_at), if next_notice_at.is_some() => {
                     self.notify();
                     None
@@ -373,6 +382,10 @@ impl<'a, D: Dialer> Session<'a, D> {
                     self.notify();
                     None
                 }
+                () = sleep_until(self.job.poll_at) => {
+                    self.poll_job_control(send.capacity() == SEND_QUEUE);
+                    None
+                }
                 reachable = or_pending(probe.as_mut()) => {
                     probe = None;
                     self.unconfirmed.take_if(|_| reachable);
@@ -393,6 +406,10 @@ impl<'a, D: Dialer> Session<'a, D> {
         // Once the guest responds again, the next ctrl-c is forwarded to it.
         self.signalled &= self.outage.is_some() || !matches!(frame, Ok(Some(_)));
         match frame {
+            Ok(Some(frame)) if frame.is(FrameKind::Stopped) => {
+                self.on_command_stopped();
+                None
+            }
             Ok(Some(frame)) => match self.client.on_frame(&frame) {
                 Ok(event) => self.on_event(event),
                 Err(error) => Some(Stop::Failed(
@@ -454,7 +471,7 @@ impl<'a, D: Dialer> Session<'a, D> {
     fn begin(&mut self) -> anyhow::Result<()> {
         // Enter raw mode before the first read, so that an early ctrl-d reaches the command.
         if self.io.terminal && self.io.stdin {
-            self.raw = RawMode::enter().context("switching the terminal to raw mode")?;
+            self.take_terminal().context("switching the terminal to raw mode")?;
         }
         if self.io.stdin {
             self.input = Some(stdin::spawn().context("starting the input thread")?);
@@ -535,6 +552,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         match received {
             Received::Resized if self.io.terminal => self.resize(),
             Received::Resized => {}
+            Received::Suspend => self.on_suspend_signal(),
             Received::Continued => {
                 if let Some(raw) = &self.raw {
                     let _ = raw.again();
@@ -567,8 +585,10 @@ impl<'a, D: Dialer> Session<'a, D> {
             tokio::select! {
                 Some(written) = self.output.written() => self.on_written(written),
                 // The reader of the output may be stalled indefinitely.
-                received = self.signals.next() => if let Received::Signal(signal) = received {
-                    return Stop::Ended(Ended::Signalled(signal));
+                received = self.signals.next() => match received {
+                    Received::Signal(signal) => return Stop::Ended(Ended::Signalled(signal)),
+                    Received::Suspend => crate::signal::suspend(false),
+                    Received::Resized | Received::Continued => {}
                 },
             }
         }

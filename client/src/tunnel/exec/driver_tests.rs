@@ -5,7 +5,6 @@ use std::sync::Mutex;
 
 use super::*;
 use tokio::net::UnixStream;
-use towline_proto::frame::FrameKind;
 use towline_proto::v1::exec_open::How as Wanted;
 use towline_proto::v1::exit_status::How as Ending;
 use towline_sdk::exec::ExecMode;

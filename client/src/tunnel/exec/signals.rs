@@ -16,6 +16,8 @@ pub(super) enum Received {
     Signal(i32),
     /// SIGWINCH: the window size changed.
     Resized,
+    /// SIGTSTP: ctrl-z was pressed outside raw mode.
+    Suspend,
     /// SIGCONT: `tow` was stopped, and another program may have changed the terminal's mode.
     Continued,
 }
@@ -28,6 +30,7 @@ pub(super) struct Signals {
     user1: Listener,
     user2: Listener,
     window: Listener,
+    suspend: Listener,
     resume: Listener,
 }
 
@@ -39,6 +42,7 @@ impl Signals {
             user1: Listener::new(Signal::USR1)?,
             user2: Listener::new(Signal::USR2)?,
             window: Listener::new(Signal::WINCH)?,
+            suspend: Listener::new(Signal::TSTP)?,
             resume: Listener::new(Signal::CONT)?,
         })
     }
@@ -51,6 +55,7 @@ impl Signals {
             number = self.user1.recv() => Received::Signal(number),
             number = self.user2.recv() => Received::Signal(number),
             _ = self.window.recv() => Received::Resized,
+            _ = self.suspend.recv() => Received::Suspend,
             _ = self.resume.recv() => Received::Continued,
         }
     }

@@ -11,6 +11,8 @@ use rustix::io::Errno;
 use tokio::sync::mpsc;
 use towline_proto::limits::DATA_CHUNK_MAX;
 
+use crate::tunnel::terminal::{FOREGROUND_POLL_INTERVAL, is_foreground};
+
 /// Capacity of the input queue.
 const CHUNKS: usize = 2;
 
@@ -22,6 +24,8 @@ pub(super) fn spawn() -> io::Result<mpsc::Receiver<Bytes>> {
 }
 
 fn read_all(send: &mpsc::Sender<Bytes>) {
+    // In the background, a read of the terminal then fails instead of stopping `tow`.
+    crate::signal::block(rustix::process::Signal::TTIN);
     let stdin = io::stdin();
     loop {
         match read_some(stdin.as_fd()) {
@@ -43,6 +47,7 @@ fn read_all(send: &mpsc::Sender<Bytes>) {
 
 fn read_some(fd: impl AsFd) -> Result<Vec<u8>, Errno> {
     let mut buffer = vec![0; DATA_CHUNK_MAX];
+    let mut is_retry = false;
     loop {
         match rustix::io::read(&fd, &mut buffer[..]) {
             Ok(len) => {
@@ -54,6 +59,12 @@ fn read_some(fd: impl AsFd) -> Result<Vec<u8>, Errno> {
                 return Ok(buffer);
             }
             Err(Errno::INTR) => {}
+            Err(Errno::IO) if !is_foreground() => {
+                is_retry = false;
+                std::thread::sleep(FOREGROUND_POLL_INTERVAL);
+            }
+            // `tow` may have come to the foreground just after the read.
+            Err(Errno::IO) if !is_retry => is_retry = true,
             // Another process that shares the descriptor made it non-blocking.
             Err(Errno::AGAIN) => {
                 poll(&mut [PollFd::new(&fd, PollFlags::IN)], None)?;

@@ -22,7 +22,7 @@ use super::pumps::OutputKind;
 use super::start::window;
 use super::table::ExecTable;
 use super::window::resize;
-use super::{Exec, ExecKey, Phase, State, spool};
+use super::{Exec, ExecKey, Job, Phase, State, spool};
 use crate::refusal::Refusal;
 
 /// Time allowed for a client to close its stream after the exit status.
@@ -76,7 +76,12 @@ where
     let mut attachment = Attachment::new(&exec, resume, own, resumed)?;
     let end_reason = attachment.run(reader, writer).await;
     let left = matches!(end_reason, Ok(EndReason::Left));
-    exec.change(|state| state.detach(attachment.id, left));
+    exec.change(|state| {
+        if left && state.is_owned_by(attachment.id) {
+            state.continue_job();
+        }
+        state.detach(attachment.id, left);
+    });
     match end_reason? {
         EndReason::Finished if attachment.own => {
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, drain(reader)).await;
@@ -142,6 +147,7 @@ struct Progress {
 enum Next {
     Ack(u64),
     Chunk(OutputKind, Chunk),
+    Stopped,
     Exit(ExecExit),
     End,
     Broken,
@@ -185,6 +191,9 @@ impl Attachment {
             let acked = std::array::from_fn(|which| {
                 consumed[which].map_or(from[which], |consumed| consumed.min(from[which]))
             });
+            if own && resumed {
+                state.continue_job();
+            }
             let id = state.attach(own, resume.client);
             Ok((id, started, Progress { sent: from, acked }))
         });
@@ -259,6 +268,7 @@ impl Attachment {
                     last = which;
                     self.send_chunk(writer, which, chunk).await
                 }
+                Next::Stopped => writer.send(&Frame::raw(FrameKind::Stopped, Vec::new())).await,
                 Next::Exit(exit) => {
                     let sent = writer.send_message(FrameKind::Exit, &exit).await;
                     return Ok(if sent.is_ok() { EndReason::Finished } else { EndReason::Broken });
@@ -306,12 +316,16 @@ impl Attachment {
         state.output(which).at(sent, max)
     }
 
-    fn end(&self, state: &State) -> Option<Next> {
+    fn end(&self, state: &mut State) -> Option<Next> {
         let progress = self.progress();
         let all_sent =
             progress.sent[0] >= state.stdout.end() && progress.sent[1] >= state.stderr.end();
         if !all_sent {
             return None;
+        }
+        if self.own && state.job == Job::Stopped {
+            state.job = Job::Reported;
+            return Some(Next::Stopped);
         }
         match &state.phase {
             Phase::Ended(status) => Some(Next::Exit(ExecExit {

@@ -206,6 +206,10 @@ impl Child {
                 return false;
             }
             reset_signals();
+            // Only a sandbox runs the guest agent's binary, which the helpers execute.
+            if self.plan.job_control && self.namespaces.is_some() {
+                super::job::start_helpers();
+            }
         }
         true
     }

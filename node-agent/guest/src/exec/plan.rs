@@ -1,15 +1,14 @@
 //! Builds the child's execution plan from the client's request and the sandbox's settings.
 //!
-//! The only IO is reading the account files. All validation happens here, because the child may not
-//! allocate.
+//! The only IO is reading the account files and looking up the user's preferences. All validation
+//! happens here, because the child may not allocate.
 
-use std::collections::BTreeMap;
 use std::ffi::CString;
 
 use towline_proto::limits::ARGV_ENV_MAX;
 use towline_proto::v1::{ExecStart, StreamErrorCode, Terminal, User};
 
-use crate::credentials;
+use super::preferences::{self, Environment};
 use crate::refusal::Refusal;
 use crate::settings::{DEFAULT_PATH, Settings};
 
@@ -27,6 +26,8 @@ pub(crate) struct Plan {
     /// `None` in host tests, where the child keeps the guest agent's user.
     pub(crate) user: Option<User>,
     pub(crate) terminal: Option<Terminal>,
+    /// Whether the command can be suspended from its terminal.
+    pub(crate) job_control: bool,
     /// The files to try, in order.
     pub(crate) candidates: Vec<CString>,
     /// `/bin/sh candidate argv[1..]` for a script without an interpreter line; slot 1 is the script.
@@ -40,11 +41,7 @@ pub(crate) fn plan(
     become_user: bool,
 ) -> Result<Plan, Refusal> {
     let argv = argv(start, settings)?;
-    let user = match start.user.as_ref().or(settings.user.as_ref()) {
-        Some(user) => credentials::complete(user.clone(), &settings.files)
-            .map_err(|error| Refusal::io("cannot read the sandbox's /etc/passwd", &error))?,
-        None => credentials::of_image(&settings.image_user, &settings.files)?,
-    };
+    let user = settings.resolve_user(&start.user_spec, start.user.as_ref())?;
     let env = environment(start, settings, &user)?;
     let size: usize = argv.iter().chain(&env).map(|bytes| bytes.len() + 9).sum();
     if size > ARGV_ENV_MAX {
@@ -63,6 +60,7 @@ pub(crate) fn plan(
         cwd: c_string(cwd.to_vec(), "the working directory")?,
         user: become_user.then_some(user),
         terminal: start.terminal.clone(),
+        job_control: start.job_control && start.terminal.is_some(),
         candidates,
         shell: c"/bin/sh".into(),
     })
@@ -71,7 +69,10 @@ pub(crate) fn plan(
 /// Builds argv as Docker does: the arguments replace the image's command and follow its entrypoint.
 fn argv(start: &ExecStart, settings: &Settings) -> Result<Vec<Vec<u8>>, Refusal> {
     let rest = if start.argv.is_empty() { &settings.cmd } else { &start.argv };
-    let argv: Vec<Vec<u8>> = settings.entrypoint.iter().chain(rest).cloned().collect();
+    let argv = match start.no_entrypoint {
+        true => start.argv.clone(),
+        false => settings.entrypoint.iter().chain(rest).cloned().collect(),
+    };
     match argv.first() {
         None => Err(Refusal::invalid("the image has no default command: give one after `--`")),
         Some(first) if first.is_empty() => Err(Refusal::new(
@@ -87,24 +88,32 @@ fn environment(
     settings: &Settings,
     user: &User,
 ) -> Result<Vec<Vec<u8>>, Refusal> {
-    let mut env: BTreeMap<&[u8], &[u8]> = BTreeMap::new();
-    env.insert(b"PATH", DEFAULT_PATH.as_bytes());
-    env.insert(b"HOME", &user.home);
-    env.insert(b"USER", user.name.as_bytes());
-    env.insert(b"LOGNAME", user.name.as_bytes());
-    env.insert(b"SHELL", &user.shell);
-    if let Some(terminal) = &start.terminal {
-        let term = if terminal.term.is_empty() { "xterm" } else { &terminal.term };
-        env.insert(b"TERM", term.as_bytes());
-    }
+    let system = rustix::system::uname();
+    let defaults: [(&str, &[u8]); 6] = [
+        ("PATH", DEFAULT_PATH.as_bytes()),
+        ("HOME", &user.home),
+        ("HOSTNAME", system.nodename().to_bytes()),
+        ("USER", user.name.as_bytes()),
+        ("LOGNAME", user.name.as_bytes()),
+        ("SHELL", &user.shell),
+    ];
+    let mut env = Environment::from(defaults.map(|(name, value)| (name.into(), value.to_vec())));
     for variable in settings.env.iter().chain(&start.env) {
         let Some(at) = variable.iter().position(|&b| b == b'=').filter(|&at| at > 0) else {
             let text = String::from_utf8_lossy(variable);
             return Err(Refusal::invalid(format!("`{text}` is not NAME=value")));
         };
-        env.insert(&variable[..at], &variable[at + 1..]);
+        env.insert(variable[..at].to_vec(), variable[at + 1..].to_vec());
     }
-    Ok(env.into_iter().map(|(name, value)| [name, b"=", value].concat()).collect())
+    if let Some(terminal) = &start.terminal {
+        let wanted = if terminal.term.is_empty() { "xterm" } else { &terminal.term };
+        let term = preferences::terminal_type(wanted, &settings.files, &env);
+        env.entry("TERM".into()).or_insert_with(|| term.into());
+    }
+    if let Some(wanted) = &start.preferences {
+        preferences::apply(wanted, start.terminal.is_some(), &settings.files, &mut env);
+    }
+    Ok(env.into_iter().map(|(name, value)| [name, value].join(&b'=')).collect())
 }
 
 /// Returns the paths to try. A name with a slash is used as is; any other is searched in the exec's
@@ -159,6 +168,9 @@ mod tests {
         );
         assert_eq!(argv(settings(&["tini"], &["sh"]), start(&["ls"])).unwrap(), ["tini", "ls"]);
         assert_eq!(argv(settings(&[], &["sh"]), start(&["ls", "-l"])).unwrap(), ["ls", "-l"]);
+        let direct = |words| ExecStart { no_entrypoint: true, ..start(words) };
+        assert_eq!(argv(settings(&["tini"], &["sh"]), direct(&["ls"])).unwrap(), ["ls"]);
+        assert!(argv(settings(&["tini"], &["sh"]), direct(&[])).is_err());
         let error = argv(settings(&[], &[]), start(&[])).unwrap_err();
         assert!(error.message.contains("give one after"), "{error}");
     }

@@ -13,7 +13,7 @@ use towline_proto::limits::{DATA_CHUNK_MAX, DETACHED_OUTPUT_MAX, OUTPUT_ACK_STEP
 
 use super::output::Output;
 use super::stdin::{Next, Stdin};
-use super::{Exec, Phase, State, spool};
+use super::{Exec, Job, Phase, State, spool};
 use crate::log::MainLog;
 use crate::nonblocking::NonBlocking;
 
@@ -136,12 +136,22 @@ pub(crate) async fn pump_output(
 /// left.
 async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Result<usize> {
     loop {
-        // Check before reading, so that the read sees everything written before the exit.
-        let exited = exec.lock().has_exited();
+        // Check before reading, so that the read sees everything written before the exit or stop.
+        let (exited, stopping) = {
+            let state = exec.lock();
+            (state.has_exited(), state.job == Job::Stopping)
+        };
         match from.try_read(into) {
             Err(error) if is_wait(&error) || is_hung_up(&error) => {
                 if exited {
                     return Ok(0);
+                }
+                if stopping {
+                    exec.change(|state| {
+                        if state.job == Job::Stopping {
+                            state.job = Job::Stopped;
+                        }
+                    });
                 }
             }
             result => return result,
@@ -154,7 +164,9 @@ async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Resu
                 }
                 result => return result,
             },
-            () = exec.until(|state| state.has_exited().then_some(())) => {}
+            () = exec.until(|state| {
+                (state.has_exited() || state.job == Job::Stopping).then_some(())
+            }) => {}
         }
     }
 }

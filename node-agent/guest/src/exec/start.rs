@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::Pid;
 use tokio::io::AsyncReadExt;
-use towline_proto::v1::{ExecStart, StreamErrorCode, Terminal};
+use towline_proto::v1::{ExecStart, StreamErrorCode, Terminal, User};
 
 use super::child::{Child, REPORT_LEN, Stage};
 use super::output::Output;
@@ -16,7 +16,7 @@ use super::plan::{Plan, plan};
 use super::pumps::{OutputKind, pump_output, pump_stdin, settle};
 use super::spool::Spool;
 use super::table::ExecTable;
-use super::{Exec, ExecKey, Phase, Running, end};
+use super::{Exec, ExecKey, Phase, Running, end, job};
 use crate::fuse::stale;
 use crate::nonblocking::NonBlocking;
 use crate::refusal::Refusal;
@@ -64,20 +64,25 @@ pub(crate) async fn start(
         )??;
     let (ends, stdio) = match &plan.terminal {
         Some(terminal) => terminal_ends(workload, terminal, &plan)?,
-        None => pipe_ends(no_stdin)
+        None => pipe_ends(no_stdin, plan.user.as_ref())
             .map_err(|error| Refusal::io("cannot create pipes for the command", &error))?,
     };
     let entry = workload.enter().await?;
     let cgroup = workload.exec_cgroup(&exec.key)?;
     let (report, child_report) = pipe_with(PipeFlags::CLOEXEC)
         .map_err(|error| Refusal::io("cannot create a pipe for the command", &error.into()))?;
-    let description = describe(&plan);
+    let (description, job_control) = (describe(&plan), plan.job_control);
     let into = cgroup.as_ref().map(ExecCgroup::open).transpose()?;
     let child = Child::new(plan, stdio, child_report, entry.init.clone(), into);
     let (pid, pidfd) = entry.spawner.spawn(child).await.map_err(|error| no_process(&error))?;
     match child_result(report, &description).await {
-        Ok(ns_pid) => run(table, exec, ends, pid, ns_pid, pidfd, cgroup)
-            .map_err(|error| Refusal::io("cannot register the command's descriptors", &error)),
+        Ok(ns_pid) => {
+            if job_control && let Err(error) = job::watch(Arc::clone(exec), pid) {
+                crate::agent::log(&format!("cannot watch a command for stops: {error}"));
+            }
+            run(table, exec, ends, pid, ns_pid, pidfd, cgroup)
+                .map_err(|error| Refusal::io("cannot register the command's descriptors", &error))
+        }
         Err(refusal) => {
             // The child exits by itself but must be reaped.
             if let Ok(exit) = NonBlocking::new(pidfd) {
@@ -234,7 +239,7 @@ fn explain(stage: Stage, errno: i32, description: &Description) -> Refusal {
 /// Capacity of a command's pipes. Moderate, because the guest agent may hold hundreds.
 const PIPE_BYTES: usize = 256 << 10;
 
-fn pipe_ends(no_stdin: bool) -> io::Result<(ParentStdio, [OwnedFd; 3])> {
+fn pipe_ends(no_stdin: bool, user: Option<&User>) -> io::Result<(ParentStdio, [OwnedFd; 3])> {
     let (stdout, child_stdout) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stderr, child_stderr) = pipe_with(PipeFlags::CLOEXEC)?;
     let (child_stdin, stdin) = if no_stdin {
@@ -243,6 +248,13 @@ fn pipe_ends(no_stdin: bool) -> io::Result<(ParentStdio, [OwnedFd; 3])> {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
         (read, Some(write))
     };
+    if let Some(user) = user {
+        // Opening /dev/stdout and the like checks the pipe's owner.
+        let owner = rustix::fs::Uid::from_raw(user.uid);
+        for pipe in stdin.iter().chain([&stdout, &stderr]) {
+            rustix::fs::fchown(pipe, Some(owner), None)?;
+        }
+    }
     for pipe in stdin.iter().chain([&stdout]) {
         // Larger pipes mean fewer context switches on an emulated CPU. Failure is harmless.
         let _ = fcntl_setpipe_size(pipe, PIPE_BYTES);

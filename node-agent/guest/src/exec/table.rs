@@ -15,7 +15,7 @@ use super::start::{outputs, start};
 use super::{Exec, ExecKey, Phase};
 use crate::refusal::Refusal;
 use crate::settings::Settings;
-use crate::workload::Workload;
+use crate::workload::{Workload, signal_group, signal_process};
 
 /// Maximum events queued for the node. The oldest are dropped first.
 const EVENTS_MAX: usize = 256;
@@ -185,6 +185,23 @@ impl ExecTable {
         };
         if let Some(status) = status {
             self.push_event(ended_event(&exec, &status));
+        }
+    }
+
+    /// Sends the image's stop signal, if it has one, to each main command and waits for them to
+    /// exit. As in Docker, their children are not signalled.
+    pub(crate) async fn stop_main_commands(&self) {
+        let Some(signal) = self.settings.stop_signal else { return };
+        let main: Vec<_> = self.lock().in_order().filter(|exec| exec.info.main).cloned().collect();
+        for exec in &main {
+            if let Some(running) = exec.lock().running().filter(|it| it.exited.is_none()) {
+                signal_process(running.pid, signal);
+                signal_group(running.pid, libc::SIGCONT);
+            }
+        }
+        for exec in &main {
+            exec.until(|state| (state.running().is_none() || state.has_exited()).then_some(()))
+                .await;
         }
     }
 

@@ -143,6 +143,8 @@ fn enter_root(root: &Path) -> io::Result<()> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     rustix::mount::mount("proc", "/proc", "proc", flags, c"")
         .map_err(step("cannot mount the workload's /proc"))?;
+    // Optional: the kernel may lack POSIX message queues.
+    let _ = rustix::mount::mount("mqueue", "/dev/mqueue", "mqueue", flags, c"");
     Ok(())
 }
 

@@ -158,6 +158,23 @@ async fn signals_reach_the_group_and_the_terminals_foreground() {
 }
 
 #[tokio::test]
+async fn a_stop_is_reported_after_its_output_and_ends_when_a_client_attaches() {
+    let host = host();
+    let terminal = Some(Terminal { rows: 24, columns: 80, term: String::new() });
+    let script = "printf before; kill -STOP $$; printf after";
+    let mut first = host.open(start(1, ExecStart { terminal, job_control: true, ..sh(script) }));
+    next::<ExecStarted>(&mut first, FrameKind::Started).await;
+    until_shown(&mut first, "before").await;
+    next::<()>(&mut first, FrameKind::Stopped).await;
+
+    let how = ExecResume { stdout_offset: 6, take_stdin: true, ..ExecResume::default() };
+    let mut second = host.open(resume(1, how));
+    next::<ExecStarted>(&mut second, FrameKind::Started).await;
+    let (shown, exit) = to_the_end(&mut second).await;
+    assert_eq!((shown.as_str(), exit.status.unwrap().how), ("after", Some(code(0))));
+}
+
+#[tokio::test]
 async fn exec_ends_while_background_children_hold_output() {
     let host = host();
     let out = host.run(1, sh("sleep 3 & echo done"), b"").await;

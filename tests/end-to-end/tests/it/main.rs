@@ -2,6 +2,7 @@
 
 mod dependencies;
 mod diff;
+mod docker;
 mod docker_habits;
 mod drain;
 mod file_sync;
@@ -31,6 +32,7 @@ mod save_debian;
 mod sdk;
 mod sessions;
 mod shares;
+mod shell;
 mod soak;
 mod unattended;
 mod upgrade;

@@ -421,7 +421,7 @@ fn git_identity_and_ssh_agent_are_forwarded() {
     let listed = towline_end_to_end::Running::start(&mut command, None).finish(BOOT).ok();
     assert!(listed.out().contains("key-of-the-laptop"), "{}", listed.out());
     // The agent was forwarded for that command only.
-    let without = cluster.sh(&folder, "echo \"[$SSH_AUTH_SOCK]\"; ls /run | grep -c ^towline-");
+    let without = cluster.sh(&folder, "echo \"[$SSH_AUTH_SOCK]\"; ls /run/towline | grep -c ^ssh-");
     assert_eq!(without.out(), "[]\n0");
     agent.kill().unwrap();
     agent.wait().unwrap();

@@ -273,7 +273,7 @@ fn saved_image_runs_on_another_cluster_and_pushes_only_new_layers() {
     here.tow(["create", "--image", "base:1", "--no-sync", "--name", "it"]).finish(BOOT).ok();
     let append = |text: &str| {
         let script = format!("echo {text} >> /srv/kept");
-        let exec = ["exec", "-u", "root", "it", "--", &script];
+        let exec = ["exec", "-u", "root", "it", "--", "/bin/sh", "-c", &script];
         here.tow(exec).finish(SHORT).ok();
     };
     for login in [false, true] {
