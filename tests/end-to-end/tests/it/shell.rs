@@ -87,10 +87,10 @@ fn wait_until_stopped(cluster: &Cluster, stopped: bool) {
 /// Suspends a command, continues it in the background, and then types to it in the foreground.
 fn check_ctrl_z(cluster: &Cluster, terminal: &Terminal, round: usize, flag: &str) {
     let script =
-        format!("echo $$ >/tmp/pid; echo ready-{round}; read line; echo got-$line; exit 3");
+        format!("echo $$ >/tmp/pid; echo ready-$(({round})); read line; echo got-$line; exit 3");
     let tow = cluster.bin().join("tow");
     terminal.line(&format!("clear; {} run {flag} -- sh -c '{script}'", tow.display()));
-    terminal.wait(&format!("\nready-{round}"), SHORT);
+    terminal.wait(&format!("ready-{round}"), SHORT);
     terminal.key("C-z");
     terminal.wait("Stopped", SHORT);
     wait_until_stopped(cluster, true);
@@ -110,9 +110,10 @@ fn check_self_suspension(cluster: &Cluster, terminal: &Terminal) {
     let script = "echo leaving-$((6 * 7)); kill -TSTP 0; echo resumed-$((6 * 7))";
     let tow = cluster.bin().join("tow");
     terminal.line(&format!("clear; {} exec box sh -c '{script}'", tow.display()));
+    terminal.wait("leaving-42", SHORT);
     terminal.wait("Stopped", SHORT);
     let screen = terminal.screen();
-    assert!(screen.contains("leaving-42") && !screen.contains("resumed-42"), "{screen}");
+    assert!(screen.starts_with("leaving-42") && !screen.contains("resumed-42"), "{screen}");
     terminal.line("fg");
     terminal.wait("resumed-42", SHORT);
     wait_for("the end of the job control helpers", SHORT, || {
