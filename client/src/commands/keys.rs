@@ -67,6 +67,12 @@ pub(super) async fn run(verb: KeysVerb, env: &Env) -> Outcome {
     let status = match verb {
         KeysVerb::Status(_) => admin.key_status().await?,
         KeysVerb::Rotate(_) => {
+            let before = admin.key_status().await?;
+            if before.phase() == KeyPhase::Rotated && pending(&before).is_none() {
+                let message =
+                    "no keys were created: the previous rotation's old keys are still trusted";
+                return Err(Failure::new(message).hint("run `tow keys retire` first").into());
+            }
             let status = reach(KeyPhase::Rotated, env, || admin.rotate_keys()).await?;
             env.printer.hint("the old keys stay trusted until `tow keys retire`");
             status

@@ -66,6 +66,7 @@ fn keys_are_rotated_while_a_sandbox_is_in_use() {
             [&rotated["phase"], &rotated["ca_sha256"][0]],
             [&json!("rotated"), &before["ca_sha256"][0]]
         );
+        tow(&["keys", "rotate"]).expect(1);
         assert!(tow(&["keys", "retire"]).expect(1).err().contains("log in again"));
         let retired = keys(&["retire", "--force"]);
         for key in ["ca_sha256", "ticket_key_ids"] {
