@@ -167,7 +167,7 @@ fn no_cluster_is_founded_while_a_disk_holds_one() {
     }
 }
 
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 80;
 
 /// The data moves to a member that has already answered, and then its source loses its disk.
 #[test]

@@ -14,8 +14,7 @@ impl Fleet {
     #[track_caller]
     pub fn unattended(members: &[&str], nodes: &[(&str, &str)]) -> Result<Self, String> {
         let (processes, builds) = Default::default();
-        let fleet =
-            Self { laptop: Cluster::prepare()?.without_vms(), processes, lan: None, builds };
+        let fleet = Self { laptop: Cluster::prepare()?, processes, lan: None, builds };
         let addresses: Vec<String> =
             (1..=members.len()).map(|number| format!("127.0.1.{number}:7420")).collect();
         let mut more = format!("initial_members = {addresses:?}\n");
