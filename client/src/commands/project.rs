@@ -69,7 +69,7 @@ pub struct ProjectAddUserArgs {
     /// Name of the user
     #[arg(value_name = "USER")]
     pub user: String,
-    /// Assign this role too
+    /// Role to assign; defaults to `user` for a new user, and otherwise stays unchanged
     #[arg(long, value_enum)]
     pub role: Option<UserRole>,
     #[command(flatten)]
@@ -103,7 +103,7 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
 async fn add_user(args: &ProjectAddUserArgs, env: &Env) -> anyhow::Result<()> {
     let admin = args.operator.connect(env).await?;
     let before = admin.get::<UserSpec>(&args.user).await?;
-    let assigned = before.as_ref().map_or(TokenRole::Unspecified, |user| user.spec.role());
+    let assigned = before.as_ref().map_or(TokenRole::User, |user| user.spec.role());
     let role = args.role.map_or(assigned, TokenRole::from);
     let spec = UserSpec { project: args.project.clone(), role: role.into() };
     let expect = before.as_ref().map_or(Expect::Absent, |user| Expect::Version(user.version));

@@ -59,7 +59,12 @@ impl ControlPlane {
                 let project = self.state.projects.of_user(&caller.name);
                 let digest = self.state.images.resolve(project, spec.image.as_ref());
                 want.near = self.near(&digest.unwrap_or_default());
-                Ok(Answer::Placement(explain(self.view(), &want)))
+                let mut explained = explain(self.view(), &want);
+                if !explained.refusal.is_empty() {
+                    let refusal = Refusal::no_capacity(explained.refusal);
+                    explained.refusal = self.with_prospects(&want, refusal).message;
+                }
+                Ok(Answer::Placement(explained))
             }
             Request::ListOffers(request) => {
                 let want = check_spec(&mut request.spec.clone().unwrap_or_default())?;

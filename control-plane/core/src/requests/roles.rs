@@ -65,15 +65,17 @@ caller.name
         }
     }
 
-    /// Queues the command that records the role of an enrollment. An upgraded cluster records roles
-    /// only once an operator has changed a user, so that enrollments do not prevent a downgrade.
+    /// Queues the command that records the role of an enrollment. Recording begins with a new
+    /// cluster's first operator, or once an operator has changed a user, so that enrollments do not
+    /// prevent the downgrade of an upgraded cluster.
     pub(super) fn record_role(&mut self, used: &v1::UseTokenCommand) {
         let token = self.state.tokens.valid_for(used, self.time_ms());
         let Some(role) = token.map(v1::TokenRecord::role).filter(|role| is_person(*role)) else {
             return;
         };
         let projects = &self.state.projects;
-        let records_roles = projects.users.is_empty() || !projects.roles.is_empty();
+        let is_first_operator = projects.users.is_empty() && role == TokenRole::Operator;
+        let records_roles = is_first_operator || !projects.roles.is_empty();
         if records_roles && self.cluster_version() >= Feature::Resources.versions().command {
             let record = v1::RecordRoleCommand { user: used.name.clone(), role: role.into() };
             self.pending.push((Waiter::Internal, internal(What::RecordRole(record))));

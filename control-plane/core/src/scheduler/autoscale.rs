@@ -184,7 +184,7 @@ impl ControlPlane {
     }
 
     /// Adds to a refusal whether the sandbox's pool will grow for it.
-    fn with_prospects(&self, want: &Requirements, mut refusal: Refusal) -> Refusal {
+    pub(crate) fn with_prospects(&self, want: &Requirements, mut refusal: Refusal) -> Refusal {
         let name = &want.pool;
         let Some(spec) = self.state.pools.spec(name) else { return refusal };
         let template = pool_size::template(self.state.pool_nodes(name).map(|(_, node)| node));
@@ -207,10 +207,10 @@ impl ControlPlane {
             }
             Some(_) if desired > ready => {
                 format!(
-                    "pool `{name}` has no room yet: it is growing from {ready} to {desired} nodes"
+                    "pool `{name}` has no room yet: its size is growing from {ready} to {desired}"
                 )
             }
-            Some(_) => format!("pool `{name}` has no room yet: it is about to grow"),
+            Some(_) => format!("pool `{name}` has no room yet, but can grow"),
         };
         Refusal::no_capacity(prospects).with_remedy(Remedy::WaitForNode)
     }

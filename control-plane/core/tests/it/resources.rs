@@ -206,6 +206,13 @@ fn an_assigned_role_overrides_the_certificate() {
     let roles: Vec<_> =
         access.iter().take(2).map(|it| (it.name.as_str(), it.user_role())).collect();
     assert_eq!(roles, [("ada", TokenRole::Operator), ("bob", TokenRole::User)]);
+
+    // Enrollments are recorded in the replicated state, and survive a restart.
+    world.join_project("", TokenRole::Operator, "cyd");
+    let stored =
+        <v1::StateSnapshot as prost::Message>::decode(&*snapshot::encode(world.core.state()));
+    let enrolled: Vec<_> = stored.unwrap().roles.iter().map(v1::RoleRecord::enrolled).collect();
+    assert_eq!(enrolled, [TokenRole::User, TokenRole::Operator, TokenRole::Operator]);
 }
 
 #[test]

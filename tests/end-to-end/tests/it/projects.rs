@@ -4,11 +4,14 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use towline_end_to_end::busybox::{Busybox, SMALL, create};
+use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::fleet::On;
 use towline_end_to_end::run::{Finished, wait_for};
 use towline_end_to_end::{Cluster, Fleet, skipped};
+
+/// Flags for a small sandbox of the busybox image.
+const SMALL: &str = "--no-sync --image base:1 --cpus 1 --memory 128m --disk 256m";
 
 /// Starts one member and these nodes. The current context is `ops`, an operator.
 fn fleet(nodes: &[&str]) -> Result<(Fleet, Busybox), String> {
@@ -44,7 +47,7 @@ fn operators_manage_projects_and_tenants_stay_strangers() {
     let laptop = &fleet.laptop;
     log_in_tenant(&fleet, "ml", "ada");
     busybox.import(laptop);
-    create(laptop, "train", &[]).unwrap();
+    tow(&fleet, &format!("create --name train {SMALL}")).ok();
 
     log_in_tenant(&fleet, "web", "eve");
     assert!(tow(&fleet, "inspect ml/train").is_sandbox_not_found());
@@ -69,7 +72,7 @@ fn operators_manage_projects_and_tenants_stay_strangers() {
     assert_eq!([role("ops"), role("eve"), role("n1")], ["operator", "user", "node"]);
     tow(&fleet, "access set-role eve operator").ok();
     assert_eq!(role("eve"), "operator");
-    assert_eq!(tow(&fleet, "--context eve ls --all-projects --names").ok().out(), "ml/train\n");
+    assert_eq!(tow(&fleet, "--context eve ls --all-projects --names").ok().out(), "ml/train");
 
     let refused = tow(&fleet, "project rm ml").expect(1).err();
     assert!(refused.contains("1 sandbox, 1 user, 1 image name"), "{refused}");
@@ -107,8 +110,8 @@ fn a_pool_shrinks_to_zero_and_grows_for_a_waiting_command() {
     fleet.until_node_is("s1", "ready");
     busybox.import(laptop);
 
-    let command = ["--wait", "10m", "--node-label", "zone=a", "--", "sh", "-c", "echo ran"];
-    let waiting = laptop.tow(["run"].iter().chain(&SMALL[1..]).chain(&command));
+    let run = format!("run {SMALL} --wait 10m --node-label zone=a -- busybox echo ran");
+    let waiting = laptop.tow(run.split(' '));
     until_hook_got(&log, 1, &["c1"]);
     wait_for("the command to be queued", SHORT, || {
         let pool = laptop.json(["pool", "ls", "--json"]).remove(0);
@@ -116,10 +119,11 @@ fn a_pool_shrinks_to_zero_and_grows_for_a_waiting_command() {
     });
     fleet.add_node_in("cpu", "c2");
     let done = waiting.finish(BOOT).ok();
-    assert_eq!(done.out(), "ran\n");
+    assert_eq!(done.out(), "ran");
     assert!(done.err().contains("waiting for a node: pool `cpu`"), "{}", done.err());
 
-    let refused = create(laptop, "hasty", &["--wait", "1s", "--node-label", "zone=b"]).unwrap_err();
+    let refused =
+        tow(&fleet, &format!("create {SMALL} --wait 1s --node-label zone=b")).expect(1).err();
     assert!(refused.contains("gave up after waiting 1s: no node has the label"), "{refused}");
     let refused = tow(&fleet, "pool set cpu --max 0").expect(1).err();
     assert!(refused.contains("1 on `c2`"), "{refused}");
