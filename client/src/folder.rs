@@ -202,8 +202,13 @@ impl ProjectFolder {
             }
         };
         let invalid = |why: String| Failure::usage(format!("`{}`: {why}", path.display()));
-        let config =
-            scalars::parse(&text).map_err(|error| invalid(suggest::explain_toml(&error)))?;
+        let config = scalars::parse(&text).map_err(|error| {
+            let failure = invalid(suggest::explain_toml(&error));
+            match scalars::paste_advice(&text, &error) {
+                Some(advice) => failure.hint(advice),
+                None => failure,
+            }
+        })?;
         match config.too_long() {
             Some(key) => Err(invalid(format!("{key}: longer than {VALUE_MAX} bytes")).into()),
             None => Ok(config),

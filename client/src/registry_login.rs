@@ -419,4 +419,12 @@ mod tests {
         let error = config.stored("x", "y").unwrap_err();
         assert!(!format!("{error} {config:?}").contains("s3cret"), "{error}");
     }
+
+    #[test]
+    fn a_utf16_file_is_read() {
+        let text = "\u{feff}{\"credsStore\": \"pass\"}\r\n";
+        let file: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let helper = Config::parse(&file).unwrap().helper("registry.example");
+        assert_eq!(helper.as_deref(), Some("docker-credential-pass"));
+    }
 }

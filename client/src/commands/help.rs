@@ -15,7 +15,7 @@ pub struct HelpArgs {
 
 pub(super) fn run(args: &HelpArgs) -> Outcome {
     let mut command = crate::cli::command();
-    // Building gives each subcommand its full name and the global options.
+    // Building gives each subcommand its full name.
     command.build();
     for word in &args.words {
         let Some(found) = command.find_subcommand(word) else {
@@ -30,6 +30,12 @@ pub(super) fn run(args: &HelpArgs) -> Outcome {
         };
         command = found.clone();
     }
-    command.print_long_help()?;
+    // clap returns the help as an error, in the short or the long form.
+    let words = args.words.iter().map(String::as_str);
+    if let Err(help) =
+        crate::cli::parse(["tow"].into_iter().chain(words).chain(["--help"]).map(Into::into))
+    {
+        help.print()?;
+    }
     Ok(Exit::OK)
 }

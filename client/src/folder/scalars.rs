@@ -23,6 +23,18 @@ pub(super) fn parse(text: &str) -> Result<FolderConfig, Error> {
     })
 }
 
+/// Returns advice if the error is in a line that was pasted from a web page or a chat.
+pub(super) fn paste_advice(text: &str, error: &Error) -> Option<&'static str> {
+    let line = text.lines().nth(text.get(..error.span()?.start)?.matches('\n').count())?;
+    if line.starts_with("```") {
+        Some("remove the Markdown code fence")
+    } else if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
+        Some("the line has a no-break or other special space: replace it with an ordinary one")
+    } else {
+        line.contains(['“', '”', '‘', '’']).then_some("replace the curly quotes with straight ones")
+    }
+}
+
 fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
     for (key, value) in table.iter_mut() {
         let (key, span) = (&**key.get_ref(), value.span());
@@ -80,6 +92,17 @@ mod tests {
             ("shape.cpus = 2.0", "shape.cpus = 2"),
         ] {
             assert_eq!(parse(written).unwrap(), toml::from_str(quoted).unwrap(), "{written}");
+        }
+    }
+
+    #[test]
+    fn artefacts_of_pasting_are_named() {
+        for (line, words) in
+            [("```toml", "fence"), ("pool\u{a0}= 'a'", "no-break"), ("pool = “a”", "curly")]
+        {
+            let text = format!("# first\n{line}\n");
+            let advice = paste_advice(&text, &parse(&text).unwrap_err());
+            assert!(advice.is_some_and(|advice| advice.contains(words)), "{line}: {advice:?}");
         }
     }
 
