@@ -402,7 +402,7 @@ async fn manifest_digest_mismatch_is_an_error() {
 #[tokio::test]
 async fn errors_quote_the_registrys_message() {
     needs_mksquashfs!();
-    let node = Node::without_retries();
+    let node = Node { chunked: true, ..Node::without_retries() };
     let said = r#"{"errors":[{"code":"DENIED","message":"no way"}]}"#;
     for (on, status, expected) in [
         ("POST", 403, "requires a login to push to x (no way): run `docker login 127.0.0.1"),

@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use towline_end_to_end::busybox::{self, Busybox};
+use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT, in_path};
 use towline_end_to_end::lan::Lan;
 use towline_end_to_end::run::wait_for;
@@ -79,14 +79,20 @@ fn start_registry(lan: &Lan, dir: &Path) -> Server {
     let mut openssl = Command::new("openssl");
     openssl.args(request.split(' ')).arg(certificate).current_dir(dir);
     Running::start(&mut openssl, None).finish(SHORT).ok();
+    let store = dir.join("registry").display().to_string();
     let config = format!(
-        "version: 0.1\nstorage:\n  inmemory: {{}}\nhttp:\n  addr: 0.0.0.0:5000\n  tls:\n    \
-         certificate: {certificate}\n    key: key.pem\n"
+        "version: 0.1\nstorage:\n  filesystem:\n    rootdirectory: {store}\nhttp:\n  \
+         addr: 0.0.0.0:5000\n  tls:\n    certificate: {certificate}\n    key: key.pem\n"
     );
     write(dir.join("registry.yml"), config).expect("a file");
     let mut command = lan.command("web", "docker-registry");
     command.args(["serve", "registry.yml"]).current_dir(dir);
     Server::start(lan, "web", 5000, &mut command, &dir.join("registry.out"))
+}
+
+fn create_box(laptop: &Cluster) {
+    let words = "create --name box --no-sync --image base:1 --cpus 1 --memory 128m --disk 256m";
+    laptop.tow(words.split(' ')).finish(BOOT).ok();
 }
 
 /// Returns the body that the sandbox `box` gets from `host:port`, or `None` if it gets none.
@@ -124,7 +130,7 @@ fn everything_works_where_only_the_proxy_has_routes() {
     let name = "registry.example:5000/base:1";
     laptop.tow(["image", "push", "base:1", name]).finish(BOOT).ok();
     laptop.tow(["image", "pull", name]).finish(BOOT).ok();
-    busybox::create(laptop, "box", &[]).expect("a sandbox");
+    create_box(laptop);
     let why = || laptop.tow(["why", "box"]).finish(SHORT).ok().out();
 
     // The proxy carries connections to checked addresses, and its refusals are explained.
@@ -193,6 +199,6 @@ fn direct_routes_keep_working_with_a_proxy_that_cannot_serve_them() {
     let fleet = Fleet::on_given_lan(lan, laptop, &["m1", "m2"], &["n1", "n2"]);
     image.import(&fleet.laptop);
     ["n1", "n2"].into_iter().for_each(|node| fleet.until_has_image(node));
-    busybox::create(&fleet.laptop, "box", &[]).expect("a sandbox");
+    create_box(&fleet.laptop);
     assert!(fetch(&fleet.laptop, &web).is_some_and(|client| nodes.contains(&client)));
 }
