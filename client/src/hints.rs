@@ -42,6 +42,9 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
         return Some(advice(&remedy));
     }
     Some(match (error.kind(), error.sandbox()) {
+        (ErrorKind::Unreachable, _) if is_untrusted(error) => {
+            "if the cluster's keys were rotated or it was created again, `tow login` joins it".into()
+        }
         (ErrorKind::Unreachable, _) => format!("{STATUS}; `tow doctor` checks this machine"),
         (ErrorKind::Refused(Reason::NotLoggedIn), _) => {
             "`tow login` renews your identity; in an embedded cluster, `tow down` and `tow up --detach` do".into()
@@ -61,4 +64,13 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
         (ErrorKind::Stream(StreamErrorCode::NoSpace), _) => "`tow prune` frees unused space".into(),
         _ => return None,
     })
+}
+
+/// Returns whether the member's certificate is from an unknown CA. A gRPC status keeps only the
+/// text of the TLS error.
+fn is_untrusted(error: &Error) -> bool {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes
+        .map(ToString::to_string)
+        .any(|text| text.contains("BadSignature") || text.contains("UnknownIssuer"))
 }

@@ -156,6 +156,22 @@ mod tests {
 
     use super::*;
 
+    /// The files are those of a throwaway cluster, and never change.
+    #[test]
+    fn a_golden_key_ring_opens() {
+        let dir = tempfile::tempdir().unwrap();
+        Keys::load_or_create(dir.path()).unwrap();
+        for (name, text) in [
+            ("ring.key", include_str!("../../tests/golden/ring.hex")),
+            ("token.key", include_str!("../../tests/golden/token.hex")),
+        ] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let status = KeySet::load(&Keys::load_or_create(dir.path()).unwrap()).unwrap().status();
+        assert_eq!((status.generation, status.phase()), (2, KeyPhase::Rotated));
+        assert_eq!(status.ticket_key_ids, ["eed7286d4e0cd978", "0641508174372bb4"]);
+    }
+
     #[test]
     fn each_phase_signs_only_with_keys_that_its_neighbours_trust() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
