@@ -25,7 +25,7 @@ pub const SECRET_CHARS: RangeInclusive<usize> = 32..=256;
 pub const NONCE_LEN: usize = 32;
 
 /// The pin of a token that is derived from a secret. No certificate has this digest.
-const NO_PIN: [u8; 32] = [0; 32];
+const NO_PIN: [u8; 32] = *b"towline bootstrap secret: no pin";
 
 impl JoinToken {
     /// Derives the token for a bootstrap secret. Returns `None` if the text is not a valid secret,

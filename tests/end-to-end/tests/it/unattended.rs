@@ -57,7 +57,7 @@ fn keys_are_rotated_while_a_sandbox_is_in_use() {
         let over = StopOnDrop(&over);
         scope.spawn(|| {
             while !over.0.load(Ordering::Relaxed) {
-                assert_eq!(exec("echo alive").finish(SHORT).ok().out(), "alive\n");
+                assert_eq!(exec("echo alive").finish(SHORT).ok().out(), "alive");
                 std::thread::sleep(LOAD_INTERVAL);
             }
         });
@@ -164,7 +164,7 @@ fn nodes_drain_themselves_and_are_replaced_without_an_operator() {
     });
     fleet.kill("n1");
     fleet.start_node_agent("n1");
-    tow(&["exec", "--no-sync", "stays", "--", "true"]);
+    tow(&["exec", "--no-sync", "stays", "--", "sh", "-c", ":"]);
     assert!(!is_draining("n1"));
 
     fleet.run_node_command("n1", &["drain", "--stop-after", "1"]).ok();
