@@ -157,11 +157,6 @@ impl RunPlan {
                 .into());
         }
         forward::refuse_detached(&args.forward, args.detach)?;
-        if start.argv.is_empty() && spec.user.is_some() {
-            return Err(Failure::usage("the local image has no default command")
-                .hint("`tow run -- CMD…`, or `tow shell`")
-                .into());
-        }
         Ok(Self {
             ports: args.ports.wanted(&config)?,
             auto_forward: !args.detach && !args.appear.no_auto_publish,
@@ -210,6 +205,11 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
             .hint(format!("`{image}` is run as a command; `--image {image}` selects an image"));
     }
     let plan = RunPlan::new(args)?;
+    if plan.start.argv.is_empty() && Box::pin(uses_local_image(&plan, env)).await {
+        return Err(Failure::usage("the local image has no default command")
+            .hint("`tow run -- CMD…`, or `tow shell`")
+            .into());
+    }
     plan.forward.check().await?;
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;
@@ -229,6 +229,16 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
         return Ok(Exit::OK);
     }
     Ok(finish(env, &ended, &format!("tow attach {name}")))
+}
+
+/// Returns whether the plan selects the local image, and reuses no sandbox of another image.
+async fn uses_local_image(plan: &RunPlan, env: &Env) -> bool {
+    if plan.spec.user.is_none() {
+        return false;
+    }
+    let Ok(cluster) = Cluster::open(env, Start::UnlessDown).await else { return true };
+    let found = existing(&cluster, plan).await.ok().flatten();
+    found.and_then(|found| found.spec).is_none_or(|spec| spec.user.is_some())
 }
 
 /// Returns the outcome of `--rm` that applies unless a final sync shows that all changes are
@@ -462,9 +472,7 @@ pub(super) async fn current_or_new(
 ) -> anyhow::Result<(Cluster, v1::Sandbox)> {
     // Without a folder, a new sandbox could not be found again.
     ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?;
-    // The plan needs a command, but is not run.
-    let command = vec!["sh".into()];
-    let plan = RunPlan::new(RunArgs { spec, no_sync, command, ..RunArgs::default() })?;
+    let plan = RunPlan::new(RunArgs { spec, no_sync, ..RunArgs::default() })?;
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;
     Ok((cluster, found))

@@ -43,7 +43,7 @@ const DIFFERENCES: &[(&str, &[&str])] = &[
         ],
     ),
     ("Missing files", &["mount./run/.containerenv", "file./etc/mtab"]),
-    ("Volumes", &["mount./data"]),
+    ("Volumes", &["mount./data", "file./data"]),
     ("Open files", &["limit.files"]),
 ];
 
