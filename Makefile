@@ -147,7 +147,7 @@ test-projects: setup build ## Run a pytest, an npm and a cargo project in microV
 
 test-terraform: tools test-guests lint-terraform ## Test the Terraform provider and modules (needs root)
 	@tests/setup/terraform.sh all >/dev/null
-	cargo nextest run --workspace --locked --run-ignored all -E 'package(terraform-provider-towline)'
+	cargo nextest run --workspace --locked --run-ignored all -E 'package(terraform-provider-towline) or (package(towline-benches) and test(terraform::))'
 	@tests/setup/packages.sh machines
 	@tests/setup/packages.sh dist
 	@tests/setup/tools.sh dist

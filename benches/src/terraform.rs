@@ -159,3 +159,16 @@ fn served() -> Result<u64> {
     ensure!(total > 0, "the members report no requests");
     Ok(total)
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    #[ignore = "make test-terraform runs it"]
+    #[expect(clippy::print_stdout, reason = "the times are shown, and not checked")]
+    fn a_plan_makes_at_most_one_call_per_resource() {
+        let rows = super::measure(&towline_end_to_end::cluster::bin_dir()).unwrap();
+        let table = crate::table(&rows, None);
+        println!("{table}");
+        assert!(rows[1].met, "{table}");
+    }
+}

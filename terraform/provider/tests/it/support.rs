@@ -111,6 +111,7 @@ pub(crate) fn busybox_layout(cluster: &Cluster, version: &str) -> PathBuf {
     let busybox = std::fs::read("/bin/busybox").unwrap();
     let files = [
         File { path: "bin/sh", mode: 0o755, content: &busybox },
+        File { path: "bin/cat", mode: 0o755, content: &busybox },
         File { path: "etc/passwd", mode: 0o644, content: b"root:x:0:0::/:/bin/sh\n" },
         File { path: "version", mode: 0o644, content: version.as_bytes() },
     ];
