@@ -470,8 +470,14 @@ pub(super) async fn current_or_new(
     no_sync: bool,
     env: &Env,
 ) -> anyhow::Result<(Cluster, v1::Sandbox)> {
-    // Without a folder, a new sandbox could not be found again.
-    ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?;
+    // Without a folder or a name, a new sandbox could not be found again.
+    if spec.name.is_none()
+        && let Err(error) = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())
+    {
+        let hint = "change to a project folder; or use `tow shell NAME` for an existing sandbox, \
+                    or `--no-sync --name NAME` for a new one";
+        return Err(Failure::usage(error.to_string()).hint(hint).into());
+    }
     let plan = RunPlan::new(RunArgs { spec, no_sync, ..RunArgs::default() })?;
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;

@@ -47,7 +47,8 @@ fn check_shell(cluster: &Cluster, folder: &Path) {
     assert_eq!(cluster.json(["ls", "--json"]).len(), 1);
     shell(cluster, folder, "--cpus 2 box", "").expect(2);
     shell(cluster, folder, "other", "").expect(125);
-    shell(cluster, &cluster.home(), "", "").expect(125);
+    shell(cluster, &cluster.home(), "--no-sync", "").expect(2);
+    assert_eq!(shell(cluster, &cluster.home(), "--no-sync --name box", "tool").ok().out(), "found");
     cluster.tow_in(folder, ["run", "--entrypoint="]).finish(SHORT).expect(2);
 }
 
