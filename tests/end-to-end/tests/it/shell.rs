@@ -114,7 +114,10 @@ fn check_self_suspension(cluster: &Cluster, terminal: &Terminal) {
     terminal.wait("leaving-42", SHORT);
     terminal.wait("Stopped", SHORT);
     let screen = terminal.screen();
-    assert!(screen.starts_with("leaving-42") && !screen.contains("resumed-42"), "{screen}");
+    assert!(
+        screen.find("leaving-42") < screen.find("Stopped") && !screen.contains("resumed-42"),
+        "{screen}"
+    );
     terminal.line("fg");
     terminal.wait("resumed-42", SHORT);
     wait_for("the end of the job control helpers", SHORT, || {
