@@ -50,10 +50,15 @@ impl Site {
         let laptop = Cluster::prepare().unwrap().without_vms();
         let fleet = Fleet::of(laptop, &MEMBERS, &["n1", "n2"], On::OtherMachine);
         let root = fleet.laptop.root();
-        fleet.kill("n2");
-        let config = std::fs::read_to_string(root.join("data/n2.toml")).unwrap();
-        std::fs::write(root.join("data/n2.toml"), format!("pool = \"cpu\"\n{config}")).unwrap();
-        fleet.start_node_agent("n2");
+        for (node, pool) in [("n1", ""), ("n2", "pool = \"cpu\"\n")] {
+            let path = root.join(format!("data/{node}.toml"));
+            let config = std::fs::read_to_string(&path).unwrap();
+            // The tests' registry is on loopback.
+            std::fs::write(path, format!("private_registries = [\"127.0.0.1\"]\n{pool}{config}"))
+                .unwrap();
+            fleet.kill(node);
+            fleet.start_node_agent(node);
+        }
         fleet.log_in("ops", "operator");
         wait_for("n2 to join its pool", SHORT, || {
             (fleet.node("n2")["pool"] == "cpu").then_some(())
