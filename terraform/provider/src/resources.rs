@@ -1,6 +1,6 @@
 //! The managed resources, and their common use of the declarative API.
 //!
-//! A write expects the version that the plan saw, so it never overwrites a change that the user has
+//! An update expects the version that the plan saw, so it never overwrites a change that the user has
 //! not reviewed.
 
 mod image;
@@ -115,7 +115,7 @@ impl<T: Declarative> Resource for T {
     }
 
     async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()> {
-        delete::<T::Spec>(op, &prior.text(T::KEY).into(), expectation(prior)).await
+        delete::<T::Spec>(op, &prior.text(T::KEY).into()).await
     }
 }
 
@@ -130,7 +130,7 @@ fn with_common_attributes(mut schema: Schema) -> Schema {
         Attribute::computed(
             VERSION,
             Type::STRING,
-            "The version of its settings. An apply fails if it has changed since the plan.",
+            "The version of its settings. An update fails if it has changed since the plan.",
         )
         .volatile(),
         Attribute::timeouts(),
@@ -188,8 +188,11 @@ async fn put<K: Spec>(
     }
 }
 
-async fn delete<K: Spec>(op: &Operation<'_>, name: &ResourceName, expect: Expect) -> Result<()> {
-    match op.write(async |cluster| cluster.admin.delete::<K>(name.clone(), expect).await).await {
+/// Deletes an object whatever its version. Terraform plans to destroy a resource that has left the
+/// configuration from its state before the refresh, so that version may be stale.
+async fn delete<K: Spec>(op: &Operation<'_>, name: &ResourceName) -> Result<()> {
+    match op.write(async |cluster| cluster.admin.delete::<K>(name.clone(), Expect::Any).await).await
+    {
         Err(error) if error.is(Reason::NotFound) => Ok(()),
         result => result,
     }

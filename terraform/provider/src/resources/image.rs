@@ -127,7 +127,7 @@ impl Resource for Image {
     }
 
     async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()> {
-        delete::<v1::ImageSpec>(op, &key(prior), expectation(prior)).await
+        delete::<v1::ImageSpec>(op, &key(prior)).await
     }
 }
 

@@ -166,7 +166,7 @@ async fn retire(op: &Operation<'_>, prior: &Value) -> Result<()> {
             ),
         ));
     }
-    match delete::<v1::NodeSpec>(op, &key, Expect::Any).await {
+    match delete::<v1::NodeSpec>(op, &key).await {
         // The node is still responding, or holds disks.
         Err(error) if error.is(Reason::FailedPrecondition) || error.is(Reason::InUse) => Ok(()),
         result => result,

@@ -95,13 +95,7 @@ impl Resource for Sandbox {
     async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()> {
         let Some(record) = get::<SandboxSettings>(op, &key(prior)).await? else { return Ok(()) };
         if !is_deleted(&record) {
-            match delete::<SandboxSettings>(op, &id(&record), expectation(prior)).await {
-                Err(error) if error.is(Reason::Conflict) && op.is_uncertain() => {
-                    let now = get::<SandboxSettings>(op, &id(&record)).await?;
-                    now.is_none_or(|now| is_deleted(&now)).then_some(()).ok_or(error)?;
-                }
-                result => result?,
-            }
+            delete::<SandboxSettings>(op, &id(&record)).await?;
         }
         op.call(async |cluster| cluster.client.wait_removed(&record.status, op).await).await?;
         Ok(())

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tonic::async_trait;
 use towline_proto::ids::TokenId;
-use towline_sdk::admin::{Expect, TokenOptions};
+use towline_sdk::admin::TokenOptions;
 use towline_sdk::session::{RpcClient, new_key};
 use towline_sdk::v1::{self, TokenRole};
 use towline_sdk::views::token_role;
@@ -168,7 +168,7 @@ async fn issue(
 }
 
 pub(crate) async fn revoke(op: &Operation<'_>, id: &str) -> Result<()> {
-    delete::<v1::TokenSpec>(op, &id.into(), Expect::Any).await
+    delete::<v1::TokenSpec>(op, &id.into()).await
 }
 
 fn observe(token: &v1::Token) -> Value {
