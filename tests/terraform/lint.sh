@@ -20,9 +20,11 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 terraform_workspace "$binaries/terraform-provider-towline"
 
-"$tools/bin/tofu" fmt -check -diff -recursive "$checkout/terraform"
-# The examples include the other modules.
-for directory in examples/one-machine examples/aws modules/google; do
+"$tools/bin/tofu" fmt -check -diff -recursive "$checkout/terraform" "$checkout/tests/terraform"
+# A module with an ephemeral output can be validated only as a child. The examples call the others.
+mkdir "$work/terraform/google"
+cp "$checkout/tests/terraform/google.tf" "$work/terraform/google/"
+for directory in examples/one-machine examples/aws google; do
   tofu "$directory" init
   tofu "$directory" validate
 done
