@@ -2,8 +2,8 @@
 //! guest.
 //!
 //! A stream's first frame carries the ticket, which the guest never sees. Streams that do not
-//! involve the guest are served by the node: pings, feeds, stored logs, image transfers, and the chunk store's
-//! part of a folder sync.
+//! involve the guest are served by the node: pings, feeds, stored logs, image transfers, and the
+//! chunk store's part of a folder sync.
 
 pub mod chunks;
 mod stalled;

@@ -2,7 +2,7 @@
 //! allowed ones in the resolver's order.
 //!
 //! Only checked addresses are dialled. There is no second lookup, so DNS rebinding has no effect.
-//! The exception is a name that the operator lets the [proxy](super::proxy) resolve.
+//! The exception is a name that the operator lets the [proxy] resolve.
 
 use std::fmt;
 use std::io;

@@ -147,7 +147,7 @@ async fn streams_require_a_valid_ticket() {
     let ticket = node.control.signer.sign(&good);
     let open = StreamOpen { ticket, kind, ..Default::default() };
     let mut held = laptop.open(&open).await;
-    node.ping(&laptop, &good).await.unwrap();
+    held.reader.next().await.unwrap().expect("the stream reaches the guest");
     node.control.set_desired(vec![desired(1, 2, Desired::Deleted)]);
     let ended = tokio::time::timeout(crate::node_support::WAIT_TIMEOUT, held.reader.next()).await;
     assert!(ended.expect("the stream ends").is_err(), "the stream is reset");
@@ -166,6 +166,7 @@ async fn revocation_closes_open_streams() {
     let kind = Some(Kind::ExecList(ExecListOpen {}));
     let open = StreamOpen { ticket: node.control.signer.sign(&good), kind, ..Default::default() };
     let mut held = laptop.open(&open).await;
+    held.reader.next().await.unwrap().expect("the stream reaches the guest");
     node.control.revoke("bob");
     node.ping(&laptop, &good).await.unwrap();
     node.control.revoke("ada");

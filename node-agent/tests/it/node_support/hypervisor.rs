@@ -433,6 +433,10 @@ async fn pong(send: MuxSend, recv: MuxRecv) {
         let _ = writer.send(&Frame::raw(FrameKind::Pong, vec![])).await;
         let _ = writer.finish().await;
     } else {
+        if matches!(open.kind, Some(Kind::ExecList(_))) {
+            // Tests wait for this frame to know that the stream has reached the guest.
+            let _ = writer.send(&Frame::raw(FrameKind::Pong, vec![])).await;
+        }
         // Hold any other stream open until the node ends it.
         while let Ok(Some(_)) = reader.next().await {}
     }

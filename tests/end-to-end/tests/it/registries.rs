@@ -132,7 +132,7 @@ fn pull_uses_docker_credentials_and_import_reads_docker_archives() {
     let auths = json!({"auths": {registry.address(): {"auth": "YWxpY2U6d3Jvbmc="}}});
     fs::write(&config, auths.to_string()).unwrap();
     let failed = pull().expect(1);
-    assert!(failed.err().contains("credentials"), "{}", failed.err());
+    assert!(failed.err().contains("denied access"), "{}", failed.err());
     let helpers = cluster.root().join("helpers");
     fs::create_dir_all(&helpers).unwrap();
     let helper = helpers.join("docker-credential-test");
