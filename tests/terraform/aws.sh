@@ -87,6 +87,13 @@ hook elsewhere 5 ""
 equal "$(instances)" "$1 $3"
 
 step "destroy"
+# EC2 detaches a terminated instance's primary network interface. moto leaves it attached and
+# refuses to detach it, so the test deletes those interfaces between two steps.
+tofu $example destroy -auto-approve -target=module.cluster.aws_instance.member
+for interface in $(aws ec2 describe-network-interfaces --filters 'Name=tag:Name,Values=towline-cp*' \
+  --query 'NetworkInterfaces[].NetworkInterfaceId' --output text); do
+  aws ec2 delete-network-interface --network-interface-id "$interface"
+done
 tofu $example destroy -auto-approve -parallelism=30
 equal "$(aws ec2 describe-instances --filters Name=instance-state-name,Values=running --query Reservations --output text)" ""
 equal "$(aws ssm describe-parameters --query Parameters --output text)" ""
