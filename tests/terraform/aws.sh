@@ -95,6 +95,9 @@ for interface in $(aws ec2 describe-network-interfaces --filters 'Name=tag:Name,
   aws ec2 delete-network-interface --network-interface-id "$interface"
 done
 tofu $example destroy -auto-approve -parallelism=30
-equal "$(aws ec2 describe-instances --filters Name=instance-state-name,Values=running --query Reservations --output text)" ""
+# Unlike EC2, moto keeps a deleted group's protected instances, so only the members are checked.
+equal "$(aws ec2 describe-instances --filters Name=instance-state-name,Values=running \
+  'Name=tag:Name,Values=towline-cp1,towline-cp2,towline-cp3' --query Reservations --output text)" ""
+equal "$(aws autoscaling describe-auto-scaling-groups --query AutoScalingGroups --output text)" ""
 equal "$(aws ssm describe-parameters --query Parameters --output text)" ""
 echo "passed: AWS example"
