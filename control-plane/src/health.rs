@@ -23,7 +23,7 @@ const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors
 /// The source of this member's readiness, from the start of the process.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    /// What the member is waiting for, until it has a core.
+    /// The reason why the member is not ready, until it has a core.
     waiting: watch::Sender<String>,
     started: OnceLock<(Handle, Forming)>,
 }

@@ -1,4 +1,4 @@
-//! What a sandbox syncs besides the project folder's own files: volumes and dependency directories.
+//! Sync settings for a sandbox's volumes and dependency directories.
 //!
 //! A `towline.toml` may come from a stranger, so it cannot sync a folder outside the project until
 //! the user has passed that volume as a flag once.

@@ -1,4 +1,4 @@
-//! What a member without data does next: found the cluster, join it, or wait. There is no IO here.
+//! The sans-IO decision of a member without data: found the cluster, join it, or wait.
 //!
 //! Only the first of the initial members founds, and only after two consecutive rounds in which
 //! every other one reported the same empty period. The periods overlap between the rounds, so at

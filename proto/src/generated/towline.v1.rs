@@ -2149,7 +2149,7 @@ pub struct StreamError {
 /// Answered by one LOG_PART.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogOpen {
-    /// What the reader already has: the command, the offset and whether it has seen the end.
+    /// The reader's position: the command, the offset and whether it has seen the end.
     #[prost(bytes = "vec", tag = "1")]
     pub exec_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "2")]

@@ -28,7 +28,7 @@ pub(crate) enum Piece {
     Chunk(u64),
 }
 
-/// What is known about the requests that a registry accepts for one blob.
+/// The known limits on the requests that a registry accepts for one blob.
 #[derive(Debug)]
 pub(crate) struct Strategy {
     size: u64,

@@ -40,7 +40,7 @@ pub enum KernelError {
     /// No source has a usable kernel.
     #[error("{problem}; {advice}")]
     Unavailable {
-        /// What was tried.
+        /// The sources that were tried.
         problem: String,
         /// The next step.
         advice: String,
