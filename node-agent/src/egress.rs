@@ -286,6 +286,7 @@ fn feed_decision(
         rule: decision.rule.clone(),
         hint: decision.hint.clone(),
         count: 1,
+        ..Default::default()
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::v1::{MemberKeys, RegistryCredentials};
+use crate::v1::{MemberKeys, RegistryCredentials, SecretSpec};
 
 impl fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -18,10 +18,24 @@ impl fmt::Debug for MemberKeys {
     }
 }
 
+impl fmt::Debug for SecretSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut shown = f.debug_struct("SecretSpec");
+        shown.field("hosts", &self.hosts).field("header", &self.header).finish_non_exhaustive()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::v1::ImagePullOpen;
+
+    #[test]
+    fn the_value_of_a_secret_is_not_printed() {
+        let hosts = vec!["api.example".into()];
+        let spec = SecretSpec { hosts, header: String::new(), value: vec![77], sealed: vec![88] };
+        assert_eq!(format!("{spec:?}"), r#"SecretSpec { hosts: ["api.example"], header: "", .. }"#);
+    }
 
     #[test]
     fn credentials_are_not_printed() {

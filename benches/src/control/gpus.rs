@@ -115,7 +115,8 @@ fn tasks() -> anyhow::Result<Vec<Task>> {
         let share_milli = if count == 1 { share.parse()? } else { 1000 };
         let models = models.split('|').filter(|model| !model.is_empty()).map(str::to_owned);
         let (whole, share_milli) = if share_milli < 1000 { (0, share_milli) } else { (count, 0) };
-        let gpus = v1::GpuRequest { count: whole, share_milli, models: models.collect() };
+        let gpus =
+            v1::GpuRequest { count: whole, share_milli, models: models.collect(), all: false };
         let milli = if whole == 0 { share_milli } else { whole * 1000 };
         Ok(Task {
             want: Requirements {

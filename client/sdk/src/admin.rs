@@ -4,6 +4,7 @@ mod access;
 mod keys;
 mod members;
 mod nodes;
+mod policies;
 mod resources;
 
 use std::path::Path;
@@ -17,6 +18,7 @@ use crate::{Client, Error, ErrorKind, Result};
 
 pub use access::TokenOptions;
 pub use nodes::DrainOptions;
+pub use policies::{CLUSTER_CEILING, CeilingSpec};
 pub use resources::{Expect, Kind, Object, ResourceName};
 
 /// A handle for calls that need the operator role. The control plane checks the role on each call.

@@ -14,7 +14,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the sandbox's resource usage, and with `processes` also a list of its processes.
 pub async fn stats(transport: &impl Transport, processes: bool) -> Result<Stats> {
-    let open = Kind::Stats(StatsOpen { processes });
+    let open = Kind::Stats(StatsOpen { processes, gpus: false });
     Ok(request(transport, open, FrameKind::Stats, "usage request").await?.decode()?)
 }
 

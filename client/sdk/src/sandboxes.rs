@@ -186,6 +186,7 @@ impl Client {
             id: sandbox.id.clone(),
             cpus: cpus.unwrap_or_default(),
             memory_mib: memory_mib.unwrap_or_default(),
+            gpus: None,
         };
         call!(self.control_plane(), resize_sandbox, request).await
     }

@@ -329,6 +329,7 @@ mod tests {
             rule: "private 10.0.0.0/8".into(),
             hint: "an operator allows it in node-agent.toml: …".into(),
             count: 3,
+            ..Default::default()
         };
         Why {
             sandbox,

@@ -119,6 +119,7 @@ mod tests {
             rule: "private 10.0.0.0/8".into(),
             hint: "an operator allows it".into(),
             count,
+            ..Default::default()
         };
         FeedEntry { sequence, unix_ms: sequence, what: Some(What::Egress(decision)) }
     }

@@ -106,8 +106,8 @@ pub struct ControlPlane {
     image_placement_stale: bool,
     /// The nodes assigned to each image, by manifest digest.
     pub(crate) near: BTreeMap<String, Vec<NodeId>>,
-    /// Nodes whose labels were stripped because some member does not support labels.
-    pub(crate) unlabelled: BTreeSet<String>,
+    /// Nodes whose registration was stripped for an older member, with the version at that time.
+    pub(crate) stripped: BTreeMap<String, u32>,
     pub(crate) liveness: Liveness,
     /// Sandboxes with a pending rescheduling proposal, by their current node.
     pub(crate) replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
@@ -222,7 +222,7 @@ impl ControlPlane {
             watch_cache,
             image_placement_stale: true,
             near: BTreeMap::new(),
-            unlabelled: BTreeSet::new(),
+            stripped: BTreeMap::new(),
             liveness: Liveness::default(),
             replacing: BTreeMap::new(),
             waiting: Vec::new(),
@@ -386,7 +386,7 @@ impl ControlPlane {
         self.drain();
         self.retry_preemptions(effects);
         self.record_peer_versions();
-        self.reregister_unlabelled(effects);
+        self.reregister_stripped(effects);
         if self.ticks.is_multiple_of(IMAGE_PLACEMENT_INTERVAL_TICKS)
             && std::mem::take(&mut self.image_placement_stale)
         {
@@ -447,7 +447,7 @@ impl ControlPlane {
             effects.push(Effect::EndSession(id, refusal));
             return;
         }
-        let (new_id, node) = (self.new_id(), self.without_labels(node));
+        let (new_id, node) = (self.new_id(), self.without_unsupported(node));
         let command = v1::RegisterNodeCommand { id: new_id.to_vec(), node: Some(node) };
         self.pending.push((Waiter::Open(id), internal(What::RegisterNode(command))));
     }

@@ -226,6 +226,7 @@ pub enum Answer {
 
 /// An event that the driver feeds to the core.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "requests are the common input, and stay unboxed")]
 pub enum Input {
     /// A timer tick, every 100 ms.
     Tick,

@@ -209,7 +209,7 @@ impl State {
             Some(What::SetKeyRing(ring)) => self.set_key_ring(ring),
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
-            None => Err(Refusal::invalid("the command is empty")),
+            Some(What::SetAllowance(_)) | None => Err(Refusal::invalid("the command is empty")),
         }
     }
 

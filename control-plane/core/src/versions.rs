@@ -16,6 +16,8 @@ pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
 use towline_proto::v1::{self, Desired, OnNodeLoss, Phase, Priority, TokenRole};
 
+use crate::raft::command::needs_enforcement;
+
 /// A change of the replicated formats. Ordered by age: a member that supports one supports all
 /// before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +52,10 @@ pub(crate) enum Feature {
     Resources,
     /// Rotated keys, and drains that a node starts itself.
     Lifecycle,
+    /// Requests for all of a node's GPUs, GPU health and memory, idle GPUs, and resizing of GPUs.
+    Gpus,
+    /// Policies, ceilings, allowances and secrets.
+    Policies,
 }
 
 /// One row of the version table.
@@ -63,7 +69,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Lifecycle;
+    pub(crate) const LATEST: Self = Self::Policies;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -83,6 +89,8 @@ impl Feature {
             Self::ProjectImages => (13, 12),
             Self::Resources => (14, 13),
             Self::Lifecycle => (15, 14),
+            Self::Gpus => (16, 15),
+            Self::Policies => (17, 16),
         };
         Versions { command, snapshot }
     }
@@ -118,6 +126,9 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         gpus,
         priority: _,
         node_labels,
+        gpu_idle_s,
+        allow: _,
+        secrets: _,
     } = spec;
     newest([
         newest(image.iter().map(of_image_ref)),
@@ -129,10 +140,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
             |v1::User { name: _, uid: _, gid: _, groups: _, home: _, shell: _ }| Feature::Base,
         )),
         newest(git.iter().map(|v1::GitIdentity { name: _, email: _ }| Feature::Base)),
-        newest(
-            gpus.iter()
-                .map(|v1::GpuRequest { count: _, share_milli: _, models: _ }| Feature::Scheduling),
-        ),
+        newest(gpus.iter().map(of_gpu_request)),
         match spec.isolation() {
             v1::Isolation::Unspecified | v1::Isolation::Vm | v1::Isolation::Process => {
                 Feature::Base
@@ -149,7 +157,14 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         Feature::Timeouts.when(*timeout_s != 0),
         Feature::LostNodes.when(!pool.is_empty()),
         Feature::NodeLabels.when(!node_labels.is_empty()),
+        Feature::Gpus.when(*gpu_idle_s != 0),
+        Feature::Policies.when(needs_enforcement(spec)),
     ])
+}
+
+fn of_gpu_request(request: &v1::GpuRequest) -> Feature {
+    let v1::GpuRequest { count: _, share_milli: _, models: _, all } = request;
+    Feature::Scheduling.max(Feature::Gpus.when(*all))
 }
 
 fn of_image_ref(v1::ImageRef { source }: &v1::ImageRef) -> Feature {
@@ -258,6 +273,7 @@ fn of_resource_id(id: &v1::ResourceId) -> Feature {
         | Kind::Token
         | Kind::Image
         | Kind::Sandbox => Feature::Resources,
+        Kind::Policy | Kind::Ceiling | Kind::Secret => Feature::Policies,
     }
 }
 
@@ -274,6 +290,8 @@ fn of_resource_spec(v1::ResourceSpec { kind }: &v1::ResourceSpec) -> Feature {
         ) => Feature::Base,
         Some(Kind::Quota(quota)) => of_amounts(quota),
         Some(Kind::Pool(pool)) => of_pool_spec(pool),
+        Some(Kind::Policy(policy) | Kind::Ceiling(policy)) => of_policy_spec(policy),
+        Some(Kind::Secret(secret)) => of_secret_spec(secret),
         Some(Kind::Sandbox(settings)) => {
             let v1::SandboxSettings { desired: _, cpus: _, memory_mib: _, timeout_s: _ } = settings;
             of_desired(settings.desired())
@@ -287,9 +305,19 @@ fn of_pool_spec(pool: &v1::PoolSpec) -> Feature {
     Feature::Resources
 }
 
+fn of_policy_spec(v1::PolicySpec { document: _ }: &v1::PolicySpec) -> Feature {
+    Feature::Policies
+}
+
+fn of_secret_spec(secret: &v1::SecretSpec) -> Feature {
+    let v1::SecretSpec { hosts: _, header: _, value: _, sealed: _ } = secret;
+    Feature::Policies
+}
+
 fn of_gpu(gpu: &v1::Gpu) -> Feature {
-    let v1::Gpu { id: _, model: _, shared: _, reserved_milli: _, gone: _ } = gpu;
-    Feature::Scheduling
+    let v1::Gpu { id: _, model: _, shared: _, reserved_milli: _, gone: _, memory_mib, problem } =
+        gpu;
+    Feature::Scheduling.max(Feature::Gpus.when(*memory_mib != 0 || !problem.is_empty()))
 }
 
 fn of_driver(driver: &v1::Driver) -> Feature {

@@ -268,6 +268,10 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
+    async fn set_allowance(&self, _: Request<v1::SetAllowanceRequest>) -> Reply<v1::Sandbox> {
+        Err(tonic::Status::unimplemented("allowances are not supported"))
+    }
+
     async fn resize_sandbox(
         &self,
         request: Request<v1::ResizeSandboxRequest>,

@@ -175,7 +175,7 @@ async fn serve_control(
                     Stage::Failed(refusal) => Some(refusal.to_message()),
                 };
                 if std::mem::take(&mut reply_pending) {
-                    writer.send_message(FrameKind::Configured, &GuestConfigured { error }).await?;
+                    writer.send_message(FrameKind::Configured, &GuestConfigured { error, warning: String::new() }).await?;
                 }
             }
             event = next_event(services.as_ref()) => {

@@ -286,7 +286,7 @@ impl Uplink {
                 Ok(())
             }
             // A newer control plane may send directives that this node agent does not know.
-            None => Ok(()),
+            Some(Directive::Access(_)) | None => Ok(()),
         }
     }
 

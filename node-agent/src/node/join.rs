@@ -93,6 +93,7 @@ fn registration(
         pool: config.pool.clone(),
         labels: config.labels.clone(),
         keeps_leases: true,
+        enforces_policies: false,
         // No driver offers GPUs yet.
         gpus: Vec::new(),
     })

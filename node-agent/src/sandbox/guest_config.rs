@@ -65,6 +65,8 @@ pub fn guest_configure(
         git: spec.git.clone(),
         stop_signal: stop_signal.unwrap_or(0),
         image_volumes: volumes.clone(),
+        gpus: None,
+        ca_certificate: Vec::new(),
     };
     let size = configure.encoded_len();
     if size > FRAME_BODY_MAX {

@@ -33,6 +33,92 @@ pub struct MemberStatement {
     #[prost(string, repeated, tag = "4")]
     pub initial_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// A policy or a ceiling.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicySpec {
+    /// The TOML document, as its author wrote it.
+    #[prost(string, tag = "1")]
+    pub document: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyStatus {
+    /// The number of sandboxes that it applies to.
+    #[prost(uint32, tag = "1")]
+    pub sandboxes: u32,
+    /// Replicated time of the last change. 0: a built-in policy.
+    #[prost(uint64, tag = "2")]
+    pub updated_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct SecretSpec {
+    /// The hosts that may receive the value: `name` or `name:port`, without wildcards.
+    #[prost(string, repeated, tag = "1")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A header to set on each request to those hosts, such as `Authorization: Bearer {}`, where `{}`
+    /// stands for the value. Empty: the value only replaces the placeholder.
+    #[prost(string, tag = "2")]
+    pub header: ::prost::alloc::string::String,
+    /// Requests and node directives only. The log and snapshots hold `sealed` instead.
+    #[prost(bytes = "vec", tag = "3")]
+    pub value: ::prost::alloc::vec::Vec<u8>,
+    /// A nonce and the encrypted value. Never in a response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub sealed: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretStatus {
+    /// The number of sandboxes that name the secret.
+    #[prost(uint32, tag = "1")]
+    pub sandboxes: u32,
+    /// Replicated time of the last change.
+    #[prost(uint64, tag = "2")]
+    pub updated_ms: u64,
+}
+/// A destination that was allowed for one sandbox after its creation.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Allowance {
+    /// A pattern, as in a policy's `allow`.
+    #[prost(string, tag = "1")]
+    pub pattern: ::prost::alloc::string::String,
+    /// Replicated time at which it ends. 0: never.
+    #[prost(uint64, tag = "2")]
+    pub expires_ms: u64,
+}
+/// The rules and secrets of one sandbox. A newer message replaces the previous one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SandboxAccess {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// Replicated time at which this was sent, from which the node derives each allowance's deadline.
+    #[prost(uint64, tag = "2")]
+    pub now_ms: u64,
+    /// The policy's name and document. A built-in policy has no document.
+    #[prost(string, tag = "3")]
+    pub policy: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub document: ::prost::alloc::string::String,
+    /// The documents of the ceilings. Empty: there is none.
+    #[prost(string, tag = "5")]
+    pub cluster_ceiling: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub project_ceiling: ::prost::alloc::string::String,
+    /// The patterns of `SandboxSpec.allow`, followed by `Sandbox.allowances`.
+    #[prost(message, repeated, tag = "7")]
+    pub allowances: ::prost::alloc::vec::Vec<Allowance>,
+    /// Values are present only while the sandbox may run.
+    #[prost(message, repeated, tag = "8")]
+    pub secrets: ::prost::alloc::vec::Vec<NamedSecret>,
+    #[prost(string, tag = "9")]
+    pub project: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamedSecret {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<SecretSpec>,
+}
 /// The resources of a sandbox. In a request, zero selects the default; stored specs are complete.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Shape {
@@ -58,6 +144,9 @@ pub struct GpuRequest {
     /// Acceptable models. Empty: any model.
     #[prost(string, repeated, tag = "3")]
     pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Every matching GPU of one node, as an alternative to `count`.
+    #[prost(bool, tag = "4")]
+    pub all: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImageRef {
@@ -123,8 +212,8 @@ pub struct SandboxSpec {
     pub shape: ::core::option::Option<Shape>,
     #[prost(enumeration = "Isolation", tag = "4")]
     pub isolation: i32,
-    /// Egress policy: `public` (the default: the public internet and what the node's operator allows) or
-    /// `none`.
+    /// The name of a policy of the project, or a built-in one: `public` (the default: the public
+    /// internet and what the node's operator allows), `dev` or `none`.
     #[prost(string, tag = "5")]
     pub policy: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "6")]
@@ -156,6 +245,15 @@ pub struct SandboxSpec {
     /// Labels that the node must all have.
     #[prost(string, repeated, tag = "16")]
     pub node_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Stop the sandbox once it has not used its GPUs for this many seconds. 0: never.
+    #[prost(uint64, tag = "17")]
+    pub gpu_idle_s: u64,
+    /// Destinations in addition to the policy's, each a pattern as in its `allow`.
+    #[prost(string, repeated, tag = "18")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The names of the project's secrets that the sandbox may use.
+    #[prost(string, repeated, tag = "19")]
+    pub secrets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GitIdentity {
@@ -272,6 +370,8 @@ pub struct Sandbox {
     /// The GPU allocations on its node, held while the sandbox may run.
     #[prost(message, repeated, tag = "16")]
     pub gpus: ::prost::alloc::vec::Vec<GpuPart>,
+    #[prost(message, repeated, tag = "17")]
+    pub allowances: ::prost::alloc::vec::Vec<Allowance>,
 }
 /// A sandbox's allocation of one GPU.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -390,6 +490,10 @@ pub struct Node {
     /// Autoscaling has cordoned the empty node, and its machine may be removed at any time.
     #[prost(bool, tag = "21")]
     pub released: bool,
+    /// The node agent enforces policy documents, ceilings and secrets. Older agents do not, and get no
+    /// sandboxes that have any.
+    #[prost(bool, tag = "22")]
+    pub enforces_policies: bool,
 }
 /// A GPU, or a static partition of one (MIG) with its own model name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -408,6 +512,12 @@ pub struct Gpu {
     /// The node no longer has the GPU, but sandboxes still hold allocations of it.
     #[prost(bool, tag = "5")]
     pub gone: bool,
+    /// 0: unknown.
+    #[prost(uint64, tag = "6")]
+    pub memory_mib: u64,
+    /// The reason why the GPU is unhealthy and not offered. Empty: it is healthy.
+    #[prost(string, tag = "7")]
+    pub problem: ::prost::alloc::string::String,
 }
 /// A drain in progress. Replaceable sandboxes move to other nodes; the rest run until they stop or
 /// the deadline passes.
@@ -1083,6 +1193,24 @@ pub struct ResizeSandboxRequest {
     /// 0: unchanged.
     #[prost(uint64, tag = "4")]
     pub memory_mib: u64,
+    /// Absent: unchanged. A request without a count, a share or `all` removes the GPUs.
+    #[prost(message, optional, tag = "5")]
+    pub gpus: ::core::option::Option<GpuRequest>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAllowanceRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// As in `Allowance`. It replaces an allowance with the same pattern.
+    #[prost(string, tag = "3")]
+    pub pattern: ::prost::alloc::string::String,
+    /// The allowance ends after this many seconds. 0: never.
+    #[prost(uint64, tag = "4")]
+    pub ttl_s: u64,
+    #[prost(bool, tag = "5")]
+    pub remove: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssueTicketRequest {
@@ -1313,7 +1441,7 @@ pub struct ListOffersResponse {
     #[prost(message, repeated, tag = "1")]
     pub offers: ::prost::alloc::vec::Vec<Offer>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Offer {
     /// Empty: nodes outside any pool.
     #[prost(string, tag = "1")]
@@ -1326,6 +1454,17 @@ pub struct Offer {
     /// The largest free amounts on a single node.
     #[prost(message, optional, tag = "4")]
     pub largest: ::core::option::Option<Capacity>,
+    /// The free GPUs of the pool's schedulable nodes, by model.
+    #[prost(message, repeated, tag = "5")]
+    pub gpus: ::prost::alloc::vec::Vec<FreeGpus>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FreeGpus {
+    #[prost(string, tag = "1")]
+    pub model: ::prost::alloc::string::String,
+    /// In thousandths.
+    #[prost(uint64, tag = "2")]
+    pub milli: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListProjectsRequest {}
@@ -1350,7 +1489,8 @@ pub struct ResourceId {
     pub kind: i32,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Images only: the project that owns the name. Empty: a shared name.
+    /// Images, policies and secrets only: the project that owns the name. Empty: a shared image name,
+    /// or a policy or secret of the caller's project.
     #[prost(string, tag = "3")]
     pub project: ::prost::alloc::string::String,
 }
@@ -1365,7 +1505,7 @@ pub struct Resource {
     pub version: u64,
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<ResourceSpec>,
-    #[prost(oneof = "resource::Status", tags = "4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "resource::Status", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub status: ::core::option::Option<resource::Status>,
 }
 /// Nested message and enum types in `Resource`.
@@ -1387,12 +1527,17 @@ pub mod resource {
         Image(super::Image),
         #[prost(message, tag = "10")]
         Sandbox(super::Sandbox),
+        /// For a policy and for a ceiling.
+        #[prost(message, tag = "11")]
+        Policy(super::PolicyStatus),
+        #[prost(message, tag = "12")]
+        Secret(super::SecretStatus),
     }
 }
 /// The part of a resource that callers set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResourceSpec {
-    #[prost(oneof = "resource_spec::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "resource_spec::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub kind: ::core::option::Option<resource_spec::Kind>,
 }
 /// Nested message and enum types in `ResourceSpec`.
@@ -1416,6 +1561,12 @@ pub mod resource_spec {
         Image(super::ImageSpec),
         #[prost(message, tag = "8")]
         Sandbox(super::SandboxSettings),
+        #[prost(message, tag = "9")]
+        Policy(super::PolicySpec),
+        #[prost(message, tag = "10")]
+        Ceiling(super::PolicySpec),
+        #[prost(message, tag = "11")]
+        Secret(super::SecretSpec),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1736,6 +1887,10 @@ pub enum ResourceKind {
     Image = 7,
     /// Named by `sbx_…`, `NAME` or `PROJECT/NAME`. Created by `CreateSandbox`.
     Sandbox = 8,
+    Policy = 9,
+    /// An operator's bound on all policies. Named after its project, or `*` for the cluster.
+    Ceiling = 10,
+    Secret = 11,
 }
 impl ResourceKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1753,6 +1908,9 @@ impl ResourceKind {
             Self::Token => "RESOURCE_KIND_TOKEN",
             Self::Image => "RESOURCE_KIND_IMAGE",
             Self::Sandbox => "RESOURCE_KIND_SANDBOX",
+            Self::Policy => "RESOURCE_KIND_POLICY",
+            Self::Ceiling => "RESOURCE_KIND_CEILING",
+            Self::Secret => "RESOURCE_KIND_SECRET",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1767,6 +1925,9 @@ impl ResourceKind {
             "RESOURCE_KIND_TOKEN" => Some(Self::Token),
             "RESOURCE_KIND_IMAGE" => Some(Self::Image),
             "RESOURCE_KIND_SANDBOX" => Some(Self::Sandbox),
+            "RESOURCE_KIND_POLICY" => Some(Self::Policy),
+            "RESOURCE_KIND_CEILING" => Some(Self::Ceiling),
+            "RESOURCE_KIND_SECRET" => Some(Self::Secret),
             _ => None,
         }
     }
@@ -2199,6 +2360,9 @@ pub struct StatsOpen {
     /// Also list the processes.
     #[prost(bool, tag = "1")]
     pub processes: bool,
+    /// Also measure the GPUs.
+    #[prost(bool, tag = "2")]
+    pub gpus: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Stats {
@@ -2225,6 +2389,23 @@ pub struct Stats {
     /// The number of processes that did not fit in the list.
     #[prost(uint32, tag = "8")]
     pub omitted: u32,
+    /// Absent if it was not requested, or if the sandbox has no GPUs.
+    #[prost(message, optional, tag = "9")]
+    pub gpus: ::core::option::Option<GpuUsage>,
+}
+/// The use of all of a sandbox's GPUs. A figure is absent if the driver does not report it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GpuUsage {
+    /// A process of the workload has a GPU open.
+    #[prost(bool, tag = "1")]
+    pub open: bool,
+    /// The utilisation of the busiest GPU.
+    #[prost(uint32, optional, tag = "2")]
+    pub utilization_percent: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "3")]
+    pub memory_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub memory_limit_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Process {
@@ -2804,6 +2985,18 @@ pub struct EgressDecision {
     /// Number of identical decisions since the previous entry.
     #[prost(uint32, tag = "8")]
     pub count: u32,
+    /// The connection waits for approval. A later entry has the outcome.
+    #[prost(bool, tag = "9")]
+    pub held: bool,
+    /// For a decision on an HTTP request: its method, and its path without the query.
+    #[prost(string, tag = "10")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub path: ::prost::alloc::string::String,
+    /// The name of a secret that was substituted or, unless `allowed`, whose placeholder was sent to a
+    /// host that may not receive it.
+    #[prost(string, tag = "12")]
+    pub secret: ::prost::alloc::string::String,
 }
 /// ---- guest control (guest link only) ----
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2875,11 +3068,31 @@ pub struct GuestConfigure {
     /// The image's volumes: directories that are created if they are missing.
     #[prost(bytes = "vec", repeated, tag = "31")]
     pub image_volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(message, optional, tag = "32")]
+    pub gpus: ::core::option::Option<GuestGpus>,
+    /// The DER certificate of the sandbox's CA, for the workload to trust. Empty: there is none.
+    #[prost(bytes = "vec", tag = "33")]
+    pub ca_certificate: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestGpus {
+    /// The VM has a driver disk, with the virtio serial `gpu`.
+    #[prost(bool, tag = "1")]
+    pub driver_disk: bool,
+    /// With `process` isolation: the paths of the device nodes, which are already in /dev.
+    #[prost(string, repeated, tag = "2")]
+    pub devices: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// `NAME=value`, for every command.
+    #[prost(string, repeated, tag = "3")]
+    pub env: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestConfigured {
     #[prost(message, optional, tag = "1")]
     pub error: ::core::option::Option<StreamError>,
+    /// A problem for the user that does not prevent the start.
+    #[prost(string, tag = "2")]
+    pub warning: ::prost::alloc::string::String,
 }
 /// Guest to node, on the control stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4250,6 +4463,9 @@ pub struct RegisterNode {
     pub gpus: ::prost::alloc::vec::Vec<Gpu>,
     #[prost(string, repeated, tag = "12")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in `Node`.
+    #[prost(bool, tag = "13")]
+    pub enforces_policies: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
@@ -4282,7 +4498,7 @@ pub struct NodeDirective {
     /// With `desired`: W3C `traceparent` of the request that caused the change. Usually empty.
     #[prost(string, tag = "15")]
     pub traceparent: ::prost::alloc::string::String,
-    #[prost(oneof = "node_directive::Directive", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "node_directive::Directive", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub directive: ::core::option::Option<node_directive::Directive>,
 }
 /// Nested message and enum types in `NodeDirective`.
@@ -4306,6 +4522,9 @@ pub mod node_directive {
         HeldImages(super::HeldImages),
         #[prost(message, tag = "8")]
         Revoked(super::Revoked),
+        /// Precedes each `desired` of a sandbox, and is repeated whenever it changes.
+        #[prost(message, tag = "9")]
+        Access(super::SandboxAccess),
     }
 }
 /// The complete revocation list, replacing the previous one. The node closes the links of revoked
@@ -4587,6 +4806,34 @@ pub struct StateSnapshot {
     pub pools: ::prost::alloc::vec::Vec<PoolRecord>,
     #[prost(message, repeated, tag = "21")]
     pub roles: ::prost::alloc::vec::Vec<RoleRecord>,
+    #[prost(message, repeated, tag = "22")]
+    pub policies: ::prost::alloc::vec::Vec<PolicyRecord>,
+    #[prost(message, repeated, tag = "23")]
+    pub secrets: ::prost::alloc::vec::Vec<SecretRecord>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyRecord {
+    /// Empty for the cluster's ceiling.
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// Empty for a ceiling.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub spec: ::core::option::Option<PolicySpec>,
+    #[prost(uint64, tag = "4")]
+    pub updated_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretRecord {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub spec: ::core::option::Option<SecretSpec>,
+    #[prost(uint64, tag = "4")]
+    pub updated_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SandboxRecord {
@@ -4751,7 +4998,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -4847,6 +5094,9 @@ pub mod command {
         /// From version 15 on.
         #[prost(message, tag = "50")]
         SetKeyRing(super::KeyRing),
+        /// From version 17 on.
+        #[prost(message, tag = "51")]
+        SetAllowance(super::SetAllowanceCommand),
     }
 }
 /// As in `PutResourceRequest` or, without a spec, `DeleteResourceRequest`.
@@ -5007,6 +5257,24 @@ pub struct ResizeSandboxCommand {
     pub memory_mib: u64,
     /// The required owner. Empty: the caller is an operator.
     #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
+    /// As in `ResizeSandboxRequest`.
+    #[prost(message, optional, tag = "5")]
+    pub gpus: ::core::option::Option<GpuRequest>,
+}
+/// As in `SetAllowanceRequest`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAllowanceCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub pattern: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub ttl_s: u64,
+    #[prost(bool, tag = "4")]
+    pub remove: bool,
+    /// The required owner. Empty: the caller is an operator.
+    #[prost(string, tag = "5")]
     pub owner: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

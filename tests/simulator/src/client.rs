@@ -142,7 +142,8 @@ impl Client {
         }
         if self.rng.percent(10) {
             let (cpus, memory_mib) = (0, 256 * self.rng.range(1, 6));
-            let resize = v1::ResizeSandboxRequest { idempotency_key: key, id, cpus, memory_mib };
+            let resize =
+                v1::ResizeSandboxRequest { idempotency_key: key, id, cpus, memory_mib, gpus: None };
             return Operation { request: Request::ResizeSandbox(resize), mark, unsure: false };
         }
         let desired = match self.rng.range(0, 12) {

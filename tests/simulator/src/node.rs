@@ -181,6 +181,7 @@ impl Node {
             machine_cpus: 2,
             pool: String::new(),
             keeps_leases: true,
+            enforces_policies: true,
         }
     }
 

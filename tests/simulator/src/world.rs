@@ -776,7 +776,8 @@ impl World {
                     let until = answer.sent_boottime_ms + answer.lease_ms;
                     NodeInput::Lease { session, until: Duration::from_millis(until) }
                 }
-                Some(Directive::HeldImages(_) | Directive::Revoked(_)) | None => continue,
+                Some(Directive::HeldImages(_) | Directive::Revoked(_) | Directive::Access(_))
+                | None => continue,
             };
             self.node_input(node, input)?;
         }

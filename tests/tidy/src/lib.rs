@@ -23,7 +23,8 @@ pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
 pub const FAKES_DIR: &str = "tests/support/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
-const SECRET: [&str; 2] = [".towline.v1.MemberKeys", ".towline.v1.RegistryCredentials"];
+const SECRET: [&str; 3] =
+    [".towline.v1.MemberKeys", ".towline.v1.RegistryCredentials", ".towline.v1.SecretSpec"];
 
 /// Compiles the schema under `root` and writes the generated code to the three directories.
 pub fn generate(root: &Path, messages: &Path, services: &Path, fakes: &Path) -> Result<()> {

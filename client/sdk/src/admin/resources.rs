@@ -32,14 +32,15 @@ impl Expect {
 /// The name of a resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResourceName {
-    /// For an image, the project that owns the name, or empty if it is shared. Otherwise empty.
+    /// For an image, the project that owns the name, or empty if it is shared. For a policy or a
+    /// secret, its project, or empty for the caller's. Otherwise empty.
     pub project: String,
     /// The name, or the id of a join token or a sandbox.
     pub name: String,
 }
 
 impl ResourceName {
-    /// Returns the name of a project's image.
+    /// Returns the name of a project's image, policy or secret.
     pub fn in_project(project: impl Into<String>, name: impl Into<String>) -> Self {
         Self { project: project.into(), name: name.into() }
     }
@@ -111,6 +112,8 @@ kinds! {
     Token: v1::TokenSpec => Token(v1::Token),
     Image: v1::ImageSpec => Image(v1::Image),
     Sandbox: v1::SandboxSettings => Sandbox(v1::Sandbox),
+    Policy: v1::PolicySpec => Policy(v1::PolicyStatus),
+    Secret: v1::SecretSpec => Secret(v1::SecretStatus),
 }
 
 /// A resource, as read or written.
@@ -150,7 +153,8 @@ impl Admin {
         }
     }
 
-    /// Lists the projects, quotas, users or pools that are visible to the caller, by name.
+    /// Lists the projects, quotas, users, pools or ceilings that are visible to the caller, or the
+    /// policies or secrets of the caller's project, by name.
     pub async fn list<K: Kind>(&self) -> Result<Vec<Object<K>>> {
         let request = v1::ListResourcesRequest { kind: K::KIND.into() };
         let response = call!(self.control_plane(), list_resources, request).await?;

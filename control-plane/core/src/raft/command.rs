@@ -23,6 +23,10 @@ pub(crate) const UNRESPONSIVE_GUESTS: u32 = Feature::Drains.versions().command;
 pub(crate) const SCHEDULING: u32 = Feature::Scheduling.versions().command;
 /// The first version with node labels.
 pub(crate) const LABELS: u32 = Feature::NodeLabels.versions().command;
+/// The first version with the health and memory of GPUs.
+pub(crate) const GPUS: u32 = Feature::Gpus.versions().command;
+/// The first version with policies and secrets.
+pub(crate) const POLICIES: u32 = Feature::Policies.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;
@@ -88,6 +92,13 @@ pub(crate) fn is_unresponsive(observed: &Observed) -> bool {
 /// Returns whether the sandbox is rescheduled when its node is lost.
 pub(crate) fn is_replaced(spec: &SandboxSpec) -> bool {
     spec.on_node_loss() == OnNodeLoss::Replace
+}
+
+/// Returns whether the spec has rules or secrets that a node agent without policies would ignore.
+pub(crate) fn needs_enforcement(spec: &SandboxSpec) -> bool {
+    !matches!(spec.policy.as_str(), "" | "public" | "none")
+        || !spec.allow.is_empty()
+        || !spec.secrets.is_empty()
 }
 
 /// Decodes and checks the data of one log entry.

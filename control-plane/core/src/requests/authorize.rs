@@ -110,6 +110,9 @@ fn may_read(kind: ResourceKind) -> Allowed {
         | ResourceKind::Node
         | ResourceKind::Image
         | ResourceKind::Sandbox
+        | ResourceKind::Policy
+        | ResourceKind::Ceiling
+        | ResourceKind::Secret
         | ResourceKind::Unspecified => Allowed::People,
         ResourceKind::Token => Allowed::Operators,
     }

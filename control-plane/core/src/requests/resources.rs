@@ -149,6 +149,9 @@ fn kind_of(spec: &Kind) -> ResourceKind {
         Kind::Token(_) => ResourceKind::Token,
         Kind::Image(_) => ResourceKind::Image,
         Kind::Sandbox(_) => ResourceKind::Sandbox,
+        Kind::Policy(_) => ResourceKind::Policy,
+        Kind::Ceiling(_) => ResourceKind::Ceiling,
+        Kind::Secret(_) => ResourceKind::Secret,
     }
 }
 
@@ -197,6 +200,9 @@ fn check_spec(spec: &mut Kind) -> Result<(), Refusal> {
             )
         }
         Kind::Pool(pool) => check_pool(pool),
+        Kind::Policy(_) | Kind::Ceiling(_) | Kind::Secret(_) => {
+            Err(Refusal::invalid("unsupported"))
+        }
         Kind::Node(node) => check_labels(&mut node.labels),
         Kind::Token(_) => {
             Err(Refusal::invalid("a join token cannot be changed: create another one"))

@@ -94,12 +94,18 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &resize.idempotency_key, resize)?;
         let (cpus, memory_mib) = (resize.cpus, resize.memory_mib);
-        if cpus == 0 && memory_mib == 0 {
-            return Err(Refusal::invalid("no size specified: set CPUs, memory or both"));
+        if cpus == 0 && memory_mib == 0 && resize.gpus.is_none() {
+            return Err(Refusal::invalid("no size specified: set CPUs, memory or GPUs"));
         }
         check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
         let owner = required_owner(caller);
-        let command = v1::ResizeSandboxCommand { id: resize.id.clone(), cpus, memory_mib, owner };
+        let command = v1::ResizeSandboxCommand {
+            id: resize.id.clone(),
+            cpus,
+            memory_mib,
+            owner,
+            gpus: resize.gpus.clone(),
+        };
         self.queue_proposal(id, Some(key), What::ResizeSandbox(command));
         Ok(())
     }

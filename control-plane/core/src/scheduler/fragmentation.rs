@@ -145,7 +145,7 @@ impl RequestClass {
     fn new(((cpus, memory_mib, count, share_milli, models), times): (&Kind, &u64)) -> Self {
         let (count, share_milli, models) = (*count, *share_milli, models.clone());
         let least = if share_milli == 0 { WHOLE.into() } else { share_milli.into() };
-        let gpus = GpuRequest { count, share_milli, models };
+        let gpus = GpuRequest { count, share_milli, models, all: false };
         let (cpus, memory_mib, count) = (*cpus, *memory_mib, count.max(1).into());
         Self { cpus, memory_mib, gpus, least, count, times: *times }
     }
@@ -238,7 +238,7 @@ mod tests {
             let at = usize::try_from(random >> 33).unwrap() % tasks.len();
             let (cpus, count, share_milli, model) = tasks[at];
             let models = if model.is_empty() { vec![] } else { vec![model.to_owned()] };
-            let gpus = GpuRequest { count, share_milli, models };
+            let gpus = GpuRequest { count, share_milli, models, all: false };
             let shape = v1::Shape { cpus, memory_mib: 1024, disk_mib: 1, processes_max: 0 };
             let want = Requirements {
                 shape,

@@ -12,7 +12,7 @@ use towline_proto::{labels, limits};
 
 #[doc(hidden)]
 pub use crate::compat::Want;
-use crate::raft::command::is_replaced;
+use crate::raft::command::{is_replaced, needs_enforcement};
 use crate::refusal::Refusal;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::gpus::{self, WHOLE, is_wanted};
@@ -61,6 +61,8 @@ pub struct Requirements {
     pub pool: String,
     /// Whether the sandbox is rescheduled on node loss, which requires a node that enforces leases.
     pub replaced: bool,
+    /// Whether the node must enforce policy documents, ceilings and secrets.
+    pub enforces_policies: bool,
     /// Labels that the node must all have.
     pub labels: Vec<String>,
     /// Nodes that already have the image. They are preferred, to avoid a transfer.
@@ -84,6 +86,7 @@ impl Requirements {
             gpus: spec.gpus.clone(),
             pool: spec.pool.clone(),
             replaced: is_replaced(spec),
+            enforces_policies: needs_enforcement(spec),
         }
     }
 
@@ -120,6 +123,7 @@ enum Rejection {
     NoGpus,
     NotLocal,
     NoLeases,
+    NoPolicies,
     Smaller(u32),
     Shortage(Shortage),
 }
@@ -248,6 +252,9 @@ fn consider(
     }
     if want.replaced && !node.keeps_leases {
         return Err(Rejection::NoLeases);
+    }
+    if want.enforces_policies && !node.enforces_policies {
+        return Err(Rejection::NoPolicies);
     }
     let cpus = cpus_of(node);
     let shape = complete(&want.shape, cpus);
@@ -494,6 +501,10 @@ fn verdict(
             let reason = "its node agent is too old for `--on-node-loss replace`".to_owned();
             ((5, 0), reason, "upgrade it".to_owned())
         }
+        Rejection::NoPolicies => {
+            let reason = "its node agent is too old for policies, ceilings and secrets".to_owned();
+            ((5, 0), reason, "upgrade it".to_owned())
+        }
         Rejection::NoDriver if want.isolation == Isolation::Process => (
             (6, 0),
             "does not allow isolation `process`".to_owned(),
@@ -575,6 +586,13 @@ fn refusal_without_shortage(
             node.name
         ))
         .with_remedy(Remedy::DisableRescheduling);
+    }
+    if let Some((_, node, ..)) = any(Rejection::NoPolicies) {
+        return Refusal::no_capacity(format!(
+            "node agents are too old to enforce the sandbox's policy, ceiling or secrets: upgrade \
+             the node agent on `{}`",
+            node.name
+        ));
     }
     if let (Some(_), Some(request)) = (any(Rejection::NoGpus), &want.gpus) {
         return Refusal::no_capacity(format!(

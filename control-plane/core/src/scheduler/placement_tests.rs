@@ -263,7 +263,10 @@ fn with_gpus(n: u8, models: &[&str]) -> NodeRecord {
 
 fn gpus(count: u32, share_milli: u32, models: &[&str]) -> Requirements {
     let models = models.iter().map(|model| (*model).to_owned()).collect();
-    Requirements { gpus: Some(v1::GpuRequest { count, share_milli, models }), ..want(8) }
+    Requirements {
+        gpus: Some(v1::GpuRequest { count, share_milli, models, all: false }),
+        ..want(8)
+    }
 }
 
 #[test]

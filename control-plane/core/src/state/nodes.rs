@@ -201,6 +201,7 @@ impl State {
             operator_labels: known.operator_labels,
             pool_labels: self.pools.labels(&reported.pool),
             released: known.released,
+            enforces_policies: reported.enforces_policies,
         };
         let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
         let mut record =

@@ -50,7 +50,11 @@ impl State {
                 ResourceKind::Image => id.project == own || id.project == SHARED,
                 // The lookup of a sandbox checks its owner.
                 ResourceKind::Pool | ResourceKind::Node | ResourceKind::Sandbox => true,
-                ResourceKind::Token | ResourceKind::Unspecified => false,
+                ResourceKind::Policy
+                | ResourceKind::Ceiling
+                | ResourceKind::Secret
+                | ResourceKind::Token
+                | ResourceKind::Unspecified => false,
             }
     }
 
@@ -110,7 +114,10 @@ impl State {
                 let sandbox = self.view(find(self, caller, &selector).ok()?.1);
                 (Kind::Sandbox(settings_of(&sandbox)), Status::Sandbox(sandbox))
             }
-            ResourceKind::Unspecified => return None,
+            ResourceKind::Policy
+            | ResourceKind::Ceiling
+            | ResourceKind::Secret
+            | ResourceKind::Unspecified => return None,
         })
     }
 
@@ -140,7 +147,15 @@ impl State {
             (Kind::Sandbox(settings), Some(Status::Sandbox(sandbox))) => {
                 self.put_sandbox(&caller, &sandbox, *settings, changes)?;
             }
-            (Kind::Node(_) | Kind::Sandbox(_) | Kind::Token(_), _) => return Err(not_found(&id)),
+            (
+                Kind::Node(_)
+                | Kind::Sandbox(_)
+                | Kind::Token(_)
+                | Kind::Policy(_)
+                | Kind::Ceiling(_)
+                | Kind::Secret(_),
+                _,
+            ) => return Err(not_found(&id)),
         }
         self.revision += 1;
         Ok(ApplyResult::Resource(Box::new(self.resource(&caller, &id)?)))
@@ -159,6 +174,7 @@ impl State {
             Status::Project(_) => self.delete_project(name),
             Status::User(_) => self.delete_user(name, caller, changes),
             Status::Pool(_) => self.delete_pool(name),
+            Status::Policy(_) | Status::Secret(_) => Err(not_found(id)),
             Status::Node(_) => self.remove_node(name, changes).map(drop),
             Status::Token(token) => self.tokens.revoke(&token.id),
             Status::Image(_) => self.delete_image(&id.project, name).map(drop),
@@ -226,6 +242,7 @@ impl State {
                 cpus,
                 memory_mib,
                 owner: owner.clone(),
+                gpus: None,
             };
             self.resize_sandbox(&resize, changes)?;
         } else if desired != before.desired {
@@ -287,6 +304,9 @@ fn describe(id: &ResourceId) -> String {
         ResourceKind::Token => "join token",
         ResourceKind::Image => "image",
         ResourceKind::Sandbox => "sandbox",
+        ResourceKind::Policy => "policy",
+        ResourceKind::Ceiling => "ceiling for",
+        ResourceKind::Secret => "secret",
         ResourceKind::Unspecified => "resource",
     };
     format!("{kind} `{}`", excerpt(&id.name))

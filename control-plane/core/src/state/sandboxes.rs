@@ -273,6 +273,7 @@ impl State {
             since_ms: self.now_ms,
             forked_from: new.forked_from,
             gpus: new.gpus,
+            allowances: Vec::new(),
         };
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         sandbox

@@ -49,8 +49,12 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             Feature::Forks
         }
         What::ResizeSandbox(resize) => {
-            let v1::ResizeSandboxCommand { id: _, cpus: _, memory_mib: _, owner: _ } = resize;
-            Feature::Resize
+            let v1::ResizeSandboxCommand { id: _, cpus: _, memory_mib: _, owner: _, gpus } = resize;
+            Feature::Resize.max(Feature::Gpus.when(gpus.is_some()))
+        }
+        What::SetAllowance(set) => {
+            let v1::SetAllowanceCommand { id: _, pattern: _, ttl_s: _, remove: _, owner: _ } = set;
+            Feature::Policies
         }
         What::AddMember(v1::AddMemberCommand { name: _, address: _, wanted: _, proposer }) => {
             Feature::Members.max(newest(proposer.iter().map(of_member)))
@@ -134,6 +138,9 @@ fn of_registration(node: &v1::RegisterNode) -> Feature {
         keeps_leases: _,
         gpus,
         labels,
+        // Only the leader reads it, and every node registers again with a new leader. A version
+        // would end the option of a downgrade before any policy is used.
+        enforces_policies: _,
     } = node;
     newest([
         newest(drivers.iter().map(of_driver)),

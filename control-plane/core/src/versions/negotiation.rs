@@ -5,7 +5,7 @@ use towline_proto::v1::{self, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::Effect;
-use crate::raft::command::{DEFAULT_PEER_VERSION, LABELS, VERSION, internal};
+use crate::raft::command::{DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, VERSION, internal};
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
 
@@ -30,26 +30,36 @@ impl ControlPlane {
         ))
     }
 
-    /// Strips the labels from a registration while some member does not support labels.
-    pub(crate) fn without_labels(&mut self, node: v1::RegisterNode) -> v1::RegisterNode {
-        if node.labels.is_empty() || self.cluster_version() >= LABELS {
-            self.unlabelled.remove(&node.name);
-            return node;
+    /// Strips from a registration the fields that some member does not support.
+    pub(crate) fn without_unsupported(&mut self, reported: v1::RegisterNode) -> v1::RegisterNode {
+        let (version, mut node) = (self.cluster_version(), reported.clone());
+        if version < LABELS {
+            node.labels.clear();
         }
-        self.unlabelled.insert(node.name.clone());
-        v1::RegisterNode { labels: Vec::new(), ..node }
+        if version < GPUS {
+            node.gpus.retain(|gpu| gpu.problem.is_empty());
+            node.gpus.iter_mut().for_each(|gpu| gpu.memory_mib = 0);
+        }
+        node.enforces_policies &= version >= POLICIES;
+        if node == reported {
+            self.stripped.remove(&node.name);
+        } else {
+            self.stripped.insert(node.name.clone(), version);
+        }
+        node
     }
 
-    /// Forces nodes whose labels were stripped to register again, once all members support labels.
-    pub(crate) fn reregister_unlabelled(&mut self, effects: &mut Vec<Effect>) {
-        if self.unlabelled.is_empty() || self.cluster_version() < LABELS {
+    /// Forces nodes with a stripped registration to register again, once the members support more.
+    pub(crate) fn reregister_stripped(&mut self, effects: &mut Vec<Effect>) {
+        if self.stripped.is_empty() {
             return;
         }
-        // A node stays in the set until it registers with its labels, because a stripped
-        // registration may still be in flight.
-        for name in &self.unlabelled {
+        let version = self.cluster_version();
+        // A node keeps its entry until it registers again, because a stripped registration may
+        // still be in flight.
+        for (name, _) in self.stripped.iter().filter(|(_, stripped_to)| **stripped_to < version) {
             if let Some(node) = self.state.nodes.id_of(name) {
-                effects.extend(self.sessions.end_of(node, "the control plane now supports labels"));
+                effects.extend(self.sessions.end_of(node, "the control plane was upgraded"));
             }
         }
     }

@@ -4,8 +4,8 @@ use towline_proto::v1::{self, outcome::What};
 
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
-    of_key_ring, of_member, of_observed, of_pool_spec, of_resource_id, of_resource_spec, of_spec,
-    of_token,
+    of_key_ring, of_member, of_observed, of_policy_spec, of_pool_spec, of_resource_id,
+    of_resource_spec, of_secret_spec, of_spec, of_token,
 };
 
 /// Returns the newest feature that a member must support to read `snapshot`.
@@ -29,8 +29,12 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         image_uploads,
         pools,
         roles,
+        policies,
+        secrets,
     } = snapshot;
     newest([
+        newest(policies.iter().map(of_policy_record)),
+        newest(secrets.iter().map(of_secret_record)),
         newest(sandboxes.iter().map(of_sandbox_record)),
         newest(nodes.iter().map(of_node_record)),
         newest(projects.iter().map(of_project_record)),
@@ -105,8 +109,12 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         desired_reason,
         forked_from,
         gpus,
+        allowances,
     } = sandbox;
     newest([
+        newest(
+            allowances.iter().map(|v1::Allowance { pattern: _, expires_ms: _ }| Feature::Policies),
+        ),
         newest(spec.iter().map(of_spec)),
         of_desired(sandbox.desired()),
         newest(observed.iter().map(of_observed)),
@@ -141,6 +149,8 @@ fn of_node(node: &v1::Node) -> Feature {
         operator_labels,
         pool_labels,
         released,
+        // See `of_registration`.
+        enforces_policies: _,
     } = node;
     newest([
         match node.state() {
@@ -171,6 +181,16 @@ fn of_pool_record(pool: &v1::PoolRecord) -> Feature {
     Feature::Resources.max(newest(spec.iter().map(of_pool_spec)))
 }
 
+fn of_policy_record(policy: &v1::PolicyRecord) -> Feature {
+    let v1::PolicyRecord { project: _, name: _, spec, updated_ms: _ } = policy;
+    Feature::Policies.max(newest(spec.iter().map(of_policy_spec)))
+}
+
+fn of_secret_record(secret: &v1::SecretRecord) -> Feature {
+    let v1::SecretRecord { project: _, name: _, spec, updated_ms: _ } = secret;
+    Feature::Policies.max(newest(spec.iter().map(of_secret_spec)))
+}
+
 fn of_resource(resource: &v1::Resource) -> Feature {
     use v1::resource::Status;
     let v1::Resource { id, version: _, spec, status } = resource;
@@ -178,6 +198,8 @@ fn of_resource(resource: &v1::Resource) -> Feature {
 Status::Project(v1::Project { name: _, quota, used }) => newest(quota.iter().chain(used).map(of_amounts)),
 Status::Node(node) => of_node(node),
 Status::Image(image) => of_image(image),
+Status::Policy(v1::PolicyStatus { sandboxes: _, updated_ms: _ })
+| Status::Secret(v1::SecretStatus { sandboxes: _, updated_ms: _ }) => Feature::Policies,
 Status::Sandbox(sandbox) => of_sandbox(sandbox),
 Status::User(v1::UserStatus { role: _ })
 | Status::Pool(v1::PoolStatus { size: _, ready_nodes: _, desired_size: _, waiting: _, removable_nodes: _, message: _ })

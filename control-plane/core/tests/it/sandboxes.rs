@@ -101,7 +101,8 @@ fn resize_beyond_node_capacity_is_refused() {
     assert_eq!(resized.desired(), Desired::Stopped);
     assert_eq!(world.reserved().memory_mib, 0);
     let (idempotency_key, id) = (world.key(), created.id.clone());
-    let request = v1::ResizeSandboxRequest { idempotency_key, id, cpus: 2, memory_mib: 0 };
+    let request =
+        v1::ResizeSandboxRequest { idempotency_key, id, cpus: 2, memory_mib: 0, gpus: None };
     let other = world.ask("eve", Request::ResizeSandbox(request)).unwrap_err();
     assert_eq!(other.kind, RefusalKind::NotFound);
     world.set(&created.id, Desired::Deleted).unwrap();

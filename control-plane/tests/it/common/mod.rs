@@ -246,6 +246,7 @@ pub(crate) fn register(memory_mib: u64) -> v1::NodeReport {
         machine_cpus: 8,
         pool: String::new(),
         keeps_leases: true,
+        enforces_policies: true,
         labels: Vec::new(),
         gpus: Vec::new(),
     }))

@@ -868,7 +868,7 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetExpiry"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the CPUs and memory of a sandbox that is not running, effective at its next start.
+        /// Changes the CPUs, memory and GPUs of a sandbox that is not running, effective at its next start.
         pub async fn resize_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ResizeSandboxRequest>,
@@ -891,6 +891,31 @@ pub mod control_plane_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ResizeSandbox"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Adds an allowance to a sandbox, or removes one.
+        pub async fn set_allowance(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::SetAllowanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetAllowance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetAllowance"));
             self.inner.unary(req, path, codec).await
         }
         /// Issues a short-lived signed ticket for one sandbox, or the image store, on one node.
@@ -1675,10 +1700,18 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
         >;
-        /// Changes the CPUs and memory of a sandbox that is not running, effective at its next start.
+        /// Changes the CPUs, memory and GPUs of a sandbox that is not running, effective at its next start.
         async fn resize_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::ResizeSandboxRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
+        /// Adds an allowance to a sandbox, or removes one.
+        async fn set_allowance(
+            &self,
+            request: tonic::Request<::towline_proto::v1::SetAllowanceRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
@@ -2883,6 +2916,54 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResizeSandboxSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/SetAllowance" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetAllowanceSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetAllowanceRequest,
+                    > for SetAllowanceSvc<T> {
+                        type Response = ::towline_proto::v1::Sandbox;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetAllowanceRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::set_allowance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetAllowanceSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

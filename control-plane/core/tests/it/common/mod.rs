@@ -200,7 +200,8 @@ impl World {
         memory_mib: u64,
     ) -> Result<v1::Sandbox, Refusal> {
         let (idempotency_key, id) = (self.key(), id.to_vec());
-        let request = v1::ResizeSandboxRequest { idempotency_key, id, cpus, memory_mib };
+        let request =
+            v1::ResizeSandboxRequest { idempotency_key, id, cpus, memory_mib, gpus: None };
         self.ask("ada", Request::ResizeSandbox(request)).map(sandbox)
     }
 

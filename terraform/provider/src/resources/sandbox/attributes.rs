@@ -166,6 +166,7 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
         count: config.number("gpus").unwrap_or_default(),
         share_milli: config.number("gpu_share_milli").unwrap_or_default(),
         models: config.strings("gpu_models"),
+        all: false,
     };
     let shape = v1::Shape {
         cpus: config.number("cpus").unwrap_or_default(),
