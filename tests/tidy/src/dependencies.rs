@@ -33,6 +33,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &["towline-proto", "towline-filesync", "towline-streams"],
     ),
     ("towline-images", "node-agent/images", &["towline-proto", "towline-proxy"]),
+    ("towline-intercept", "node-agent/intercept", &[]),
     ("towline-node-helper", "node-agent/helper", &[]),
     (
         "towline-node-agent",

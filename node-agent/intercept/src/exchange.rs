@@ -1,0 +1,194 @@
+//! Carries one request to the server and its response back.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use http::header::{CONNECTION, EXPECT, HeaderValue, UPGRADE};
+use http::request::Parts;
+use http::{Request, Response, StatusCode, Version};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+
+use crate::body::{GuestBody, Tracked};
+use crate::failure::Failure;
+use crate::mask::Mask;
+use crate::streams::RawHead;
+use crate::upstream::Upstream;
+use crate::{Denial, Event, Hooks, RequestLine, inject, lock, request, response};
+
+/// The time for which the body of a refused request is discarded.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request in flight. Its two bodies and its WebSocket keep it alive.
+#[derive(Debug)]
+pub(crate) struct Flight {
+    readings: Vec<RequestLine>,
+    /// The names of the secrets that it was given.
+    secrets: OnceLock<BTreeSet<String>>,
+}
+
+/// A WebSocket that starts when both sides have switched protocols.
+pub(crate) struct Upgrade {
+    pub(crate) guest: OnUpgrade,
+    pub(crate) server: OnUpgrade,
+    pub(crate) mask: Option<Mask>,
+    pub(crate) flight: Arc<Flight>,
+}
+
+/// The state of one guest connection.
+pub(crate) struct Proxy<H> {
+    pub(crate) hooks: H,
+    pub(crate) raw_head: RawHead,
+    pub(crate) upgrade: Mutex<Option<Upgrade>>,
+    upstream: Upstream,
+    flights: Mutex<Vec<Weak<Flight>>>,
+    /// The events about secrets that have been reported.
+    reported: Mutex<Vec<Event>>,
+}
+
+impl<H: Hooks> Proxy<H> {
+    pub(crate) fn new(hooks: H, upstream: Upstream) -> Arc<Self> {
+        let (raw_head, upgrade, flights, reported) = Default::default();
+        Arc::new(Self { hooks, raw_head, upgrade, upstream, flights, reported })
+    }
+
+    /// Returns whether a request in flight has lost its permission or one of its secrets.
+    pub(crate) fn has_revoked_flight(&self) -> bool {
+        let flights: Vec<_> = lock(&self.flights).iter().filter_map(Weak::upgrade).collect();
+        flights.iter().any(|flight| !self.allows(flight))
+    }
+
+    fn allows(&self, flight: &Flight) -> bool {
+        let (secrets, target) = (self.hooks.secrets(), &self.upstream.target);
+        let is_bound = |name: &String| {
+            secrets.all.iter().any(|s| s.name == *name && s.value.is_some() && s.is_for(target))
+        };
+        flight.readings.iter().all(|request| self.hooks.still_allowed(request))
+            && flight.secrets.get().into_iter().flatten().all(is_bound)
+    }
+
+    /// Answers a request. An error closes the connection, or resets the HTTP/2 stream.
+    pub(crate) async fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<GuestBody>, Failure> {
+        let (head, body) = request.into_parts();
+        let (line, http1) = (request::line(&head), head.version < Version::HTTP_2);
+        let drains = needs_draining(&head);
+        let mut body = Some(body);
+        let response = match self.forward(head, &mut body).await {
+            Ok(response) => {
+                let status = response.status().as_u16();
+                self.hooks.report(Event::Answered { request: line, status });
+                response
+            }
+            Err(Failure::Closed) => return Err(Failure::Closed),
+            Err(failure) => {
+                let mut response = failure.response(&self.upstream.target, &line);
+                if !matches!(failure, Failure::Denied(_)) {
+                    let (status, message) = (response.status().as_u16(), failure.to_string());
+                    self.hooks.report(Event::Failed { request: line, status, message });
+                    if http1 {
+                        let close = HeaderValue::from_static("close");
+                        response.headers_mut().insert(CONNECTION, close);
+                    }
+                }
+                if let Some(body) = body.filter(|_| drains) {
+                    drain(body).await;
+                }
+                response
+            }
+        };
+        self.raw_head.record();
+        Ok(response)
+    }
+
+    /// Forwards a request, and takes its body only once the server is verified.
+    async fn forward(
+        self: &Arc<Self>,
+        mut head: Parts,
+        body: &mut Option<Incoming>,
+    ) -> Result<Response<GuestBody>, Failure> {
+        let (target, tls) = (&self.upstream.target, self.upstream.roots.is_some());
+        request::check(&head, &self.raw_head.take(), target, tls)?;
+        let flight = self.admit(request::readings(&head)).await?;
+        let guest_upgrade = head.extensions.remove::<OnUpgrade>();
+        let websocket = request::normalise(&mut head, target)?;
+        self.hooks.secrets().patterns(target)?;
+        let connection = self.upstream.connection(&self.hooks, websocket).await?;
+
+        // Read after the dial, during which a secret may have been rotated or removed.
+        let secrets = self.hooks.secrets();
+        let mask = secrets.patterns(target)?.map(|patterns| {
+            let proxy = Arc::downgrade(self);
+            let found = move |name: &str| {
+                if let Some(proxy) = proxy.upgrade() {
+                    proxy.report_once(Event::SecretMasked { name: name.into() });
+                }
+            };
+            Mask { patterns, found: Arc::new(found) }
+        });
+        if mask.is_some() {
+            request::ask_for_plain_response(&mut head.headers);
+        }
+        let injected = inject::inject(&mut head, &secrets, target, tls)?;
+        for name in injected.misplaced {
+            self.report_once(Event::SecretMisplaced { name });
+        }
+        for name in flight.secrets.get_or_init(|| injected.used) {
+            self.report_once(Event::SecretUsed { name: name.clone() });
+        }
+
+        let body = Tracked::new(body.take().ok_or(Failure::Closed)?, flight.clone());
+        let mut response = connection.send(Request::from_parts(head, body)).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return response::convert(response, mask, flight);
+        }
+        let agreed = websocket && request::tokens(response.headers(), UPGRADE) == ["websocket"];
+        let guest = guest_upgrade.filter(|_| agreed).ok_or(Failure::Upgrade)?;
+        let server = hyper::upgrade::on(&mut response);
+        let response = response::convert(response, mask.clone(), flight.clone())?;
+        *lock(&self.upgrade) = Some(Upgrade { guest, server, mask, flight });
+        Ok(response)
+    }
+
+    async fn admit(&self, readings: Vec<RequestLine>) -> Result<Arc<Flight>, Failure> {
+        for request in &readings {
+            self.hooks.decide(request).await.map_err(Failure::Denied)?;
+        }
+        let flight = Arc::new(Flight { readings, secrets: OnceLock::new() });
+        {
+            let mut flights = lock(&self.flights);
+            flights.retain(|flight| flight.strong_count() > 0);
+            flights.push(Arc::downgrade(&flight));
+        }
+        // A change between the decision and the registration would otherwise be missed.
+        if !self.allows(&flight) {
+            let message = "the policy changed during the request: retry it".into();
+            return Err(Failure::Denied(Denial { message, ..Denial::default() }));
+        }
+        Ok(flight)
+    }
+
+    fn report_once(&self, event: Event) {
+        let mut reported = lock(&self.reported);
+        if !reported.contains(&event) {
+            reported.push(event.clone());
+            drop(reported);
+            self.hooks.report(event);
+        }
+    }
+}
+
+/// Returns whether the client may send its whole body before it reads the response.
+pub(crate) fn needs_draining(head: &Parts) -> bool {
+    head.version < Version::HTTP_2 && !head.headers.contains_key(EXPECT)
+}
+
+/// Discards a body, so that the client sees the response instead of a failed write.
+pub(crate) async fn drain(mut body: Incoming) {
+    let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, discard).await;
+}

@@ -1,0 +1,104 @@
+//! Relays a WebSocket, and masks secrets in the server's messages.
+
+use std::io;
+
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
+    BufWriter,
+};
+
+use crate::mask::{Mask, Masker};
+
+const FINAL: u8 = 0x80;
+const EXTENSION_BITS: u8 = 0x70;
+const CONTROL: u8 = 0x08;
+const MAX_CONTROL: u8 = 125;
+const BUFFER: usize = 32 << 10;
+
+/// Relays both directions until the server has finished.
+pub(crate) async fn relay(
+    guest: impl AsyncRead + AsyncWrite,
+    server: impl AsyncRead + AsyncWrite,
+    mask: Option<Mask>,
+) -> io::Result<()> {
+    let (from_guest, mut to_guest) = tokio::io::split(guest);
+    let (from_server, mut to_server) = tokio::io::split(server);
+    let up = async {
+        tokio::io::copy_buf(&mut BufReader::with_capacity(BUFFER, from_guest), &mut to_server)
+            .await?;
+        to_server.shutdown().await?;
+        std::future::pending().await
+    };
+    let down = async {
+        let mut from_server = BufReader::with_capacity(BUFFER, from_server);
+        match mask {
+            Some(mask) => mask_frames(from_server, &mut to_guest, Masker::new(mask)).await?,
+            None => _ = tokio::io::copy_buf(&mut from_server, &mut to_guest).await?,
+        }
+        to_guest.shutdown().await
+    };
+    tokio::select! {
+        result = up => result,
+        result = down => result,
+    }
+}
+
+/// Copies frames one for one. The end of a fragment moves to the next, in case a value spans them.
+async fn mask_frames(
+    mut server: impl AsyncBufRead + Unpin,
+    guest: impl AsyncWrite + Unpin,
+    mut masker: Masker,
+) -> io::Result<()> {
+    let mut guest = BufWriter::with_capacity(BUFFER, guest);
+    while !server.fill_buf().await?.is_empty() {
+        let (first, second) = (server.read_u8().await?, server.read_u8().await?);
+        let length = match second {
+            _ if first & EXTENSION_BITS != 0 => return Err(invalid()),
+            0..=MAX_CONTROL => u64::from(second),
+            _ if first & CONTROL != 0 => return Err(invalid()),
+            126 => u64::from(server.read_u16().await?),
+            127 => server.read_u64().await?,
+            _ => return Err(invalid()),
+        };
+        if first & CONTROL != 0 {
+            let mut payload = vec![0; usize::from(second)];
+            server.read_exact(&mut payload).await?;
+            guest.write_all(&[first, second]).await?;
+            guest.write_all(&masker.mask.bytes(&payload)).await?;
+        } else {
+            let overlap = masker.overlap();
+            let total = length.checked_add(masker.pending() as u64).ok_or_else(invalid)?;
+            let last = first & FINAL != 0;
+            let sent = if last { total } else { total.saturating_sub(overlap as u64) };
+            guest.write_all(&header(first, sent)).await?;
+            let mut payload = (&mut server).take(length);
+            while payload.limit() > 0 {
+                let chunk = payload.fill_buf().await?;
+                let read = chunk.len();
+                if read == 0 {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                masker.push(chunk);
+                payload.consume(read);
+                guest.write_all(&masker.take(overlap)).await?;
+            }
+            if last {
+                guest.write_all(&masker.finish()).await?;
+            }
+        }
+        guest.flush().await?;
+    }
+    Ok(())
+}
+
+fn header(first: u8, length: u64) -> Vec<u8> {
+    match (u8::try_from(length), u16::try_from(length)) {
+        (Ok(length @ 0..=125), _) => vec![first, length],
+        (_, Ok(length)) => [&[first, 126][..], &length.to_be_bytes()].concat(),
+        _ => [&[first, 127][..], &length.to_be_bytes()].concat(),
+    }
+}
+
+fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the server sent an invalid WebSocket frame")
+}
