@@ -5,6 +5,7 @@
 pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-proto", "proto", &[]),
     ("towline-filesync", "proto/filesync", &["towline-proto"]),
+    ("towline-policy", "proto/policy", &["towline-proto"]),
     ("towline-streams", "proto/streams", &["towline-proto"]),
     ("towline-telemetry", "proto/telemetry", &[]),
     ("towline-proxy", "proto/proxy", &[]),
@@ -14,7 +15,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "proto/link",
         &["towline-proto", "towline-proxy", "towline-rpc", "towline-streams", "towline-telemetry"],
     ),
-    ("towline-control-core", "control-plane/core", &["towline-proto"]),
+    ("towline-control-core", "control-plane/core", &["towline-policy", "towline-proto"]),
     (
         "towline-control-plane",
         "control-plane",
@@ -23,6 +24,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-link",
             "towline-rpc",
             "towline-telemetry",
+            "towline-policy",
             "towline-proto",
         ],
     ),
@@ -48,6 +50,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-rpc",
             "towline-telemetry",
             "towline-streams",
+            "towline-policy",
             "towline-proto",
         ],
     ),
@@ -60,13 +63,14 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-telemetry",
             "towline-streams",
             "towline-filesync",
+            "towline-policy",
             "towline-proto",
         ],
     ),
     (
         "towline-sync",
         "client/sync",
-        &["towline-sdk", "towline-streams", "towline-filesync", "towline-proto"],
+        &["towline-sdk", "towline-streams", "towline-filesync", "towline-policy", "towline-proto"],
     ),
     (
         "towline-daemon",
@@ -81,6 +85,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-streams",
             "towline-filesync",
             "towline-images",
+            "towline-policy",
             "towline-proto",
         ],
     ),
@@ -97,13 +102,14 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-streams",
             "towline-filesync",
             "towline-images",
+            "towline-policy",
             "towline-proto",
         ],
     ),
     (
         "terraform-provider-towline",
         "terraform/provider",
-        &["towline-sdk", "towline-rpc", "towline-proto"],
+        &["towline-sdk", "towline-rpc", "towline-policy", "towline-proto"],
     ),
     (
         "towline-simulator",
@@ -120,6 +126,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Crates that decide, and what they must not know, however indirectly.
-pub const SANS_IO: &[&str] = &["towline-control-core", "towline-node-core", "towline-filesync"];
+pub const SANS_IO: &[&str] =
+    &["towline-control-core", "towline-node-core", "towline-filesync", "towline-policy"];
 /// Runtimes and transports.
 pub const FORBIDDEN_IN_SANS_IO: &[&str] = &["tokio", "mio", "quinn", "rustls", "tonic", "hyper"];

@@ -1,0 +1,32 @@
+//! The built-in policies, and the names of all policies.
+
+/// The names of the built-in policies. The first is the default.
+pub const BUILT_IN: [&str; 3] = ["public", "dev", "none"];
+/// Maximum length of a policy's name.
+const NAME_MAX: usize = 63;
+
+/// Returns the document of a built-in policy.
+pub fn built_in(name: &str) -> Option<&'static str> {
+    match name {
+        "public" => Some("# The public internet.\n[egress]\nallow = [\"*\"]\n"),
+        "dev" => Some(include_str!("dev.toml")),
+        "none" => Some("# No network access.\n[egress]\ndeny = [\"*\"]\n"),
+        _ => None,
+    }
+}
+
+/// The error for an invalid policy name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{0}` is not a policy name: use 1 to {NAME_MAX} lower-case letters, digits, `-` and `_`, \
+     starting with a letter or digit"
+)]
+pub struct NameError(String);
+
+/// Checks the syntax of a policy's name.
+pub fn check_policy_name(name: &str) -> Result<(), NameError> {
+    let valid = (1..=NAME_MAX).contains(&name.len())
+        && !name.starts_with(['-', '_'])
+        && name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
+    if valid { Ok(()) } else { Err(NameError(crate::excerpt(name))) }
+}

@@ -1,0 +1,239 @@
+//! Parses and validates a policy or a ceiling.
+//!
+//! Documents are stored as text, so a later release must accept everything that this one does.
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use crate::files::{self, FileError, Files};
+use crate::http::{self, HttpError, HttpRule, PathPattern};
+use crate::layer::Layer;
+use crate::limits::{self, LimitError, Limits};
+use crate::pattern::{Pattern, PatternError};
+
+/// Maximum size of a document in bytes.
+pub const DOCUMENT_MAX: usize = 256 << 10;
+/// Maximum number of `[egress]` rules in a document.
+pub const RULES_MAX: usize = 10_000;
+
+/// A valid policy or ceiling.
+#[derive(Debug, Clone, Default)]
+pub struct Document {
+    /// The file rules.
+    pub files: Files,
+    /// The limits.
+    pub limits: Limits,
+    pub(crate) egress: Layer,
+    /// The document has an `allow`, `ask` or `http` key. A ceiling without one only denies.
+    pub(crate) lists_destinations: bool,
+    /// A name has a `deny`, `ask` or `http` rule, which dialling its address would evade.
+    pub(crate) restricts_names: bool,
+    rule_count: usize,
+}
+
+/// A mistake in a document.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}, column {column}: {problem}")]
+pub struct DocumentError {
+    /// The line, counted from 1.
+    pub line: usize,
+    /// The character in the line, counted from 1.
+    pub column: usize,
+    problem: Problem,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum Problem {
+    #[error(
+        "the document is larger than {} KiB; replace lists of hosts with patterns such as \
+         `*.example.com`", DOCUMENT_MAX >> 10
+    )]
+    Large,
+    #[error(
+        "the document has more than {RULES_MAX} rules; replace lists of hosts with patterns such \
+         as `*.example.com`"
+    )]
+    ManyRules,
+    #[error(
+        "the list has more than {} patterns; name their directories instead",
+        files::PATTERNS_MAX
+    )]
+    ManyFiles,
+    #[error("unknown key `{0}`: did you mean `{1}`?")]
+    Misspelt(String, String),
+    #[error("unknown key `{0}` (known: {1})")]
+    Unknown(String, String),
+    #[error("{0}")]
+    Toml(String),
+    #[error(transparent)]
+    Pattern(#[from] PatternError),
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Limit(#[from] LimitError),
+}
+
+/// A problem and its byte offset.
+type Located = (usize, Problem);
+type Text = Spanned<String>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+struct DocumentText {
+    egress: EgressText,
+    files: FilesText,
+    limits: LimitsText,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "the table `[egress]`")]
+struct EgressText {
+    allow: Option<Vec<Text>>,
+    deny: Vec<Text>,
+    ask: Option<Vec<Text>>,
+    http: Option<Vec<HttpText>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `host`, `methods` and `path`")]
+struct HttpText {
+    host: Text,
+    methods: Option<Spanned<Vec<Text>>>,
+    path: Option<Text>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "the table `[files]`")]
+struct FilesText {
+    hide: Vec<Text>,
+    read_only: Vec<Text>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "the table `[limits]`")]
+struct LimitsText {
+    memory: Option<Text>,
+    idle: Option<Text>,
+    egress_bytes: Option<Text>,
+}
+
+impl Document {
+    /// Parses a TOML document.
+    pub fn parse(text: &str) -> Result<Self, DocumentError> {
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        Self::build(text).map_err(|(offset, problem)| {
+            let before = &text[..text.floor_char_boundary(offset)];
+            let line = before.rsplit('\n').next().unwrap_or_default();
+            DocumentError {
+                line: 1 + before.matches('\n').count(),
+                column: 1 + line.chars().count(),
+                problem,
+            }
+        })
+    }
+
+    /// Returns the number of `[egress]` rules.
+    pub fn rule_count(&self) -> usize {
+        self.rule_count
+    }
+
+    fn build(text: &str) -> Result<Self, Located> {
+        if text.len() > DOCUMENT_MAX {
+            return Err((DOCUMENT_MAX, Problem::Large));
+        }
+        let DocumentText { egress, files, limits } = toml::from_str(text).map_err(|error| {
+            (error.span().map_or(0, |span| span.start), explain(error.message()))
+        })?;
+        let mut document = Self {
+            files: Files { hide: file_list(files.hide)?, read_only: file_list(files.read_only)? },
+            limits: Limits {
+                memory_mib: limits.memory.map(|text| at(&text, limits::mebibytes)).transpose()?,
+                idle: limits.idle.map(|text| at(&text, limits::duration)).transpose()?,
+                egress_bytes: limits
+                    .egress_bytes
+                    .map(|text| at(&text, limits::bytes))
+                    .transpose()?,
+            },
+            lists_destinations: egress.allow.is_some()
+                || egress.ask.is_some()
+                || egress.http.is_some(),
+            ..Self::default()
+        };
+        for text in egress.allow.iter().flatten() {
+            document.rule(text)?.allow = true;
+        }
+        for text in &egress.deny {
+            document.rule(text)?.deny = true;
+        }
+        for text in egress.ask.iter().flatten() {
+            document.rule(text)?.ask = true;
+        }
+        for text in egress.http.iter().flatten() {
+            document.rule(&text.host)?.http.insert(http_rule(text)?);
+        }
+        document.restricts_names = document.egress.restricts_names();
+        Ok(document)
+    }
+
+    /// Counts a rule and returns the entry of its pattern.
+    fn rule(&mut self, pattern: &Text) -> Result<&mut crate::layer::Entry, Located> {
+        self.rule_count += 1;
+        if self.rule_count > RULES_MAX {
+            return Err((pattern.span().start, Problem::ManyRules));
+        }
+        Ok(self.egress.entry(at(pattern, Pattern::parse)?))
+    }
+}
+
+/// Parses a value, and attaches its position to an error.
+fn at<T, E: Into<Problem>>(text: &Text, parse: fn(&str) -> Result<T, E>) -> Result<T, Located> {
+    parse(text.get_ref()).map_err(|error| (text.span().start, error.into()))
+}
+
+fn http_rule(text: &HttpText) -> Result<HttpRule, Located> {
+    let methods = match &text.methods {
+        Some(list) if list.get_ref().is_empty() => {
+            return Err((list.span().start, HttpError::NoMethods.into()));
+        }
+        Some(list) => list.get_ref().iter().map(|text| at(text, http::method)).collect(),
+        None => Ok(Vec::new()),
+    };
+    let all = Spanned::new(text.host.span(), http::ALL_PATHS.to_owned());
+    let path = at(text.path.as_ref().unwrap_or(&all), PathPattern::parse)?;
+    Ok(HttpRule { methods: methods?, path })
+}
+
+fn file_list(patterns: Vec<Text>) -> Result<Vec<String>, Located> {
+    if let Some(extra) = patterns.get(files::PATTERNS_MAX) {
+        return Err((extra.span().start, Problem::ManyFiles));
+    }
+    let checked = |text: Text| at(&text, files::check_pattern).map(|()| text.into_inner());
+    patterns.into_iter().map(checked).collect()
+}
+
+/// Rewords a parser's message. For serde's "unknown field `x`, expected one of `a`, `b`", finds the
+/// nearest key.
+fn explain(message: &str) -> Problem {
+    let unknown =
+        message.strip_prefix("unknown field `").and_then(|m| m.rsplit_once("`, expected"));
+    let Some((key, expected)) = unknown else {
+        let message = message.replace("a sequence", "a list in brackets");
+        return Problem::Toml(match message.rsplit_once(", expected ") {
+            Some((found, expected)) => {
+                format!("{}, expected {}", crate::excerpt(found), crate::excerpt(expected))
+            }
+            None => crate::excerpt(&message),
+        });
+    };
+    let key = crate::excerpt(key);
+    let known: Vec<&str> = expected.split('`').skip(1).step_by(2).collect();
+    let distance = |word: &str| strsim::osa_distance(&key.to_ascii_lowercase(), word);
+    match known.iter().min_by_key(|word| distance(word)) {
+        Some(word) if distance(word) <= word.len().div_ceil(3) => {
+            Problem::Misspelt(key, (*word).to_owned())
+        }
+        _ => Problem::Unknown(key, known.join(", ")),
+    }
+}

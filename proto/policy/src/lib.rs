@@ -1,0 +1,50 @@
+//! Policies: what a sandbox may reach, read and spend. The control plane validates documents with
+//! this crate, the node enforces its decisions, and the client applies its file rules.
+//!
+//! Reading order:
+//! - [`Host`] and [`Pattern`]: destinations and the patterns that match them.
+//! - [`Document`]: a policy or a ceiling, with its [`Files`] and [`Limits`].
+//! - [`Rules`]: all documents and allowances of one sandbox. [`Rules::decide`] returns a
+//!   [`Decision`].
+//! - [`placeholder`] and [`check_secret`]: the syntax of secrets.
+//! - [`suggest`]: a draft policy from past decisions.
+//!
+//! Invariants: deny beats allow, a ceiling only narrows, and time is always an argument.
+
+mod built_in;
+mod decision;
+mod document;
+mod files;
+mod host;
+mod http;
+mod layer;
+mod limits;
+mod pattern;
+mod rules;
+mod secret;
+mod suggest;
+
+pub use built_in::{BUILT_IN, NameError, built_in, check_policy_name};
+pub use decision::{Decision, Inspect, Origin, Request, Verdict};
+pub use document::{DOCUMENT_MAX, Document, DocumentError, RULES_MAX};
+pub use files::Files;
+pub use host::{Host, HostError, carried_addresses};
+pub use limits::Limits;
+pub use pattern::{Pattern, PatternError};
+pub use rules::{Rules, RulesError};
+pub use secret::{
+    PLACEHOLDER_PREFIX, SECRET_HOSTS_MAX, SECRET_VALUE_MAX, SecretError, SecretHeader,
+    check_secret, check_secret_name, check_secret_value, placeholder, secret_host,
+};
+pub use suggest::suggest;
+
+/// Maximum number of characters of an input that a message quotes.
+const EXCERPT_MAX: usize = 80;
+
+/// Returns the start of an untrusted text, without control characters.
+fn excerpt(text: &str) -> String {
+    let mut characters = text.chars().map(|c| if c.is_control() { '?' } else { c });
+    let mut start: String = characters.by_ref().take(EXCERPT_MAX).collect();
+    start.extend(characters.next().map(|_| '…'));
+    start
+}

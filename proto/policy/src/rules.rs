@@ -1,0 +1,325 @@
+//! All rules of one sandbox, and the decision function.
+//!
+//! The cluster's ceiling, the project's ceiling and the policy must each permit a request. Within a
+//! document, `deny` wins. Otherwise the most specific pattern decides, and for the same pattern
+//! `ask` comes before `allow`, and `allow` before `http`. An allowance extends the policy and answers
+//! an `ask` rule of any document.
+//!
+//! Dialling an address would evade the rules for its name. Where names are restricted, `*` in
+//! `allow` therefore matches only names.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use towline_proto::v1::SandboxAccess;
+
+use crate::decision::{Decision, Inspect, Origin, Remedy, Request, Verdict};
+use crate::http::Path;
+use crate::layer::{Entry, Layer};
+use crate::pattern::{ANY_PORT, Hosts};
+use crate::{
+    BUILT_IN, Document, DocumentError, Files, Host, Limits, Pattern, PatternError, SecretError,
+};
+
+/// The rules of one sandbox. They hold no secret values.
+#[derive(Debug, Clone, Default)]
+pub struct Rules {
+    name: String,
+    policy: Document,
+    ceilings: Vec<(Origin, Document)>,
+    allowances: Layer,
+    expiries: BTreeSet<u64>,
+    /// Each secret's name and hosts.
+    secrets: Vec<(String, Vec<Pattern>)>,
+    files: Files,
+    limits: Limits,
+}
+
+/// The error for rules that this release cannot read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RulesError {
+    #[error("the {} is invalid: {}", .0.as_str(), .1)]
+    Document(Origin, DocumentError),
+    #[error("an allowance is invalid: {0}")]
+    Allowance(#[from] PatternError),
+    #[error("a secret is invalid: {0}")]
+    Secret(#[from] SecretError),
+}
+
+/// The traffic to a destination.
+#[derive(Clone, Copy)]
+enum Traffic<'a> {
+    Tcp,
+    Udp,
+    /// A request's method and, unless it is ambiguous, its path.
+    Http(&'a str, Option<&'a Path>),
+}
+
+/// A destination, its traffic, and the allowance that covers it.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    host: &'a Host,
+    port: u16,
+    traffic: Traffic<'a>,
+    allowance: Option<&'a Entry>,
+}
+
+impl Attempt<'_> {
+    fn pattern(&self) -> Pattern {
+        Pattern::of(self.host, Some(self.port))
+    }
+}
+
+impl Rules {
+    /// Compiles a sandbox's rules. An empty policy name means `public`, and a named policy without a
+    /// document allows nothing.
+    pub fn new(access: &SandboxAccess) -> Result<Self, RulesError> {
+        let name = if access.policy.is_empty() { BUILT_IN[0] } else { &access.policy };
+        let parse = |origin, text: &str| {
+            Document::parse(text).map_err(|error| RulesError::Document(origin, error))
+        };
+        let policy = parse(Origin::Policy, crate::built_in(name).unwrap_or(&access.document))?;
+        let mut rules = Self { name: name.into(), limits: policy.limits, ..Self::default() };
+        rules.files.merge(&policy.files);
+        rules.policy = policy;
+        for (origin, text) in [
+            (Origin::ClusterCeiling, &access.cluster_ceiling),
+            (Origin::ProjectCeiling, &access.project_ceiling),
+        ] {
+            if !text.is_empty() {
+                let ceiling = parse(origin, text)?;
+                rules.files.merge(&ceiling.files);
+                rules.limits = rules.limits.min(ceiling.limits);
+                rules.ceilings.push((origin, ceiling));
+            }
+        }
+        for allowance in &access.allowances {
+            let entry = rules.allowances.entry(Pattern::parse(&allowance.pattern)?);
+            if allowance.expires_ms == 0 {
+                entry.until_ms = u64::MAX;
+            } else {
+                entry.until_ms = entry.until_ms.max(allowance.expires_ms);
+                rules.expiries.insert(allowance.expires_ms);
+            }
+        }
+        for secret in &access.secrets {
+            let hosts = secret.spec.iter().flat_map(|spec| &spec.hosts);
+            let hosts: Result<_, _> = hosts.map(|host| crate::secret_host(host)).collect();
+            rules.secrets.push((secret.name.clone(), hosts?));
+        }
+        Ok(rules)
+    }
+
+    /// Returns the rules of the policy `none`.
+    pub fn closed() -> Self {
+        Self { name: "none".into(), ..Self::default() }
+    }
+
+    /// Returns whether the policy is `none`.
+    pub fn is_closed(&self) -> bool {
+        self.name == "none"
+    }
+
+    /// Returns whether the policy is `public`, with no ceiling and no secrets.
+    pub fn is_unrestricted(&self) -> bool {
+        self.name == "public" && self.ceilings.is_empty() && self.secrets.is_empty()
+    }
+
+    /// Returns the file rules of the policy and the ceilings together.
+    pub fn files(&self) -> &Files {
+        &self.files
+    }
+
+    /// Returns the lowest limits of the policy and the ceilings.
+    pub fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Returns the next time after `now_ms` at which an allowance ends.
+    pub fn next_expiry(&self, now_ms: u64) -> Option<u64> {
+        self.expiries.range(now_ms.checked_add(1)?..).next().copied()
+    }
+
+    /// Returns the names of the secrets that a destination may receive.
+    pub fn secrets_for(&self, host: &Host, port: u16) -> impl Iterator<Item = &str> {
+        let listed = move |hosts: &[Pattern]| hosts.iter().any(|own| own.matches(host, port));
+        self.secrets.iter().filter(move |(_, hosts)| listed(hosts)).map(|(name, _)| name.as_str())
+    }
+
+    /// Decides a request at a replicated time. The node's own rules for private addresses apply in
+    /// addition.
+    pub fn decide(&self, request: Request<'_>, now_ms: u64) -> Decision {
+        if self.is_closed() {
+            return self.decision(Origin::Policy, Verdict::Deny, "", Remedy::OtherPolicy);
+        }
+        match request {
+            Request::Lookup { host } => self.lookup(host, now_ms),
+            Request::Connect { host, port, udp } => {
+                self.attempt(host, port, if udp { Traffic::Udp } else { Traffic::Tcp }, now_ms)
+            }
+            Request::Resolved { address, port } => self.resolved(address, port),
+            Request::Http { host, port, method, path } => {
+                self.attempt(host, port, Traffic::Http(method, Path::parse(path).as_ref()), now_ms)
+            }
+        }
+    }
+
+    /// Returns the documents, those that a user cannot change first.
+    fn documents(&self) -> impl Iterator<Item = (Origin, &Document)> {
+        let ceilings = self.ceilings.iter().map(|(origin, document)| (*origin, document));
+        ceilings.chain([(Origin::Policy, &self.policy)])
+    }
+
+    /// Tries each port that a rule for the host names. [`ANY_PORT`] stands for all other ports.
+    fn lookup(&self, host: &Host, now_ms: u64) -> Decision {
+        let mut best = self.attempt(host, ANY_PORT, Traffic::Tcp, now_ms);
+        let layers = self.documents().map(|(_, document)| &document.egress);
+        let ports = layers.chain([&self.allowances]).flat_map(|layer| layer.ports(host));
+        for port in ports.filter(|port| *port != ANY_PORT) {
+            if best.is_allowed() {
+                break;
+            }
+            let decision = self.attempt(host, port, Traffic::Tcp, now_ms);
+            // Of two denials, one that the user can lift is more useful.
+            let rank = |of: &Decision| (of.verdict, of.remedy == Remedy::AskOperator);
+            if rank(&decision) < rank(&best) {
+                best = decision;
+            }
+        }
+        best
+    }
+
+    fn resolved(&self, address: IpAddr, port: u16) -> Decision {
+        let denied = self.documents().find_map(|(origin, document)| {
+            Some(self.denied(origin, document.egress.denied_range(address, port)?))
+        });
+        denied
+            .unwrap_or_else(|| self.decision(Origin::Policy, Verdict::Allow, "", Remedy::Unneeded))
+    }
+
+    fn attempt(&self, host: &Host, port: u16, traffic: Traffic<'_>, now_ms: u64) -> Decision {
+        let mut allowances = self.allowances.matching(host, port).into_iter();
+        let allowance = allowances.find(|entry| now_ms < entry.until_ms);
+        let attempt = Attempt { host, port, traffic, allowance };
+        let mut decision = self.in_document(Origin::Policy, &self.policy, attempt);
+        let (mut inspect, mut explicit) = (decision.inspect, decision.explicit);
+        for (origin, ceiling) in self.ceilings.iter().rev() {
+            let bound = self.in_document(*origin, ceiling, attempt);
+            inspect = inspect.max(bound.inspect);
+            explicit &= bound.explicit;
+            if !bound.is_allowed() && bound.verdict >= decision.verdict {
+                decision = bound;
+            }
+        }
+        if !matches!(traffic, Traffic::Udp) && self.secrets_for(host, port).next().is_some() {
+            inspect = inspect.max(Inspect::Secrets);
+        }
+        decision.explicit = explicit;
+        decision.inspect = if decision.verdict == Verdict::Deny { Inspect::No } else { inspect };
+        decision
+    }
+
+    fn in_document(&self, origin: Origin, document: &Document, attempt: Attempt<'_>) -> Decision {
+        let Attempt { host, port, allowance, .. } = attempt;
+        let mut entries = document.egress.matching(host, port);
+        let by_range = || document.egress.denied_range(host.address()?, port);
+        if let Some(entry) = entries.iter().copied().find(|entry| entry.deny).or_else(by_range) {
+            return self.denied(origin, entry);
+        }
+        let names_only = host.address().is_some()
+            && match origin {
+                Origin::Policy => self.documents().any(|(_, any)| any.restricts_names),
+                _ => document.restricts_names,
+            };
+        let listed = entries.len();
+        entries.retain(|entry| !names_only || entry.ask || entry.pattern.hosts != Hosts::Any);
+        let allowed = |origin, rule: &str, explicit| Decision {
+            explicit,
+            ..self.decision(origin, Verdict::Allow, rule, Remedy::Unneeded)
+        };
+        match (entries.first(), allowance) {
+            (Some(entry), _) if entry.allow && !entry.ask => {
+                let extended = allowance.filter(|_| origin == Origin::Policy);
+                let explicit = entries.iter().take_while(|entry| entry.allow && !entry.ask);
+                let explicit = explicit.copied().chain(extended).any(|e| e.pattern.is_explicit());
+                allowed(origin, &format!("allow {}", entry.pattern), explicit)
+            }
+            (entry, Some(allowance))
+                if origin == Origin::Policy || entry.is_some_and(|e| e.ask) =>
+            {
+                let pattern = &allowance.pattern;
+                allowed(Origin::Allowance, &pattern.to_string(), pattern.is_explicit())
+            }
+            (Some(entry), _) if entry.ask => {
+                let rule = format!("ask {}", entry.pattern);
+                self.decision(origin, Verdict::Ask, &rule, Remedy::Approve(attempt.pattern()))
+            }
+            (Some(entry), _) => self.by_http(origin, entry, &entries, attempt),
+            (None, _) if origin != Origin::Policy && !document.lists_destinations => {
+                allowed(origin, "", true)
+            }
+            (None, _) if listed > 0 => {
+                self.unlisted(origin, "`*` allows no addresses while names are restricted", attempt)
+            }
+            (None, _) => self.unlisted(origin, "no rule allows it", attempt),
+        }
+    }
+
+    /// Decides for a host whose most specific entry, `first`, has only `http` rules.
+    fn by_http(
+        &self,
+        origin: Origin,
+        first: &Entry,
+        entries: &[&Entry],
+        attempt: Attempt<'_>,
+    ) -> Decision {
+        let rule = match attempt.traffic {
+            Traffic::Tcp => Ok(format!("http {}", first.pattern)),
+            Traffic::Udp => Err("the host is limited to HTTP requests over TCP"),
+            Traffic::Http(method, path) => entries
+                .iter()
+                .filter(|entry| !entry.http.is_empty())
+                .find_map(|entry| Some(entry.http.find(method, path)?.describe(&entry.pattern)))
+                .ok_or(match path {
+                    Some(_) => "no http rule allows this method and path",
+                    None => "the path is ambiguous, so no http rule matches it",
+                }),
+        };
+        match rule {
+            Ok(rule) => Decision {
+                inspect: Inspect::Required,
+                explicit: first.pattern.is_explicit(),
+                ..self.decision(origin, Verdict::Allow, &rule, Remedy::Unneeded)
+            },
+            Err(reason) => self.unlisted(origin, reason, attempt),
+        }
+    }
+
+    fn denied(&self, origin: Origin, entry: &Entry) -> Decision {
+        let remedy = match origin {
+            Origin::Policy => Remedy::EditPolicy(self.name.clone()),
+            _ => Remedy::AskOperator,
+        };
+        self.decision(origin, Verdict::Deny, &format!("deny {}", entry.pattern), remedy)
+    }
+
+    fn unlisted(&self, origin: Origin, reason: &str, attempt: Attempt<'_>) -> Decision {
+        let remedy = match origin {
+            Origin::Policy => Remedy::Allow(attempt.pattern()),
+            _ => Remedy::AskOperator,
+        };
+        self.decision(origin, Verdict::Deny, reason, remedy)
+    }
+
+    fn decision(&self, origin: Origin, verdict: Verdict, detail: &str, remedy: Remedy) -> Decision {
+        let name = &self.name;
+        let plain = detail.is_empty() || (name == "public" && verdict == Verdict::Allow);
+        let rule = match origin {
+            Origin::Policy if plain => format!("policy {name}"),
+            Origin::Policy => format!("policy {name}: {detail}"),
+            Origin::Allowance => format!("allowance {detail}"),
+            _ => format!("{}: {detail}", origin.as_str()),
+        };
+        Decision { verdict, inspect: Inspect::No, rule, origin, explicit: false, remedy }
+    }
+}

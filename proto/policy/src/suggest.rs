@@ -1,0 +1,104 @@
+//! Drafts a policy from a sandbox's egress decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_proto::v1::EgressDecision;
+
+use crate::{Host, Pattern, http};
+
+/// Maximum number of destinations in each list. With the longest names and paths, a draft still
+/// stays below the size limit of a document.
+const LISTED_MAX: usize = 250;
+/// Maximum number of methods, and of bytes of a path, in a drafted `http` rule.
+const METHODS_MAX: usize = 8;
+const PREFIX_MAX: usize = 100;
+
+/// The allowed HTTP requests to one destination.
+struct Requests<'a> {
+    methods: BTreeSet<String>,
+    /// The directories that all paths start with.
+    prefix: Vec<&'a str>,
+}
+
+/// Returns a document that allows the destinations that a sandbox reached. A destination with
+/// recorded HTTP requests gets an `http` rule. Denied destinations are listed as comments.
+///
+/// The sandbox chose every name and path, so only validated text is copied.
+pub fn suggest<'a>(decisions: impl IntoIterator<Item = &'a EgressDecision>) -> String {
+    let (mut reached, mut denied) = (BTreeSet::new(), BTreeSet::new());
+    let mut requests: BTreeMap<Pattern, Requests<'a>> = BTreeMap::new();
+    for decision in decisions {
+        let (Ok(host), Ok(port)) = (Host::parse(&decision.target), u16::try_from(decision.port))
+        else {
+            continue;
+        };
+        let pattern = Pattern::of(&host, Some(port));
+        if Pattern::parse(&pattern.to_string()).is_err() {
+            continue;
+        }
+        if !decision.allowed {
+            // A misplaced placeholder is not a denial of the destination.
+            denied.extend(decision.secret.is_empty().then_some(pattern));
+        } else if port != 0 {
+            if let Ok(method) = http::method(&decision.method) {
+                let prefix = directories(&decision.path);
+                let seen = requests.entry(pattern.clone()).or_insert_with(|| Requests {
+                    methods: BTreeSet::new(),
+                    prefix: prefix.clone(),
+                });
+                let common = seen.prefix.iter().zip(&prefix).take_while(|(a, b)| a == b).count();
+                seen.prefix.truncate(common);
+                seen.methods.insert(method);
+            }
+            reached.insert(pattern);
+        }
+    }
+    let allow = reached.iter().filter(|pattern| !requests.contains_key(pattern));
+    let mut text = String::from("[egress]\nallow = [\n");
+    list(&mut text, allow.map(|pattern| format!("\"{pattern}\",")));
+    if denied.difference(&reached).next().is_some() {
+        text.push_str("  # Denied. Remove the `#` to allow:\n");
+        list(&mut text, denied.difference(&reached).map(|pattern| format!("# \"{pattern}\",")));
+    }
+    text.push_str("]\n");
+    if !requests.is_empty() {
+        text.push_str("http = [\n");
+        list(&mut text, requests.iter().map(|(pattern, seen)| http_rule(pattern, seen)));
+        text.push_str("]\n");
+    }
+    text
+}
+
+/// Returns the leading directories of a path, as far as they are plain words.
+fn directories(path: &str) -> Vec<&str> {
+    let Some((directories, _)) =
+        path.rsplit_once('/').filter(|_| http::Path::parse(path).is_some())
+    else {
+        return Vec::new();
+    };
+    let mut length = 0;
+    let plain = |segment: &&str| {
+        length += segment.len() + 1;
+        length <= PREFIX_MAX
+            && segment.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.@~".contains(&b))
+    };
+    directories.split('/').skip(1).take_while(plain).collect()
+}
+
+fn http_rule(pattern: &Pattern, seen: &Requests<'_>) -> String {
+    let methods: Vec<String> =
+        seen.methods.iter().take(METHODS_MAX).map(|method| format!("\"{method}\"")).collect();
+    let prefix: String = seen.prefix.iter().flat_map(|segment| ["/", segment]).collect();
+    format!(
+        "{{ host = \"{pattern}\", methods = [{}], path = \"{prefix}/**\" }},",
+        methods.join(", ")
+    )
+}
+
+fn list(text: &mut String, mut lines: impl Iterator<Item = String>) {
+    text.extend(lines.by_ref().take(LISTED_MAX).map(|line| format!("  {line}\n")));
+    let omitted = lines.count();
+    if omitted > 0 {
+        text.push_str(&format!("  # {omitted} more are not listed.\n"));
+    }
+}
