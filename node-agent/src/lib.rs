@@ -12,8 +12,8 @@
 //! VMs keep running, and the next node agent adopts them.
 //!
 //! A module imports only modules after it in this order: [`doctor`], [`node`], [`sandbox`],
-//! [`tunnel`], [`image`], [`cluster`], [`config`], [`guest`], [`egress`], [`feed`], [`vm`], and
-//! then the single-file utilities. `tests/tidy` checks the order.
+//! [`tunnel`], [`image`], [`cluster`], [`config`], [`guest`], [`egress`], [`feed`],
+//! [`gpu_driver`], [`vm`], and then the single-file utilities. `tests/tidy` checks the order.
 
 pub mod cluster;
 #[doc(hidden)]
@@ -25,6 +25,7 @@ pub mod egress;
 pub mod error;
 pub mod feed;
 pub mod gates;
+pub mod gpu_driver;
 pub mod guest;
 pub mod host;
 pub mod image;

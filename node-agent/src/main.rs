@@ -12,7 +12,7 @@ use towline_node_agent::cluster::drain;
 use towline_node_agent::config::{Config, cache_of_environment};
 use towline_node_agent::doctor::{self, Check, Grade};
 use towline_node_agent::vm::kernel;
-use towline_node_agent::{memory, prepare, start};
+use towline_node_agent::{gpu_driver, memory, prepare, start};
 use towline_telemetry::logging;
 
 /// Runs sandboxes as microVMs on this machine.
@@ -51,6 +51,22 @@ enum Verb {
     /// Check, update or pack the guest kernel
     #[command(subcommand)]
     Kernel(KernelVerb),
+    /// Build the disk with a GPU driver for guests
+    #[command(subcommand)]
+    GpuDriver(GpuDriverVerb),
+}
+
+#[derive(Debug, Subcommand)]
+enum GpuDriverVerb {
+    /// Build a driver disk for the guest kernel from NVIDIA's or AMD's driver; needs no root
+    Build {
+        /// The disk to write [default: the node's driver disk, with --config]
+        #[arg(long, short, value_name = "FILE")]
+        output: Option<PathBuf>,
+        /// Debian packages, directories of them, unpacked trees or NVIDIA's .run installer
+        #[arg(value_name = "INPUT", required = true)]
+        inputs: Vec<PathBuf>,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -117,6 +133,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Some(Verb::Kernel(verb)) => {
             return tokio::task::spawn_blocking(move || run_kernel(verb, config.as_ref())).await?;
+        }
+        Some(Verb::GpuDriver(verb)) => {
+            tokio::task::spawn_blocking(move || run_gpu_driver(verb, config.as_ref())).await?
         }
         Some(Verb::Doctor { json }) => {
             let checks = doctor::check(config.as_ref()).await;
@@ -186,6 +205,20 @@ fn run_kernel(verb: KernelVerb, config: Option<&Config>) -> anyhow::Result<ExitC
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+#[expect(clippy::print_stdout, reason = "prints the command's output")]
+fn run_gpu_driver(verb: GpuDriverVerb, config: Option<&Config>) -> anyhow::Result<()> {
+    let GpuDriverVerb::Build { output, inputs } = verb;
+    let output = output
+        .or_else(|| config.map(|config| config.data_dir.join("gpu-driver.img")))
+        .context("no place for the disk: pass --config FILE or --output FILE")?;
+    let configured = config.and_then(|config| config.kernel.as_deref());
+    let kernel = kernel::ensure_from(&cache_dir(config)?, configured, &progress)
+        .context("getting the guest kernel")?;
+    let disk = gpu_driver::build(&inputs, &kernel.release, &output, &progress)?;
+    println!("wrote {}: {disk}", output.display());
+    Ok(())
 }
 
 fn cache_dir(config: Option<&Config>) -> anyhow::Result<PathBuf> {

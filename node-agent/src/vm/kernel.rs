@@ -6,18 +6,18 @@
 //!
 //! [`ensure`] is idempotent, safe to call from several processes at once, and needs no privileges.
 
-mod archive;
+pub(crate) mod archive;
 mod bzimage;
 mod cache;
-mod compression;
+pub(crate) mod compression;
 mod contents;
-mod elf;
+pub(crate) mod elf;
 mod error;
 mod host;
-mod modules;
-mod modules_disk;
+pub(crate) mod modules;
+pub(crate) mod modules_disk;
 mod pack;
-mod package;
+pub(crate) mod package;
 #[cfg(test)]
 mod tests;
 

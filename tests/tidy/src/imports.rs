@@ -35,8 +35,26 @@ pub const TABLE: &[(&str, &[Rule])] = &[
 ];
 
 const NODE_AGENT_LAYERS: &[&str] = &[
-    "doctor", "node", "sandbox", "tunnel", "image", "cluster", "config", "guest", "egress", "feed",
-    "vm", "streams", "gates", "store", "traces", "crashes", "memory", "host", "error",
+    "doctor",
+    "node",
+    "sandbox",
+    "tunnel",
+    "image",
+    "cluster",
+    "config",
+    "guest",
+    "egress",
+    "feed",
+    "gpu_driver",
+    "vm",
+    "streams",
+    "gates",
+    "store",
+    "traces",
+    "crashes",
+    "memory",
+    "host",
+    "error",
 ];
 
 /// Top-level modules and files to which no rule applies.

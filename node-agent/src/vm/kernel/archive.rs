@@ -1,5 +1,5 @@
 //! Unpacks tar archives and Debian packages without the host's tools, so that both work on any
-//! distribution. Only regular files are written, and only beneath the destination.
+//! distribution. Files are written only beneath the destination.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek};
@@ -8,24 +8,39 @@ use std::path::{Component, Path};
 use super::compression;
 
 /// The start of an `ar` archive, which is the container of a Debian package.
-const AR_MAGIC: &[u8] = b"!<arch>\n";
+pub(crate) const AR_MAGIC: &[u8] = b"!<arch>\n";
 /// Maximum unpacked size of an archive.
 const UNPACKED_MAX: u64 = 4 << 30;
 /// Maximum entries of an archive.
 const ENTRIES_MAX: usize = 100_000;
 
-/// Unpacks a tar archive, compressed or not, or the files of a Debian package.
+/// The entries of an archive that are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Keep {
+    RegularFiles,
+    /// Links and permissions too.
+    Everything,
+}
+
+/// Unpacks a Debian package with its links and permissions, so that its programs can run.
+pub(crate) fn unpack_package(deb: &Path, into: &Path) -> io::Result<()> {
+    fs::create_dir_all(into)?;
+    unpack_tar(ar_member(BufReader::new(File::open(deb)?), "data.tar")?, into, Keep::Everything)
+}
+
+/// Unpacks the regular files of a tar archive, compressed or not, or of a Debian package.
 pub(super) fn unpack(path: &Path, into: &Path) -> io::Result<()> {
     let mut file = BufReader::new(File::open(path)?);
     if file.fill_buf()?.starts_with(AR_MAGIC) {
-        return unpack_tar(ar_member(file, "data.tar")?, into);
+        return unpack_tar(ar_member(file, "data.tar")?, into, Keep::RegularFiles);
     }
-    unpack_tar(file, into)
+    unpack_tar(file, into, Keep::RegularFiles)
 }
 
 /// Unpacks the control files of a Debian package.
 pub(super) fn unpack_control(deb: &Path, into: &Path) -> io::Result<()> {
-    unpack_tar(ar_member(BufReader::new(File::open(deb)?), "control.tar")?, into)
+    let control = ar_member(BufReader::new(File::open(deb)?), "control.tar")?;
+    unpack_tar(control, into, Keep::RegularFiles)
 }
 
 /// Returns the first member of an `ar` archive whose name starts with `name`.
@@ -48,7 +63,7 @@ fn ar_member(mut file: BufReader<File>, name: &str) -> io::Result<io::Take<BufRe
     }
 }
 
-fn unpack_tar(input: impl BufRead, into: &Path) -> io::Result<()> {
+fn unpack_tar(input: impl BufRead, into: &Path, keep: Keep) -> io::Result<()> {
     let mut archive = tar::Archive::new(compression::reader(input)?.take(UNPACKED_MAX));
     let mut total = 0_u64;
     for (number, entry) in archive.entries()?.enumerate() {
@@ -58,6 +73,11 @@ fn unpack_tar(input: impl BufRead, into: &Path) -> io::Result<()> {
         if number >= ENTRIES_MAX || total >= UNPACKED_MAX {
             let limits = format!("{ENTRIES_MAX} files or {} GiB", UNPACKED_MAX >> 30);
             return Err(io::Error::other(format!("it holds more than {limits}")));
+        }
+        if keep == Keep::Everything {
+            // The crate writes nothing outside the destination, also not through a link.
+            entry.unpack_in(into)?;
+            continue;
         }
         if !entry.header().entry_type().is_file() {
             continue;

@@ -1,6 +1,8 @@
 //! Decompresses kernels, modules and archives. The format is recognised by its first bytes.
 
-use std::io::{self, BufRead, Read};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
 
 use lzma_rust2::{Action, LzmaStream, Status, StreamResult, XzStream};
 
@@ -50,6 +52,11 @@ pub(super) fn reader<'a>(mut input: impl BufRead + 'a) -> io::Result<Box<dyn Rea
             })
         }
     })
+}
+
+/// Reads a file, and decompresses it if it is compressed.
+pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    read_all(reader(BufReader::new(File::open(path)?))?)
 }
 
 /// Reads a stream of at most [`FILE_MAX`] bytes.

@@ -1,10 +1,11 @@
-//! Reads the few facts that are needed from the ELF files of a kernel and its modules.
+//! Reads the few facts that are needed from the ELF files of a kernel, its modules and drivers.
 
 pub(super) const MAGIC: &[u8] = b"\x7fELF";
 /// The start of a 64-bit little-endian ELF file.
 const MAGIC_64: &[u8] = b"\x7fELF\x02\x01";
 const EM_X86_64: usize = 62;
 const PT_NOTE: usize = 4;
+const DT_SONAME: usize = 14;
 /// Maximum segments that are searched for notes. A kernel has about five.
 const SEGMENTS_MAX: usize = 64;
 /// The note with the address of the PVH entry point.
@@ -14,9 +15,14 @@ const BANNER: &[u8] = b"Linux version ";
 /// Maximum length of `uname -r`.
 const RELEASE_MAX: usize = 64;
 
+/// Returns whether these bytes start an ELF file for x86-64.
+pub(crate) fn is_x86_64(elf: &[u8]) -> bool {
+    elf.starts_with(MAGIC_64) && read(elf, 0x12, 2) == Some(EM_X86_64)
+}
+
 /// Returns the `uname -r` of an x86-64 kernel. It is safe to use as a file name.
 pub(super) fn release(vmlinux: &[u8]) -> Option<&str> {
-    if !vmlinux.starts_with(MAGIC_64) || read(vmlinux, 0x12, 2)? != EM_X86_64 {
+    if !is_x86_64(vmlinux) {
         return None;
     }
     memchr::memmem::find_iter(vmlinux, BANNER).find_map(|at| {
@@ -50,15 +56,32 @@ fn find_pvh_note(mut notes: &[u8]) -> Option<()> {
 }
 
 /// Returns the names of the modules that a module needs, or `None` if it has no `.modinfo`.
-pub(super) fn dependencies(module: &[u8]) -> Option<Vec<String>> {
-    let mut lines = modinfo(module)?.split(|&byte| byte == 0);
-    let line = lines.find_map(|line| line.strip_prefix(b"depends="));
-    let names = String::from_utf8_lossy(line.unwrap_or_default()).replace('-', "_");
+pub(crate) fn dependencies(module: &[u8]) -> Option<Vec<String>> {
+    section(module, ".modinfo")?;
+    let names = modinfo(module, "depends").unwrap_or_default().replace('-', "_");
     Some(names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect())
 }
 
-/// Returns the `.modinfo` section of a 64-bit little-endian ELF file.
-fn modinfo(elf: &[u8]) -> Option<&[u8]> {
+/// Returns a field of a module's `.modinfo`.
+pub(crate) fn modinfo<'a>(module: &'a [u8], key: &str) -> Option<&'a str> {
+    let mut lines = section(module, ".modinfo")?.split(|&byte| byte == 0);
+    lines.find_map(|line| str::from_utf8(line).ok()?.strip_prefix(key)?.strip_prefix('='))
+}
+
+/// Returns the name by which programs load a shared library.
+pub(crate) fn soname(library: &[u8]) -> Option<&str> {
+    let mut entries = section(library, ".dynamic")?.chunks(16);
+    let entry = entries.find(|entry| read(entry, 0, 8) == Some(DT_SONAME))?;
+    string(section(library, ".dynstr")?.get(read(entry, 8, 8)?..)?)
+}
+
+/// Returns the text before the first NUL.
+pub(crate) fn string(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes.split(|&byte| byte == 0).next()?).ok()
+}
+
+/// Returns a section of a 64-bit little-endian ELF file.
+pub(crate) fn section<'a>(elf: &'a [u8], wanted: &str) -> Option<&'a [u8]> {
     if !elf.starts_with(MAGIC_64) {
         return None;
     }
@@ -75,7 +98,7 @@ fn modinfo(elf: &[u8]) -> Option<&[u8]> {
     for number in 0..count {
         let at = section(number)?;
         let name = names.get(read(elf, at, 4)?..)?;
-        if name.starts_with(b".modinfo\0") {
+        if name.strip_prefix(wanted.as_bytes()).is_some_and(|rest| rest.starts_with(b"\0")) {
             return content(at);
         }
     }

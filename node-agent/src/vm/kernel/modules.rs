@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use super::error::{Defect, failed};
@@ -125,9 +124,7 @@ impl Modules {
     pub(super) fn read(&self, name: &str) -> Result<Vec<u8>, Defect> {
         let file = self.files.get(name).ok_or_else(|| Defect::MissingModule(name.into()))?;
         let path = self.tree.join("kernel").join(file);
-        let read =
-            || compression::read_all(compression::reader(BufReader::new(File::open(&path)?))?);
-        read().map_err(Defect::reading(&path))
+        compression::read_file(&path).map_err(Defect::reading(&path))
     }
 
     /// Returns the names of the modules that the guest agent loads, in load order.
@@ -206,7 +203,7 @@ fn find(root: &Path, dir: &Path, files: &mut BTreeMap<String, PathBuf>) {
 }
 
 /// Returns a module's name: its file name without suffixes, with underscores for hyphens.
-fn module_name(path: &Path) -> Option<String> {
+pub(crate) fn module_name(path: &Path) -> Option<String> {
     let file = path.file_name()?.to_str()?;
     Some(SUFFIXES.iter().find_map(|suffix| file.strip_suffix(suffix))?.replace('-', "_"))
 }

@@ -23,11 +23,16 @@ pub(super) fn make(root: &Path, release: &str, path: &Path) -> Result<(), Kernel
     let mut depmod = tool("depmod");
     depmod.arg("-b").arg(root).arg(release);
     run("listing the guest kernel's modules (package kmod)", depmod, TOOL_TIMEOUT)?;
+    squash("building the disk of the guest kernel's modules", &root.join("lib/modules"), path)
+}
+
+/// Writes a directory to `path` as a file system that every guest kernel can mount.
+pub(crate) fn squash(doing: &'static str, dir: &Path, path: &Path) -> Result<(), KernelError> {
     let mut squash = tool("mksquashfs");
-    squash.arg(root.join("lib/modules")).arg(path);
+    squash.arg(dir).arg(path);
     squash.args(["-noappend", "-quiet", "-no-progress", "-no-xattrs"]);
     squash.args(["-all-root", "-comp", "lz4", "-mkfs-time", "0"]);
-    let made = run("building the disk of the guest kernel's modules", squash, TOOL_TIMEOUT);
+    let made = run(doing, squash, TOOL_TIMEOUT);
     if made.is_err() {
         // Do not leave a partial disk behind.
         let _ = fs::remove_file(path);

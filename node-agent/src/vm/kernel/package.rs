@@ -33,12 +33,46 @@ pub(super) fn download_newest(
 ) -> Result<PathBuf, KernelError> {
     progress("fetching package lists to find the guest kernel");
     let options = private_lists(work)?;
-    let mut update = apt("apt-get", &options);
-    update.arg("update");
-    let updated = run("fetching package lists", update, DOWNLOAD_TIMEOUT);
+    let updated = update_lists(&options);
     progress("downloading the guest kernel");
     // The update also fails for a broken source that does not hold the kernel.
     download_with(work, &options).map_err(|error| updated.err().unwrap_or(error))
+}
+
+/// Downloads the packages with a kernel's headers and build scripts into `work`.
+pub(crate) fn download_headers(work: &Path, release: &str) -> Result<(), KernelError> {
+    let headers = format!("linux-headers-{release}");
+    let download = |options: &[String]| {
+        let mut needed = dependencies("looking for the guest kernel's headers", &headers, options)?;
+        needed.retain(|name| name.contains("-headers-") || name.starts_with("linux-kbuild-"));
+        let mut get = apt("apt-get", options);
+        get.args(["download", &headers]).args(needed).current_dir(work);
+        run("downloading the guest kernel's headers", get, DOWNLOAD_TIMEOUT).map(drop)
+    };
+    download(&[]).or_else(|_| {
+        let options = private_lists(work)?;
+        let updated = update_lists(&options);
+        download(&options).map_err(|error| updated.err().unwrap_or(error))
+    })
+}
+
+fn update_lists(options: &[String]) -> Result<String, KernelError> {
+    let mut update = apt("apt-get", options);
+    update.arg("update");
+    run("fetching package lists", update, DOWNLOAD_TIMEOUT)
+}
+
+/// Returns the names of the packages that a package depends on.
+fn dependencies(
+    doing: &'static str,
+    package: &str,
+    options: &[String],
+) -> Result<Vec<String>, KernelError> {
+    let mut query = apt("apt-cache", options);
+    query.args(["depends", package]);
+    let output = run(doing, query, QUERY_TIMEOUT)?;
+    let names = output.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
+    Ok(names.map(str::to_owned).collect())
 }
 
 /// Returns the name of the kernel's package, if the host's package lists have it.
@@ -47,14 +81,12 @@ pub(super) fn listed() -> Option<String> {
 }
 
 fn resolve(options: &[String]) -> Result<String, KernelError> {
-    let mut query = apt("apt-cache", options);
-    query.args(["depends", META_PACKAGE]);
-    let output = run("looking for the guest kernel's package", query, QUERY_TIMEOUT)?;
-    let mut names = output.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
-    let package = names.find(|name| name.starts_with("linux-image-"));
-    package.map(str::to_owned).ok_or_else(|| KernelError::Package {
-        package: META_PACKAGE.into(),
-        problem: "it depends on no kernel image".into(),
+    let names = dependencies("looking for the guest kernel's package", META_PACKAGE, options)?;
+    names.into_iter().find(|name| name.starts_with("linux-image-")).ok_or_else(|| {
+        KernelError::Package {
+            package: META_PACKAGE.into(),
+            problem: "it depends on no kernel image".into(),
+        }
     })
 }
 
@@ -91,7 +123,7 @@ fn private_lists(work: &Path) -> Result<Vec<String>, KernelError> {
 }
 
 /// Runs a tool with a timeout and returns its output.
-pub(super) fn run(
+pub(crate) fn run(
     doing: &'static str,
     mut command: Command,
     bound: Duration,

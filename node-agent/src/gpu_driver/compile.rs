@@ -1,0 +1,83 @@
+//! Compiles NVIDIA's open kernel modules.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use super::error::{BuildError, failed};
+use super::headers::Headers;
+use super::require_tool;
+use crate::vm::kernel::package::run;
+
+/// The modules that computing needs, in load order.
+pub(super) const MODULES: [&str; 2] = ["nvidia", "nvidia-uvm"];
+const TOOL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Compiled files between two reports of progress. A driver has about 170.
+const PROGRESS_FILES: usize = 20;
+/// Lines with errors, and lines from the end of the output, that a failure shows.
+const LINES_SHOWN: usize = 5;
+
+/// Compiles a copy of `source` in `dir`, and returns the files of [`MODULES`].
+pub(super) fn compile(
+    source: &Path,
+    headers: &Headers,
+    release: &str,
+    dir: &Path,
+    progress: &dyn Fn(&str),
+) -> Result<[PathBuf; 2], BuildError> {
+    require_tool("make", "make")?;
+    require_tool("cc", "gcc")?;
+    require_tool("strip", "binutils")?;
+    let mut copy = Command::new("cp");
+    copy.arg("-RL").arg(source).arg(dir);
+    run("copying the modules' sources", copy, TOOL_TIMEOUT)?;
+
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut make = Command::new("make");
+    make.current_dir(dir).env("LC_ALL", "C").env_remove("MAKEFLAGS");
+    make.arg(format!("-j{jobs}")).arg(format!("NV_KERNEL_MODULES={}", MODULES.join(" ")));
+    make.arg(format!("SYSSRC={}", headers.source.display()));
+    make.arg(format!("SYSOUT={}", headers.build.display()));
+    // Debug information would be stripped anyway, and takes time to generate.
+    make.args(["KCFLAGS=-g0", "modules"]);
+    if let Some(output) = follow(make, progress).map_err(failed("run make in", dir))? {
+        return Err(BuildError::Compile { release: release.into(), output });
+    }
+
+    let files = MODULES.map(|name| dir.join(format!("{name}.ko")));
+    let mut strip = Command::new("strip");
+    strip.arg("--strip-debug").args(&files);
+    run("stripping the modules", strip, TOOL_TIMEOUT)?;
+    Ok(files)
+}
+
+/// Runs make and reports its progress. If it fails, returns the lines that explain why.
+fn follow(mut make: Command, progress: &dyn Fn(&str)) -> io::Result<Option<String>> {
+    let (output, writer) = io::pipe()?;
+    let mut child = make.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
+    // The command holds the pipe open.
+    drop(make);
+    let (mut compiled, mut errors, mut last) = (0, Vec::new(), VecDeque::new());
+    for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line).into_owned();
+        if line.trim_start().starts_with("CC ") {
+            compiled += 1;
+            if compiled % PROGRESS_FILES == 0 {
+                progress(&format!("compiled {compiled} files"));
+            }
+        } else if errors.len() < LINES_SHOWN && is_error(&line) {
+            errors.push(line);
+        } else {
+            last.push_back(line);
+            last.drain(..last.len().saturating_sub(LINES_SHOWN));
+        }
+    }
+    errors.extend(last);
+    Ok((!child.wait()?.success()).then(|| errors.join("\n")))
+}
+
+fn is_error(line: &str) -> bool {
+    ["error:", "ERROR:", "not found"].iter().any(|mark| line.contains(mark))
+}

@@ -1,0 +1,70 @@
+//! Finds the guest kernel's headers: in the inputs, on the host, or with apt.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::error::{BuildError, failed};
+use super::inputs::Files;
+use crate::vm::kernel::package;
+
+/// The file that names the release of a kernel's build directory.
+const RELEASE_FILE: &str = "include/generated/utsrelease.h";
+
+/// The directories that a module is compiled against.
+#[derive(Debug)]
+pub(super) struct Headers {
+    /// The kernel's sources.
+    pub(super) source: PathBuf,
+    /// The kernel's configuration and generated files. Debian keeps them apart from the sources.
+    pub(super) build: PathBuf,
+}
+
+/// Returns the headers of a kernel. A download goes under `work`.
+pub(super) fn find(
+    inputs: &Files,
+    release: &str,
+    work: &Path,
+    progress: &dyn Fn(&str),
+) -> Result<Headers, BuildError> {
+    let on_host = || Headers::at(&Path::new("/lib/modules").join(release).join("build"), release);
+    if let Some(headers) = Headers::among(inputs, release).or_else(on_host) {
+        return Ok(headers);
+    }
+    progress(&format!("downloading the headers of Linux {release}"));
+    let missing = |source| BuildError::NoHeaders { release: release.into(), source };
+    let downloads = work.join("downloads");
+    fs::create_dir(&downloads).map_err(failed("create", &downloads))?;
+    package::download_headers(&downloads, release).map_err(|error| missing(Some(error)))?;
+    let files = Files::unpack(&[downloads], &work.join("headers"), progress)?;
+    Headers::among(&files, release).ok_or_else(|| missing(None))
+}
+
+impl Headers {
+    fn among(files: &Files, release: &str) -> Option<Self> {
+        let mut found = files.regular.iter().filter(|path| path.ends_with(RELEASE_FILE));
+        found.find_map(|path| Self::at(path.ancestors().nth(3)?, release))
+    }
+
+    /// Returns the headers with this build directory, if they are complete and of this release.
+    fn at(build: &Path, release: &str) -> Option<Self> {
+        let build = fs::canonicalize(build).ok()?;
+        let named = fs::read_to_string(build.join(RELEASE_FILE)).ok()?;
+        if !named.contains(&format!("\"{release}\"")) {
+            return None;
+        }
+        // A separate build directory's Makefile only includes that of the sources, by the path at
+        // which it would be installed.
+        let makefile = fs::read_to_string(build.join("Makefile")).ok()?;
+        let included = makefile.lines().filter_map(|line| line.strip_prefix("include "));
+        let included = included.filter_map(|path| path.trim().strip_suffix("/Makefile"));
+        let places = included.flat_map(|dir| {
+            [build.with_file_name(dir.rsplit('/').next().unwrap_or(dir)), build.join(dir)]
+        });
+        let is_complete = |dir: &PathBuf| {
+            dir.join("include/linux/module.h").is_file()
+                && dir.join("scripts/Makefile.build").is_file()
+        };
+        let source = [build.clone()].into_iter().chain(places).find(is_complete)?;
+        Some(Self { source, build })
+    }
+}
