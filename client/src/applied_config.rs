@@ -132,7 +132,9 @@ fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
         text.push_str(&format!("\n  {key}: {actual} in the sandbox, {wanted} in the file"));
     }
     let in_place = |mismatch: &&Mismatch| match mismatch.key.as_str() {
-        "shape.cpus" | "shape.memory" => Some(format!("`tow stop {name}` and `tow resize {name}`")),
+        "shape.cpus" | "shape.memory" | "gpus" => {
+            Some(format!("`tow stop {name}` and `tow resize {name}`"))
+        }
         "timeout" => Some(format!("`tow ttl {name}`")),
         _ => None,
     };
@@ -153,6 +155,15 @@ mod tests {
         let golden = include_str!("../tests/golden/applied-config-1.toml");
         let record: Record = toml::from_str(golden).unwrap();
         assert_eq!((record.version, record.config.shape.cpus), (VERSION, Some(2)));
+        assert_eq!(toml::to_string(&record).unwrap(), golden);
+    }
+
+    /// The GPU keys are optional, so that records without them stay readable by older versions.
+    #[test]
+    fn version_1_with_gpus_is_read_and_written_unchanged() {
+        let golden = include_str!("../tests/golden/applied-config-1-gpus.toml");
+        let record: Record = toml::from_str(golden).unwrap();
+        assert_eq!(record.config.gpus.as_deref(), Some("H100:2"));
         assert_eq!(toml::to_string(&record).unwrap(), golden);
     }
 }

@@ -1,7 +1,7 @@
 //! The command tree and the global options.
 //!
-//! Each command's own arguments are in its file in `commands/`. Planned commands and flags are not
-//! in the tree; [`parse`] reports them as unavailable instead of unknown.
+//! Each command's own arguments are in its file in `commands/`. Planned commands are not in the
+//! tree; [`parse`] reports them as unavailable instead of unknown.
 
 mod examples;
 mod groups;
@@ -104,7 +104,7 @@ pub enum Verb {
     Kill(commands::kill::KillArgs),
     /// Start stopped sandboxes
     Start(commands::start::StartArgs),
-    /// Change the CPUs or memory of a stopped sandbox
+    /// Change the CPUs, memory or GPUs of a stopped sandbox
     Resize(commands::resize::ResizeArgs),
     /// Remove sandboxes and their disks
     Rm(commands::rm::RmArgs),
@@ -233,30 +233,16 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
 }
 
 const PLANNED_COMMANDS: &[&str] = &["checkpoint", "restore", "drain"];
-const PLANNED_FLAGS: &[(&str, &str)] = &[("--gpus", "GPUs")];
 
-/// Returns a more specific error if `error` is about a planned command or flag.
+/// Returns a more specific error if `error` is about a planned command.
 fn unavailable(error: &clap::Error) -> Option<clap::Error> {
-    let named = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => Some(text.clone()),
-        _ => None,
+    let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand) else {
+        return None;
     };
-    let text = match error.kind() {
-        ErrorKind::UnknownArgument => {
-            let flag = named(ContextKind::InvalidArg)?;
-            let name = flag.split(['=', ' ']).next().unwrap_or(&flag);
-            let (_, feature) = PLANNED_FLAGS.iter().find(|(planned, _)| *planned == name)?;
-            format!("`{name}`: {feature} are not in this version of tow\n")
-        }
-        ErrorKind::InvalidSubcommand => {
-            let verb = named(ContextKind::InvalidSubcommand)?;
-            PLANNED_COMMANDS.contains(&verb.as_str()).then(|| {
-                format!("`{verb}` is not in this version of tow; `tow --help` lists the commands\n")
-            })?
-        }
-        _ => return None,
-    };
-    Some(clap::Error::raw(error.kind(), text))
+    let is_planned =
+        error.kind() == ErrorKind::InvalidSubcommand && PLANNED_COMMANDS.contains(&verb.as_str());
+    let text = format!("`{verb}` is not in this version of tow; `tow --help` lists the commands\n");
+    is_planned.then(|| clap::Error::raw(error.kind(), text))
 }
 
 #[cfg(test)]
@@ -274,16 +260,9 @@ mod tests {
     }
 
     #[test]
-    fn planned_features_are_reported_as_unavailable() {
-        let cases: [&[&str]; 3] = [
-            &["run", "--gpus", "1", "--", "true"],
-            &["run", "--gpus=1", "--", "true"],
-            &["checkpoint", "a"],
-        ];
-        for case in cases {
-            let text = parse_error(case);
-            assert!(text.contains("not in this version"), "{case:?}: {text}");
-        }
+    fn planned_commands_are_reported_as_unavailable() {
+        let text = parse_error(&["checkpoint", "a"]);
+        assert!(text.contains("not in this version"), "{text}");
     }
 
     #[test]

@@ -47,6 +47,10 @@ pub struct FolderConfig {
     /// Size of new sandboxes.
     #[serde(default)]
     pub shape: ShapeConfig,
+    /// GPUs of new sandboxes, as for `--gpus`.
+    pub gpus: Option<String>,
+    /// Time without use of its GPUs after which the sandbox is stopped, as for `--gpu-idle`.
+    pub gpu_idle: Option<String>,
     /// Time after each start at which the sandbox is stopped, as for `--timeout`.
     pub timeout: Option<String>,
     /// Action if the sandbox's node is lost, as for `--on-node-loss`.
@@ -83,6 +87,8 @@ impl FolderConfig {
             image,
             policy,
             shape: ShapeConfig { cpus: _, memory, disk },
+            gpus,
+            gpu_idle,
             timeout,
             on_node_loss,
             pool,
@@ -99,6 +105,8 @@ impl FolderConfig {
             ("policy", policy.as_slice()),
             ("shape.memory", memory.as_slice()),
             ("shape.disk", disk.as_slice()),
+            ("gpus", gpus.as_slice()),
+            ("gpu_idle", gpu_idle.as_slice()),
             ("timeout", timeout.as_slice()),
             ("on_node_loss", on_node_loss.as_slice()),
             ("pool", pool.as_slice()),

@@ -10,6 +10,7 @@ use serde::Serialize;
 use towline_sdk::env_vars;
 
 pub mod events;
+pub(crate) mod gpus;
 pub mod json;
 pub mod progress;
 pub(crate) mod time;

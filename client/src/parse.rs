@@ -34,6 +34,14 @@ pub fn size_or_none(text: &str) -> Result<u64, String> {
     if text == "none" { Ok(u64::MAX) } else { size_mib(text) }
 }
 
+/// Parses a limit on GPUs and returns thousandths. `none` is `u64::MAX`.
+pub(crate) fn gpus_milli_or_none(text: &str) -> Result<u64, values::Invalid> {
+    match text {
+        "none" => Ok(u64::MAX),
+        _ => towline_sdk::gpus::parse_milli(text).ok_or_else(|| values::ValueError::Gpus.of(text)),
+    }
+}
+
 /// Parses a sandbox timeout (`90s`, `30m`, `2h`, `1d12h` or `never`) and returns seconds, rounded
 /// up. `never` is 0.
 pub fn timeout_s(text: &str) -> Result<u64, String> {

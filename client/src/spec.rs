@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use towline_proto::{labels, v1};
-use towline_sdk::{env_vars, human, small_file};
+use towline_sdk::{env_vars, gpus, human, small_file};
 
 use crate::error::Failure;
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -46,6 +46,13 @@ pub struct SpecArgs {
     /// Disk size, for example 20g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub disk: Option<u64>,
+    /// GPUs: a number, `all`, a share such as 0.5, or `none`; models go first, as in H100:2 or
+    /// 'L4|A10:1'
+    #[arg(long, value_name = "GPUS", value_parser = gpus::parse)]
+    pub gpus: Option<v1::GpuRequest>,
+    /// Stop the sandbox once it has not used its GPUs for this long, for example 15m
+    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
+    pub gpu_idle: Option<u64>,
     /// Stop (but do not remove) the sandbox this long after each start, for example 30m or 2h
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
@@ -139,13 +146,15 @@ impl SpecArgs {
             git: None,
             on_node_loss: self.on_node_loss(config)?.into(),
             pool: self.pool.clone().or_else(|| config.pool.clone()).unwrap_or_default(),
-            gpus: None,
+            gpus: self.gpus(config)?,
+            gpu_idle_s: self.gpu_idle_s(config)?,
+            allow: Vec::new(),
+            secrets: Vec::new(),
             priority: self.priority(config)?.into(),
             node_labels: match self.node_label.is_empty() {
                 true => config.node_labels.clone(),
                 false => self.node_label.clone(),
             },
-            ..Default::default()
         })
     }
 
@@ -235,6 +244,27 @@ impl SpecArgs {
         }
     }
 
+    fn gpus(&self, config: &FolderConfig) -> anyhow::Result<Option<v1::GpuRequest>> {
+        let request = match (&self.gpus, &config.gpus) {
+            (Some(request), _) => request.clone(),
+            (None, Some(text)) => gpus::parse(text).map_err(|error| {
+                Failure::usage(format!("`{}`: gpus: {error}", crate::folder::FILE))
+            })?,
+            (None, None) => return Ok(None),
+        };
+        Ok(gpus::for_spec(request))
+    }
+
+    fn gpu_idle_s(&self, config: &FolderConfig) -> anyhow::Result<u64> {
+        match (self.gpu_idle, &config.gpu_idle) {
+            (Some(seconds), _) => Ok(seconds),
+            (None, Some(text)) => parse::timeout_s(text).map_err(|error| {
+                Failure::usage(format!("`{}`: gpu_idle: {error}", crate::folder::FILE)).into()
+            }),
+            (None, None) => Ok(0),
+        }
+    }
+
     /// Describes the first flag that an existing sandbox does not satisfy, as a phrase that follows
     /// "has": `1 GiB of memory; 2 GiB requested`.
     pub fn contradicts(&self, spec: &v1::SandboxSpec) -> Option<String> {
@@ -283,6 +313,13 @@ impl SpecArgs {
             })
             .or_else(|| size("memory", self.memory, shape.memory_mib))
             .or_else(|| size("disk", self.disk, shape.disk_mib))
+            .or_else(|| {
+                let wanted = gpus::format(gpus::for_spec(self.gpus.clone()?).as_ref());
+                differs("gpus", wanted, gpus::format(spec.gpus.as_ref()))
+            })
+            .or_else(|| {
+                differs("gpu-idle", human::timeout(self.gpu_idle?), human::timeout(spec.gpu_idle_s))
+            })
             .or_else(|| {
                 differs("timeout", human::timeout(self.timeout?), human::timeout(spec.timeout_s))
             })
@@ -386,6 +423,17 @@ mod tests {
         let unknown: FolderConfig = toml::from_str("policy = 'web'").unwrap();
         let error = SpecArgs::default().to_spec(None, &unknown).unwrap_err().to_string();
         assert!(error.contains("`towline.toml`: policy: expected `public`"), "{error}");
+    }
+
+    #[test]
+    fn the_gpu_flag_overrides_the_folder_also_with_none() {
+        let config: FolderConfig = toml::from_str("gpus = 'h100:2'\ngpu_idle = '15m'").unwrap();
+        let spec = SpecArgs::default().to_spec(None, &config).unwrap();
+        assert_eq!((gpus::format(spec.gpus.as_ref()), spec.gpu_idle_s), ("H100:2".into(), 900));
+        let none = SpecArgs { gpus: Some(gpus::parse("0").unwrap()), ..Default::default() };
+        let without = none.to_spec(None, &config).unwrap();
+        assert_eq!((none.contradicts(&without), without.gpus), (None, None));
+        assert_eq!(none.contradicts(&spec).unwrap(), "gpus H100:2; none requested");
     }
 
     #[test]

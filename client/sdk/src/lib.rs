@@ -18,6 +18,7 @@ mod error;
 pub mod exec;
 pub mod feed;
 pub mod files;
+pub mod gpus;
 pub mod human;
 pub mod ids;
 pub mod images;

@@ -14,7 +14,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the sandbox's resource usage, and with `processes` also a list of its processes.
 pub async fn stats(transport: &impl Transport, processes: bool) -> Result<Stats> {
-    let open = Kind::Stats(StatsOpen { processes, gpus: false });
+    measure(transport, StatsOpen { processes, gpus: false }).await
+}
+
+/// Returns the sandbox's resource usage, with the optional parts that `parts` selects.
+pub async fn measure(transport: &impl Transport, parts: StatsOpen) -> Result<Stats> {
+    let open = Kind::Stats(parts);
     Ok(request(transport, open, FrameKind::Stats, "usage request").await?.decode()?)
 }
 

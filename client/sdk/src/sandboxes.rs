@@ -181,12 +181,23 @@ impl Client {
         cpus: Option<u32>,
         memory_mib: Option<u64>,
     ) -> Result<v1::Sandbox> {
+        self.resize_sandbox_with_gpus(sandbox, cpus, memory_mib, None).await
+    }
+
+    /// Like [`Self::resize_sandbox`], and also changes the GPUs. An empty request removes them.
+    pub async fn resize_sandbox_with_gpus(
+        &self,
+        sandbox: &v1::Sandbox,
+        cpus: Option<u32>,
+        memory_mib: Option<u64>,
+        gpus: Option<v1::GpuRequest>,
+    ) -> Result<v1::Sandbox> {
         let request = v1::ResizeSandboxRequest {
             idempotency_key: new_key(),
             id: sandbox.id.clone(),
             cpus: cpus.unwrap_or_default(),
             memory_mib: memory_mib.unwrap_or_default(),
-            gpus: None,
+            gpus,
         };
         call!(self.control_plane(), resize_sandbox, request).await
     }

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod event;
+mod gpus;
 mod keys;
 mod node;
 mod sandbox;
@@ -14,6 +15,7 @@ pub use cluster::{
     token_role,
 };
 pub use event::{EgressView, EventKind, EventView};
+pub use gpus::{FreeGpusView, GpuPartView, GpuRequestView, GpuUsageView};
 pub use keys::KeysView;
 pub use node::{
     AutoscalingView, CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained,

@@ -11,6 +11,9 @@ use crate::error::{Exit, Outcome};
 use crate::output::{json, time};
 use crate::sandbox;
 
+/// The lists that are shown with one field per line, and omitted if they are empty.
+const TABLES: [&str; 3] = ["gpus", "gpu_devices", "allowances"];
+
 /// Arguments of `tow inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
@@ -52,6 +55,11 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
                 all.extend(lines(value, depth + 1));
                 continue;
             }
+            serde_json::Value::Array(items) if TABLES.contains(&name.as_str()) => {
+                all.extend((!items.is_empty()).then(|| format!("{indent}{name}:")));
+                all.extend(items.iter().flat_map(|item| list_item(item, depth)));
+                continue;
+            }
             serde_json::Value::String(text) if text.is_empty() => continue,
             serde_json::Value::String(text) => human::printable(text),
             other => match other.as_u64().and_then(|number| quantity(name, number)) {
@@ -65,6 +73,15 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
         if !(depth == 0 && name == "schema") {
             all.push(format!("{indent}{name}: {text}"));
         }
+    }
+    all
+}
+
+/// Formats an object as an item of a list, with a hyphen before its first field.
+fn list_item(object: &serde_json::Value, depth: usize) -> Vec<String> {
+    let mut all = lines(object, depth + 2);
+    if let Some(first) = all.first_mut() {
+        *first = format!("{}- {}", "  ".repeat(depth + 1), first.trim_start());
     }
     all
 }
@@ -94,6 +111,14 @@ fn quantity(field: &str, number: u64) -> Option<(&str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_gpu_has_its_own_lines() {
+        let gpu = serde_json::json!({ "id": "a", "memory_mib": 1024, "problem": "no reset" });
+        let object = serde_json::json!({ "gpu_devices": [], "gpus": [gpu] });
+        let expected = ["gpus:", "  - id: a", "    memory: 1 GiB", "    problem: no reset"];
+        assert_eq!(lines(&object, 0), expected);
+    }
 
     #[test]
     fn times_and_sizes_are_formatted_for_people() {

@@ -14,7 +14,7 @@ use towline_sdk::views::SandboxView;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::json;
+use crate::output::{gpus, json};
 use crate::sandbox;
 
 /// Arguments of `tow ls`.
@@ -37,8 +37,7 @@ pub struct LsArgs {
     pub all_projects: bool,
 }
 
-pub(super) const HEADING: [&str; 7] =
-    ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
+const HEADING: [&str; 7] = ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
 /// Index of the age column, which changes without an event.
 const AGE: usize = 5;
 /// Fixed column widths for `--watch`, where later rows are unknown.
@@ -94,11 +93,16 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     } else if args.names {
         all.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
     } else {
-        let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
-        rows.extend(all.iter().map(row));
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        table(&all).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
+}
+
+pub(super) fn table(all: &[v1::Sandbox]) -> Vec<String> {
+    let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
+    rows.extend(all.iter().map(row));
+    gpus::insert_column(&mut rows, AGE, "GPUS", all.iter().map(gpus::of_sandbox));
+    human::table(&rows)
 }
 
 /// Lists every sandbox that the caller may see, in order of project and name.
@@ -129,6 +133,8 @@ async fn list_all_projects(cluster: &Cluster, names_only: bool, env: &Env) -> Ou
         }
     }
     if !env.printer.json() && !names_only {
+        let before_age = rows[0].len() - 1;
+        gpus::insert_column(&mut rows, before_age, "GPUS", all.iter().map(gpus::of_sandbox));
         human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
@@ -263,7 +269,7 @@ fn status(one: &v1::Sandbox) -> String {
     }
 }
 
-pub(super) fn row(one: &v1::Sandbox) -> Vec<String> {
+fn row(one: &v1::Sandbox) -> Vec<String> {
     let spec = one.spec.clone().unwrap_or_default();
     let shape = spec.shape.unwrap_or_default();
     vec![

@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::output::json;
+use crate::output::{gpus, json};
 
 /// Subcommands of `tow node`.
 #[derive(Debug, Subcommand)]
@@ -132,6 +132,7 @@ async fn list(env: &Env) -> Outcome {
     let heading = ["NAME", "POOL", "STATE", "CPUS", "MEMORY", "RESERVED", "DRIVERS", "LABELS"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(nodes.iter().map(row));
+    gpus::insert_column(&mut rows, 6, "GPUS", nodes.iter().map(gpus::of_node));
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     Ok(Exit::OK)
 }

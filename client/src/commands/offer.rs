@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
+use crate::output::gpus;
 use crate::spec::SpecArgs;
 use crate::user;
 
@@ -58,6 +59,7 @@ fn table(offers: &[v1::Offer]) -> Vec<String> {
             largest.unwrap_or_else(|| "-".to_owned()),
         ]
     }));
+    gpus::insert_column(&mut rows, 3, "FREE GPUS", offers.iter().map(gpus::of_offer));
     human::table(&rows)
 }
 

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use towline_proto::v1::{self, Phase};
-use towline_sdk::human;
 
 use super::ls;
 use crate::cluster::{Cluster, Start};
@@ -32,9 +31,7 @@ pub(super) async fn run(args: PsArgs, quiet: bool, env: &Env) -> Outcome {
     } else if quiet {
         listed.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
     } else {
-        let mut rows = vec![ls::HEADING.map(str::to_owned).to_vec()];
-        rows.extend(listed.iter().map(ls::row));
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        ls::table(&listed).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
 }

@@ -2,13 +2,14 @@
 
 use clap::{Args, Subcommand};
 use towline_proto::v1::{self, Amounts};
-use towline_sdk::human;
 use towline_sdk::views::ProjectView;
+use towline_sdk::{gpus, human};
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
+use crate::output::gpus::insert_column;
 use crate::parse;
 
 /// Subcommands of `tow quota`.
@@ -46,6 +47,9 @@ pub struct QuotaSetArgs {
     /// Maximum total disk space of sandboxes and images
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub disk: Option<u64>,
+    /// Maximum total GPUs of running sandboxes, for example 8 or 0.5
+    #[arg(long, value_name = "N", value_parser = parse::gpus_milli_or_none)]
+    pub gpus: Option<u64>,
     #[command(flatten)]
     operator: OperatorArgs,
 }
@@ -83,10 +87,10 @@ async fn set(args: QuotaSetArgs, env: &Env) -> Outcome {
         cpus: args.cpus,
         memory_mib: args.memory,
         disk_mib: args.disk,
-        gpus_milli: None,
+        gpus_milli: args.gpus,
     };
     if quota == Amounts::default() {
-        let text = "specify at least one limit: --sandboxes, --cpus, --memory or --disk";
+        let text = "specify at least one limit: --sandboxes, --cpus, --memory, --disk or --gpus";
         return Err(Failure::usage(text).into());
     }
     let admin = args.operator.connect(env).await?;
@@ -113,6 +117,12 @@ fn table(projects: &[v1::Project]) -> Vec<String> {
             of(used.disk_mib, quota.disk_mib, human::mib),
         ]
     }));
+    let cells = projects.iter().map(|project| {
+        let used = project.used.and_then(|it| it.gpus_milli).filter(|milli| *milli > 0);
+        let limit = project.quota.and_then(|it| it.gpus_milli);
+        used.or(limit).map(|_| of(used, limit, gpus::amount))
+    });
+    insert_column(&mut rows, heading.len(), "GPUS", cells);
     human::table(&rows)
 }
 
@@ -135,6 +145,8 @@ mod tests {
         PROJECT  SANDBOXES  CPUS      MEMORY  DISK
         web      3          12 of 16  6 GiB   60 GiB of 1 TiB
         ");
+        let quota = Some(Amounts { gpus_milli: Some(2500), ..quota });
+        assert!(table(&[v1::Project { quota, ..project.clone() }])[1].ends_with("0 of 2.5"));
         let view = ProjectView::from(&project);
         assert_eq!((view.quota.cpus, view.quota.memory_mib), (Some(16), None));
     }

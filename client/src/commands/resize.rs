@@ -1,7 +1,8 @@
-//! `tow resize`: changes the CPUs and memory of a stopped sandbox.
+//! `tow resize`: changes the CPUs, memory and GPUs of a stopped sandbox.
 
 use clap::Args;
-use towline_sdk::human;
+use towline_proto::v1;
+use towline_sdk::{gpus, human};
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -11,7 +12,7 @@ use crate::{parse, sandbox};
 
 /// Arguments of `tow resize`.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true, args = ["cpus", "memory"])]
+#[group(required = true, multiple = true, args = ["cpus", "memory", "gpus"])]
 pub struct ResizeArgs {
     /// Name or ID of a stopped sandbox
     #[arg(value_name = "NAME")]
@@ -22,6 +23,9 @@ pub struct ResizeArgs {
     /// Memory size, for example 512m or 2g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub memory: Option<u64>,
+    /// GPUs on the sandbox's node, as for `tow run --gpus`; `none` removes them
+    #[arg(long, value_name = "GPUS", value_parser = gpus::parse)]
+    pub gpus: Option<v1::GpuRequest>,
     /// Print the sandbox as JSON
     #[arg(long)]
     pub json: bool,
@@ -30,16 +34,19 @@ pub struct ResizeArgs {
 pub(super) async fn run(args: ResizeArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
-    let resized = cluster.resize_sandbox(&found, args.cpus, args.memory).await?;
+    let resized =
+        cluster.resize_sandbox_with_gpus(&found, args.cpus, args.memory, args.gpus).await?;
     match env.printer.json() {
         true => env.printer.object(&json::sandbox(&resized))?,
         false => {
             let name = sandbox::name(&resized);
             env.printer.answer(&name)?;
+            let gpus = crate::output::gpus::of_sandbox(&resized);
+            let gpus = gpus.map(|gpus| format!(", with GPUs `{gpus}`,")).unwrap_or_default();
             let shape = resized.spec.and_then(|spec| spec.shape).unwrap_or_default();
             let memory = human::mib(shape.memory_mib);
             env.printer.hint(format!(
-                "{} CPUs and {memory} of memory from the next start (`tow start {name}`)",
+                "{} CPUs and {memory} of memory{gpus} from the next start (`tow start {name}`)",
                 shape.cpus
             ));
         }

@@ -377,8 +377,8 @@ async fn find_or_create(
             let text = format!("this folder's sandbox {name} has {difference}");
             return Err(Failure::new(text)
                 .hint(format!(
-                    "`--new` creates another one; `tow resize {name}` changes CPUs and memory, and \
-                     `tow rm {name}` removes this one"
+                    "`--new` creates another one; `tow resize {name}` changes CPUs, memory and \
+                     GPUs, and `tow rm {name}` removes this one"
                 ))
                 .code(crate::error::TOWLINE_FAILED)
                 .into());

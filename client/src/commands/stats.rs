@@ -8,11 +8,13 @@ use clap::Args;
 use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 use towline_proto::v1::{self, Phase};
+use towline_sdk::views::GpuUsageView;
 use towline_sdk::{human, processes};
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::output::gpus;
 use crate::output::json::SandboxRef;
 use crate::sandbox;
 use crate::tunnel::guest::Guest;
@@ -52,6 +54,7 @@ struct Usage {
     disk_bytes: u64,
     disk_limit_bytes: u64,
     pids: u32,
+    gpus: Option<GpuUsageView>,
 }
 
 /// One measurement of each sandbox.
@@ -120,7 +123,8 @@ async fn sample(cluster: &Cluster, one: &v1::Sandbox, env: &Env) -> anyhow::Resu
     let failed = |error| {
         sandbox::explain_unsupported(error, &name).context(format!("could not measure {name}"))
     };
-    let stats = tokio::time::timeout(SAMPLE_TIMEOUT, processes::stats(&guest, false)).await;
+    let parts = v1::StatsOpen { processes: false, gpus: !one.gpus.is_empty() };
+    let stats = tokio::time::timeout(SAMPLE_TIMEOUT, processes::measure(&guest, parts)).await;
     let stats = stats.map_err(|_| {
         Failure::new(format!("sandbox {name} does not answer")).hint(format!("`tow why {name}`"))
     })?;
@@ -143,6 +147,7 @@ fn usage(one: &v1::Sandbox, before: Option<&v1::Stats>, now: &v1::Stats) -> Usag
         disk_bytes: now.disk_bytes,
         disk_limit_bytes: shape.disk_mib << 20,
         pids: now.threads,
+        gpus: now.gpus.as_ref().map(Into::into),
     }
 }
 
@@ -166,6 +171,8 @@ fn table(all: &[Usage]) -> Vec<String> {
             usage.pids.to_string(),
         ]
     }));
+    let cells = all.iter().map(|usage| usage.gpus.as_ref().map(gpus::of_usage));
+    gpus::insert_column(&mut rows, HEADING.len(), "GPU", cells);
     human::table(&rows)
 }
 

@@ -254,6 +254,10 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
         let left = human::until(why.sandbox.expires_ms);
         all.push(format!("it will be stopped {left}; `tow ttl {name} never` disables the timeout"));
     }
+    if spec.gpus.is_some() && spec.gpu_idle_s != 0 {
+        let idle = human::timeout(spec.gpu_idle_s);
+        all.push(format!("it is stopped once it has not used its GPUs for {idle}"));
+    }
     if !why.sandbox.desired_reason.is_empty() {
         all.push(human::printable(&why.sandbox.desired_reason));
     }

@@ -49,6 +49,8 @@ struct NodeConfig {
     // TOML tables must follow all plain values.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     egress: toml::Table,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gpus: Option<toml::Table>,
 }
 
 /// The node's total capacity, per-sandbox disk limits and number of ready guests. Unset fields use
@@ -84,6 +86,8 @@ struct UserNodeConfig {
     /// Passed through unchanged; the node agent validates it.
     #[serde(default)]
     egress: toml::Table,
+    /// Passed through like `egress`.
+    gpus: Option<toml::Table>,
 }
 
 /// Writes both files and returns the control plane's listen address.
@@ -125,6 +129,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
             ready_guests: user.ready_guests,
         },
         egress: user.egress,
+        gpus: user.gpus,
     };
     store(layout.member_config(), &member)?;
     store(layout.node_config(), &node)?;
@@ -190,11 +195,12 @@ mod tests {
         let file = layout.user_node_config();
         let allow =
             "cpus = 3\ndisk_iops = 900\n[[egress.allow]]\nname = 'mirror.example'\nports = [443]\n";
-        fs::write(&file, allow).unwrap();
+        fs::write(&file, format!("{allow}[gpus]\ndevices = ['0000:01:00.0']")).unwrap();
         write(&layout).unwrap();
         let written: toml::Table =
             fs::read_to_string(layout.node_config()).unwrap().parse().unwrap();
         assert_eq!(written["egress"]["allow"][0]["name"].as_str(), Some("mirror.example"));
+        assert_eq!(written["gpus"]["devices"][0].as_str(), Some("0000:01:00.0"));
         assert_eq!(written["cpus"].as_integer(), Some(3));
         assert_eq!(written["disk_iops"].as_integer(), Some(900));
         assert!(!written.contains_key("memory_mib"), "{written}");

@@ -9,7 +9,8 @@ use toml::de::{DeTable, DeValue, Deserializer, Error};
 use super::FolderConfig;
 
 /// The keys outside `[env]` that hold a string.
-const STRINGS: [&str; 7] = ["image", "policy", "timeout", "pool", "priority", "memory", "disk"];
+const STRINGS: [&str; 9] =
+    ["image", "policy", "timeout", "pool", "priority", "memory", "disk", "gpus", "gpu_idle"];
 /// The keys that hold a list of strings. One value may stand for a list.
 const LISTS: [&str; 3] = ["ports", "node_labels", "volumes"];
 
@@ -50,9 +51,11 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
             (_, DeValue::Array(list)) if LISTS.contains(&key) => {
                 list.iter_mut().for_each(|value| to_string(value, text));
             }
-            ("timeout", never @ DeValue::Boolean(false)) => {
+            ("timeout" | "gpu_idle", never @ DeValue::Boolean(false)) => {
                 *never = DeValue::String("never".into());
             }
+            ("gpus", flag @ DeValue::Boolean(false)) => *flag = DeValue::String("0".into()),
+            ("gpus", flag @ DeValue::Boolean(true)) => *flag = DeValue::String("1".into()),
             _ if STRINGS.contains(&key) => to_string(value, text),
             ("cpus", DeValue::String(_) | DeValue::Float(_)) => to_integer(value, text),
             _ => {}
@@ -90,6 +93,8 @@ mod tests {
             ("pool = 2026\ntimeout = false", "pool = '2026'\ntimeout = 'never'"),
             ("shape = { cpus = '4', disk = 9 }", "shape = { cpus = 4, disk = '9' }"),
             ("shape.cpus = 2.0", "shape.cpus = 2"),
+            ("gpus = 0.5\ngpu_idle = false", "gpus = '0.5'\ngpu_idle = 'never'"),
+            ("gpus = true", "gpus = '1'"),
         ] {
             assert_eq!(parse(written).unwrap(), toml::from_str(quoted).unwrap(), "{written}");
         }

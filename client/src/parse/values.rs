@@ -25,6 +25,8 @@ pub(crate) enum ValueError {
     Time,
     #[error("is neither a number of lines nor `all`")]
     Lines,
+    #[error("is neither a number of GPUs, such as 8 or 0.5, nor `none`")]
+    Gpus,
     #[error("is not a signal: use a name such as HUP or SIGTERM, or a number from 1 to 64")]
     Signal,
 }

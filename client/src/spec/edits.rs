@@ -4,7 +4,7 @@
 //! resize` or `tow ttl` may have given the sandbox values that differ from an unedited file.
 
 use towline_proto::{limits, v1};
-use towline_sdk::human;
+use towline_sdk::{gpus, human};
 
 use super::host::TOOLCHAIN_VARIABLES;
 use super::{LOCAL, SpecArgs};
@@ -69,6 +69,8 @@ fn keys(
         image,
         policy,
         shape: ShapeConfig { cpus, memory, disk },
+        gpus,
+        gpu_idle,
         timeout,
         on_node_loss,
         pool,
@@ -86,6 +88,8 @@ fn keys(
             .map(|it| v1::ImageRef { source: Some(v1::image_ref::Source::Oci(it)) }),
         policy: no_flags.policy(config)?,
         shape: Some(no_flags.shape(config)?),
+        gpus: no_flags.gpus(config)?,
+        gpu_idle_s: no_flags.gpu_idle_s(config)?,
         timeout_s: no_flags.timeout_s(config)?,
         on_node_loss: no_flags.on_node_loss(config)?.into(),
         pool: pool.clone().unwrap_or_default(),
@@ -111,6 +115,10 @@ fn keys(
         }),
         key("shape.disk", disk.is_some(), flags.disk.is_some(), |it| {
             format!("{}m", shape(it).disk_mib)
+        }),
+        key("gpus", gpus.is_some(), flags.gpus.is_some(), |it| gpus::format(it.gpus.as_ref())),
+        key("gpu_idle", gpu_idle.is_some(), flags.gpu_idle.is_some(), |it| {
+            human::timeout(it.gpu_idle_s)
         }),
         key("timeout", timeout.is_some(), flags.timeout.is_some(), |it| {
             human::timeout(it.timeout_s)
@@ -185,7 +193,9 @@ mod tests {
     use super::*;
 
     /// Each key with a non-default value and a second, different value.
-    const LINES: [(&str, &str, &str); 10] = [
+    const LINES: [(&str, &str, &str); 12] = [
+        ("gpus", "'1'", "'L4:1'"),
+        ("gpu_idle", "'15m'", "'1h'"),
         ("policy", "'none'", "'public'"),
         ("image", "'a:1'", "'a:2'"),
         ("shape.cpus", "1", "2"),

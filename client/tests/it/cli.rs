@@ -42,7 +42,7 @@ fn exit_codes_without_a_cluster() {
         (&[], 2, "Usage"),
         (&["no-such-verb"], 2, "unrecognized"),
         (&["run", "--no-such-flag"], 2, "--no-such-flag"),
-        (&["run", "--gpus", "1", "--", "true"], 2, "not in this version"),
+        (&["run", "--gpus", "1.5", "--", "true"], 2, "a share of one"),
         (&["run", "--memory", "lots", "--", "true"], 2, "not a size"),
         (&["run"], 2, "tow run -- CMD"),
         (&["exec", "web"], 2, "CMD"),

@@ -169,6 +169,10 @@ pub struct GpuView {
     pub shared: bool,
     /// The reserved share, in thousandths.
     pub reserved_milli: u32,
+    /// The size of the device's memory, if known.
+    pub memory_mib: Option<u64>,
+    /// The reason why the device is unhealthy and not offered.
+    pub problem: Option<String>,
 }
 
 impl From<&v1::Gpu> for GpuView {
@@ -178,6 +182,8 @@ impl From<&v1::Gpu> for GpuView {
             model: gpu.model.clone(),
             shared: gpu.shared,
             reserved_milli: gpu.reserved_milli,
+            memory_mib: non_zero(gpu.memory_mib),
+            problem: non_empty(&gpu.problem),
         }
     }
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, exit_status::How};
 
-use super::{CapacityView, enum_name, lossy, non_empty};
+use super::{CapacityView, FreeGpusView, GpuPartView, GpuRequestView, enum_name, lossy, non_empty};
 use crate::ids::id_text;
 
 /// A sandbox: its spec, desired state and observed state.
@@ -62,6 +62,12 @@ pub struct SandboxView {
     pub policy: String,
     /// The resource limits.
     pub shape: ShapeView,
+    /// The requested GPUs.
+    pub gpus: Option<GpuRequestView>,
+    /// The GPUs that the sandbox holds on its node.
+    pub gpu_devices: Vec<GpuPartView>,
+    /// Seconds without use of its GPUs after which the sandbox is stopped; null for never.
+    pub gpu_idle_s: Option<u64>,
     /// The path of the project folder.
     pub folder: Option<String>,
     /// The default user of commands.
@@ -108,6 +114,9 @@ impl From<&v1::Sandbox> for SandboxView {
             image_digest: observed.image_digest.clone(),
             policy: spec.policy.clone(),
             shape: spec.shape.unwrap_or_default().into(),
+            gpus: spec.gpus.as_ref().map(Into::into),
+            gpu_devices: sandbox.gpus.iter().map(Into::into).collect(),
+            gpu_idle_s: super::non_zero(spec.gpu_idle_s),
             folder: spec.folder.as_ref().map(|folder| lossy(&folder.path)),
             user: spec.user.as_ref().map(Into::into),
             forked_from: sandbox
@@ -274,6 +283,8 @@ pub struct OfferView {
     pub nodes: u32,
     /// The largest free capacity on a single node.
     pub largest: CapacityView,
+    /// The free GPUs of the pool's schedulable nodes, by model.
+    pub gpus: Vec<FreeGpusView>,
 }
 
 impl From<&v1::Offer> for OfferView {
@@ -284,6 +295,7 @@ impl From<&v1::Offer> for OfferView {
             sandboxes: offer.sandboxes,
             nodes: offer.nodes,
             largest: offer.largest.unwrap_or_default().into(),
+            gpus: offer.gpus.iter().map(Into::into).collect(),
         }
     }
 }

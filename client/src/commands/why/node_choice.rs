@@ -59,6 +59,7 @@ fn gpus(request: &v1::GpuRequest) -> String {
         models => format!(" ({})", printable(&models.join(" or "))),
     };
     match request.share_milli {
+        _ if request.all => format!("all GPUs{models}"),
         0 => format!("{} × GPU{models}", request.count.max(1)),
         milli => format!("{milli}/1000 of a GPU{models}"),
     }
