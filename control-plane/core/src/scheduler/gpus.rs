@@ -4,6 +4,8 @@
 //! `placement` and `fragmentation` choose the node. Invariant: a GPU's index on its node does not
 //! change while any of it is reserved.
 
+pub(crate) mod mismatch;
+
 use std::fmt;
 
 use towline_proto::v1::{Gpu, GpuPart, GpuRequest};
@@ -86,14 +88,22 @@ impl Gpus {
     }
 }
 
-/// Returns whether a GPU is eligible for a request.
-pub(crate) fn is_wanted(gpu: &Gpu, request: &GpuRequest) -> bool {
-    let model = request.models.is_empty() || request.models.contains(&gpu.model);
-    model && !gpu.gone && (gpu.shared || request.share_milli == 0)
+/// Returns whether a GPU counts as capacity: it is present and healthy.
+pub(crate) fn is_offered(gpu: &Gpu) -> bool {
+    !gpu.gone && gpu.problem.is_empty()
 }
 
-/// Assigns GPUs from `free`: whole GPUs in index order, or a share of the GPU that fits most
-/// tightly. The scheduler and the state machine both use this function.
+fn has_model(gpu: &Gpu, request: &GpuRequest) -> bool {
+    request.models.is_empty() || request.models.contains(&gpu.model)
+}
+
+/// Returns whether a GPU is eligible for a request.
+pub(crate) fn is_wanted(gpu: &Gpu, request: &GpuRequest) -> bool {
+    is_offered(gpu) && (gpu.shared || request.share_milli == 0) && has_model(gpu, request)
+}
+
+/// Assigns GPUs from `free`: whole GPUs in index order, all eligible ones, or a share of the GPU
+/// that fits most tightly. The scheduler and the state machine both use this function.
 pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<Gpus> {
     let free = free.each().enumerate();
     let mut wanted =
@@ -105,6 +115,12 @@ pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<G
             wanted.filter(|(_, free)| *free >= share).min_by_key(|(_, free)| *free)?;
         chosen.0[number] = share;
         return Some(chosen);
+    }
+    if request.all {
+        for (number, free) in wanted {
+            chosen.0[number] = (free == WHOLE).then_some(WHOLE)?;
+        }
+        return (chosen != Gpus::default()).then_some(chosen);
     }
     for _ in 0..request.count {
         let (number, _) = wanted.find(|(_, free)| *free == WHOLE)?;
@@ -126,6 +142,9 @@ pub(crate) fn parts(gpus: &[Gpu], taken: Gpus) -> Vec<GpuPart> {
 
 /// Counts how many identical requests fit into `free`.
 pub(crate) fn times(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> u64 {
+    if request.all {
+        return choose(gpus, free, request).is_some().into();
+    }
     let free = gpus.iter().zip(free.each()).filter(|(gpu, _)| is_wanted(gpu, request));
     let free = free.map(|(_, free)| u64::from(free));
     match request.share_milli {
@@ -164,17 +183,21 @@ pub(crate) fn renumber(known: &[Gpu], reported: &[Gpu]) -> Vec<Gpu> {
 /// Formats a request for display: `2 GPUs`, `a GPU (h100 or h200)`, `0.5 of a GPU`.
 pub(crate) fn describe(request: &GpuRequest) -> String {
     let what = match (request.share_milli, request.count) {
+        _ if request.all => "all GPUs".to_owned(),
         (0, 0 | 1) => "a GPU".to_owned(),
         (0, count) => format!("{count} GPUs"),
-        (milli, _) => {
-            let digits = format!("{milli:03}");
-            format!("0.{} of a GPU", digits.trim_end_matches('0'))
-        }
+        (milli, _) => format!("{} of a GPU", decimal(milli.into())),
     };
     match request.models.as_slice() {
         [] => what,
         models => format!("{what} ({})", models.join(" or ")),
     }
+}
+
+/// Formats thousandths of GPUs: `2`, `0.25`.
+pub(crate) fn decimal(milli: u64) -> String {
+    let text = format!("{}.{:03}", milli / 1000, milli % 1000);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[cfg(test)]
@@ -208,6 +231,22 @@ mod tests {
         let alone = [Gpu { shared: false, ..gpu("a", "x") }];
         assert_eq!(choose(&alone, free, &share(10)), None);
         assert_eq!(choose(&alone, free, &whole(1)), Some(Gpus::of([1000])));
+    }
+
+    #[test]
+    fn all_takes_every_healthy_matching_gpu_or_none() {
+        let broken = Gpu { problem: "reset failed".into(), ..gpu("b", "x") };
+        let gpus = [gpu("a", "x"), broken, gpu("c", "y"), gpu("d", "x")];
+        let all = |model: &[&str]| GpuRequest {
+            all: true,
+            models: model.iter().map(|it| (*it).to_owned()).collect(),
+            ..Default::default()
+        };
+        let free = Gpus::of([1000, 0, 999, 1000]);
+        assert_eq!(choose(&gpus, free, &all(&["x"])), Some(Gpus::of([1000, 0, 0, 1000])));
+        assert_eq!(times(&gpus, free, &all(&["x"])), 1);
+        assert_eq!(choose(&gpus, free, &all(&[])), None);
+        assert_eq!(choose(&gpus, free, &all(&["z"])), None);
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //!
 //! The state machine makes the reservation, and checks it again with the same `fits()`.
 
+mod gpu_refusal;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
@@ -15,7 +17,8 @@ pub use crate::compat::Want;
 use crate::raft::command::{is_replaced, needs_enforcement};
 use crate::refusal::Refusal;
 use crate::scheduler::fragmentation::Demand;
-use crate::scheduler::gpus::{self, WHOLE, is_wanted};
+use crate::scheduler::gpus::mismatch::Mismatch;
+use crate::scheduler::gpus::{self, WHOLE, is_offered, is_wanted};
 use crate::scheduler::resources::{Resources, Shortage, amount};
 use crate::state::nodes::{Nodes, limits_of, reserved_of, take};
 
@@ -120,7 +123,7 @@ enum Rejection {
     Silent,
     Cordoned,
     NoDriver,
-    NoGpus,
+    Gpus(Mismatch),
     NotLocal,
     NoLeases,
     NoPolicies,
@@ -169,6 +172,14 @@ pub fn offers(view: View<'_>, want: &Requirements) -> Vec<v1::Offer> {
         want.pool.clone_from(&node.pool);
         let reserved = reserved_of(node).plus(pending_on(view, id));
         let found = pools.entry(&node.pool).or_default();
+        if is_schedulable(node) {
+            for (model, milli) in free_gpus(node, pending_on(view, id)) {
+                match found.gpus.binary_search_by(|it| it.model.as_str().cmp(model)) {
+                    Ok(at) => found.gpus[at].milli += milli,
+                    Err(at) => found.gpus.insert(at, v1::FreeGpus { model: model.into(), milli }),
+                }
+            }
+        }
         let Ok((_, shape, _)) = consider(view, node, reserved, &want) else { continue };
         let free = limits_of(node).minus(reserved);
         let each = Resources::of_shape(&shape);
@@ -216,6 +227,20 @@ fn pending_on(view: View<'_>, id: NodeId) -> Resources {
     view.in_flight.get(&id).copied().unwrap_or_default()
 }
 
+fn is_schedulable(node: &v1::Node) -> bool {
+    node.state() != NodeState::Suspect && !node.cordoned && !node.released
+}
+
+/// Returns the free thousandths of a node's healthy GPUs, by model.
+fn free_gpus(node: &v1::Node, pending: Resources) -> BTreeMap<&str, u64> {
+    let free = limits_of(node).minus(reserved_of(node).plus(pending)).gpus;
+    let mut models = BTreeMap::new();
+    for (gpu, milli) in node.gpus.iter().zip(free.each()).filter(|(gpu, _)| is_offered(gpu)) {
+        *models.entry(gpu.model.as_str()).or_default() += u64::from(milli);
+    }
+    models
+}
+
 /// Filters and scores one node, given its total reservations.
 fn consider(
     view: View<'_>,
@@ -239,16 +264,11 @@ fn consider(
     if want.local_image && !node.embedded {
         return Err(Rejection::NotLocal);
     }
-    let mut drivers = node.drivers.iter().filter(|it| it.isolation() == want.isolation).peekable();
-    if drivers.peek().is_none() {
+    if !node.drivers.iter().any(|driver| driver.isolation() == want.isolation) {
         return Err(Rejection::NoDriver);
     }
-    if let Some(request) = &want.gpus {
-        let available = node.gpus.iter().filter(|gpu| is_wanted(gpu, request)).count();
-        let enough = available >= usize::try_from(request.count.max(1)).unwrap_or(usize::MAX);
-        if !enough || !drivers.any(|driver| driver.gpu) {
-            return Err(Rejection::NoGpus);
-        }
+    if let Some(why) = want.gpus.as_ref().and_then(|it| Mismatch::of(node, want.isolation, it)) {
+        return Err(Rejection::Gpus(why));
     }
     if want.replaced && !node.keeps_leases {
         return Err(Rejection::NoLeases);
@@ -298,8 +318,10 @@ fn refusal(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejec
         return Refusal::no_capacity("the cluster has no node yet: start a node agent")
             .with_remedy(Remedy::AddNode);
     }
-    describe_gpu_shortage(want, rejected)
-        .or_else(|| describe_shortage(want, rejected, Shortage::Memory))
+    if let Some(refusal) = gpu_refusal::refusal(want, rejected) {
+        return refusal;
+    }
+    describe_shortage(want, rejected, Shortage::Memory)
         .or_else(|| describe_shortage(want, rejected, Shortage::Disk))
         .or_else(|| describe_shortage(want, rejected, Shortage::Cpus))
         .or_else(|| describe_cpu_limit(want, rejected))
@@ -332,40 +354,6 @@ fn describe_shortage(
         node.name,
         display(total),
     ))
-}
-
-/// Describes a GPU shortage, if GPUs were the only obstacle on some node, or the absence of
-/// matching GPUs on all nodes.
-fn describe_gpu_shortage(
-    want: &Requirements,
-    rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
-) -> Option<String> {
-    let request = want.gpus.as_ref()?;
-    let requested = gpus::describe(request);
-    let short = rejected.iter().filter(|(.., why)| *why == Rejection::Shortage(Shortage::Gpus));
-    let free = |(id, node, pending, _): &(NodeId, &v1::Node, Resources, Rejection)| {
-        (whole_free(node, *pending, request), *id, node.name.clone())
-    };
-    if let Some((free, id, name)) = short.map(free).max_by_key(|(free, ..)| *free) {
-        return Some(format!(
-            "no node has {requested} free; {id} (`{name}`) has {free} whole GPUs free: stop or remove \
-             sandboxes on it, or request fewer"
-        ));
-    }
-    let none =
-        rejected.iter().all(|(.., why)| matches!(why, Rejection::NoGpus | Rejection::OtherPool));
-    let models: BTreeSet<&str> = rejected
-        .iter()
-        .flat_map(|(_, node, ..)| &node.gpus)
-        .filter(|gpu| !gpu.gone)
-        .map(|gpu| gpu.model.as_str())
-        .collect();
-    let models = models.into_iter().take(NODES_NAMED).collect::<Vec<_>>().join(", ");
-    match (none, models.as_str()) {
-        (false, _) => None,
-        (true, "") => Some(format!("no node has GPUs; {requested} requested")),
-        (true, models) => Some(format!("no node has {requested}; available models: {models}")),
-    }
 }
 
 /// Counts a node's eligible GPUs that are entirely free.
@@ -450,17 +438,9 @@ fn verdict(
             let hint = "stop or remove sandboxes on that node, or request fewer GPUs".to_owned();
             ((1, 1000), reason, hint)
         }
-        Rejection::NoGpus => {
-            let requested = want.gpus.as_ref().map(gpus::describe).unwrap_or_default();
-            let has: BTreeSet<&str> = node.gpus.iter().map(|gpu| gpu.model.as_str()).collect();
-            let reason = match has.is_empty() {
-                true => "has no GPUs".to_owned(),
-                false => {
-                    let has = has.into_iter().collect::<Vec<_>>().join(", ");
-                    format!("has too few matching GPUs ({has}); {requested} requested")
-                }
-            };
-            ((6, 0), reason, "request other GPUs".to_owned())
+        Rejection::Gpus(mismatch) => {
+            let reason = mismatch.reason(node, &want.gpus.clone().unwrap_or_default());
+            ((6, u64::from(mismatch == Mismatch::NoGpus)), reason, mismatch.hint(node))
         }
         Rejection::Shortage(short) => {
             let (display, what) = measure(short);
@@ -592,12 +572,6 @@ fn refusal_without_shortage(
             "node agents are too old to enforce the sandbox's policy, ceiling or secrets: upgrade \
              the node agent on `{}`",
             node.name
-        ));
-    }
-    if let (Some(_), Some(request)) = (any(Rejection::NoGpus), &want.gpus) {
-        return Refusal::no_capacity(format!(
-            "no otherwise eligible node has {}",
-            gpus::describe(request)
         ));
     }
     Refusal::no_capacity("every node is cordoned or drained: uncordon one")

@@ -167,7 +167,7 @@ fn requested_labels_filter_nodes() {
     let labels = vec!["zone=a".into()];
     let both = nodes(vec![bare, with_gpus(2, &["h100"])]);
     let why = why(&both, &Requirements { labels, ..gpus(1, 0, &[]) });
-    assert!(why.contains("no otherwise eligible node has"), "{why}");
+    assert!(why.contains("no otherwise eligible node has a GPU; `n2` has no label"), "{why}");
 }
 
 #[test]
@@ -282,21 +282,69 @@ fn placement_minimizes_gpu_fragmentation() {
     assert_eq!(chosen(hungry), NodeId::from_bytes([3; 16]), "it would leave GPUs without memory");
 }
 
+fn edited(mut record: NodeRecord, edit: impl FnOnce(&mut Node)) -> NodeRecord {
+    edit(record.node.as_mut().unwrap());
+    record
+}
+
 #[test]
-fn gpu_shortages_are_explained() {
-    let mut used = with_gpus(1, &["h100", "h100"]);
-    used.node.as_mut().unwrap().gpus[0].reserved_milli = 1000;
-    let some = nodes(vec![used, node(2, 8, 64, false)]);
-    let full = why(&some, &gpus(2, 0, &[]));
-    assert!(full.starts_with("no node has 2 GPUs free; node_"), "{full}");
-    assert!(full.contains("(`n1`) has 1 whole GPUs"), "{full}");
+fn gpu_shortages_name_the_free_models_and_their_nodes() {
+    let used = edited(with_gpus(1, &["H100", "H100"]), |it| it.gpus[0].reserved_milli = 1000);
+    let half = edited(with_gpus(3, &["H100"]), |it| it.gpus[0].reserved_milli = 500);
+    let full = edited(with_gpus(4, &["L4"]), |it| it.gpus[0].reserved_milli = 1000);
+    let some = nodes(vec![used, node(2, 8, 64, false), half, full]);
+    let free = "(free: 1 H100 on `n1` and 0.5 on other nodes; no L4)";
     assert_eq!(
-        why(&some, &gpus(1, 0, &["a10"])),
-        "no node has a GPU (a10); available models: h100"
+        why(&some, &gpus(2, 0, &[])),
+        format!("no node has 2 GPUs free: stop or remove sandboxes, or request other GPUs {free}")
     );
+    assert_eq!(
+        why(&some, &gpus(1, 0, &["A10"])),
+        format!("no eligible node has a GPU (A10): request other GPUs {free}")
+    );
+    let many = why(&some, &gpus(3, 0, &[]));
+    assert!(many.contains("`n1`, has only 2 matching GPUs; 3 GPUs requested: request at most 2"));
     let none = nodes(vec![node(2, 8, 64, false)]);
     assert_eq!(why(&none, &gpus(1, 0, &[])), "no node has GPUs; a GPU requested");
-    let each = explained(&some, &gpus(1, 0, &["a10"])).nodes;
-    assert_eq!(each[1].reason, "has no GPUs");
-    assert!(each[0].reason.contains("(h100); a GPU (a10) requested"), "{each:?}");
+    let each = explained(&some, &gpus(1, 0, &["A10"])).nodes;
+    assert_eq!(each[0].reason, "has other GPUs (H100); a GPU (A10) requested");
+    assert_eq!(each[3].reason, "has no GPUs");
+    let large = Requirements { shape: want(999).shape, ..gpus(1, 0, &[]) };
+    assert!(why(&some, &large).starts_with("no node has 999 GiB of memory"));
+}
+
+#[test]
+fn unsuitable_gpus_are_explained() {
+    let beside = |edit: fn(&mut Node)| {
+        nodes(vec![node(1, 8, 64, false), edited(with_gpus(2, &["L4"]), edit)])
+    };
+    let says = |nodes: &Nodes, want: Requirements, text: &str| {
+        assert!(why(nodes, &want).contains(text), "{}", why(nodes, &want));
+    };
+    let whole = beside(|it| it.gpus[0].shared = false);
+    says(&whole, gpus(0, 500, &[]), "does not share its GPUs; 0.5 of a GPU requested: request a");
+    let process = Requirements { isolation: Isolation::Process, ..gpus(1, 0, &[]) };
+    says(&whole, process, "only with isolation `vm`: use isolation `vm` (free: 1 L4 on `n2`)");
+    let broken = beside(|it| it.gpus[0].problem = "reset failed".into());
+    says(&broken, gpus(1, 0, &[]), "no healthy matching GPU (0 is unhealthy: reset failed)");
+    let cordoned = beside(|it| it.cordoned = true);
+    says(&cordoned, gpus(1, 0, &[]), "`n2` is cordoned (no GPU is free)");
+    let pooled = beside(|it| it.pool = "gpu".into());
+    says(&pooled, gpus(1, 0, &[]), "(free: 1 L4 on `n2` in pool `gpu`)");
+    assert_eq!(remedy(&pooled, &gpus(1, 0, &[])), Some(Remedy::ChoosePool));
+}
+
+#[test]
+fn offers_list_the_free_healthy_gpus_of_schedulable_nodes() {
+    let mixed = edited(with_gpus(1, &["L4", "H100", "H100", "A10"]), |it| {
+        it.gpus[0].reserved_milli = 1000;
+        it.gpus[1].reserved_milli = 250;
+        it.gpus[3].problem = "missing".into();
+    });
+    let cordoned = edited(with_gpus(2, &["H100"]), |it| it.cordoned = true);
+    let nodes = nodes(vec![mixed, cordoned, with_gpus(3, &["H100"])]);
+    let view = View { nodes: &nodes, in_flight: &BTreeMap::new(), demand: &Demand::default() };
+    let offer = offers(view, &gpus(2, 0, &[])).remove(0);
+    let free: Vec<_> = offer.gpus.iter().map(|it| (it.model.as_str(), it.milli)).collect();
+    assert_eq!((offer.sandboxes, free), (0, vec![("H100", 2750), ("L4", 0)]));
 }

@@ -307,7 +307,7 @@ pub(crate) fn is_declared_lost(record: &NodeRecord) -> bool {
 /// Returns the node's allocatable resources. The node agent has already applied any overcommit.
 pub(crate) fn limits_of(node: &v1::Node) -> Resources {
     let offered = node.capacity.as_ref().map(Resources::from).unwrap_or_default();
-    let whole = |gpu: &v1::Gpu| if gpu.gone { 0 } else { WHOLE.into() };
+    let whole = |gpu: &v1::Gpu| if gpus::is_offered(gpu) { WHOLE.into() } else { 0 };
     Resources { gpus: Gpus::of(node.gpus.iter().map(whole)), ..offered }
 }
 

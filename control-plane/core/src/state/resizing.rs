@@ -1,4 +1,4 @@
-//! Resizing: new CPU and memory amounts for a stopped sandbox, effective from its next start.
+//! Resizing: new CPUs, memory and GPUs for a stopped sandbox, effective from its next start.
 //!
 //! Nothing is reserved or released. A stopped sandbox holds only its disk, and the next start
 //! reserves the shape it has then. A running sandbox is refused: its VM has a fixed size, and
@@ -11,6 +11,8 @@ use super::sandboxes::{check_not_deleted, node_id};
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
+use crate::scheduler::gpus::mismatch::Mismatch;
+use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::{Resources, Shortage, amount, fits};
 use crate::state::nodes::limits_of;
 
@@ -32,7 +34,12 @@ impl State {
             memory_mib: or(resize.memory_mib, before.memory_mib),
             ..before
         };
-        if shape == before {
+        let gpus = match &resize.gpus {
+            None => spec.gpus.clone(),
+            Some(new) => (new.all || new.count != 0 || new.share_milli != 0).then(|| new.clone()),
+        };
+        let has_new_gpus = gpus != spec.gpus;
+        if shape == before && !has_new_gpus {
             return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
         if record.computing && !is_planted(Planted::ResizeUnguarded) {
@@ -43,7 +50,10 @@ impl State {
             .with_remedy(Remedy::StopAndResize { sandbox: name.clone() }));
         }
         self.check_fits_node(&sandbox, &shape)?;
-        let spec = v1::SandboxSpec { shape: Some(shape), ..spec };
+        let spec = v1::SandboxSpec { shape: Some(shape), gpus, ..spec };
+        if has_new_gpus && let Some(obstacle) = self.gpu_obstacle(&sandbox, &spec) {
+            return Err(Refusal::no_capacity(format!("cannot resize: {obstacle}")));
+        }
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             record.sandbox.get_or_insert_default().spec = Some(spec);
         }
@@ -56,6 +66,26 @@ impl State {
             &reason,
             changes,
         ))))
+    }
+
+    /// Describes why the node that holds a sandbox's disk can never provide the GPUs of `spec`.
+    pub(super) fn gpu_obstacle(
+        &self,
+        sandbox: &v1::Sandbox,
+        spec: &v1::SandboxSpec,
+    ) -> Option<String> {
+        let request = spec.gpus.as_ref()?;
+        let node = self.nodes.get(node_id(&sandbox.node_id).ok()?)?.node.as_ref()?;
+        let mismatch = Mismatch::of(node, Requirements::new(spec).isolation, request)?;
+        let hint = match mismatch {
+            // A sandbox keeps its node and its isolation.
+            Mismatch::NoGpus | Mismatch::OtherIsolation => {
+                "save it as an image, and create a sandbox with GPUs from that".to_owned()
+            }
+            _ => mismatch.hint(node),
+        };
+        let (name, reason) = (&node.name, mismatch.reason(node, request));
+        Some(format!("node `{name}`, which holds the sandbox's disk, {reason}: {hint}"))
     }
 
     /// Refuses a shape that exceeds the total capacity of the node that holds the sandbox's disk.

@@ -361,6 +361,10 @@ impl State {
                 }
                 Some(Shortage::Cpus) => ("CPUs", want.cpus.to_string(), free.cpus.to_string()),
                 Some(Shortage::Gpus) => {
+                    let spec = sandbox.spec.as_ref();
+                    if let Some(obstacle) = spec.and_then(|it| self.gpu_obstacle(sandbox, it)) {
+                        return Refusal::no_capacity(format!("cannot start: {obstacle}"));
+                    }
                     let asked = gpus.map(gpus::describe).unwrap_or_default();
                     return Refusal::new(
                         RefusalKind::Exhausted,

@@ -55,12 +55,18 @@ impl World {
 
     /// Registers the node with these GPUs.
     fn with_gpus(&mut self, ids: &[&str]) {
+        self.with_broken_gpu(ids, "");
+    }
+
+    /// Registers the node with these GPUs, of which `broken` has a problem.
+    fn with_broken_gpu(&mut self, ids: &[&str], broken: &str) {
         let isolation = v1::Isolation::Vm.into();
         let driver = v1::Driver { isolation, gpu: true, fork: true, ..Default::default() };
         let gpu = |id: &&str| v1::Gpu {
             id: (*id).to_owned(),
             model: "h100".to_owned(),
             shared: true,
+            problem: if *id == broken { "reset failed".into() } else { String::new() },
             ..Default::default()
         };
         let node = v1::RegisterNode {
@@ -74,6 +80,21 @@ impl World {
         };
         self.input(Input::CloseSession(SESSION));
         self.input(Input::OpenSession(SESSION, node));
+    }
+
+    fn resize_gpus(
+        &mut self,
+        id: &[u8],
+        gpus: Option<v1::GpuRequest>,
+    ) -> Result<v1::Sandbox, Refusal> {
+        let (idempotency_key, id) = (self.key(), id.to_vec());
+        let request = v1::ResizeSandboxRequest { idempotency_key, id, gpus, ..Default::default() };
+        self.ask("ada", Request::ResizeSandbox(request)).map(sandbox)
+    }
+
+    fn stop(&mut self, id: &[u8]) {
+        let stopped = self.set(id, Desired::Stopped).unwrap();
+        self.report(&stopped, Phase::Stopped);
     }
 
     fn milli(&self) -> Vec<u32> {
@@ -115,6 +136,47 @@ fn gpu_is_exclusive_while_its_sandbox_runs() {
     let forked = world.set(&other.id, Desired::Deleted).unwrap();
     world.report(&forked, Phase::Gone);
     assert_eq!(ids(&world.set(&one.id, Desired::Running).unwrap()), ["a"]);
+}
+
+#[test]
+fn unhealthy_gpu_keeps_its_reservation_and_is_not_assigned_again() {
+    let mut world = World::new();
+    world.with_gpus(&["a", "b"]);
+    let both = world.create_spec(spec(500, whole(2))).unwrap();
+    world.with_broken_gpu(&["a", "b"], "a");
+    assert_eq!(world.milli(), [1000, 1000]);
+    world.stop(&both.id);
+    let refused = world.set(&both.id, Desired::Running).unwrap_err();
+    assert!(refused.message.contains("only 1 matching GPU (a is unhealthy: reset"), "{refused}");
+    let all = Some(v1::GpuRequest { all: true, ..Default::default() });
+    let healthy = world.create_spec(spec(500, all.clone())).unwrap();
+    assert_eq!(ids(&healthy), ["b"]);
+    world.with_gpus(&["a", "b"]);
+    let busy = world.create_spec(spec(500, all)).unwrap_err();
+    assert!(busy.message.starts_with("no node has all GPUs free"), "{busy}");
+    world.stop(&healthy.id);
+    assert_eq!(ids(&world.set(&healthy.id, Desired::Running).unwrap()), ["a", "b"]);
+}
+
+#[test]
+fn resize_moves_a_stopped_sandbox_on_and_off_gpus() {
+    let mut world = World::new();
+    let id = world.create_spec(spec(500, None)).unwrap().id;
+    let running = world.resize_gpus(&id, whole(1)).unwrap_err();
+    assert_eq!(running.kind, RefusalKind::Precondition);
+    world.stop(&id);
+    let none = world.resize_gpus(&id, whole(1)).unwrap_err();
+    assert!(none.message.contains("disk, has no GPUs: save it as an image"), "{none}");
+    world.with_gpus(&["a", "b"]);
+    let many = world.resize_gpus(&id, whole(3)).unwrap_err();
+    assert!(many.message.ends_with("3 GPUs requested: request at most 2"), "{many}");
+    world.resize_gpus(&id, whole(2)).unwrap();
+    assert_eq!(world.resize(&id, 2, 0).unwrap().spec.unwrap().gpus, whole(2));
+    assert_eq!(world.milli(), [0, 0]);
+    assert_eq!(ids(&world.set(&id, Desired::Running).unwrap()), ["a", "b"]);
+    world.stop(&id);
+    assert_eq!(world.resize_gpus(&id, whole(0)).unwrap().spec.unwrap().gpus, None);
+    assert!(world.set(&id, Desired::Running).unwrap().gpus.is_empty());
 }
 
 #[test]
