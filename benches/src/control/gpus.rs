@@ -1,12 +1,12 @@
 //! GPU allocation ratio: the share of GPUs that can be allocated before fragmentation makes the
 //! rest unusable.
 //!
-//! The nodes and tasks come from a production trace (openb; Weng et al., USENIX ATC 2023), and the
-//! method is the paper's: tasks are drawn at random and placed one by one, and none ends, until the
-//! requested GPUs reach a target.
+//! The nodes and tasks come from Alibaba's production trace cluster-trace-gpu-v2023 (openb; Weng et
+//! al., "Beware of Fragmentation", USENIX ATC 2023), and the method is the paper's: tasks are drawn
+//! at random and placed one by one, and none ends, until the requested GPUs reach a target.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -19,8 +19,11 @@ use towline_proto::v1::{self, CommandBatch, Isolation};
 use super::decisions::register;
 use crate::Row;
 
-/// Location of the trace, which is not part of the repository.
+/// The variable that names the directory of the trace, and its default. The trace is not part of the
+/// repository.
+const DATA_VARIABLE: &str = "TOWLINE_OPENB";
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared/data/openb");
+const NODE_LIST: &str = "openb_node_list_gpu_node.csv";
 const SEEDS: std::ops::RangeInclusive<u64> = 42..=51;
 /// Number of copies of the trace's nodes, to reach about 5,000.
 const COPIES: usize = 4;
@@ -32,38 +35,97 @@ struct Task {
     milli: u64,
 }
 
+/// A figure of a task list: its label, its goal, the least value that meets it, and its measure.
+type Figure = (&'static str, &'static str, f64, Measure);
+
+#[derive(Clone, Copy)]
+enum Measure {
+    AtFull,
+    AtEnd,
+    Rate,
+}
+
+const DEFAULT: &[Figure] = &[
+    (
+        "GPUs allocated when demand equals capacity (openb, 10 seeds)",
+        "≥ 95.2 % (FGD: 95.23 %)",
+        95.2,
+        Measure::AtFull,
+    ),
+    ("the same when demand is 1.3 times capacity", "≥ 95.4 % (FGD: 95.39 %)", 95.4, Measure::AtEnd),
+    (
+        "placement decisions for those tasks among 4,852 nodes, one core",
+        "≥ 10,000 a second",
+        10_000.0,
+        Measure::Rate,
+    ),
+];
+const WITH_MODELS: &[Figure] = &[
+    (
+        "GPUs allocated when a third of the tasks name models (gpuspec33), demand equals capacity",
+        "≥ 87.84 % (FGD)",
+        87.84,
+        Measure::AtFull,
+    ),
+    ("gpuspec33 when demand is 1.3 times capacity", "≥ 94.55 % (FGD)", 94.55, Measure::AtEnd),
+    (
+        "placement decisions for gpuspec33 among 4,852 nodes, one core",
+        "≥ 10,000 a second",
+        10_000.0,
+        Measure::Rate,
+    ),
+];
+const WITH_MANY_GPUS: &[Figure] = &[(
+    "GPUs allocated with many multi-GPU tasks (multigpu50), demand is 1.3 times capacity",
+    "≥ 97.2 % (FGD)",
+    97.2,
+    Measure::AtEnd,
+)];
+const WITH_SHARES: &[Figure] = &[(
+    "GPUs allocated when all tasks share GPUs (gpushare100), demand is 1.3 times capacity",
+    "≥ 86.9 % (FGD)",
+    86.9,
+    Measure::AtEnd,
+)];
+const LISTS: [(&str, &[Figure]); 4] = [
+    ("default", DEFAULT),
+    ("gpuspec33", WITH_MODELS),
+    ("multigpu50", WITH_MANY_GPUS),
+    ("gpushare100", WITH_SHARES),
+];
+
 #[expect(clippy::print_stderr, reason = "skipped benchmarks are reported")]
 pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
-    if !Path::new(DATA).is_dir() {
-        eprintln!("SKIPPED: GPU allocation: the openb trace is not in ../shared/data/openb");
-        return Ok(Vec::new());
+    let data = std::env::var_os(DATA_VARIABLE).map_or_else(|| DATA.into(), PathBuf::from);
+    let mut rows = Vec::new();
+    for (name, figures) in LISTS {
+        let files = [data.join(NODE_LIST), data.join(format!("openb_pod_list_{name}.csv"))];
+        if let Some(missing) = files.iter().find(|file| !file.is_file()) {
+            eprintln!(
+                "SKIPPED: GPU allocation for `{name}`: {} is missing; set {DATA_VARIABLE} to the \
+                 directory of the openb trace",
+                missing.display()
+            );
+            continue;
+        }
+        let (nodes, tasks) = (nodes(&files[0])?, tasks(&files[1])?);
+        let runs: Vec<Run> = SEEDS.map(|seed| fill(&nodes, 1, &tasks, seed)).collect();
+        let mean = |of: fn(&Run) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        let percent = |value: f64| (value, format!("{value:.2} %"));
+        for &(label, goal, least, measure) in figures {
+            let (value, measured) = match measure {
+                Measure::AtFull => percent(mean(|run| run.at_full)),
+                Measure::AtEnd => percent(mean(|run| run.at_end)),
+                Measure::Rate => {
+                    let large = fill(&nodes, COPIES, &tasks, *SEEDS.start());
+                    let rate = large.decisions as f64 / large.took.as_secs_f64();
+                    (rate, format!("{rate:.0} a second"))
+                }
+            };
+            rows.push(Row { label, goal, measured, met: value >= least });
+        }
     }
-    let (nodes, tasks) = (nodes()?, tasks()?);
-    let runs: Vec<Run> = SEEDS.map(|seed| fill(&nodes, 1, &tasks, seed)).collect();
-    let mean = |of: fn(&Run) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
-    let (full, over) = (mean(|run| run.at_full), mean(|run| run.at_end));
-    let large = fill(&nodes, COPIES, &tasks, *SEEDS.start());
-    let rate = large.decisions as f64 / large.took.as_secs_f64();
-    Ok(vec![
-        Row {
-            label: "GPUs allocated when demand equals capacity (openb, 10 seeds)",
-            goal: "≥ 95.2 % (FGD: 95.23 %)",
-            measured: format!("{full:.2} %"),
-            met: full >= 95.2,
-        },
-        Row {
-            label: "the same when demand is 1.3 times capacity",
-            goal: "≥ 95.4 % (FGD: 95.39 %)",
-            measured: format!("{over:.2} %"),
-            met: over >= 95.4,
-        },
-        Row {
-            label: "placement decisions for those tasks among 4,852 nodes, one core",
-            goal: "≥ 10,000 a second",
-            measured: format!("{rate:.0} a second"),
-            met: rate >= 10_000.0,
-        },
-    ])
+    Ok(rows)
 }
 
 struct Run {
@@ -74,14 +136,13 @@ struct Run {
     took: Duration,
 }
 
-fn lines(file: &str) -> anyhow::Result<Vec<Vec<String>>> {
-    let path = Path::new(DATA).join(file);
-    let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+fn lines(path: &Path) -> anyhow::Result<Vec<Vec<String>>> {
+    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let fields = |line: &str| line.split(',').map(str::to_owned).collect();
     Ok(text.lines().skip(1).map(fields).collect())
 }
 
-fn nodes() -> anyhow::Result<Vec<v1::RegisterNode>> {
+fn nodes(path: &Path) -> anyhow::Result<Vec<v1::RegisterNode>> {
     let node = |line: Vec<String>| {
         let [name, cpus, memory_mib, count, model] = line.as_slice() else {
             anyhow::bail!("a node row has {} fields", line.len());
@@ -102,18 +163,23 @@ fn nodes() -> anyhow::Result<Vec<v1::RegisterNode>> {
             ..Default::default()
         })
     };
-    lines("openb_node_list_gpu_node.csv")?.into_iter().map(node).collect()
+    lines(path)?.into_iter().map(node).collect()
 }
 
-fn tasks() -> anyhow::Result<Vec<Task>> {
+fn tasks(path: &Path) -> anyhow::Result<Vec<Task>> {
     let task = |line: Vec<String>| {
-        let [_, cpus, memory_mib, count, share, models, ..] = line.as_slice() else {
+        let [_, cpus, memory_mib, count, share, rest @ ..] = line.as_slice() else {
             anyhow::bail!("a task row has {} fields", line.len());
         };
         let (cpus, memory_mib) = (cpus.parse()?, memory_mib.parse()?);
         let count: u32 = count.parse()?;
         let share_milli = if count == 1 { share.parse()? } else { 1000 };
-        let models = models.split('|').filter(|model| !model.is_empty()).map(str::to_owned);
+        let models = rest
+            .first()
+            .map_or("", String::as_str)
+            .split('|')
+            .filter(|model| !model.is_empty())
+            .map(str::to_owned);
         let (whole, share_milli) = if share_milli < 1000 { (0, share_milli) } else { (count, 0) };
         let gpus =
             v1::GpuRequest { count: whole, share_milli, models: models.collect(), all: false };
@@ -128,7 +194,7 @@ fn tasks() -> anyhow::Result<Vec<Task>> {
             milli: if count == 0 { 0 } else { milli.into() },
         })
     };
-    lines("openb_pod_list_default.csv")?.into_iter().map(task).collect()
+    lines(path)?.into_iter().map(task).collect()
 }
 
 /// Places tasks until the requested GPUs are 1.3 times the cluster's.
@@ -155,9 +221,9 @@ fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> 
             *usage = usage.plus(found.takes);
             ranking.note(found.node);
             allocated += task.milli;
-        }
-        if let Some(gpus) = &task.want.gpus {
-            demand.note(&task.want.shape, gpus);
+            if let Some(gpus) = &task.want.gpus {
+                demand.note_placement(&state.nodes, gpus, &found);
+            }
         }
         if requested >= total {
             at_full.get_or_insert(allocated);

@@ -29,7 +29,7 @@ use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement;
 use crate::scheduler::liveness::{LEASE_MS, Liveness};
-use crate::scheduler::placement::{Placement, Requirements, View, place, try_node};
+use crate::scheduler::placement::{Placement, Requirements, View, place};
 use crate::scheduler::preempt::PendingPreemption;
 use crate::scheduler::ranking::Ranking;
 use crate::state::State;
@@ -509,18 +509,7 @@ impl ControlPlane {
         self.note_changed_nodes();
         let (nodes, in_flight) = (&self.state.nodes, self.proposals.reserved());
         let view = View { nodes, in_flight, demand: &self.demand };
-        let found = match want.near.as_slice() {
-            [] => self.ranking.find(view, want),
-            near => {
-                // The winner is either the best node regardless of image locality, or a node that
-                // has the image.
-                let any =
-                    self.ranking.find(view, &Requirements { near: Vec::new(), ..want.clone() });
-                let nodes = any.iter().map(|placed| placed.node).chain(near.iter().copied());
-                let placed = nodes.filter_map(|node| try_node(view, node, want));
-                placed.min_by_key(|(rank, placed)| (*rank, placed.node)).map(|(_, placed)| placed)
-            }
-        };
+        let found = self.ranking.find(view, want);
         debug_assert_eq!(found, place(view, want).ok(), "the ranking is outdated");
         found
     }

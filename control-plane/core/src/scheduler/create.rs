@@ -113,7 +113,7 @@ impl ControlPlane {
             let placed = own.flatten().or_else(|| self.find_placement(&want));
             let placed = placed.ok_or_else(|| self.unschedulable(&want))?;
             if let Some(gpus) = &want.gpus {
-                self.demand.note(&placed.shape, gpus);
+                self.demand.note_placement(&self.state.nodes, gpus, &placed);
             }
             spec.shape = Some(placed.shape);
             node_id = placed.node.to_vec();

@@ -3,74 +3,80 @@
 //! The first term is fragmentation gradient descent (Weng et al., "Beware of Fragmentation", USENIX
 //! ATC 2023): for each popular request class, the free GPU capacity on a node that the class cannot
 //! use. The second term counts GPUs that will lack CPUs or memory if future requests have the same
-//! ratios as past ones. The statistics are the leader's soft state and are not replicated.
+//! ratios as past ones. The third is a price for each model, which keeps requests that have a
+//! choice off the models that others depend on. The statistics are the leader's soft state and are
+//! not replicated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::v1::{self, GpuRequest};
 
-use crate::scheduler::gpus::{GPUS_MAX, WHOLE, is_wanted};
-use crate::scheduler::placement::{DEFAULT_CPUS, DEFAULT_MEMORY_MIB};
+use crate::scheduler::gpus::{WHOLE, is_offered};
+use crate::scheduler::placement::{DEFAULT_CPUS, DEFAULT_MEMORY_MIB, Placement};
 use crate::scheduler::resources::Resources;
+use crate::state::nodes::Nodes;
 
 /// Number of request classes used for scoring. Few occur in practice, and each slows every
 /// decision.
-const KINDS_MAX: usize = 24;
-/// Number of distinct classes tracked. Beyond it, rare ones are dropped.
+const CLASSES_MAX: usize = 24;
+/// Number of distinct requests tracked. Beyond it, rare ones are dropped.
 const SEEN_MAX: usize = 1024;
 /// Request counts at which the popular classes are first recomputed, and beyond which old counts
 /// are halved.
 const FIRST_RECOMPUTE: u64 = 32;
 const HALF_LIFE: u64 = 8192;
+/// The price of a model that the requests which name it would fill. A higher one admits more
+/// requests at full demand, and strands more under overload.
+const PRICE_MAX: u64 = 2000;
 
-/// A request class: CPUs, memory, whole GPUs, thousandths of a shared GPU, and models.
-type Kind = (u64, u64, u32, u32, Vec<String>);
-
-/// A popular request class.
-#[derive(Debug)]
-struct RequestClass {
+/// A request class: the size of a request, without its models.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Class {
     cpus: u64,
     memory_mib: u64,
-    gpus: GpuRequest,
-    /// Free thousandths needed on each GPU, and the number of such GPUs.
-    least: u64,
+    /// The number of GPUs, and the thousandths of each.
     count: u64,
-    times: u64,
+    milli: u64,
 }
 
-/// The distribution of recent GPU requests.
-#[derive(Debug)]
-pub struct Demand {
-    seen: BTreeMap<Kind, u64>,
-    total: u64,
-    /// The `total` at which the popular classes are next recomputed.
-    next: u64,
-    version: u64,
-    popular: Vec<RequestClass>,
-    /// Sums over the popular classes: the request count and the requested resources.
+/// The popular classes with their weights.
+#[derive(Debug, Default)]
+struct Mix {
+    classes: Vec<(Class, u64)>,
+    /// Weighted sums over the classes: the requests and their resources.
     weight: u64,
     milli: u64,
     cpus: u64,
     memory_mib: u64,
 }
 
+/// The distribution of recent GPU requests.
+#[derive(Debug)]
+pub struct Demand {
+    /// The number of requests for each class and list of models.
+    seen: BTreeMap<(Class, Vec<String>), u64>,
+    total: u64,
+    /// The `total` at which the costs are next recomputed.
+    next: u64,
+    version: u64,
+    mix: Mix,
+    /// The cost of taking a GPU of each model, in thousandths of a stranded GPU.
+    prices: BTreeMap<String, u64>,
+}
+
 impl Default for Demand {
     /// Assumes, before any request, sandboxes of the default size with one GPU.
     fn default() -> Self {
-        let expected = (DEFAULT_CPUS.into(), DEFAULT_MEMORY_MIB, 1, 0, Vec::new());
-        let mut demand = Self {
-            seen: BTreeMap::from([(expected, 1)]),
+        let (cpus, memory_mib) = (DEFAULT_CPUS.into(), DEFAULT_MEMORY_MIB);
+        let expected = Class { cpus, memory_mib, count: 1, milli: WHOLE.into() };
+        Self {
+            seen: BTreeMap::from([((expected, Vec::new()), 1)]),
             total: 1,
             next: FIRST_RECOMPUTE,
-            version: 0,
-            popular: Vec::new(),
-            weight: 0,
-            milli: 0,
-            cpus: 0,
-            memory_mib: 0,
-        };
-        demand.recompute();
-        demand
+            version: 1,
+            mix: Mix::new([(expected, 1)]),
+            prices: BTreeMap::new(),
+        }
     }
 }
 
@@ -80,107 +86,127 @@ impl Demand {
         self.version
     }
 
-    /// Records a request for GPUs.
+    /// Records a request for GPUs. Unlike [`note_placement`](Self::note_placement), it does not know
+    /// the supply, and so sets no prices.
     pub fn note(&mut self, shape: &v1::Shape, gpus: &GpuRequest) {
-        let (count, share_milli) = (gpus.count, gpus.share_milli);
-        let kind = (shape.cpus.into(), shape.memory_mib, count, share_milli, gpus.models.clone());
-        *self.seen.entry(kind).or_default() += 1;
+        self.record(&Nodes::default(), shape, gpus, gpus.count.into());
+    }
+
+    /// Records a request for GPUs that was placed on one of `nodes`.
+    pub fn note_placement(&mut self, nodes: &Nodes, gpus: &GpuRequest, placed: &Placement) {
+        self.record(nodes, &placed.shape, gpus, placed.takes.gpus.total() / u64::from(WHOLE));
+    }
+
+    fn record(&mut self, nodes: &Nodes, shape: &v1::Shape, gpus: &GpuRequest, count: u64) {
+        let milli = if gpus.share_milli == 0 { WHOLE.into() } else { gpus.share_milli.into() };
+        let (cpus, memory_mib) = (shape.cpus.into(), shape.memory_mib);
+        let class = Class { cpus, memory_mib, count: count.max(1), milli };
+        *self.seen.entry((class, gpus.models.clone())).or_default() += 1;
         self.total += 1;
         if self.total >= self.next || self.seen.len() > SEEN_MAX {
-            self.recompute();
+            self.recompute(nodes);
         }
     }
 
-    fn recompute(&mut self) {
+    fn recompute(&mut self, nodes: &Nodes) {
         if self.total > HALF_LIFE || self.seen.len() > SEEN_MAX {
             self.seen.values_mut().for_each(|count| *count /= 2);
             self.seen.retain(|_, count| *count > 0);
             self.total = self.seen.values().sum();
         }
-        let mut popular: Vec<RequestClass> = self.seen.iter().map(RequestClass::new).collect();
-        popular.sort_by_key(|kind| std::cmp::Reverse(kind.times));
-        popular.truncate(KINDS_MAX);
-        let sum =
-            |of: fn(&RequestClass) -> u64| popular.iter().map(|kind| of(kind) * kind.times).sum();
-        self.weight = sum(|_| 1);
-        self.milli = sum(|kind| milli(&kind.gpus));
-        self.cpus = sum(|kind| kind.cpus);
-        self.memory_mib = sum(|kind| kind.memory_mib);
-        self.popular = popular;
+        self.mix = Mix::new(self.seen.iter().map(|((class, _), times)| (*class, *times)));
+        self.prices = self.prices_on(nodes);
         self.next = self.total.max(FIRST_RECOMPUTE / 2) * 2;
         self.version += 1;
     }
 
-    /// Returns the growth in a node's stranded capacity, in millionths of a GPU, if `taken` is
-    /// allocated from `free`. It is negative if the allocation uses capacity that was stranded.
+    /// Prices the models by scarcity: the share of a model's GPUs that the requests which name it
+    /// would take in a full cluster. The price grows with the cube, so an ample model is nearly free.
+    fn prices_on(&self, nodes: &Nodes) -> BTreeMap<String, u64> {
+        let mut supply: BTreeMap<&str, u64> = BTreeMap::new();
+        for node in nodes.iter().filter_map(|(_, record)| record.node.as_ref()) {
+            for gpu in node.gpus.iter().filter(|gpu| is_offered(gpu)) {
+                *supply.entry(&gpu.model).or_default() += 1;
+            }
+        }
+        let all: u64 = supply.values().sum();
+        let mut scarcity: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut requested = 0;
+        for ((class, models), times) in &self.seen {
+            let milli = class.count * class.milli * times;
+            requested += milli;
+            // Requests spread evenly over the GPUs of their models.
+            let models: BTreeSet<_> =
+                models.iter().filter_map(|model| supply.get_key_value(model.as_str())).collect();
+            let among: u64 = models.iter().map(|(_, gpus)| **gpus).sum();
+            for (model, _) in models {
+                *scarcity.entry(model).or_default() += milli * all / among;
+            }
+        }
+        let price = |(model, scarcity): (&str, u64)| {
+            let thousandths = (scarcity * 1000 / requested.max(1)).min(1000);
+            (model.to_owned(), PRICE_MAX * thousandths.pow(3) / 1000u64.pow(3))
+        };
+        scarcity.into_iter().map(price).collect()
+    }
+
+    /// Returns the growth in a node's stranded capacity plus the price, in millionths of a GPU, if
+    /// `taken` is allocated from `free`. It is negative if the allocation uses stranded capacity.
     pub(crate) fn cost(&self, gpus: &[v1::Gpu], free: Resources, taken: Resources) -> i64 {
         if gpus.is_empty() {
             return 0;
         }
-        self.lost(gpus, free.minus(taken)) - self.lost(gpus, free)
+        let priced = gpus.iter().zip(taken.gpus.each()).filter(|(_, milli)| *milli != 0);
+        let price =
+            priced.filter_map(|(gpu, it)| Some(self.prices.get(&gpu.model)? * u64::from(it)));
+        let price = i64::try_from(price.sum::<u64>()).unwrap_or(i64::MAX);
+        self.mix.lost(gpus, &free.minus(taken)) - self.mix.lost(gpus, &free) + price
+    }
+}
+
+impl Mix {
+    fn new(weighted: impl IntoIterator<Item = (Class, u64)>) -> Self {
+        let mut merged: BTreeMap<Class, u64> = BTreeMap::new();
+        for (class, weight) in weighted {
+            *merged.entry(class).or_default() += weight;
+        }
+        let mut classes: Vec<(Class, u64)> = merged.into_iter().collect();
+        classes.sort_by_key(|(_, weight)| std::cmp::Reverse(*weight));
+        classes.truncate(CLASSES_MAX);
+        let sum = |of: fn(&Class) -> u64| classes.iter().map(|(it, weight)| of(it) * weight).sum();
+        Self {
+            weight: sum(|_| 1),
+            milli: sum(|it| it.count * it.milli),
+            cpus: sum(|it| it.cpus),
+            memory_mib: sum(|it| it.memory_mib),
+            classes,
+        }
     }
 
-    fn lost(&self, gpus: &[v1::Gpu], free: Resources) -> i64 {
-        let mut each = [0; GPUS_MAX];
-        let count = gpus.len().min(GPUS_MAX);
-        each.iter_mut().zip(free.gpus.each()).take(count).for_each(|(to, it)| *to = it.into());
-        let each = &each[..count];
-        let left: u64 = each.iter().sum();
+    /// Returns the stranded capacity of a node, in millionths of a GPU.
+    fn lost(&self, gpus: &[v1::Gpu], free: &Resources) -> i64 {
+        let each = || gpus.iter().zip(free.gpus.each()).map(|(gpu, it)| (gpu, u64::from(it)));
+        let left: u64 = each().map(|(_, milli)| milli).sum();
         if left == 0 {
             return 0;
         }
-        let alike = gpus.iter().all(|gpu| gpu.shared);
-        let unusable =
-            |kind: &RequestClass| kind.times * kind.unusable(gpus, alike, each, free, left);
-        let unusable: u64 = self.popular.iter().map(unusable).sum();
+        let whole: u64 = each().map(|(_, milli)| milli).filter(|it| *it == u64::from(WHOLE)).sum();
+        let usable = |class: &Class| {
+            if free.cpus < class.cpus || free.memory_mib < class.memory_mib {
+                0
+            } else if class.milli == u64::from(WHOLE) {
+                if whole >= class.count * class.milli { whole } else { 0 }
+            } else {
+                each().map(|(gpu, it)| if gpu.shared && it >= class.milli { it } else { 0 }).sum()
+            }
+        };
+        let unusable: u64 =
+            self.classes.iter().map(|(it, weight)| weight * (left - usable(it))).sum();
         // The GPU capacity that the free CPUs and memory can support.
         let carried = |free: u64, each: u64| free * self.milli / each.max(1);
         let carried = carried(free.cpus, self.cpus).min(carried(free.memory_mib, self.memory_mib));
         let lost = unusable * 1000 / self.weight.max(1) + left.saturating_sub(carried) * 1000;
         i64::try_from(lost).unwrap_or(i64::MAX)
-    }
-}
-
-impl RequestClass {
-    fn new(((cpus, memory_mib, count, share_milli, models), times): (&Kind, &u64)) -> Self {
-        let (count, share_milli, models) = (*count, *share_milli, models.clone());
-        let least = if share_milli == 0 { WHOLE.into() } else { share_milli.into() };
-        let gpus = GpuRequest { count, share_milli, models, all: false };
-        let (cpus, memory_mib, count) = (*cpus, *memory_mib, count.max(1).into());
-        Self { cpus, memory_mib, gpus, least, count, times: *times }
-    }
-
-    /// Returns the free thousandths of GPUs that this class cannot use. `left` is the sum of
-    /// `free_of_each`.
-    fn unusable(
-        &self,
-        gpus: &[v1::Gpu],
-        alike: bool,
-        free_of_each: &[u64],
-        free: Resources,
-        left: u64,
-    ) -> u64 {
-        if free.cpus < self.cpus || free.memory_mib < self.memory_mib {
-            return left;
-        }
-        // Fast path for the common case: this loop dominates scheduling time.
-        let any_will_do = alike && self.gpus.models.is_empty();
-        let (mut fit, mut used) = (0, 0);
-        for (number, milli) in free_of_each.iter().enumerate() {
-            let will_do = any_will_do || is_wanted(&gpus[number], &self.gpus);
-            let counts = u64::from(*milli >= self.least && will_do);
-            fit += counts;
-            used += counts * milli;
-        }
-        if fit >= self.count { left - used } else { left }
-    }
-}
-
-/// Returns the requested thousandths of GPUs.
-fn milli(gpus: &GpuRequest) -> u64 {
-    match gpus.share_milli {
-        0 => u64::from(gpus.count) * u64::from(WHOLE),
-        milli => milli.into(),
     }
 }
 
@@ -190,7 +216,6 @@ mod tests {
 
     use super::*;
     use crate::scheduler::placement::{Requirements, View, place};
-    use crate::state::nodes::Nodes;
 
     fn node(number: u8, cpus: u32, gpus: u8, model: &str) -> NodeRecord {
         let capacity = Capacity { cpus, memory_mib: 4096 * u64::from(cpus), disk_mib: 1 << 30 };
@@ -214,6 +239,40 @@ mod tests {
             ..Default::default()
         };
         NodeRecord { node: Some(node), ..Default::default() }
+    }
+
+    fn milli(gpus: &GpuRequest) -> u64 {
+        u64::from(gpus.count * 1000 + gpus.share_milli)
+    }
+
+    #[test]
+    fn requests_with_a_choice_avoid_the_scarce_model() {
+        let mut nodes = Nodes::default();
+        for (number, model) in ["scarce", "ample", "ample", "ample"].into_iter().enumerate() {
+            nodes.insert(node(u8::try_from(number).unwrap(), 64, 8, model)).unwrap();
+        }
+        let want = |models: &[&str]| Requirements {
+            isolation: Isolation::Vm,
+            gpus: Some(GpuRequest {
+                count: 1,
+                models: models.iter().map(|model| (*model).to_owned()).collect(),
+                ..Default::default()
+            }),
+            ..Requirements::default()
+        };
+        let placed = |demand: &Demand, want: &Requirements| {
+            place(View { nodes: &nodes, in_flight: &BTreeMap::new(), demand }, want).unwrap()
+        };
+        let mut demand = Demand::default();
+        assert_eq!(placed(&demand, &want(&[])).node.as_bytes(), &[0; 16]);
+        // More requests name the ample model, but fewer for each of its GPUs.
+        for models in [&["scarce"][..], &["ample"], &["ample"], &[]].repeat(8) {
+            let (want, found) = (want(models), placed(&demand, &want(models)));
+            demand.note_placement(&nodes, want.gpus.as_ref().unwrap(), &found);
+        }
+        assert_eq!(placed(&demand, &want(&[])).node.as_bytes(), &[1; 16]);
+        assert_eq!(placed(&demand, &want(&["scarce", "ample"])).node.as_bytes(), &[1; 16]);
+        assert_eq!(placed(&demand, &want(&["scarce"])).node.as_bytes(), &[0; 16]);
     }
 
     /// CPUs, whole GPUs or thousandths of one, and a model.

@@ -223,7 +223,7 @@ pub fn place(view: View<'_>, want: &Requirements) -> Result<Placement, Refusal> 
     best.map(|(_, placement)| placement).ok_or_else(|| refusal(want, &rejected))
 }
 
-fn pending_on(view: View<'_>, id: NodeId) -> Resources {
+pub(super) fn pending_on(view: View<'_>, id: NodeId) -> Resources {
     view.in_flight.get(&id).copied().unwrap_or_default()
 }
 

@@ -1,32 +1,32 @@
-//! Cached node rankings for recent request classes, so that a decision rescans only the nodes that
+//! Cached node rankings for recent request classes, so that a decision rescores only the nodes that
 //! changed since the last one of its class. Borg calls this equivalence classes and score caching
 //! (Verma et al., 2015, section 3.4).
 //!
 //! The cache is the leader's soft state and does not affect decisions: it returns the same node as
 //! [`place`](super::placement::place).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod candidates;
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 use towline_proto::ids::NodeId;
 
+use self::candidates::{Candidate, Candidates, Room};
 use crate::scheduler::placement::{Placement, Rank, Requirements, View, try_node};
 
-/// Maximum number of cached classes. The least recently used one is evicted.
-const KINDS_MAX: usize = 256;
-/// Length of the change log. A class that missed more changes rescans all nodes, which costs about
-/// the same.
-const CHANGES_MAX: usize = 8192;
+/// Maximum number of cached classes, and of scores in all of them. The least recently used class is
+/// evicted.
+const KINDS_MAX: usize = 1024;
+const SCORES_MAX: usize = 1 << 22;
+/// Number of queries between two counts of the scores.
+const COUNT_INTERVAL: u64 = 64;
 
 /// Node rankings per request class.
 #[derive(Debug, Default)]
 pub struct Ranking {
     kinds: Vec<Kind>,
-    /// The log of changed nodes, newest last.
-    changes: VecDeque<NodeId>,
-    /// Whether no query has run since the newest change.
-    is_new: bool,
-    /// The number of changes dropped from the log.
-    dropped: u64,
+    candidates: Candidates,
     /// The number of queries so far.
     queries: u64,
 }
@@ -41,95 +41,84 @@ struct Kind {
     queries: u64,
     /// The `Demand::version` that the scores were computed with.
     demand: u64,
-    /// The fitting nodes, best first.
-    ranked: BTreeSet<(Rank, NodeId)>,
-    ranks: BTreeMap<NodeId, Rank>,
+    /// The fitting nodes, best first. An outdated score stays until it reaches the top.
+    ranked: BinaryHeap<Reverse<(Rank, Candidate)>>,
 }
 
 impl Ranking {
     /// Records a change to a node or to its reservations.
     pub fn note(&mut self, node: NodeId) {
-        let again = self.is_new && self.changes.back() == Some(&node);
-        if self.kinds.is_empty() || again {
-            return;
-        }
-        self.is_new = true;
-        self.changes.push_back(node);
-        if self.changes.len() > CHANGES_MAX {
-            self.changes.pop_front();
-            self.dropped += 1;
-        }
+        self.candidates.note(node);
     }
 
     /// Returns the placement that [`place`](super::placement::place) would choose, or `None` if no
     /// node fits. Every change since the last query must have been passed to [`note`](Self::note).
     pub fn find(&mut self, view: View<'_>, want: &Requirements) -> Option<Placement> {
+        let any = match want.near.is_empty() {
+            true => self.best(view, want),
+            false => self.best(view, &Requirements { near: Vec::new(), ..want.clone() }),
+        };
+        // The winner is the best node regardless of image locality, or a node that has the image.
+        let nodes = any.into_iter().chain(want.near.iter().copied());
+        let placed = nodes.filter_map(|node| try_node(view, node, want));
+        placed.min_by_key(|(rank, placed)| (*rank, placed.node)).map(|(_, placed)| placed)
+    }
+
+    fn best(&mut self, view: View<'_>, want: &Requirements) -> Option<NodeId> {
         self.queries += 1;
-        self.is_new = false;
-        let now = self.dropped + self.changes.len() as u64;
+        self.candidates.refresh(view);
+        if self.queries.is_multiple_of(COUNT_INTERVAL) {
+            while self.kinds.iter().map(|kind| kind.ranked.capacity()).sum::<usize>() > SCORES_MAX {
+                self.evict();
+            }
+        }
         let at = match self.kinds.iter().position(|kind| kind.want == *want) {
             Some(at) => at,
             None => self.add(want),
         };
         let kind = self.kinds.get_mut(at)?;
         kind.queries = self.queries;
-        let score = |id: NodeId| try_node(view, id, want).map(|(rank, _)| rank);
-        let demand = view.demand.version();
-        let same = std::mem::replace(&mut kind.demand, demand) == demand;
-        match kind.seen.filter(|seen| same && *seen >= self.dropped) {
-            Some(seen) => {
-                let missed = usize::try_from(now - seen).unwrap_or(usize::MAX);
-                // Rescore each changed node only once.
-                let changed: BTreeSet<NodeId> =
-                    self.changes.iter().rev().take(missed).copied().collect();
-                changed.into_iter().for_each(|id| kind.rank(id, score(id)));
+        kind.update(view, &self.candidates);
+        while let Some(Reverse((_, best))) = kind.ranked.peek() {
+            if self.candidates.is_current(best) {
+                return Some(best.node);
             }
-            None => {
-                kind.ranked.clear();
-                kind.ranks.clear();
-                view.nodes.iter().for_each(|(id, _)| kind.rank(id, score(id)));
-            }
+            kind.ranked.pop();
         }
-        kind.seen = Some(now);
-        let (_, node) = *kind.ranked.first()?;
-        try_node(view, node, want).map(|(_, placement)| placement)
+        None
     }
 
     /// Adds an empty class and returns its index.
     fn add(&mut self, want: &Requirements) -> usize {
-        if self.kinds.len() >= KINDS_MAX
-            && let Some(oldest) = (0..self.kinds.len()).min_by_key(|at| self.kinds[*at].queries)
-        {
+        if self.kinds.len() >= KINDS_MAX {
+            self.evict();
+        }
+        let (want, ranked) = (want.clone(), BinaryHeap::new());
+        self.kinds.push(Kind { want, seen: None, queries: 0, demand: 0, ranked });
+        self.kinds.len() - 1
+    }
+
+    fn evict(&mut self) {
+        if let Some(oldest) = (0..self.kinds.len()).min_by_key(|at| self.kinds[*at].queries) {
             self.kinds.swap_remove(oldest);
         }
-        self.kinds.push(Kind {
-            want: want.clone(),
-            seen: None,
-            queries: 0,
-            demand: 0,
-            ranked: BTreeSet::new(),
-            ranks: BTreeMap::new(),
-        });
-        self.kinds.len() - 1
     }
 }
 
 impl Kind {
-    /// Updates a node's score, or removes the node if it no longer fits.
-    fn rank(&mut self, node: NodeId, rank: Option<Rank>) {
-        let before = match rank {
-            Some(rank) => self.ranks.insert(node, rank),
-            None => self.ranks.remove(&node),
-        };
-        if before == rank {
-            return;
+    /// Scores the nodes that changed since the last query, or all of them if the costs changed.
+    fn update(&mut self, view: View<'_>, candidates: &Candidates) {
+        let (demand, need) = (view.demand.version(), Room::needed_by(&self.want));
+        let score = |it: Candidate| Some(Reverse((try_node(view, it.node, &self.want)?.0, it)));
+        let seen = self.seen.filter(|_| self.demand == demand);
+        match seen.and_then(|seen| candidates.changed_since(seen, need)) {
+            Some(changed) => self.ranked.extend(changed.filter_map(score)),
+            None => self.ranked = candidates.all(need).filter_map(score).collect(),
         }
-        if let Some(before) = before {
-            self.ranked.remove(&(before, node));
+        if self.ranked.len() > 2 * candidates.len() {
+            self.ranked.retain(|Reverse((_, it))| candidates.is_current(it));
         }
-        if let Some(rank) = rank {
-            self.ranked.insert((rank, node));
-        }
+        (self.seen, self.demand) = (Some(candidates.changes()), demand);
     }
 }
 

@@ -3,6 +3,9 @@
 use proptest::prelude::*;
 use towline_proto::v1::{self, Capacity, Driver, Isolation, Node, NodeRecord, NodeState};
 
+use std::collections::BTreeMap;
+
+use super::candidates::CHANGES_MAX;
 use super::*;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::placement::place;
@@ -30,6 +33,8 @@ fn event() -> impl Strategy<Value = Event> {
         (node.clone(), 0..9u8).prop_map(|(node, size)| Event::Propose(node, size)),
         (node.clone(), any::<bool>()).prop_map(|(node, on)| Event::Cordon(node, on)),
         (node.clone(), any::<bool>()).prop_map(|(node, on)| Event::Silent(node, on)),
+        // Few sizes, so that some nodes are identical.
+        (node.clone(), 30..32u8).prop_map(|(node, size)| Event::Join(node, size)),
         (node, 1..33u8).prop_map(|(node, size)| Event::Join(node, size)),
         (0..6u8, 0..5u8, any::<bool>()).prop_map(|(gib, cpus, pool)| Event::Query(gib, cpus, pool)),
         (0..3u8, 0..3u32, 1..9u32)
@@ -47,7 +52,12 @@ fn gib(size: u8) -> Resources {
 
 fn node(number: u8, size: u8) -> NodeRecord {
     let driver = Driver { isolation: Isolation::Vm.into(), gpu: true, ..Default::default() };
-    let gpu = |id: u8| v1::Gpu { id: id.to_string(), shared: true, ..Default::default() };
+    let gpu = |id: u8| v1::Gpu {
+        id: format!("{number}-{id}"),
+        model: (number % 2).to_string(),
+        shared: true,
+        ..Default::default()
+    };
     let capacity = Resources { disk_mib: 1 << 20, ..gib(size) };
     let node = Node {
         id: vec![number; 16],
@@ -103,15 +113,19 @@ proptest! {
                 Event::QueryGpus(gib, count, tenths) => {
                     nodes.take_changed().into_iter().for_each(|id| ranking.note(id));
                     let share_milli = if count == 0 { tenths * 100 } else { 0 };
-                    let gpus = v1::GpuRequest { count, share_milli, ..Default::default() };
-                    let want = Requirements { gpus: Some(gpus.clone()), ..want(gib, 1, false) };
+                    let models = if tenths % 3 == 0 { vec!["1".into()] } else { Vec::new() };
+                    let all = count == 2 && tenths == 1;
+                    let count = if all { 0 } else { count };
+                    let gpus = v1::GpuRequest { count, share_milli, models, all };
+                    let near = if tenths == 2 { vec![id(5), id(7)] } else { Vec::new() };
+                    let want = Requirements { gpus: Some(gpus.clone()), near, ..want(gib, 1, false) };
                     let view = View { nodes: &nodes, in_flight: &in_flight, demand: &demand };
                     let found = ranking.find(view, &want);
                     prop_assert_eq!(found, place(view, &want).ok());
                     if let Some(found) = found {
                         let shape = Resources::of_shape(&found.shape);
                         prop_assert!(nodes.reserve(found.node, shape, Some(&gpus)).is_ok());
-                        demand.note(&found.shape, &gpus);
+                        demand.note_placement(&nodes, &gpus, &found);
                     }
                 }
             }
@@ -134,14 +148,15 @@ fn evicted_classes_and_changes_cause_a_rescan() {
         let view = View { nodes, in_flight: &in_flight, demand: &demand };
         assert_eq!(ranking.find(view, &want), place(view, &want).ok());
     };
-    for mib in 1..3 * KINDS_MAX as u64 {
+    for mib in 1..2 * KINDS_MAX as u64 {
         query(&mut nodes, mib);
         nodes
             .reserve(id(1 + (mib % 4) as u8), Resources { memory_mib: 7, ..gib(0) }, None)
             .unwrap();
     }
-    for change in 0..2 * CHANGES_MAX as u64 {
+    for change in 0..=CHANGES_MAX as u64 {
         nodes.release(id(1 + (change % 4) as u8), Resources { memory_mib: 1, ..gib(0) });
+        query(&mut nodes, 1);
     }
-    (1..KINDS_MAX as u64).for_each(|mib| query(&mut nodes, mib));
+    (1..2 * KINDS_MAX as u64).rev().for_each(|mib| query(&mut nodes, mib));
 }

@@ -50,7 +50,8 @@ impl State {
             .with_remedy(Remedy::StopAndResize { sandbox: name.clone() }));
         }
         self.check_fits_node(&sandbox, &shape)?;
-        let spec = v1::SandboxSpec { shape: Some(shape), gpus, ..spec };
+        let gpu_idle_s = if gpus.is_some() { spec.gpu_idle_s } else { 0 };
+        let spec = v1::SandboxSpec { shape: Some(shape), gpus, gpu_idle_s, ..spec };
         if has_new_gpus && let Some(obstacle) = self.gpu_obstacle(&sandbox, &spec) {
             return Err(Refusal::no_capacity(format!("cannot resize: {obstacle}")));
         }
