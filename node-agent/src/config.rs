@@ -18,6 +18,7 @@ use towline_rpc::identity::check_name;
 
 use crate::egress::proxy::{ProxyMode, ProxyRules};
 use crate::egress::rules::{self, OperatorRules, RuleText};
+use crate::gpu::config::{self as gpus, GpuConfig, GpusFile};
 use crate::vm::DiskLimits;
 use crate::vm::cloud_hypervisor;
 use crate::vm::qemu::AccelChoice;
@@ -79,6 +80,7 @@ const KEYS: &[&str] = &[
     "private_registries",
     "egress",
     "isolation_process",
+    "gpus",
 ];
 /// Keys of `[egress]`.
 const EGRESS_KEYS: &[&str] = &["allow", "proxy", "proxy_names"];
@@ -226,6 +228,8 @@ pub struct Config {
     pub egress_proxy: ProxyRules,
     /// Whether to allow `--isolation process`: sandboxes that share the host's kernel.
     pub isolation_process: bool,
+    /// The GPUs to offer.
+    pub gpus: GpuConfig,
 }
 
 /// The value of `vmm`.
@@ -296,6 +300,7 @@ struct File {
     egress: EgressFile,
     #[serde(default)]
     isolation_process: bool,
+    gpus: Option<GpusFile>,
 }
 
 impl Config {
@@ -337,8 +342,12 @@ impl Config {
         let metrics = file.metrics_listen.as_deref().map(|text| address("metrics_listen", text));
         // An embedded node has no network link on which to save bandwidth.
         let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
+        let has_helper = file.helper.is_some() || helper_of_environment().is_some();
+        let dir = path.with_file_name("");
+        let gpus = file.gpus.map(|gpus| gpus.read(&dir, has_helper, file.isolation_process));
         Ok(Self {
             name,
+            gpus: gpus.transpose().map_err(|error| value(error.to_string()))?.unwrap_or_default(),
             data_dir: file.data_dir.ok_or_else(|| missing("data_dir"))?,
             cache_dir: file.cache_dir.or_else(default_cache).ok_or_else(|| missing("cache_dir"))?,
             control_plane: file.control_plane,
@@ -486,6 +495,7 @@ fn unknown_key(table: &toml::Table) -> Option<(String, &'static str)> {
     let allow = egress.and_then(|egress| egress.get("allow")).and_then(toml::Value::as_array);
     let rules = allow.into_iter().flatten().filter_map(toml::Value::as_table);
     unknown(table, KEYS)
+        .or_else(|| unknown(table.get("gpus")?.as_table()?, gpus::KEYS))
         .or_else(|| unknown(egress?, EGRESS_KEYS))
         .or_else(|| rules.into_iter().find_map(|rule| unknown(rule, rules::KEYS)))
 }

@@ -3,6 +3,7 @@
 //! It changes nothing. With a configuration it boots one small guest to find out which VMM would be
 //! used.
 
+mod gpus;
 mod kernel;
 
 use std::fs::{self, File};
@@ -130,6 +131,7 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
             ));
         }
     }
+    checks.extend(gpus::check(config));
     checks
 }
 

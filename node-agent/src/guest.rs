@@ -199,7 +199,7 @@ pub struct GuestSupervisor {
 pub struct GuestServices {
     /// The guest's local image, if it has one.
     pub local: Option<Arc<LocalImage>>,
-    /// The latest notice for the user about the local image; empty once forwarded.
+    /// The latest notice for the user about the local image or the GPU driver; empty once forwarded.
     pub notices: watch::Sender<String>,
     /// The guest's network access.
     pub egress: Arc<SandboxEgress>,
@@ -261,7 +261,14 @@ impl GuestSupervisor {
         bound: Duration,
     ) -> Result<JoinSet<()>, GuestLinkError> {
         let configure = Frame::message(FrameKind::Configure, configure);
-        self.request(link, &configure, |frame| configured(Some(&frame)).map(Some), bound).await
+        let answer = |frame| {
+            let warning = configured(Some(&frame))?;
+            if !warning.is_empty() {
+                self.served.notices.send_replace(warning);
+            }
+            Ok(Some(()))
+        };
+        self.request(link, &configure, answer, bound).await
     }
 
     /// Gives a clone its new identity and waits for the confirmation. Otherwise like `configure`.
@@ -432,7 +439,7 @@ impl GuestSupervisor {
             let some = notices.wait_for(|notice| !notice.is_empty()).await;
             drop(some.expect("the supervisor holds the sender"));
             let text = sanitize(&self.served.notices.send_replace(String::new()));
-            tracing::info!(%sandbox, run, text, "local image");
+            tracing::info!(%sandbox, run, text, "notice");
             let _ = self.inputs.send(Input::GuestNotice { sandbox, run, text }).await;
             sleep(NOTICE_INTERVAL).await;
         }
@@ -466,15 +473,15 @@ impl GuestSupervisor {
     }
 }
 
-/// Checks the guest's response to CONFIGURE.
-fn configured(frame: Option<&Frame>) -> Result<(), GuestLinkError> {
+/// Checks the guest's response to CONFIGURE, and returns its warning.
+fn configured(frame: Option<&Frame>) -> Result<String, GuestLinkError> {
     let frame = frame.filter(|frame| frame.is(FrameKind::Configured)).ok_or_else(|| {
         GuestLinkError::Protocol("it did not answer CONFIGURE with CONFIGURED".into())
     })?;
     let answer: GuestConfigured =
         frame.decode().map_err(|error| GuestLinkError::Protocol(error.to_string()))?;
     match answer.error {
-        None => Ok(()),
+        None => Ok(sanitize(&answer.warning)),
         Some(error) => Err(GuestLinkError::Refused(sanitize(&error.message))),
     }
 }

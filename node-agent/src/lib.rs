@@ -25,6 +25,7 @@ pub mod egress;
 pub mod error;
 pub mod feed;
 pub mod gates;
+pub mod gpu;
 pub mod gpu_driver;
 pub mod guest;
 pub mod host;

@@ -211,7 +211,7 @@ fn run_kernel(verb: KernelVerb, config: Option<&Config>) -> anyhow::Result<ExitC
 fn run_gpu_driver(verb: GpuDriverVerb, config: Option<&Config>) -> anyhow::Result<()> {
     let GpuDriverVerb::Build { output, inputs } = verb;
     let output = output
-        .or_else(|| config.map(|config| config.data_dir.join("gpu-driver.img")))
+        .or_else(|| config.map(|config| config.gpus.driver_path(&config.data_dir)))
         .context("no place for the disk: pass --config FILE or --output FILE")?;
     let configured = config.and_then(|config| config.kernel.as_deref());
     let kernel = kernel::ensure_from(&cache_dir(config)?, configured, &progress)

@@ -26,7 +26,9 @@ use crate::egress::Egress;
 use crate::egress::local_addresses::LocalAddresses;
 use crate::egress::proxy::EgressProxy;
 use crate::egress::resolver::{Resolve, SystemResolver};
+use crate::error::chain;
 use crate::feed::Feeds;
+use crate::gpu::Gpus;
 use crate::image::Images;
 use crate::sandbox::cleanup;
 use crate::sandbox::driver::{Driver, INPUTS_MAX, Parts};
@@ -108,12 +110,21 @@ pub async fn run(
     let (inputs, waiting) = mpsc::channel(INPUTS_MAX);
     let (templates, wanted) = template_queue::channel();
     let executor = executor(&config, store, hypervisors, network, root, inputs, templates)?;
+    let gpus = Arc::clone(&executor.gpus);
+    // Running sandboxes must be adopted even if the GPUs cannot be listed.
+    if let Err(error) = tokio::task::spawn_blocking(move || gpus.refresh()).await? {
+        tracing::error!(reason = chain(&error), "could not list the gpus");
+    }
     let tunnel = tunnel(&config, &executor);
     let (reports, outgoing) = uplink::channel();
     let (registered, on_registered) = watch::channel(None);
     let (stats, askers) = mpsc::channel(1);
-    let source =
-        MetricsSource { core: stats, tunnel: Arc::clone(&tunnel), starts: executor.starts.clone() };
+    let source = MetricsSource {
+        core: stats,
+        tunnel: Arc::clone(&tunnel),
+        starts: executor.starts.clone(),
+        gpus: executor.gpus.inventory(),
+    };
     let driver = Driver::new(Parts {
         core: NodeAgent::new(capacity)
             .with_ping_interval(config.guest_ping.unwrap_or(PING_INTERVAL)),
@@ -153,6 +164,7 @@ pub async fn run(
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
         never = templates => match never {},
+        never = Arc::clone(&executor.gpus).monitor() => match never {},
     };
     // Unclaimed ready guests must not outlive the node agent.
     drop(stop_ready);
@@ -179,7 +191,11 @@ fn executor(
         false => PrivateRegistries::Only(config.private_registries.clone()),
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
+    let kernel = hypervisors.get(Isolation::Vm).and_then(|vms| vms.kernel_release());
+    let kernel = kernel.unwrap_or_default().to_owned();
+    let gpus = Gpus::new(config.gpus.clone(), config.helper.as_deref(), &config.data_dir, kernel);
     Ok(Arc::new(EffectExecutor {
+        gpus: Arc::new(gpus),
         images: Arc::new(images),
         neighbours: Arc::default(),
         hypervisors,

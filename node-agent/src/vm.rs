@@ -29,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use towline_proto::process::{DeviceNode, DriverFile};
 use towline_proto::v1::Isolation;
 
 pub use boot_files::BootFiles;
@@ -51,6 +52,15 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Boots a VM. Returns once it has started; the guest is ready only when it sends its hello.
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
+
+    /// Like `boot`, with GPUs. PCI devices must have been bound through the helper.
+    fn boot_with_gpus<'a>(
+        &'a self,
+        _spec: &'a VmSpec,
+        _gpus: &'a GpuDevices,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
+        Box::pin(async { Err(HypervisorError::Spec("this driver has no GPUs".into())) })
+    }
 
     /// Starts a VM from the template of its shape: a guest saved after its hello, before it had an
     /// image, identity or disks. Returns `None` if there is no template yet. It can fail like any
@@ -109,6 +119,11 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         _saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(async { Err(HypervisorError::Spec("this driver cannot restore memory".into())) })
+    }
+
+    /// Returns `uname -r` of new VMs. `None` if they have no kernel of their own.
+    fn kernel_release(&self) -> Option<&str> {
+        None
     }
 
     /// Returns the kernel's files with which VMs start. `None` if they have no kernel of their own.
@@ -201,6 +216,19 @@ pub struct VmSpec {
     pub console: bool,
 }
 
+/// The GPUs of a sandbox, in the terms of its driver.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GpuDevices {
+    /// For a VM: the PCI addresses.
+    pub pci: Vec<String>,
+    /// For a VM: the canonical path of the disk `gpu`.
+    pub driver_disk: Option<PathBuf>,
+    /// For `process` isolation: the device nodes.
+    pub nodes: Vec<DeviceNode>,
+    /// For `process` isolation: the host's driver.
+    pub files: Vec<DriverFile>,
+}
+
 /// Rate limits shared by all disks of one VM, for reads and writes together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskLimits {
@@ -255,7 +283,7 @@ pub struct Capabilities {
     pub snapshot: bool,
     /// Whether devices can be hot-plugged.
     pub hotplug: bool,
-    /// Whether GPUs can be passed through with VFIO.
+    /// Whether GPUs can be given to sandboxes.
     pub gpu: bool,
     /// Whether landlock confines the process to its own files.
     pub landlock: bool,

@@ -36,7 +36,41 @@ pub struct ProcessSetup {
     /// The seccomp filter, as an array of `struct sock_filter`.
     #[prost(bytes = "vec", tag = "5")]
     pub filter: Vec<u8>,
+    /// The nodes of the sandbox's GPUs.
+    #[prost(message, repeated, tag = "6")]
+    pub devices: Vec<DeviceNode>,
+    /// The files of their driver.
+    #[prost(message, repeated, tag = "7")]
+    pub driver_files: Vec<DriverFile>,
 }
 
 /// Number of user and group ids mapped into a sandbox.
 pub const IDS: u32 = 65_536;
+
+/// A character device of the host.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DeviceNode {
+    /// Its path in the sandbox, under /dev.
+    #[prost(string, tag = "1")]
+    pub path: String,
+    /// The major number.
+    #[prost(uint32, tag = "2")]
+    pub major: u32,
+    /// The minor number.
+    #[prost(uint32, tag = "3")]
+    pub minor: u32,
+}
+
+/// A library or program of the host's GPU driver.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DriverFile {
+    /// Its path on the host.
+    #[prost(bytes = "vec", tag = "1")]
+    pub source: Vec<u8>,
+    /// `lib/NAME` or `bin/NAME`.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The names of links to it in the same directory.
+    #[prost(string, repeated, tag = "3")]
+    pub links: Vec<String>,
+}

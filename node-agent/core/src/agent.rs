@@ -444,6 +444,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::ProbeAnswered { sandbox, run }
         | Input::ProbeFailed { sandbox, run, .. }
         | Input::GuestLost { sandbox, run, .. }
+        | Input::StopRequested { sandbox, run, .. }
         | Input::VmExited { sandbox, run, .. }
         | Input::MainExited { sandbox, run, .. }
         | Input::GuestNotice { sandbox, run, .. } => Some((*sandbox, Some(*run))),
@@ -478,6 +479,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::ProbeAnswered { .. } => sandbox.probe_answered(cx),
         Input::ProbeFailed { reason, .. } => sandbox.probe_failed(&reason, cx),
         Input::GuestLost { reason, .. } => sandbox.guest_lost(reason, cx),
+        Input::StopRequested { reason, .. } => sandbox.stop_requested(reason, cx),
         Input::VmExited { reason, .. } => sandbox.ended(reason, cx),
         Input::MainExited { status, .. } => sandbox.main_exited(status, cx),
         Input::GuestNotice { text, .. } => sandbox.set_notice(text),

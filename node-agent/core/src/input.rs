@@ -396,6 +396,15 @@ pub enum Input {
         /// The cause.
         reason: String,
     },
+    /// The node stops a running sandbox for a reason of its own, such as an exhausted limit.
+    StopRequested {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The cause.
+        reason: String,
+    },
     /// All processes of this run have exited.
     VmExited {
         /// The sandbox.

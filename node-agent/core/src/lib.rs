@@ -13,6 +13,7 @@ mod agent;
 mod capacity;
 #[doc(hidden)]
 mod compat;
+mod gpu_idle;
 mod input;
 mod invariants;
 mod lifecycle;
@@ -24,6 +25,7 @@ pub use agent::NodeAgent;
 pub use capacity::Promised;
 #[doc(hidden)]
 pub use compat::*;
+pub use gpu_idle::GpuIdleTimer;
 pub use input::{
     Assignment, AssignmentError, Effect, Failure, Fork, Found, FoundVm, Gate, Input, Record, Rest,
     Run, Session,

@@ -42,6 +42,8 @@ pub mod bounds {
     /// Timeout from spawning the VMM to a configured guest. 20 s is slow even under emulation on a
     /// busy machine.
     pub const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+    /// The same for a VM with GPUs, whose VMM first pins all of its memory.
+    pub const GPU_BOOT_TIMEOUT: Duration = Duration::from_secs(900);
     /// Timeout for the first ping after the guest's hello.
     pub const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
     /// Interval between pings of a running guest. Each ping wakes the guest, and a node has
@@ -72,9 +74,9 @@ pub mod bounds {
     pub const DESTROY_TIMEOUT: Duration = Duration::from_secs(60);
 }
 use bounds::{
-    ADOPT_TIMEOUT, BOOT_TIMEOUT, BOOT_TRIES_MAX, DESTROY_TIMEOUT, INITIAL_BACKOFF,
-    KILL_RETRY_INTERVAL, PAUSE_TIMEOUT, PREPARE_TIMEOUT, PREPARE_TRIES_MAX, PROBE_TIMEOUT,
-    RESUME_TIMEOUT, STOP_GRACE, STOP_TIMEOUT,
+    ADOPT_TIMEOUT, BOOT_TIMEOUT, BOOT_TRIES_MAX, DESTROY_TIMEOUT, GPU_BOOT_TIMEOUT,
+    INITIAL_BACKOFF, KILL_RETRY_INTERVAL, PAUSE_TIMEOUT, PREPARE_TIMEOUT, PREPARE_TRIES_MAX,
+    PROBE_TIMEOUT, RESUME_TIMEOUT, STOP_GRACE, STOP_TIMEOUT,
 };
 
 /// Longest reported reason. One may quote an image or a guest, and a report that the control plane
@@ -151,6 +153,8 @@ pub(crate) enum Stage {
 pub(crate) enum Cause {
     /// The control plane requested a stop, or a restart at a higher epoch.
     Wanted,
+    /// The node itself requested a stop.
+    Requested { reason: String },
     /// The VM failed to start.
     Failing(Failure),
     /// The VM was running and cannot continue.
@@ -584,10 +588,14 @@ impl Sandbox {
             self.record.image_digest = image_digest;
             self.note.clear();
             self.boot_tries += 1;
-            self.stage = Stage::Booting { deadline: cx.now + BOOT_TIMEOUT };
+            self.stage = Stage::Booting { deadline: cx.now + self.boot_timeout() };
             let assignment = Box::new(self.record.assignment.clone());
             cx.effects.push(Effect::StartVm { run: self.run, assignment });
         }
+    }
+
+    fn boot_timeout(&self) -> Duration {
+        if self.record.assignment.gpus.is_empty() { BOOT_TIMEOUT } else { GPU_BOOT_TIMEOUT }
     }
 
     pub(crate) fn vm_started(
@@ -650,11 +658,23 @@ impl Sandbox {
     // ---- stopping ----
 
     fn stop(&mut self, cx: &mut Context<'_>) {
+        self.shut_down(Cause::Wanted, self.with_reason("the sandbox is being stopped"), cx);
+    }
+
+    /// Stops a running sandbox although it should run. In other stages the request is ignored, and
+    /// its sender repeats it.
+    pub(crate) fn stop_requested(&mut self, reason: String, cx: &mut Context<'_>) {
+        if self.stage == Stage::Running {
+            let message = format!("the sandbox is being stopped ({reason})");
+            self.shut_down(Cause::Requested { reason }, message, cx);
+        }
+    }
+
+    fn shut_down(&mut self, cause: Cause, reason: String, cx: &mut Context<'_>) {
         self.note.clear();
-        self.stage = Stage::Stopping { cause: Cause::Wanted, deadline: cx.now + STOP_TIMEOUT };
+        self.stage = Stage::Stopping { cause, deadline: cx.now + STOP_TIMEOUT };
         let (sandbox, run) = (self.id(), self.run);
-        let gate = Gate::Closing { reason: self.with_reason("the sandbox is being stopped") };
-        cx.effects.push(Effect::Gate { sandbox, gate });
+        cx.effects.push(Effect::Gate { sandbox, gate: Gate::Closing { reason } });
         cx.effects.push(Effect::StopVm { sandbox, run, grace: STOP_GRACE });
     }
 
@@ -734,6 +754,10 @@ impl Sandbox {
             Cause::Wanted => {
                 self.gate_shut("the sandbox is restarting", cx);
                 self.start(cx);
+            }
+            Cause::Requested { reason } => {
+                self.gate_shut(&format!("the sandbox was stopped ({reason})"), cx);
+                self.rest(Rest::Stopped { reason }, cx);
             }
             Cause::Failing(Failure { reason, .. }) if stopped => {
                 self.rest(Rest::Stopped { reason }, cx);
@@ -858,7 +882,7 @@ impl Sandbox {
                 self.kill(Cause::Failing(Failure { reason, transient: false }), cx);
             }
             Stage::Booting { .. } => {
-                let reason = timeout_message("booting the VM", BOOT_TIMEOUT);
+                let reason = timeout_message("booting the VM", self.boot_timeout());
                 self.kill(Cause::Failing(Failure { reason, transient: true }), cx);
             }
             Stage::Probing { .. } => {

@@ -175,7 +175,9 @@ async fn serve_control(
                     Stage::Failed(refusal) => Some(refusal.to_message()),
                 };
                 if std::mem::take(&mut reply_pending) {
-                    writer.send_message(FrameKind::Configured, &GuestConfigured { error, warning: String::new() }).await?;
+                    let gpus = services.as_ref().and_then(|services| services.gpus.as_ref());
+                    let warning = gpus.map(|gpus| gpus.warning.clone()).unwrap_or_default();
+                    writer.send_message(FrameKind::Configured, &GuestConfigured { error, warning }).await?;
                 }
             }
             event = next_event(services.as_ref()) => {

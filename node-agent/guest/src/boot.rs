@@ -9,7 +9,7 @@
     reason = "finit_module, SIOCSIFFLAGS and the entropy calls have no safe form"
 )]
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -37,6 +37,7 @@ const PCI_MODULES: [&str; 6] = [
 /// Modules for the MMIO bus and the devices that appear only on it.
 const MMIO_MODULES: [&str; 2] = ["virtio_mmio", "virtio_console"];
 const PCI_DEVICES: &str = "/sys/bus/pci/devices";
+pub(crate) const VIRTIO_VENDOR: &str = "0x1af4";
 /// Controls whether virtio drivers bind to devices automatically.
 const AUTOPROBE: &str = "/sys/bus/virtio/drivers_autoprobe";
 /// The guest agent's descriptor limit, which covers client streams and exec pipes.
@@ -84,7 +85,10 @@ pub fn prepare() -> io::Result<()> {
     fs::write("/proc/sys/kernel/modprobe", "\n")?;
     // A kernel without inotify has no such file.
     let _ = fs::write("/proc/sys/fs/inotify/max_user_watches", WATCHES_MAX);
-    let has_pci = fs::read_dir(PCI_DEVICES).is_ok_and(|mut devices| devices.next().is_some());
+    // With a GPU, QEMU has a PCI bus too, but its virtio devices stay on the MMIO bus.
+    let has_pci = fs::read_dir(PCI_DEVICES).into_iter().flatten().flatten().any(|device| {
+        fs::read_to_string(device.path().join("vendor")).is_ok_and(|it| it.trim() == VIRTIO_VENDOR)
+    });
     let other_bus: &[&str] = if has_pci { &MMIO_MODULES } else { &PCI_MODULES };
     load_modules(|name| !LATE_MODULES.contains(&name) && !other_bus.contains(&name))?;
     fs::write("/proc/self/oom_score_adj", "-1000")?;
@@ -146,17 +150,17 @@ fn load_modules(wanted: impl Fn(&str) -> bool) -> io::Result<()> {
         if !wanted(&name.trim_end_matches(".ko").replace('-', "_")) {
             continue;
         }
-        load_module(&folder.join(name))
+        load_module(&folder.join(name), c"")
             .map_err(|error| io::Error::new(error.kind(), format!("module {name}: {error}")))?;
     }
     Ok(())
 }
 
-fn load_module(path: &Path) -> io::Result<()> {
+pub(crate) fn load_module(path: &Path, parameters: &CStr) -> io::Result<()> {
     let file = File::open(path)?;
-    // SAFETY: an open descriptor and an empty C string.
+    // SAFETY: an open descriptor and a C string.
     let result =
-        unsafe { libc::syscall(libc::SYS_finit_module, file.as_raw_fd(), c"".as_ptr(), 0) };
+        unsafe { libc::syscall(libc::SYS_finit_module, file.as_raw_fd(), parameters.as_ptr(), 0) };
     match io::Error::last_os_error() {
         _ if result == 0 => Ok(()),
         error if error.raw_os_error() == Some(libc::EEXIST) => Ok(()),

@@ -65,6 +65,10 @@ pub async fn configure(
     blocking(|| root::announce_fork(Path::new(root::ROOT), ""))
         .await
         .map_err(|error| Refusal::io("cannot create /run/towline", &error))?;
+    let wanted = configure.gpus.clone();
+    let gpus = blocking(move || wanted.map(|it| crate::gpu::install(&it, kernel)).transpose())
+        .await
+        .map_err(|error| Refusal::io("cannot set up the GPUs", &error))?;
     let settings = Settings::new(configure, files);
     let user = user(&settings).await?;
     made.push(user.home.clone());
@@ -101,6 +105,7 @@ pub async fn configure(
         Workload::sandbox(Path::new(root::ROOT), Path::new(root::SPOOL), cgroups).await?;
     let execs = ExecTable::new(workload, settings);
     let mut services = Services::new(execs, folder, user, root::ROOT.into());
+    services.gpus = gpus;
     services.trees = Some(Trees {
         upper: root::CHANGES.into(),
         below: mounted.below,

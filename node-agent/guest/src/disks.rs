@@ -56,6 +56,11 @@ impl Disks {
         }
     }
 
+    /// Binds one more disk, which was present at boot.
+    pub(crate) fn attach_one(serial: &str) -> io::Result<Self> {
+        Self::attach_from(Path::new(DEVICES), vec![serial.into()], |device| fs::write(BIND, device))
+    }
+
     /// Returns the directories that stand in for disks on a shared kernel, where they are already
     /// mounted.
     pub(crate) fn prepared(layers: u32) -> io::Result<Self> {

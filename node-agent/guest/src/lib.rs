@@ -24,6 +24,7 @@ mod fork;
 pub mod forward;
 pub mod fuse;
 pub mod gitconfig;
+pub mod gpu;
 mod kill;
 pub mod layer;
 pub mod listening;

@@ -7,6 +7,7 @@
 //! mount disk images.
 #![expect(unsafe_code, reason = "inherited descriptors, prctl and ids have no safe form")]
 
+mod gpus;
 mod ids;
 mod loops;
 mod sources;
@@ -73,6 +74,8 @@ pub fn prepare() -> io::Result<UnixListener> {
         own_namespaces(UnshareFlags::empty())?;
     }
     make_root(root_dir, by_root)?;
+    gpus::add(root_dir, &setup)
+        .map_err(|error| io::Error::other(format!("cannot add the GPUs: {error}")))?;
     let users =
         setup.first_id.map(|first| ids::namespace(&root_dir.join("proc"), first)).transpose()?;
     sources.mount(&root_dir.join(&PREPARED[1..]), users.as_ref())?;

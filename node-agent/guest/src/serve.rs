@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::exec_open::How;
 use towline_proto::v1::{
-    CopyOpen, ExecOpen, FilesOpen, StreamErrorCode, StreamOpen, User, stream_open::Kind,
+    CopyOpen, ExecOpen, FilesOpen, Stats, StreamErrorCode, StreamOpen, User, stream_open::Kind,
 };
 use towline_streams::{FrameReader, FrameWriter};
 
@@ -21,7 +21,7 @@ use crate::forward::{self, Forwards};
 use crate::refusal::Refusal;
 use crate::tcp::{self, TcpTable};
 use crate::udp::{self, Flows};
-use crate::{files, kill, layer, listening, log, stats, volumes};
+use crate::{files, gpu, kill, layer, listening, log, stats, volumes};
 
 /// Time allowed for a stream's OPEN frame.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +39,8 @@ pub struct Services {
     pub root: PathBuf,
     /// The trees for `tow diff` and `tow save`; `None` without an overlay.
     pub trees: Option<Trees>,
+    /// The sandbox's GPUs.
+    pub gpus: Option<gpu::Gpus>,
     /// TCP connections forwarded by the client.
     pub tcp: Arc<TcpTable>,
     /// UDP flows forwarded by the client.
@@ -57,7 +59,17 @@ impl Services {
     ) -> Self {
         let forwards = Arc::<Forwards>::default();
         let tcp = TcpTable::new(Arc::clone(&forwards));
-        Self { execs, folder, user, root, trees: None, tcp, udp: Flows::default(), forwards }
+        Self {
+            execs,
+            folder,
+            user,
+            root,
+            trees: None,
+            gpus: None,
+            tcp,
+            udp: Flows::default(),
+            forwards,
+        }
     }
 
     /// Returns the guest agent's path to the tree of a files stream, and the tree's owner.
@@ -117,7 +129,14 @@ where
         }
         Ok(Kind::Stats(open)) => {
             let (execs, root) = (Arc::clone(&services.execs), services.root.clone());
-            let measure = move || stats::measure(&execs, &root, open.processes);
+            let gpus = match services.gpus.clone().filter(|_| open.gpus) {
+                Some(gpus) => Some((gpus, execs.workload().enter().await.ok())),
+                None => None,
+            };
+            let measure = move || Stats {
+                gpus: gpus.map(|(gpus, entry)| gpu::measure(&gpus, entry.and_then(|it| it.init))),
+                ..stats::measure(&execs, &root, open.processes)
+            };
             match tokio::task::spawn_blocking(measure).await {
                 Ok(stats) => {
                     return answer(&mut writer, &Frame::message(FrameKind::Stats, &stats)).await;

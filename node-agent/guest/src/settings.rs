@@ -29,6 +29,8 @@ pub struct Settings {
     pub image_user: String,
     /// The image's stop signal.
     pub stop_signal: Option<i32>,
+    /// Whether commands search the GPU driver's directories.
+    pub has_gpus: bool,
     /// Access to /etc/passwd and /etc/group. Empty in tests outside a sandbox.
     pub files: RootFiles,
 }
@@ -37,7 +39,14 @@ impl Settings {
     /// Extracts the command defaults from a configuration.
     pub fn new(configure: &GuestConfigure, files: RootFiles) -> Self {
         Self {
-            env: configure.env.clone(),
+            env: configure
+                .gpus
+                .iter()
+                .flat_map(|it| &it.env)
+                .map(|it| it.clone().into_bytes())
+                .chain(configure.env.clone())
+                .collect(),
+            has_gpus: configure.gpus.is_some(),
             cwd: configure.cwd.clone(),
             folder: configure.folder.clone(),
             entrypoint: configure.entrypoint.clone(),

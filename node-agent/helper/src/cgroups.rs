@@ -5,12 +5,16 @@
 //! controllers to v1, limits are set there, and v2 still provides the subtree delegated to a
 //! sandbox. All operations are idempotent and stateless: cleanup needs only the name.
 
+mod devices;
+
 use std::fmt;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+pub use devices::DeviceRule;
 
 use crate::protocol::Name;
 
@@ -188,6 +192,13 @@ impl Cgroup {
             })
         };
         self.tree.iter().try_for_each(make)
+    }
+
+    /// Denies the cgroup's processes all devices but these.
+    pub fn allow_only(&self, rules: &[DeviceRule]) -> io::Result<()> {
+        let unified = self.tree.iter().find(|hierarchy| hierarchy.freezes());
+        let unified = unified.ok_or_else(|| io::Error::other("device rules require cgroup v2"))?;
+        devices::allow_only(&unified.path(self.name.as_str()), rules)
     }
 
     /// Moves a process into the cgroup.

@@ -11,7 +11,8 @@ use rustix::net::{
 };
 
 use crate::packet;
-use crate::protocol::{Answer, Name, Request, Running, Spawn};
+use crate::pci::Address;
+use crate::protocol::{Answer, DeviceStatus, Name, Request, Running, Spawn};
 
 /// Timeout for one request. A spawn builds a root file system and waits for exec.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,6 +89,29 @@ impl Helper {
     /// Sets the deadline at which all VMMs are killed.
     pub fn lease(&self, until_ns: Option<u64>) -> Result<(), HelperError> {
         self.request_done(&Request::Lease { until_ns })
+    }
+
+    /// Binds a device for the next VMM of this name. See [`Request::Bind`].
+    pub fn bind(&self, name: Name, device: Address) -> Result<(), HelperError> {
+        self.request_done(&Request::Bind { name, device })
+    }
+
+    /// Returns the devices of a VMM that is not running.
+    pub fn release(&self, name: Name) -> Result<(), HelperError> {
+        self.request_done(&Request::Release { name })
+    }
+
+    /// Lists the configured devices.
+    pub fn devices(&self) -> Result<Vec<DeviceStatus>, HelperError> {
+        match self.request(&Request::Devices {}, &[])? {
+            Answer::Devices { devices } => Ok(devices),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the helper's process id.
+    pub fn pid(&self) -> io::Result<i32> {
+        Ok(sockopt::socket_peercred(self.connect()?)?.pid.as_raw_nonzero().get())
     }
 
     fn request_done(&self, request: &Request) -> Result<(), HelperError> {

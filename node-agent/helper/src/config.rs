@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use crate::pci::Address;
+
 /// Default path of the helper's socket.
 pub const SOCKET: &str = "/run/towline/helper.sock";
 /// Default parent cgroup of VMMs.
@@ -18,6 +20,8 @@ const UIDS_FIRST: u32 = 0x7000_0000;
 const UIDS_COUNT: u32 = 4096;
 /// Ids below this belong to regular users and system services.
 const UIDS_MIN: u32 = 100_000;
+/// Maximum number of devices: 64 GPUs, each with an audio function.
+const DEVICES_MAX: usize = 128;
 /// Size limit of the file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Length limit of an error message, which may quote an arbitrarily long line.
@@ -58,6 +62,8 @@ pub struct Config {
     pub uids: (u32, u32),
     /// The parent cgroup of VMMs in each hierarchy.
     pub cgroup: String,
+    /// The PCI devices that may be assigned to VMMs.
+    pub devices: Vec<Address>,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +76,8 @@ struct File {
     uids_first: Option<u32>,
     uids_count: Option<u32>,
     cgroup: Option<String>,
+    #[serde(default)]
+    devices: Vec<Address>,
 }
 
 impl Config {
@@ -105,7 +113,14 @@ impl Config {
         if cgroup.is_empty() || !cgroup.bytes().all(is_plain) {
             return Err(format!("`cgroup` is `{cgroup}`; expected letters, digits and -"));
         }
-        Ok(Self { agent: (file.agent_uid, file.agent_gid), socket, programs, uids, cgroup })
+        let mut devices = file.devices;
+        devices.sort();
+        devices.dedup();
+        if devices.len() > DEVICES_MAX {
+            return Err(format!("`devices` lists more than {DEVICES_MAX} devices"));
+        }
+        let agent = (file.agent_uid, file.agent_gid);
+        Ok(Self { agent, socket, programs, uids, cgroup, devices })
     }
 }
 
@@ -117,7 +132,7 @@ fn read(path: &Path) -> io::Result<String> {
             format!("it is over the limit of {} KiB; check the path", FILE_BYTES_MAX >> 10);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8 text"))
+    String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8 text; save it as UTF-8"))
 }
 
 /// Canonicalises a program's path and checks that only root can modify it.

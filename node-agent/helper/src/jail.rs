@@ -20,6 +20,7 @@ use rustix::mount::{
 };
 use rustix::process::{Gid, Pid, Uid, chdir, pivot_root};
 
+use crate::pci::{Address, Host};
 use crate::protocol::{Access, Mount};
 
 /// Device nodes created in the jail if the host has them. Those with mode 0600 are owned by the
@@ -34,15 +35,20 @@ const DEVICES: [(&str, Mode); 4] = [
 /// information.
 const SYSTEM: [&str; 7] =
     ["/usr", "/lib", "/lib64", "/lib32", "/etc/ld.so.cache", "/proc", "/sys/kernel/mm"];
-/// Size of the tmpfs, which holds only directories, symlinks and mount points.
-const ROOT_SIZE: &str = "1m";
+/// Size of the tmpfs, which holds mount points and a few small files.
+const ROOT_SIZE: &str = "2m";
+pub(crate) const VFIO_NODES: &str = "/dev/vfio";
+pub(crate) const PCI_DEVICES: &str = "/sys/bus/pci/devices";
+/// The attributes of an assigned device that a VMM reads. It gets copies, not the real sysfs.
+const PCI_ATTRIBUTES: [&str; 4] = ["vendor", "device", "class", "resource"];
 
 /// The contents of a jail, collected before its root is created.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Contents {
     mounts: Vec<(PathBuf, OwnedFd)>,
     links: Vec<(PathBuf, PathBuf)>,
     devices: Vec<(PathBuf, u64, Mode)>,
+    files: Vec<(PathBuf, Vec<u8>)>,
 }
 
 /// Clones mounts of the passed files and the system paths. The descriptors must have been opened in
@@ -53,7 +59,7 @@ pub(crate) fn collect(
     program: &Path,
     users: BorrowedFd<'_>,
 ) -> io::Result<Contents> {
-    let mut contents = Contents { mounts: Vec::new(), links: Vec::new(), devices: Vec::new() };
+    let mut contents = Contents::default();
     for path in SYSTEM.iter().map(Path::new) {
         contents.add_system(path)?;
     }
@@ -89,6 +95,26 @@ impl Contents {
         Ok(())
     }
 
+    /// Adds the VFIO nodes of exactly these devices' groups, and the devices' descriptions.
+    pub(crate) fn add_vfio(&mut self, devices: &[(Address, u32)]) -> io::Result<()> {
+        let groups = devices.iter().map(|(_, group)| group.to_string());
+        for name in groups.chain(["vfio".to_owned()]) {
+            let path = Path::new(VFIO_NODES).join(name);
+            let node = rustix::fs::stat(&path)
+                .map_err(|error| io::Error::other(format!("`{}`: {error}", path.display())))?;
+            self.devices.push((path, node.st_rdev, Mode::RUSR | Mode::WUSR));
+        }
+        for (address, _) in devices {
+            let directory = Host::default().directory(address);
+            let group = directory.join("iommu_group");
+            self.links.push((group.clone(), fs::read_link(group)?));
+            for path in PCI_ATTRIBUTES.map(|name| directory.join(name)) {
+                self.files.push((path.clone(), fs::read(path)?));
+            }
+        }
+        Ok(())
+    }
+
     /// Unshares the mount, network, IPC and UTS namespaces, builds the root and pivots into it.
     pub(crate) fn enter(self, mount_point: &Path, owner: (Uid, Gid)) -> io::Result<()> {
         let spaces =
@@ -109,8 +135,12 @@ impl Contents {
     }
 
     fn fill(&self, (uid, gid): (Uid, Gid)) -> io::Result<()> {
-        fs::create_dir("/dev")?;
+        for (path, content) in &self.files {
+            create_parent(path)?;
+            fs::write(path, content)?;
+        }
         for (path, number, mode) in &self.devices {
+            create_parent(path)?;
             rustix::fs::mknodat(CWD, path, FileType::CharacterDevice, *mode, *number)?;
             // Override the umask.
             rustix::fs::chmodat(CWD, path, *mode, rustix::fs::AtFlags::empty())?;
@@ -142,13 +172,15 @@ impl Contents {
 /// write to this tmpfs.
 fn create_mount_point(path: &Path, tree: &OwnedFd) -> io::Result<()> {
     let kind = FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode);
-    if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent)?;
-    }
+    create_parent(path)?;
     match kind {
         FileType::Directory => fs::create_dir_all(path),
         _ => File::create(path).map(drop),
     }
+}
+
+fn create_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)
 }
 
 fn new_root() -> io::Result<OwnedFd> {

@@ -6,8 +6,9 @@
 //!            one per VM: own user id, own cgroup, own root, no network ▼
 //!                                                        cloud-hypervisor │ qemu
 //! ```
-//! The helper accepts four requests ([`protocol::Request`]): start an allowlisted VMM, stop one,
-//! list them, and set the deadline at which all are killed. It never opens a path from a request.
+//! The requests ([`protocol::Request`]) start an allowlisted VMM, stop one, list them, set the
+//! deadline at which all are killed, and assign allowlisted PCI devices to one. The helper never
+//! opens a path from a request.
 //! The node agent passes files as descriptors, and the helper mounts them into the VMM's private
 //! root with the node agent's user mapped to the VMM's, so the VMM gains no access to the files of
 //! other users.
@@ -21,8 +22,10 @@ pub mod client;
 mod compat;
 pub mod config;
 pub mod confine;
+mod devices;
 mod jail;
 mod packet;
+pub mod pci;
 pub mod policy;
 pub mod process;
 pub mod protocol;

@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 
 #[doc(hidden)]
 pub use crate::compat::protocol_names::*;
+use crate::pci::Address;
 
 /// Maximum packet size. The arguments of a VM with all of its disks take about 8 KiB.
 pub const PACKET_MAX: usize = 64 << 10;
@@ -98,6 +99,22 @@ pub enum Request {
         /// The deadline in nanoseconds; `None` clears it.
         until_ns: Option<u64>,
     },
+    /// Binds a configured device's IOMMU group to `vfio-pci` for the next VMM of this name. The
+    /// group is reset and returned when that VMM exits, or when the connection closes before its
+    /// start.
+    Bind {
+        /// The VM's name.
+        name: Name,
+        /// The device.
+        device: Address,
+    },
+    /// Returns the devices that were bound for a VMM that is not running.
+    Release {
+        /// The VM's name.
+        name: Name,
+    },
+    /// Lists the configured devices.
+    Devices {},
 }
 
 /// Parameters for starting a VMM.
@@ -179,6 +196,11 @@ pub enum Answer {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         more: bool,
     },
+    /// The configured devices.
+    Devices {
+        /// The devices, ordered by address.
+        devices: Vec<DeviceStatus>,
+    },
     /// The request succeeded.
     Done,
     /// The request was rejected or failed.
@@ -204,6 +226,17 @@ pub struct Running {
     /// The executable inside the VMM's root; empty if unknown.
     #[serde(default)]
     pub program: String,
+}
+
+/// The state of a configured PCI device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceStatus {
+    /// The device.
+    pub address: Address,
+    /// The VM that holds its group.
+    pub owner: Option<Name>,
+    /// The reason why it cannot be used, and the fix.
+    pub problem: Option<String>,
 }
 
 /// An invalid request.
@@ -235,7 +268,12 @@ impl Request {
                 spawn.check()?;
                 spawn.files.len() + 2 + usize::from(spawn.inherit.is_some())
             }
-            Self::End { .. } | Self::List { .. } | Self::Lease { .. } => 0,
+            Self::End { .. }
+            | Self::List { .. }
+            | Self::Lease { .. }
+            | Self::Bind { .. }
+            | Self::Release { .. }
+            | Self::Devices {} => 0,
         };
         if descriptors != wanted {
             return Err(Malformed::Descriptors { given: descriptors, wanted });

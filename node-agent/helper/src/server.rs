@@ -1,7 +1,7 @@
 //! The helper's single-threaded server, which handles one request at a time.
 //!
-//! The server is crash-only: after a restart it recovers running VMMs from their cgroups and the
-//! lease deadline from a file.
+//! The server is crash-only: after a restart it recovers running VMMs from their cgroups, and the
+//! lease deadline and the assigned devices from files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,7 +25,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cgroups::{Cgroup, Limits, Tree};
 use crate::config::Config;
+use crate::devices::{Devices, Sysfs};
 use crate::packet;
+use crate::pci::Address;
 use crate::policy::{Connection, Table, Vmm};
 use crate::process;
 use crate::protocol::{Answer, Name, PACKET_MAX, Request, Running, Spawn};
@@ -42,6 +44,7 @@ pub struct Server {
     config: Config,
     cgroups: Arc<Tree>,
     table: Table,
+    devices: Devices<Sysfs>,
     watched: BTreeMap<Name, Watched>,
     listener: OwnedFd,
     connections: BTreeMap<Connection, OwnedFd>,
@@ -73,10 +76,25 @@ impl Server {
         let programs = config.programs.iter().map(|path| path.to_string_lossy().into()).collect();
         let lease = fs::read_to_string(state_dir.join(LEASE)).ok();
         let lease = lease.and_then(|text| text.trim().parse().ok());
+        let bus = Sysfs::new(&state_dir);
+        let (listed, journal) = (config.devices.clone(), bus.read_journal()?);
+        let devices =
+            Devices::recover(bus, listed, journal.as_deref(), |name| running.contains_key(name))?;
         let table = Table::new(programs, config.uids, running, lease);
         let listener = bind_to(&config)?;
         let connections = BTreeMap::new();
-        Ok(Self { config, cgroups, table, watched, listener, connections, next: 0, state_dir })
+        let next = 0;
+        Ok(Self {
+            config,
+            cgroups,
+            table,
+            devices,
+            watched,
+            listener,
+            connections,
+            next,
+            state_dir,
+        })
     }
 
     /// Serves requests until a fatal error occurs.
@@ -92,7 +110,8 @@ impl Server {
             tracing::warn!(%name, "node lease expired, killing vmm");
             self.kill(name);
         }
-        let (can_accept, readable, exited) = self.wait(self.poll_timeout(!expired.is_empty()))?;
+        let is_busy = self.devices.release_next() || !expired.is_empty();
+        let (can_accept, readable, exited) = self.wait(self.poll_timeout(is_busy))?;
         for name in exited {
             self.ended(&name);
         }
@@ -106,9 +125,9 @@ impl Server {
     }
 
     /// Returns the timeout for the next poll.
-    fn poll_timeout(&self, killing: bool) -> Option<Timespec> {
+    fn poll_timeout(&self, is_busy: bool) -> Option<Timespec> {
         let interval = Timespec { tv_sec: 0, tv_nsec: i64::from(POLL_INTERVAL.subsec_nanos()) };
-        if killing {
+        if is_busy {
             return Some(interval);
         }
         // An expired lease needs no further wake-up.
@@ -184,6 +203,7 @@ impl Server {
 
     fn closed(&mut self, connection: Connection) {
         self.connections.remove(&connection);
+        self.devices.disconnected(connection);
         for name in self.table.bound_to(connection) {
             self.kill(&name);
         }
@@ -195,15 +215,40 @@ impl Server {
             Request::List { after } => return self.running(after.as_ref()),
             Request::End { name, kill } => self.end(&name, kill),
             Request::Lease { until_ns } => self.renew(until_ns),
+            Request::Bind { name, device } => self.bind(connection, &name, &device),
+            Request::Release { name } => {
+                if !self.is_running(&name) {
+                    self.devices.release(&name);
+                }
+                Ok(())
+            }
+            Request::Devices {} => return Answer::Devices { devices: self.devices.status() },
         };
         done.map_or_else(|problem| Answer::Refused { problem }, |()| Answer::Done)
     }
 
-    fn spawn(&mut self, connection: Connection, spawn: Spawn, mut fds: Vec<OwnedFd>) -> Answer {
-        // The client may see the previous VMM exit before this server has reaped it.
-        if self.watched.get(&spawn.name).is_some_and(|watched| has_ended(&watched.pidfd)) {
-            self.ended(&spawn.name);
+    /// Returns whether a VMM runs, and reaps it if not. The client may see an exit first.
+    fn is_running(&mut self, name: &Name) -> bool {
+        if self.watched.get(name).is_some_and(|watched| has_ended(&watched.pidfd)) {
+            self.ended(name);
         }
+        self.watched.contains_key(name)
+    }
+
+    fn bind(
+        &mut self,
+        connection: Connection,
+        name: &Name,
+        device: &Address,
+    ) -> Result<(), String> {
+        if self.is_running(name) {
+            return Err(format!("VM {name} is already running"));
+        }
+        self.devices.bind(name, device, connection).map_err(|problem| problem.to_string())
+    }
+
+    fn spawn(&mut self, connection: Connection, spawn: Spawn, mut fds: Vec<OwnedFd>) -> Answer {
+        self.is_running(&spawn.name);
         let uid = match self.table.admit(&spawn, now()) {
             Ok(uid) => uid,
             Err(refusal) => return refused(&refusal),
@@ -214,14 +259,15 @@ impl Server {
         };
         let bound = spawn.bound.then_some(connection);
         let root_dir = self.state_dir.join("root");
-        let launch =
-            Launch { spawn, files: fds, log, inherited, agent: self.config.agent, uid, root_dir };
+        let (agent, devices) = (self.config.agent, self.devices.assigned(&spawn.name));
+        let launch = Launch { spawn, files: fds, log, inherited, agent, uid, root_dir, devices };
         let cgroup = self.cgroups.named(launch.spawn.name.clone());
         match start(&launch, &cgroup) {
             Ok((pid, pidfd)) => {
                 let name = launch.spawn.name;
                 tracing::info!(%name, pid, uid, program = launch.spawn.program, "vmm started");
                 self.table.started(name.clone(), Vmm { pid, uid, bound });
+                self.devices.started(&name);
                 let status_pipe = Some(fs::File::from(status_pipe));
                 self.watched.insert(name.clone(), Watched { pidfd, status_pipe });
                 let start_time = process::start_time(pid).unwrap_or_default();
@@ -296,6 +342,7 @@ impl Server {
             tracing::error!(%name, %error, "could not remove vmm cgroup");
         }
         self.table.ended(name);
+        self.devices.release(name);
         tracing::info!(%name, status, "vmm exited");
         if let Some(mut status_pipe) = watched.status_pipe {
             let _ = status_pipe.write_all(status.as_bytes());

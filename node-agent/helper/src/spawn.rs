@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Gid, Pid, PidfdFlags, Uid, pidfd_open};
+use rustix::process::{Gid, Pid, PidfdFlags, Resource, Rlimit, Uid, pidfd_open, setrlimit};
 
 use crate::cgroups::Cgroup;
 use crate::confine::{self, Files, Limits};
 use crate::jail;
+use crate::pci::Address;
 use crate::protocol::{Access, Spawn};
 
 /// Time allowed from fork to exec.
@@ -34,6 +35,8 @@ pub(crate) struct Launch {
     pub(crate) uid: u32,
     /// An empty directory on which to mount the root.
     pub(crate) root_dir: PathBuf,
+    /// The assigned PCI devices and their IOMMU groups.
+    pub(crate) devices: Vec<(Address, u32)>,
 }
 
 /// Starts the VMM in its cgroup. Returns its pid and pidfd once it has exec'd.
@@ -92,13 +95,26 @@ fn exec_vmm(
         default_signals();
         let Launch { spawn, files, .. } = launch;
         let program = Path::new(&spawn.program);
-        let contents = jail::collect(&spawn.files, files, program, users.as_fd())?;
+        let mut contents = jail::collect(&spawn.files, files, program, users.as_fd())?;
+        let mut allowed = allowed(spawn);
+        if !launch.devices.is_empty() {
+            contents.add_vfio(&launch.devices)?;
+            allowed.devices.push(jail::VFIO_NODES.into());
+            allowed.read.push(jail::PCI_DEVICES.into());
+            // VFIO pins all of the guest's memory.
+            let most = Some(spawn.bounds.memory_bytes);
+            setrlimit(Resource::Memlock, Rlimit { current: most, maximum: most }).map_err(
+                |error| {
+                    io::Error::other(format!("could not raise the locked-memory limit: {error}"))
+                },
+            )?;
+        }
         let (uid, gid) = (Uid::from_raw(launch.uid), Gid::from_raw(launch.uid));
         contents.enter(&launch.root_dir, (uid, gid))?;
         if spawn.background {
             confine::background_self()?;
         }
-        let rules = confine::is_available().then(|| confine::prepare(&allowed(spawn)));
+        let rules = confine::is_available().then(|| confine::prepare(&allowed));
         let rules = rules.transpose()?;
         drop_privileges(uid, gid)?;
         let limits =

@@ -104,6 +104,8 @@ enum SessionError {
     Reset(String),
     #[error("the control plane violated the protocol: {0}")]
     Protocol(String),
+    #[error("the node's GPUs have changed, so it registers again")]
+    Outdated,
     #[error("this node agent is stopping")]
     Stopping,
 }
@@ -130,7 +132,9 @@ impl Uplink {
             let endpoint = self.members.current().to_owned();
             let result = self.session(session, &endpoint, &mut reports, &mut registered).await;
             let Err(error) = result;
-            self.members.failed(&error.to_rpc_error());
+            if !matches!(error, SessionError::Outdated) {
+                self.members.failed(&error.to_rpc_error());
+            }
             let known = self.registered.borrow().as_ref().map(|known| known.members.clone());
             self.members.learn(known.unwrap_or_default());
             if matches!(error, SessionError::Stopping) {
@@ -158,6 +162,8 @@ impl Uplink {
         reports: &mut mpsc::Receiver<Outgoing>,
         is_registered: &mut bool,
     ) -> Result<std::convert::Infallible, SessionError> {
+        let mut register = self.register.clone();
+        register.mark_unchanged();
         let (up, mut down) = timeout(REGISTER_TIMEOUT, self.open(endpoint))
             .await
             .map_err(|_| SessionError::Silent)??;
@@ -190,6 +196,7 @@ impl Uplink {
                     self.directive(session, directive).await?;
                 }
                 () = &mut rotation => {}
+                Ok(()) = register.changed() => return Err(SessionError::Outdated),
                 _ = beat.tick() => {
                     if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
                         return Err(SessionError::Unanswered);

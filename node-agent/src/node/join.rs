@@ -7,7 +7,7 @@ use anyhow::Context;
 use tokio::sync::{mpsc, watch};
 use towline_link::endpoint::LinkServer;
 use towline_link::relay::Relayed;
-use towline_proto::v1::{Capacity, Driver as DriverInfo, NodeRegistered, RegisterNode};
+use towline_proto::v1::{Capacity, Driver as DriverInfo, Isolation, NodeRegistered, RegisterNode};
 use towline_rpc::members::Members;
 use towline_rpc::revoked::Revoked;
 
@@ -21,7 +21,7 @@ use crate::host;
 use crate::sandbox::executor::EffectExecutor;
 use crate::store::Store;
 use crate::tunnel::Tunnel;
-use crate::vm::{Hypervisor, Hypervisors};
+use crate::vm::Hypervisor;
 
 /// The node's state and channels for its session with the control plane.
 pub(super) struct Join<'a> {
@@ -45,8 +45,17 @@ impl Join<'_> {
         let server = Arc::new(bind(config, &executor.store, &membership, &tunnel.revoked())?);
         let endpoint = advertised(config, server.local_addr()?);
         tracing::info!(endpoint, "link listens");
-        let register =
-            watch::Sender::new(registration(config, capacity, endpoint, &executor.hypervisors)?);
+        let register = watch::Sender::new(registration(config, capacity, endpoint, executor)?);
+        let mut inventory = executor.gpus.inventory();
+        let report_gpus = async {
+            loop {
+                let gpus = inventory.borrow_and_update().gpus.clone();
+                register.send_if_modified(|it| std::mem::replace(&mut it.gpus, gpus) != it.gpus);
+                if inventory.changed().await.is_err() {
+                    break;
+                }
+            }
+        };
         let renewal = membership.clone().renew_forever(config.control_plane.clone());
         let (first, others) = config.control_plane.split_first().context("no control_plane")?;
         let known = known.map(|known| known.members).unwrap_or_default();
@@ -68,6 +77,7 @@ impl Join<'_> {
             () = Box::pin(uplink.run(outgoing)) => {}
             () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
             () = renewal => {}
+            () = report_gpus => {}
             never = Box::pin(spot::watch(config.spot_notice.as_ref(), drain)) => match never {},
             () = executor.neighbours.replicate(executor.images.store(), to_hold) => {}
         }
@@ -79,14 +89,16 @@ fn registration(
     config: &Config,
     capacity: Capacity,
     endpoint: String,
-    hypervisors: &Hypervisors,
+    executor: &EffectExecutor,
 ) -> std::io::Result<RegisterNode> {
+    let driver =
+        |driver: &Arc<dyn Hypervisor>| driver_info(driver.as_ref(), executor.gpus.isolation());
     Ok(RegisterNode {
         name: config.name.clone(),
         boot_id: host::boot_id(),
         capacity: Some(capacity),
         link_endpoint: endpoint,
-        drivers: hypervisors.iter().map(|driver| driver_info(driver.as_ref())).collect(),
+        drivers: executor.hypervisors.iter().map(driver).collect(),
         embedded: config.embedded,
         version: env!("CARGO_PKG_VERSION").into(),
         machine_cpus: host::machine_cpus()?,
@@ -94,8 +106,7 @@ fn registration(
         labels: config.labels.clone(),
         keeps_leases: true,
         enforces_policies: false,
-        // No driver offers GPUs yet.
-        gpus: Vec::new(),
+        gpus: executor.gpus.inventory().borrow().gpus.clone(),
     })
 }
 
@@ -146,14 +157,14 @@ fn advertised(config: &Config, listening: SocketAddr) -> String {
     }
 }
 
-fn driver_info(hypervisor: &dyn Hypervisor) -> DriverInfo {
+fn driver_info(hypervisor: &dyn Hypervisor, gpu_isolation: Option<Isolation>) -> DriverInfo {
     let capabilities = hypervisor.capabilities();
     DriverInfo {
         name: capabilities.driver.into(),
         isolation: capabilities.isolation.into(),
         snapshot: capabilities.snapshot,
         hotplug: capabilities.hotplug,
-        gpu: capabilities.gpu,
+        gpu: capabilities.gpu && gpu_isolation == Some(capabilities.isolation),
         fork: hypervisor.snapshot_compat_key().is_some(),
         accel: capabilities.accel.as_str().into(),
     }

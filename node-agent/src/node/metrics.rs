@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use towline_node_core::Metrics;
 use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
+use crate::gpu::Inventory;
 use crate::host::boottime;
 use crate::sandbox::driver::StatsRequest;
 use crate::tunnel::Tunnel;
@@ -22,6 +23,7 @@ pub(crate) struct MetricsSource {
     pub(crate) core: mpsc::Sender<StatsRequest>,
     pub(crate) tunnel: Arc<Tunnel>,
     pub(crate) starts: Outcomes,
+    pub(crate) gpus: watch::Receiver<Inventory>,
 }
 
 /// Returns the histograms of VM start durations, by start method or failure.
@@ -69,6 +71,11 @@ impl MetricsSource {
             "Time from the start of a VM until its guest is configured",
             &self.starts,
         );
+        let (healthy, unhealthy): (Vec<bool>, Vec<bool>) =
+            self.gpus.borrow().gpus.iter().map(|gpu| gpu.problem.is_empty()).partition(|it| *it);
+        let counts = [("healthy", healthy), ("unhealthy", unhealthy)];
+        let counts = counts.map(|(state, gpus)| (state.to_owned(), gpus.len() as u64));
+        named.gauge_family("node_gpus", "GPUs of the node, by health", "state", counts);
         Ok(Report { unwell, figures: named })
     }
 }

@@ -5,6 +5,7 @@
 //! sandbox's id, so all effects are idempotent.
 
 mod clones;
+mod gpus;
 mod pause;
 mod prepare;
 mod quarantine;
@@ -33,6 +34,7 @@ use crate::egress::Egress;
 use crate::error::{chain, permanent};
 use crate::feed::Feeds;
 use crate::gates::{Gates, Refused};
+use crate::gpu::Gpus;
 use crate::guest::{Guest, Guests, exit_reason};
 use crate::host::boot_id;
 use crate::image::Images;
@@ -94,6 +96,8 @@ pub struct EffectExecutor {
     pub neighbours: Arc<Peers>,
     /// The hypervisor drivers.
     pub hypervisors: Hypervisors,
+    /// The node's GPUs.
+    pub gpus: Arc<Gpus>,
     /// Running guests.
     pub guests: Arc<Guests>,
     /// Network access for guests.

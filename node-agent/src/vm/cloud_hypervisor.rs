@@ -26,8 +26,8 @@ use super::launch::{Launch, Lifetime, limits};
 use super::probe::{self, Subject};
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
-    Accel, BootFiles, Capabilities, DiskLimits, Hypervisor, HypervisorError, LINK_SOCKET, Starter,
-    Vm, VmExit, VmShape, VmSpec, Vmm,
+    Accel, BootFiles, Capabilities, DiskLimits, GpuDevices, Hypervisor, HypervisorError,
+    LINK_SOCKET, Starter, Vm, VmExit, VmShape, VmSpec, Vmm,
 };
 use crate::error::chain;
 use crate::vm::kernel::Kernel;
@@ -61,6 +61,8 @@ const COPY_RESTORE_TIMEOUT: Duration = Duration::from_secs(170);
 const PAUSED: &str = "Paused";
 /// Timeout for `vm.boot`, which loads the kernel and initramfs and sets up KVM.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same with GPUs, for which the VMM pins all of the guest's memory.
+const GPU_BOOT_TIMEOUT: Duration = Duration::from_secs(420);
 
 /// The configuration of the Cloud Hypervisor driver.
 #[derive(Debug, Clone)]
@@ -96,6 +98,8 @@ pub struct CloudHypervisor {
 enum Start<'a> {
     /// A cold boot.
     Boot,
+    /// A cold boot with GPUs.
+    WithGpus(&'a GpuDevices),
     /// A cold boot that tests KVM.
     Probe,
     /// A cold boot at low priority, to be saved as a template.
@@ -181,7 +185,7 @@ impl CloudHypervisor {
             // disks.
             snapshot: config.kernel.has_module("virtio_blk"),
             hotplug: true,
-            gpu: false,
+            gpu: config.starter.is_helper(),
             landlock,
             own_kernel: true,
             disk_limit: true,
@@ -234,7 +238,9 @@ impl CloudHypervisor {
             files: self.files(spec, start),
             limits,
             life: match start {
-                Start::Boot | Start::Restore(_) | Start::Copy(_) => Lifetime::Detached,
+                Start::Boot | Start::WithGpus(_) | Start::Restore(_) | Start::Copy(_) => {
+                    Lifetime::Detached
+                }
                 Start::Probe => Lifetime::Bound,
                 Start::ToBeSaved => Lifetime::Background,
             },
@@ -253,6 +259,7 @@ impl CloudHypervisor {
         files.read.extend(self.kernel.modules_disk.iter().chain(&spec.layers).cloned());
         match start {
             Start::Boot | Start::Probe => {}
+            Start::WithGpus(gpus) => files.read.extend(gpus.driver_disk.clone()),
             // The snapshot is written next to the VM's directory.
             Start::ToBeSaved => files.own.extend(spec.dir.parent().map(PathBuf::from)),
             Start::Restore(saved) | Start::Copy(saved) => files.read.push(saved.to_owned()),
@@ -296,6 +303,11 @@ impl CloudHypervisor {
                 api.order("vm.create", Some(&config), CREATE_TIMEOUT).await?;
                 return api.order::<()>("vm.boot", None, BOOT_TIMEOUT).await;
             }
+            Start::WithGpus(gpus) => {
+                let config = config::of(self, spec)?.with_gpus(gpus)?;
+                api.order("vm.create", Some(&config), CREATE_TIMEOUT).await?;
+                return api.order::<()>("vm.boot", None, GPU_BOOT_TIMEOUT).await;
+            }
             Start::Restore(saved) => {
                 let source = snapshot::Source::new(saved)?;
                 api.order("vm.restore", Some(&source), RESTORE_TIMEOUT).await?;
@@ -323,6 +335,14 @@ impl Hypervisor for CloudHypervisor {
 
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(self.start(spec, Start::Boot))
+    }
+
+    fn boot_with_gpus<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+        gpus: &'a GpuDevices,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
+        Box::pin(self.start(spec, Start::WithGpus(gpus)))
     }
 
     fn restore<'a>(
@@ -373,6 +393,10 @@ impl Hypervisor for CloudHypervisor {
         saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(Self::start(self, spec, Start::Copy(saved)))
+    }
+
+    fn kernel_release(&self) -> Option<&str> {
+        Some(&self.kernel.release)
     }
 
     fn boot_files(&self) -> Option<BootFiles> {

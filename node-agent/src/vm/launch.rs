@@ -95,7 +95,7 @@ pub(crate) fn require_landlock(abi: Option<u32>) -> Result<(), HypervisorError> 
 
 /// Runs a blocking call to the helper, which has its own timeout, without stalling the runtime's
 /// other tasks.
-pub(super) fn blocking<T>(ask: impl FnOnce() -> T) -> T {
+pub(crate) fn blocking<T>(ask: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(ask),
         _ => ask(),

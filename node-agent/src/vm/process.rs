@@ -22,12 +22,14 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use sha2::{Digest, Sha256};
-use towline_node_helper::cgroups::{Cgroup, Limits, Tree};
+use towline_node_helper::cgroups::{Cgroup, DeviceRule, Limits, Tree};
 use towline_proto::process::{IDS, PROCESS_NAME, ProcessSetup};
 use towline_proto::v1::Isolation;
 
 use super::procfs::of_program;
-use super::{Accel, Capabilities, Hypervisor, HypervisorError, LINK_SOCKET, Vm, VmSpec};
+use super::{
+    Accel, Capabilities, GpuDevices, Hypervisor, HypervisorError, LINK_SOCKET, Vm, VmSpec,
+};
 use spawn::Stdio;
 
 /// The executable of a sandbox's first process as /proc shows it: the guest agent, from a memfd.
@@ -79,7 +81,7 @@ impl Process {
             accel_reason: String::new(),
             snapshot: false,
             hotplug: false,
-            gpu: false,
+            gpu: true,
             landlock: false,
             own_kernel: false,
             disk_limit: true,
@@ -91,7 +93,7 @@ impl Process {
         Ok(Self { program, filter: filter::program()?, cgroups, capabilities })
     }
 
-    fn spawn(&self, spec: &VmSpec) -> Result<Vm, HypervisorError> {
+    fn spawn(&self, spec: &VmSpec, gpus: Option<&GpuDevices>) -> Result<Vm, HypervisorError> {
         spec.check()?;
         let io = HypervisorError::io;
         let dir = fs::canonicalize(&spec.dir).map_err(io("find", &spec.dir))?;
@@ -109,6 +111,8 @@ impl Process {
             upper: path(upper)?,
             first_id: Some(first_id),
             filter: self.filter.clone(),
+            devices: gpus.map(|gpus| gpus.nodes.clone()).unwrap_or_default(),
+            driver_files: gpus.map(|gpus| gpus.files.clone()).unwrap_or_default(),
         };
         let cgroup = self.cgroups.of(&dir);
         let limits = Limits {
@@ -118,7 +122,9 @@ impl Process {
         };
         remove(&cgroup).map_err(io("clean the cgroup of", &dir))?;
         cgroup.make(&limits, first_id).map_err(io("create the cgroup of", &dir))?;
-        let started = self.start(&setup, &dir, &cgroup);
+        let restricted = gpus.map_or(Ok(()), |gpus| cgroup.allow_only(&device_rules(gpus)));
+        let restricted = restricted.map_err(io("restrict the devices of", &dir));
+        let started = restricted.and_then(|()| self.start(&setup, &dir, &cgroup));
         if started.is_err() {
             let _ = cgroup.remove();
         }
@@ -173,7 +179,15 @@ impl Hypervisor for Process {
     }
 
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(async move { self.spawn(spec) })
+        Box::pin(async move { self.spawn(spec, None) })
+    }
+
+    fn boot_with_gpus<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+        gpus: &'a GpuDevices,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
+        Box::pin(async move { self.spawn(spec, Some(gpus)) })
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
@@ -209,6 +223,20 @@ impl Process {
         let is_first = arguments.next()? == PROCESS_NAME.as_bytes();
         is_first.then_some(PathBuf::from(OsStr::from_bytes(arguments.next()?)))
     }
+}
+
+/// Returns the devices that a sandbox with these GPUs may open.
+fn device_rules(gpus: &GpuDevices) -> Vec<DeviceRule> {
+    // null, zero, full, random, urandom, tty, ptmx, tun, fuse and loop-control.
+    const STANDARD: [(u32, u32); 10] =
+        [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200), (10, 229), (10, 237)];
+    const TERMINALS: DeviceRule = DeviceRule { is_block: false, major: 136, minor: None };
+    // The first process mounts the disks before it leaves the host's /dev.
+    const LOOPS: DeviceRule = DeviceRule { is_block: true, major: 7, minor: None };
+    let numbers = STANDARD.into_iter().chain(gpus.nodes.iter().map(|it| (it.major, it.minor)));
+    let rules =
+        numbers.map(|(major, minor)| DeviceRule { is_block: false, major, minor: Some(minor) });
+    rules.chain([TERMINALS, LOOPS]).collect()
 }
 
 /// Kills all remaining processes of a sandbox, including those blocked on an unanswered FUSE

@@ -27,8 +27,8 @@ use super::probe::{self, KvmError, Subject};
 use super::procfs::touched_bytes;
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
-    Accel, BootFiles, Capabilities, DiskLimits, Hypervisor, HypervisorError, LINK_SOCKET, Starter,
-    Vm, VmShape, VmSpec, Vmm, tsc,
+    Accel, BootFiles, Capabilities, DiskLimits, GpuDevices, Hypervisor, HypervisorError,
+    LINK_SOCKET, Starter, Vm, VmShape, VmSpec, Vmm, tsc,
 };
 use crate::error::chain;
 use crate::vm::kernel::Kernel;
@@ -88,6 +88,8 @@ pub struct Qemu {
 enum Start {
     /// A cold boot.
     Boot,
+    /// A cold boot with GPUs.
+    WithGpus(GpuDevices),
     /// A cold boot that tests KVM.
     Probe,
     /// A cold boot at low priority, to be saved as a template.
@@ -120,7 +122,7 @@ impl Qemu {
                 accel_reason: String::new(),
                 snapshot: false,
                 hotplug: false,
-                gpu: false,
+                gpu: config.starter.is_helper(),
                 landlock,
                 own_kernel: true,
                 disk_limit: true,
@@ -186,13 +188,19 @@ impl Qemu {
         let mut limits = limits(&spec, u64::from(command::TRANSLATIONS_MIB) + OVERHEAD_MIB);
         limits.file_bytes = match start {
             Start::ToBeSaved => migrate::SIZE_MAX,
+            Start::WithGpus(_) => limits.file_bytes,
             // Any VM may be saved for a fork.
             Start::Boot | Start::Probe | Start::Restore(_) => {
                 let overhead_mib = migrate::DEVICES_MIB + per_page_overhead_mib(&spec);
                 limits.file_bytes.max((spec.memory_mib + overhead_mib) << 20)
             }
         };
+        let mut files = self.files(&spec, accel);
         let (life, inherited) = match start {
+            Start::WithGpus(gpus) => {
+                files.read.extend(gpus.driver_disk);
+                (Lifetime::Detached, None)
+            }
             Start::Boot => (Lifetime::Detached, None),
             Start::Probe => (Lifetime::Bound, None),
             Start::ToBeSaved => (Lifetime::Background, None),
@@ -204,7 +212,7 @@ impl Qemu {
             args,
             dir: &spec.dir,
             cpus: spec.cpus,
-            files: self.files(&spec, accel),
+            files,
             limits,
             life,
             inherited,
@@ -231,6 +239,15 @@ impl Hypervisor for Qemu {
 
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(async move { self.spawn(spec, self.capabilities.accel, Start::Boot) })
+    }
+
+    fn boot_with_gpus<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+        gpus: &'a GpuDevices,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
+        let start = Start::WithGpus(gpus.clone());
+        Box::pin(async move { self.spawn(spec, self.capabilities.accel, start) })
     }
 
     fn restore<'a>(
@@ -286,6 +303,10 @@ impl Hypervisor for Qemu {
             }
             Ok(vm)
         })
+    }
+
+    fn kernel_release(&self) -> Option<&str> {
+        Some(&self.kernel.release)
     }
 
     fn boot_files(&self) -> Option<BootFiles> {

@@ -42,6 +42,7 @@ const NODE_AGENT_LAYERS: &[&str] = &[
     "image",
     "cluster",
     "config",
+    "gpu",
     "guest",
     "egress",
     "feed",

@@ -363,6 +363,23 @@ fn notice_before_running_is_not_lost() {
 }
 
 #[test]
+fn a_stop_by_the_node_is_graceful_and_lasts_until_the_next_start() {
+    let mut world = running();
+    let run = world.core.run(id(1)).unwrap();
+    world.input(Input::StopRequested { sandbox: id(1), run, reason: "idle".into() });
+    world.find(|effect| matches!(effect, Effect::StopVm { .. }));
+    world.settle();
+    world.restart();
+    world.connect();
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.settle();
+    assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Stopped), "idle"));
+    world.assign(assignment(1, 1, 2, Desired::Running));
+    world.settle();
+    assert_eq!(world.phase(1), Some(Phase::Running));
+}
+
+#[test]
 fn main_exit_status_survives_restart() {
     let mut world = running();
     let run = world.core.run(id(1)).unwrap();

@@ -105,6 +105,9 @@ fn environment(
         };
         env.insert(variable[..at].to_vec(), variable[at + 1..].to_vec());
     }
+    if settings.has_gpus {
+        crate::gpu::extend_paths(&mut env);
+    }
     if let Some(terminal) = &start.terminal {
         let wanted = if terminal.term.is_empty() { "xterm" } else { &terminal.term };
         let term = preferences::terminal_type(wanted, &settings.files, &env);

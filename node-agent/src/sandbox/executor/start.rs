@@ -1,7 +1,7 @@
 //! Starts or adopts a sandbox's VM, configures its guest and hands it to a supervisor.
 //!
 //! A start tries a ready guest, then a template, then a cold boot. A clone starts from its fork
-//! snapshot instead.
+//! snapshot instead, and a sandbox with GPUs always boots.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{Desired, GuestCommand, SetClock, Thaw, guest_command};
 use towline_telemetry::trace::Span;
 
+use super::gpus::GPU_START_TIMEOUT;
 use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
@@ -146,6 +147,17 @@ impl EffectExecutor {
         // Check the size before starting a VM: oversized settings would fail every attempt.
         guest_configure(assignment, &image, secret)
             .map_err(|error| permanent(error.to_string()))?;
+        if !assignment.gpus.is_empty() {
+            let gpus = self.assign_gpus(assignment).await?;
+            let part = Span::child_of_current("boot");
+            let vm = driver.boot_with_gpus(&spec, &gpus.devices).await;
+            drop(part);
+            let vm = Arc::new(vm.map_err(|error| transient(&error))?);
+            let vm = self.started_vm(assignment.sandbox, vm);
+            let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
+            self.adopt_guest(supervisor, assignment, Some(&image), GPU_START_TIMEOUT, None).await?;
+            return Ok(StartedBy::Boot);
+        }
         if driver.capabilities().snapshot && self.warm {
             let kind = ready_kind(assignment, &spec);
             let ready = if first { self.ready.claim(&kind) } else { None };
@@ -395,15 +407,20 @@ impl EffectExecutor {
                 }
             } else {
                 let image = image.ok_or_else(|| permanent("it has no image".into()))?;
-                let configure = guest_configure(assignment, image, supervisor.secret)
+                let mut configure = guest_configure(assignment, image, supervisor.secret)
                     .map_err(|error| transient(&error))?;
-                let configured = supervisor.configure(&mut link, &configure, CONFIGURE_TIMEOUT);
+                configure.gpus = self.guest_gpus(assignment)?;
+                let bound =
+                    if configure.gpus.is_some() { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
+                let configured = supervisor.configure(&mut link, &configure, bound);
                 opened = configured.await.map_err(|error| transient(&error))?;
             }
             Ok((link, opened))
         };
         let result = handshake.await;
-        self.supervise_or_kill(supervisor, result).await
+        self.supervise_or_kill(supervisor, result).await?;
+        self.watch_gpus(assignment);
+        Ok(())
     }
 
     /// Starts the supervisor if the handshake succeeded, and otherwise kills the VM.

@@ -7,7 +7,7 @@
 use serde::Serialize;
 
 use super::CloudHypervisor;
-use crate::vm::{DiskLimits, HypervisorError, LINK_SOCKET, VmSpec, utf8};
+use crate::vm::{DiskLimits, GpuDevices, HypervisorError, LINK_SOCKET, VmSpec, utf8};
 
 /// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
@@ -32,6 +32,32 @@ pub(super) struct VmConfig {
     serial: Console,
     console: Console,
     vsock: Vsock,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    devices: Option<Vec<Device>>,
+}
+
+/// A VFIO device, in the first free PCI slot.
+#[derive(Debug, Serialize)]
+struct Device {
+    path: String,
+}
+
+impl VmConfig {
+    /// Adds GPUs, and their driver's disk after the others.
+    pub(super) fn with_gpus(mut self, gpus: &GpuDevices) -> Result<Self, HypervisorError> {
+        if let (Some(path), Some(last)) = (&gpus.driver_disk, self.disks.last()) {
+            self.disks.push(Disk {
+                id: "gpu".into(),
+                pci_device_id: last.pci_device_id + 1,
+                serial: "gpu".into(),
+                path: utf8(path)?,
+                readonly: true,
+                ..*last
+            });
+        }
+        let device = |address| Device { path: format!("/sys/bus/pci/devices/{address}") };
+        Ok(Self { devices: Some(gpus.pci.iter().map(device).collect()), ..self })
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -166,6 +192,7 @@ pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, Hyper
         serial,
         console: off,
         vsock: Vsock { cid: CID, socket: LINK_SOCKET, pci_device_id: VSOCK_SLOT },
+        devices: None,
     })
 }
 

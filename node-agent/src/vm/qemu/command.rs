@@ -45,7 +45,8 @@ pub(super) fn arguments(
         "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
     ]);
     let serial = if spec.console { "on" } else { "off" };
-    args.pair("-M", format!("microvm,pit=off,pic=off,rtc=on,isa-serial={serial}"));
+    let pcie = if matches!(start, Start::WithGpus(_)) { ",pcie=on" } else { "" };
+    args.pair("-M", format!("microvm,pit=off,pic=off,rtc=on,isa-serial={serial}{pcie}"));
     match accel {
         Accel::Kvm => args.add(&["-accel", "kvm"]),
         Accel::Tcg | Accel::None => {
@@ -69,12 +70,18 @@ pub(super) fn arguments(
     args.disk("upper", spec.upper.as_deref(), &upper_options)?;
     let read_only = format!("readonly=on{throttled}");
     args.disk("modules", qemu.kernel.modules_disk.as_deref(), &read_only)?;
+    if let Start::WithGpus(gpus) = start {
+        args.disk("gpu", gpus.driver_disk.as_deref(), &read_only)?;
+        for address in &gpus.pci {
+            args.pair("-device", format!("vfio-pci,host={address},rombar=0"));
+        }
+    }
     for number in 0..LAYER_DISKS_MAX {
         let layer = spec.layers.get(number).map(PathBuf::as_path);
         args.disk(&format!("layer{number}"), layer, &read_only)?;
     }
     match start {
-        Start::Boot | Start::Probe => {}
+        Start::Boot | Start::WithGpus(_) | Start::Probe => {}
         // A template is saved while paused, but must run as soon as it is restored.
         Start::ToBeSaved => args.add(&["-global", "migration.store-global-state=off"]),
         Start::Restore(saved) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),

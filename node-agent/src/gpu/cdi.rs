@@ -1,0 +1,218 @@
+//! Reads the node's Container Device Interface spec, for GPUs under `process` isolation.
+//!
+//! Device nodes, variables, libraries and programs are used. Hooks are not run: the libraries go
+//! into one directory on the loader's path instead, so that the image is not changed.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+
+use serde::Deserialize;
+use towline_node_helper::pci::{Address, Device as PciDevice, Host};
+use towline_proto::process::{DeviceNode, DriverFile};
+use towline_proto::v1::Gpu;
+use towline_rpc::config_file::{self, shorten};
+
+use super::config::{GpuConfig, Listed, Selection, TEXT_MAX};
+use super::models;
+use crate::error::chain;
+use crate::vm::GpuDevices;
+
+/// The files that NVIDIA's and AMD's tools write. Generated ones come first, as in CDI.
+const DEFAULT_PATHS: [&str; 6] = [
+    "/var/run/cdi/nvidia.yaml",
+    "/var/run/cdi/nvidia.json",
+    "/var/run/cdi/amd.json",
+    "/etc/cdi/nvidia.yaml",
+    "/etc/cdi/nvidia.json",
+    "/etc/cdi/amd.json",
+];
+const SPEC_BYTES_MAX: u64 = 1 << 20;
+const NVIDIA_MAJOR: u32 = 195;
+
+/// A spec that is missing, invalid or out of date.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CdiError {
+    #[error(
+        "there is no CDI spec in /etc/cdi or /var/run/cdi; run `nvidia-ctk cdi generate \
+         --output=/etc/cdi/nvidia.yaml`, or set `gpus.cdi`"
+    )]
+    NotFound,
+    #[error("could not read the CDI spec `{0}`")]
+    Read(PathBuf, #[source] io::Error),
+    #[error("`{0}` is not a CDI spec; generate it again: {1}")]
+    Invalid(PathBuf, String),
+    #[error("the CDI spec has no device `{0}`; correct `gpus.devices`")]
+    UnknownDevice(String),
+    #[error(
+        "the CDI spec names `{0}`, which is missing; load the driver, or generate the spec again"
+    )]
+    Stale(PathBuf),
+    #[error("the CDI spec names `{0}`, which is not a character device under /dev")]
+    NotDevice(PathBuf),
+}
+
+/// The parts of a spec that are used.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Spec {
+    devices: Vec<Device>,
+    #[serde(default)]
+    container_edits: Edits,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Device {
+    name: String,
+    #[serde(default)]
+    container_edits: Edits,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Edits {
+    env: Vec<String>,
+    device_nodes: Vec<Node>,
+    mounts: Vec<Mount>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Node {
+    path: PathBuf,
+    host_path: Option<PathBuf>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Mount {
+    host_path: PathBuf,
+    container_path: PathBuf,
+}
+
+impl Spec {
+    /// Reads the configured spec, else the first default one.
+    pub(crate) fn find(configured: Option<&Path>) -> Result<Self, CdiError> {
+        let default = || DEFAULT_PATHS.iter().map(Path::new).find(|path| path.exists());
+        let path = configured.or_else(default).ok_or(CdiError::NotFound)?;
+        let text = config_file::read(path, SPEC_BYTES_MAX)
+            .map_err(|error| CdiError::Read(path.to_owned(), error))?;
+        // JSON is YAML.
+        serde_saphyr::from_str(&text)
+            .map_err(|error| CdiError::Invalid(path.to_owned(), shorten(&error.to_string())))
+    }
+
+    /// Returns the selected devices and their health.
+    pub(crate) fn gpus(&self, config: &GpuConfig, host: &Host) -> Vec<Gpu> {
+        let selected = match &config.devices {
+            Selection::None => Vec::new(),
+            Selection::Listed(listed) => listed.clone(),
+            // The same GPUs are listed again by UUID, and as `all`.
+            Selection::Auto => {
+                let is_index = |name: &&String| {
+                    name.len() <= TEXT_MAX && name.split(':').all(|it| it.parse::<u32>().is_ok())
+                };
+                let names = self.devices.iter().map(|device| &device.name).filter(is_index);
+                names.map(|id| Listed { id: id.clone(), ..Listed::default() }).collect()
+            }
+        };
+        let gpu = |listed: &Listed| {
+            let resolved = self.resolve(&[&listed.id]);
+            let mut nodes = resolved.iter().flat_map(|(devices, _)| &devices.nodes);
+            let mut gpu =
+                models::describe(listed, nodes.find_map(|it| function(it, host)).as_ref());
+            // A MIG partition is named `GPU:INDEX`.
+            if listed.id.contains(':') && listed.model.is_none() {
+                gpu.model.push_str("-MIG");
+                gpu.memory_mib = listed.memory_mib.unwrap_or(0);
+            }
+            let problem = resolved.err().map(|error| chain(&error)).unwrap_or_default();
+            Gpu { shared: true, problem, ..gpu }
+        };
+        selected.iter().map(gpu).collect()
+    }
+
+    /// Returns the nodes, files and variables of a sandbox with these devices.
+    pub(crate) fn resolve(&self, names: &[&str]) -> Result<(GpuDevices, Vec<String>), CdiError> {
+        let mut edits = Vec::new();
+        for name in names {
+            let device = self.devices.iter().find(|device| device.name == *name);
+            edits.push(
+                &device.ok_or_else(|| CdiError::UnknownDevice((*name).into()))?.container_edits,
+            );
+        }
+        edits.push(&self.container_edits);
+        let mut nodes: Vec<DeviceNode> = Vec::new();
+        for node in edits.iter().flat_map(|edits| &edits.device_nodes) {
+            let node = node.resolve()?;
+            if !nodes.iter().any(|known| known.path == node.path) {
+                nodes.push(node);
+            }
+        }
+        let mut files = BTreeMap::new();
+        for mount in edits.iter().flat_map(|edits| &edits.mounts) {
+            files.extend(mount.resolve()?.map(|file| (file.name.clone(), file)));
+        }
+        let env = edits.iter().flat_map(|edits| edits.env.iter().cloned()).collect();
+        let files = files.into_values().collect();
+        Ok((GpuDevices { nodes, files, ..GpuDevices::default() }, env))
+    }
+}
+
+impl Node {
+    fn resolve(&self) -> Result<DeviceNode, CdiError> {
+        let source = self.host_path.as_ref().unwrap_or(&self.path);
+        let file = fs::metadata(source).map_err(|_| CdiError::Stale(source.clone()))?;
+        let is_plain = self.path.components().skip(1).all(|it| matches!(it, Component::Normal(_)));
+        let is_device =
+            is_plain && self.path.starts_with("/dev") && file.file_type().is_char_device();
+        let path = self.path.to_str().filter(|_| is_device);
+        Ok(DeviceNode {
+            path: path.ok_or_else(|| CdiError::NotDevice(self.path.clone()))?.to_owned(),
+            major: rustix::fs::major(file.rdev()),
+            minor: rustix::fs::minor(file.rdev()),
+        })
+    }
+}
+
+impl Mount {
+    /// Returns a library or a program. Other mounts, such as sockets and firmware, are left out.
+    fn resolve(&self) -> Result<Option<DriverFile>, CdiError> {
+        let Some(name) = self.container_path.file_name().and_then(|name| name.to_str()) else {
+            return Ok(None);
+        };
+        let is_library = name.starts_with("lib") && name.contains(".so");
+        let is_program = self.container_path.parent().is_some_and(|dir| dir.ends_with("bin"));
+        if !is_library && !is_program {
+            return Ok(None);
+        }
+        let source = self.host_path.canonicalize();
+        let source = source.map_err(|_| CdiError::Stale(self.host_path.clone()))?;
+        // The host's links to a library, such as `libcuda.so.1`, are the names that programs load.
+        let stem = name.split_inclusive(".so").next().unwrap_or(name);
+        let siblings = self.host_path.parent().filter(|_| is_library).map(fs::read_dir);
+        let links = siblings.into_iter().flatten().flatten().flatten().filter_map(|entry| {
+            let link = entry.file_name().into_string().ok()?;
+            let is_link = link != name && link.starts_with(stem);
+            (is_link && entry.path().canonicalize().ok()? == source).then_some(link)
+        });
+        let mut links: Vec<String> = links.collect();
+        links.sort();
+        let name = format!("{}/{name}", if is_library { "lib" } else { "bin" });
+        Ok(Some(DriverFile { source: source.into_os_string().into_encoded_bytes(), name, links }))
+    }
+}
+
+/// Returns the PCI function behind a device node.
+fn function(node: &DeviceNode, host: &Host) -> Option<PciDevice> {
+    if node.major == NVIDIA_MAJOR {
+        let mut devices = host.devices().into_iter();
+        return devices.find(|device| host.nvidia_minor(&device.address) == Some(node.minor));
+    }
+    let link = host.path(&format!("sys/dev/char/{}:{}/device", node.major, node.minor));
+    let name = fs::read_link(link).ok()?.file_name()?.to_str()?.to_owned();
+    host.device(&Address::try_from(name).ok()?)
+}

@@ -1,0 +1,87 @@
+//! The inventory of a node that passes GPUs to VMs.
+
+use std::collections::BTreeMap;
+
+use towline_node_helper::pci::{Address, Device, Host};
+use towline_node_helper::protocol::DeviceStatus;
+use towline_proto::v1::Gpu;
+
+use super::config::{GpuConfig, Listed, Selection};
+use super::{Inventory, models};
+
+/// The source of the guests' driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Driver {
+    Disk {
+        vendor: String,
+        version: String,
+    },
+    /// Each image brings its own.
+    InImages,
+    Unusable {
+        problem: String,
+        /// No disk was configured or built, which only NVIDIA and AMD devices need.
+        is_absent: bool,
+    },
+}
+
+/// Combines the configuration, sysfs and the helper's `states`. A GPU in `before` that has vanished
+/// stays listed under its model.
+pub(crate) fn inventory(
+    config: &GpuConfig,
+    host: &Host,
+    states: &[DeviceStatus],
+    driver: &Driver,
+    before: &[Gpu],
+) -> Inventory {
+    let known = |id: &str| before.iter().find(|gpu| gpu.id == id);
+    let selected = match &config.devices {
+        Selection::None => Vec::new(),
+        Selection::Listed(listed) => listed.clone(),
+        Selection::Auto => {
+            let is_gpu = |it: Device| models::vendor(&it).is_some() && it.virtual_functions == 0;
+            let addresses = states.iter().map(|state| &state.address);
+            let gpus =
+                addresses.filter(|it| host.device(it).map_or(known(it.as_str()).is_some(), is_gpu));
+            gpus.map(|address| Listed { id: address.to_string(), ..Listed::default() }).collect()
+        }
+    };
+    let (mut inventory, mut groups) = (Inventory::default(), BTreeMap::new());
+    for listed in &selected {
+        let id = listed.id.as_str();
+        let device = Address::try_from(id.to_owned()).ok().and_then(|it| host.device(&it));
+        let state = states.iter().find(|state| state.address.as_str() == id);
+        if let Some(DeviceStatus { owner: Some(_), problem: Some(problem), .. }) = state {
+            inventory.failed.insert(id.to_owned(), problem.clone());
+        }
+        let first = device.as_ref().and_then(|it| Some(*groups.entry(it.group?).or_insert(id)));
+        let problem = match (state, first) {
+            (None, _) => Some(format!(
+                "{id} is not in `devices` in the helper's configuration; add it and restart the helper"
+            )),
+            (_, Some(first)) if first != id => Some(format!(
+                "{id} shares its IOMMU group with {first}, which is offered; move one to another slot"
+            )),
+            (Some(state), _) => {
+                state.problem.clone().or_else(|| driver_problem(device.as_ref()?, driver))
+            }
+        };
+        let remembered = known(id).filter(|_| device.is_none()).cloned();
+        let gpu = remembered.unwrap_or_else(|| models::describe(listed, device.as_ref()));
+        inventory.gpus.push(Gpu { problem: problem.unwrap_or_default(), ..gpu });
+    }
+    inventory
+}
+
+fn driver_problem(device: &Device, driver: &Driver) -> Option<String> {
+    match (driver, models::vendor(device)) {
+        (Driver::Unusable { is_absent: true, .. }, None) => None,
+        (Driver::Unusable { problem, .. }, _) => Some(problem.clone()),
+        (Driver::Disk { vendor, .. }, Some(wanted)) if !vendor.eq_ignore_ascii_case(wanted) => {
+            Some(format!(
+                "the driver disk is not for {wanted}; run `towline-node-agent gpu-driver build`"
+            ))
+        }
+        (Driver::Disk { .. } | Driver::InImages, _) => None,
+    }
+}
