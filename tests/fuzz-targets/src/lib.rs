@@ -111,6 +111,12 @@ pub fn helper_requests(bytes: &[u8]) {
                 assert!(renewed.is_err() || table.expired(now).is_empty());
             }
             Ok(Request::List { .. }) => assert!(table.iter().count() <= 2),
+            Ok(Request::Bind { device, .. }) => {
+                assert!(
+                    device.as_str().bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b))
+                );
+            }
+            Ok(Request::Release { .. } | Request::Devices {}) => {}
             Err(error) => assert!(error.to_string().len() < 2048),
         }
     }
