@@ -9,6 +9,7 @@ pub(crate) mod node;
 pub(crate) mod operator;
 mod replication;
 pub(crate) mod revoked;
+mod secrets;
 pub(crate) mod status;
 
 use std::sync::Arc;

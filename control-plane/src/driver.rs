@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot, watch};
+use towline_control_core::state::policies::Policies;
 use towline_control_core::{
     Answer, Caller, ControlPlane, Effect, Input, Metrics, Now, Refusal, Request, RequestId,
     ScaledPool, SessionId, WatchId,
@@ -95,6 +96,7 @@ pub struct Handle {
     removed: watch::Receiver<BTreeSet<u64>>,
     revoked: watch::Receiver<Revoked>,
     revocations: watch::Receiver<Vec<v1::Revocation>>,
+    policies: watch::Receiver<Policies>,
     key_ring: watch::Receiver<v1::KeyRing>,
 }
 
@@ -207,6 +209,12 @@ impl Handle {
         directive
     }
 
+    /// Fills in the documents and sealed secrets of a directive, just before it is sent to a node.
+    pub(crate) fn fill_access(&self, access: &mut v1::SandboxAccess) {
+        let policies = self.policies.borrow().clone();
+        policies.fill(access);
+    }
+
     /// Returns the issue time that makes a new certificate valid despite an earlier revocation.
     pub fn issue_at(&self, identity: &Identity, now: SystemTime) -> SystemTime {
         self.revoked.borrow().issue_at(identity, now)
@@ -271,6 +279,7 @@ impl Handle {
             removed: watch::channel(BTreeSet::new()).1,
             revoked: watch::channel(revoked).1,
             revocations: watch::channel(Vec::new()).1,
+            policies: watch::channel(Policies::default()).1,
             key_ring: watch::channel(v1::KeyRing::default()).1,
         }
     }
@@ -308,6 +317,8 @@ pub struct Driver {
     revoked: watch::Sender<Revoked>,
     /// The revocations in the form that nodes receive.
     revocations: watch::Sender<Vec<v1::Revocation>>,
+    /// The policies and secrets as of the latest `access` directive.
+    policies: watch::Sender<Policies>,
     callers: BTreeMap<RequestId, PendingCall>,
     traces: Traces,
     sessions: BTreeMap<SessionId, mpsc::Sender<Result<Vec<v1::NodeDirective>, tonic::Status>>>,
@@ -348,6 +359,7 @@ impl Driver {
             removed,
             revoked,
             revocations,
+            policies: watch::Sender::default(),
             callers: BTreeMap::new(),
             traces: Traces::default(),
             sessions: BTreeMap::new(),
@@ -365,6 +377,7 @@ impl Driver {
             removed: gone,
             revoked: refused,
             revocations: revocation_list,
+            policies: driver.policies.subscribe(),
             key_ring: driver.key_ring.subscribe(),
         };
         (driver, handle)
@@ -607,6 +620,9 @@ impl Driver {
     /// Queues directives for a node. A node that does not keep up is disconnected, and receives its
     /// full desired state when it reconnects.
     fn send_directives(&mut self, id: SessionId, mut directives: Vec<v1::NodeDirective>) {
+        if directives.iter().any(|it| matches!(it.directive, Some(Directive::Access(_)))) {
+            self.policies.send_replace(self.core.state().policies.clone());
+        }
         for directive in &mut directives {
             if let Some(Directive::Registered(registered)) = &mut directive.directive {
                 registered.ticket_keys.clone_from(&self.ticket_keys);

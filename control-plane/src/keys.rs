@@ -23,6 +23,8 @@ use towline_rpc::identity::{Identity, LeafKey, Role, hex};
 use towline_rpc::ticket::TicketSigner;
 use towline_rpc::tls::CertStore;
 
+use crate::sealing::Sealer;
+
 pub(crate) const MEMBER_FILE: &str = "member.toml";
 const TICKET_KEY_FILE: &str = "ticket.key";
 const TOKEN_KEY_FILE: &str = "token.key";
@@ -156,6 +158,14 @@ impl Keys {
     pub(crate) fn ring_key(&self) -> Result<LessSafeKey> {
         let key = hmac::sign(&self.token_key, b"towline key ring encryption");
         Ok(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key.as_ref())?))
+    }
+
+    /// Returns the sealer of secrets. Its keys derive from the token key, which all members share and
+    /// no rotation changes.
+    pub(crate) fn sealer(&self) -> Result<Sealer> {
+        let derive = |label: &[u8]| hmac::sign(&self.token_key, label);
+        let cipher = derive(b"towline secret encryption");
+        Ok(Sealer::new(cipher.as_ref(), derive(b"towline secret nonces").as_ref())?)
     }
 
     /// Returns the directory that holds the keys.

@@ -20,6 +20,7 @@ pub mod offline;
 pub mod peers;
 pub mod recovery;
 mod rotation;
+mod sealing;
 mod secrets;
 mod serve;
 mod snapshot_receiver;

@@ -108,6 +108,8 @@ pub struct ControlPlane {
     pub(crate) near: BTreeMap<String, Vec<NodeId>>,
     /// Nodes whose registration was stripped for an older member, with the version at that time.
     pub(crate) stripped: BTreeMap<String, u32>,
+    /// The memory limit of each policy and ceiling that was parsed since its last change.
+    pub(crate) memory_limits: BTreeMap<(String, String), Option<u64>>,
     pub(crate) liveness: Liveness,
     /// Sandboxes with a pending rescheduling proposal, by their current node.
     pub(crate) replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
@@ -223,6 +225,7 @@ impl ControlPlane {
             image_placement_stale: true,
             near: BTreeMap::new(),
             stripped: BTreeMap::new(),
+            memory_limits: BTreeMap::new(),
             liveness: Liveness::default(),
             replacing: BTreeMap::new(),
             waiting: Vec::new(),
@@ -382,6 +385,7 @@ impl ControlPlane {
         if !beats.is_empty() {
             self.reads.fresh.push(Read::Beats(beats));
         }
+        effects.extend(self.sessions.tick(&self.state));
         self.replace_lost();
         self.drain();
         self.retry_preemptions(effects);

@@ -66,6 +66,8 @@ pub enum Request {
     ForkSandbox(v1::ForkSandboxRequest),
     /// Sets the timeout after which a sandbox is stopped.
     SetExpiry(v1::SetExpiryRequest),
+    /// Adds an allowance to a sandbox, or removes one.
+    SetAllowance(v1::SetAllowanceRequest),
     /// Sets the CPUs and memory for a sandbox's next start.
     ResizeSandbox(v1::ResizeSandboxRequest),
     /// Gets a sandbox by id or name.
@@ -110,6 +112,8 @@ pub enum Request {
     ListOffers(v1::ListOffersRequest),
     /// Lists projects with their usage and quotas.
     ListProjects,
+    /// Reads the caller's project.
+    GetOwnProject,
     /// Sets a project's quota.
     SetQuota(v1::SetQuotaRequest),
     /// Gets a resource of the declarative API.

@@ -11,6 +11,7 @@ use crate::state::State;
 use crate::state::draining::{drain_of, move_reservation, move_target};
 use crate::state::nodes::{ceiling_of, limits_of, reserved_of};
 use crate::state::quotas::Usage;
+use crate::state::references::References;
 use crate::state::replacing::may_be_replaced;
 use crate::state::sandboxes::{has_ended, held_by, runs};
 
@@ -27,6 +28,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     drains_are_bounded(state)?;
     projects_are_counted(state)?;
     pools_are_consistent(state)?;
+    policies_are_consistent(state)?;
     nothing_is_oversold(state)
 }
 
@@ -125,6 +127,26 @@ fn pools_are_consistent(state: &State) -> Result<(), Violation> {
         Some((record, _)) => {
             Err(Violation(format!("pool `{}` is desired below its minimum size", record.name)))
         }
+        None => Ok(()),
+    }
+}
+
+fn policies_are_consistent(state: &State) -> Result<(), Violation> {
+    let mut references = References::default();
+    for (id, record) in state.sandboxes.after(None) {
+        record.sandbox.iter().for_each(|sandbox| references.insert(id, sandbox));
+    }
+    if references != state.sandboxes.references {
+        return Err(Violation("the index of policies and secrets is outdated".to_owned()));
+    }
+    let (documents, secrets) = (&state.policies.documents, &state.policies.secrets);
+    let owners = documents.values().map(|it| &it.project).filter(|it| !it.is_empty());
+    let mut owners = owners.chain(secrets.values().map(|it| &it.project));
+    if let Some(project) = owners.find(|it| !state.projects.by_name.contains_key(*it)) {
+        return Err(Violation(format!("a policy or a secret has outlived project `{project}`")));
+    }
+    match secrets.values().find(|it| it.spec.as_ref().is_none_or(|spec| !spec.value.is_empty())) {
+        Some(secret) => Err(Violation(format!("secret `{}` is not sealed", secret.name))),
         None => Ok(()),
     }
 }

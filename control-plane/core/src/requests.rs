@@ -12,6 +12,7 @@ mod images;
 mod lifecycle;
 mod members;
 pub(crate) mod names;
+mod policies;
 pub(crate) mod reads;
 mod resources;
 mod roles;
@@ -85,6 +86,7 @@ impl ControlPlane {
                 self.queue_proposal(id, Some(key), What::SetExpiry(command));
                 Ok(())
             }
+            Request::SetAllowance(set) => self.set_allowance(id, &caller, &set),
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
             Request::PutImage(put) => self.put_image(id, &caller, &put),
             Request::DeleteImage(delete) => self.delete_image(id, &caller, delete),
@@ -142,6 +144,7 @@ impl ControlPlane {
             | Request::ExplainPlacement(_)
             | Request::ListOffers(_)
             | Request::ListProjects
+            | Request::GetOwnProject
             | Request::GetResource(_)
             | Request::ListResources(_)
             | Request::ListMembers

@@ -6,6 +6,7 @@
 //! `desired_reason` and the reasons in [`State::view`], must not be reworded.
 
 pub mod access;
+pub(crate) mod allowances;
 pub mod dedup;
 pub mod draining;
 pub mod expiry;
@@ -16,11 +17,13 @@ mod keys;
 pub mod labels;
 pub mod members;
 pub mod nodes;
+pub mod policies;
 pub mod pools;
 pub mod preemption;
 pub mod projects;
 pub mod quotas;
 pub mod recovery;
+pub(crate) mod references;
 pub mod replacing;
 pub mod resizing;
 pub(crate) mod resources;
@@ -55,6 +58,8 @@ pub struct State {
     pub pools: pools::Pools,
     /// Projects and their users.
     pub projects: projects::Projects,
+    /// Policies, ceilings and secrets.
+    pub policies: policies::Policies,
     /// Join tokens.
     pub tokens: tokens::Tokens,
     /// Revoked identities.
@@ -115,6 +120,12 @@ pub struct Changes {
     pub sandboxes: BTreeSet<SandboxId>,
     /// Sandboxes whose desired state must be sent to their node.
     pub desired: BTreeSet<SandboxId>,
+    /// Sandboxes whose allowances changed, or whose node must drop the values of their secrets.
+    pub access: BTreeSet<SandboxId>,
+    /// Changed policies and ceilings, by project and name.
+    pub policies: BTreeSet<(String, String)>,
+    /// Changed secrets, by project and name.
+    pub secrets: BTreeSet<(String, String)>,
     /// Removed sandboxes, with their last state.
     pub removed: Vec<v1::Sandbox>,
     /// Deletion records for the nodes that sandboxes have moved away from.
@@ -149,7 +160,7 @@ impl State {
         if let Some(key) = &command.idempotency
             && let Some(stored_response) = self.dedup.stored_response(key)
         {
-            return stored_response;
+            return stored_response.map(|done| dedup::with_document(done, command));
         }
         let done = self.apply_command(command, changes)?;
         if let Some(key) = &command.idempotency {
@@ -209,7 +220,8 @@ impl State {
             Some(What::SetKeyRing(ring)) => self.set_key_ring(ring),
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
-            Some(What::SetAllowance(_)) | None => Err(Refusal::invalid("the command is empty")),
+            Some(What::SetAllowance(set)) => self.set_allowance(set, changes),
+            None => Err(Refusal::invalid("the command is empty")),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Streams of committed changes: to clients that watch sandboxes, and to nodes.
 
+mod access;
 pub(crate) mod node_sessions;
 pub(crate) mod sandbox;
 pub(crate) mod watch_cache;

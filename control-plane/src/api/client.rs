@@ -188,8 +188,9 @@ impl ControlPlane for Service {
     }
 
     async fn put_resource(&self, request: Request<v1::PutResourceRequest>) -> Reply<v1::Resource> {
-        let answer =
-            self.call(&request, CoreRequest::PutResource(request.get_ref().clone())).await?;
+        let caller = self.caller(&request)?;
+        let put = self.sealed(&caller, request.into_inner()).await?;
+        let answer = self.core.request(caller, CoreRequest::PutResource(put)).await?;
         expect!(answer, Answer::Resource(resource) => *resource)
     }
 
@@ -268,8 +269,10 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn set_allowance(&self, _: Request<v1::SetAllowanceRequest>) -> Reply<v1::Sandbox> {
-        Err(tonic::Status::unimplemented("allowances are not supported"))
+    async fn set_allowance(&self, request: Request<v1::SetAllowanceRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::SetAllowance(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
     async fn resize_sandbox(

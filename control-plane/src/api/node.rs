@@ -10,11 +10,13 @@ use tonic::{Request, Response, Status, Streaming};
 use towline_control_core::scheduler::gpus::GPUS_MAX;
 use towline_control_core::{Input, Role, SessionId};
 use towline_proto::limits::NODE_LEASE;
-use towline_proto::v1::{self, node_report::Report};
+use towline_proto::v1::{self, node_directive::Directive, node_report::Report};
 use towline_rpc::grpc::NodeUplink;
 use towline_rpc::peer::Peer;
 use tracing::{debug, info};
 
+use super::operator::internal;
+use super::secrets::unseal;
 use super::status::permission_denied;
 use super::{Service, caller, peer, revoked};
 use crate::driver::Handle;
@@ -24,6 +26,8 @@ type DirectiveStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDirective, Statu
 
 /// Maximum length of a GPU's id or model.
 const GPU_TEXT_MAX: usize = 64;
+/// Maximum length of the description of a GPU's problem. A longer one is truncated.
+const GPU_PROBLEM_MAX: usize = 256;
 /// Deadline for a new session's registration.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without reports after which a session is closed, even if its connection is still open.
@@ -43,6 +47,7 @@ impl NodeUplink for Service {
         revoked::check(&self.core, &peer)?;
         let (name, rotation) = (node.name.clone(), Arc::clone(&self.rotation));
         let confirmation = Confirmation { name, rotation };
+        let sealer = self.keys.sealer().map_err(internal)?;
         let (id, directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
         let until = remaining_validity(&peer);
@@ -55,15 +60,21 @@ impl NodeUplink for Service {
             let _ = core.report(Input::CloseSession(id)).await;
         });
         let guard = SessionGuard { reader: reader.abort_handle(), core: self.core.clone(), id };
-        let stream = ReceiverStream::new(directives).flat_map(move |batch| {
-            let held = &guard;
-            let items: Vec<_> = match batch {
-                Ok(directives) => {
-                    directives.into_iter().map(|it| Ok(held.core.fill_revocations(it))).collect()
-                }
+        let items = ReceiverStream::new(directives).flat_map(|batch| {
+            futures_util::stream::iter(match batch {
+                Ok(directives) => directives.into_iter().map(Ok).collect(),
                 Err(status) => vec![Err(status)],
-            };
-            futures_util::stream::iter(items)
+            })
+        });
+        // Each directive is completed only when the node is ready for it.
+        let stream = items.map(move |item: Result<v1::NodeDirective, Status>| {
+            let held = &guard;
+            let mut directive = held.core.fill_revocations(item?);
+            if let Some(Directive::Access(access)) = &mut directive.directive {
+                held.core.fill_access(access);
+                unseal(&sealer, access);
+            }
+            Ok(directive)
         });
         Ok(Response::new(Box::pin(stream)))
     }
@@ -145,6 +156,9 @@ async fn register(
         return Err(Status::invalid_argument(format!(
             "a node has at most {GPUS_MAX} GPUs and GPU partitions, with names of up to {GPU_TEXT_MAX} bytes"
         )));
+    }
+    for gpu in &mut node.gpus {
+        gpu.problem.truncate(gpu.problem.floor_char_boundary(GPU_PROBLEM_MAX));
     }
     if node.drivers.len() > 32 || node.link_endpoint.len() > 512 || node.version.len() > 128 {
         return Err(Status::invalid_argument("the node's registration is too large"));

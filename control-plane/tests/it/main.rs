@@ -8,6 +8,7 @@ mod kill;
 mod members;
 mod metrics;
 mod nodes;
+mod secrets;
 mod service;
 mod snapshots;
 mod unattended;

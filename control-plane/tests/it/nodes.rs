@@ -14,13 +14,13 @@ use towline_rpc::{enroll, grpc};
 use crate::common::{Server, TEST_TIMEOUT, key, register};
 
 /// The session of `node-1`.
-struct Session {
+pub(crate) struct Session {
     directives: tonic::Streaming<v1::NodeDirective>,
     _reports: mpsc::Sender<v1::NodeReport>,
 }
 
 impl Session {
-    async fn open(server: &Server) -> Self {
+    pub(crate) async fn open(server: &Server) -> Self {
         let (reports, outgoing) = mpsc::channel(4);
         reports.send(register(1024)).await.unwrap();
         let mut uplink = grpc::node_uplink(grpc::connect_unix(&server.socket()).await.unwrap());
@@ -31,7 +31,7 @@ impl Session {
     }
 
     /// Waits for a directive that `wanted` accepts.
-    async fn next<T>(&mut self, wanted: impl Fn(Directive) -> Option<T>) -> T {
+    pub(crate) async fn next<T>(&mut self, wanted: impl Fn(Directive) -> Option<T>) -> T {
         let received = async {
             loop {
                 let next =

@@ -9,6 +9,7 @@ use towline_proto::v1::{
     self, Desired, OnNodeLoss, Priority, get_sandbox_request::Which, image_ref::Source,
 };
 
+use crate::policies::{POLICY, SECRET, put_policy, put_secret};
 use crate::rng::Rng;
 use crate::world::Setup;
 
@@ -25,6 +26,9 @@ pub(crate) struct Client {
     /// Whether the nodes are remote, so that sandboxes need a named image.
     on_other_machines: bool,
     current: Option<Operation>,
+    /// Whether this client has seen the shared policy, and the shared secret, exist.
+    has_policy: bool,
+    has_secret: bool,
     /// The last acknowledged state of each sandbox, by mark.
     pub(crate) acknowledged: BTreeMap<String, Known>,
     /// Marks of creations that were refused after an attempt with an unknown outcome.
@@ -72,6 +76,8 @@ impl Client {
             left: setup.operations,
             on_other_machines: setup.losses,
             current: None,
+            has_policy: false,
+            has_secret: false,
             acknowledged: BTreeMap::new(),
             maybe: Vec::new(),
         }
@@ -119,6 +125,11 @@ impl Client {
             .filter(|(_, known)| known.desired != Desired::Deleted)
             .map(|(mark, known)| (mark.clone(), known.id.clone()))
             .collect();
+        if self.rng.percent(8) {
+            let put = if self.rng.percent(50) { put_policy } else { put_secret };
+            let request = put(key, &format!("{}-{}", self.name, self.operation));
+            return Operation { request, mark: String::new(), unsure: false };
+        }
         if live.is_empty() || self.rng.percent(40) {
             return self.generate_creation(key);
         }
@@ -136,6 +147,12 @@ impl Client {
             let ttl_s = self.rng.range(0, 12);
             let set = v1::SetExpiryRequest { idempotency_key: key, id, ttl_s };
             return Operation { request: Request::SetExpiry(set), mark, unsure: false };
+        }
+        if self.rng.percent(5) {
+            let (idempotency_key, pattern) = (key, format!("h{}.example", self.operation));
+            let set =
+                v1::SetAllowanceRequest { idempotency_key, id, pattern, ..Default::default() };
+            return Operation { request: Request::SetAllowance(set), mark, unsure: false };
         }
         if self.rng.percent(12) {
             return self.generate_fork(key, id);
@@ -194,6 +211,8 @@ impl Client {
         });
         let spec = v1::SandboxSpec {
             priority: priority.into(),
+            policy: if self.has_policy { POLICY.to_owned() } else { String::new() },
+            secrets: self.has_secret.then(|| SECRET.to_owned()).into_iter().collect(),
             gpus,
             name: if named { mark.clone() } else { String::new() },
             image: Some(v1::ImageRef { source: Some(source) }),
@@ -243,8 +262,8 @@ impl Client {
                     return Ok(true);
                 }
                 let unsure = match &operation.request {
-                    // Setting a timeout does not resolve an uncertain desired state.
-                    Request::SetExpiry(_) => {
+                    // Neither of these resolves an uncertain desired state.
+                    Request::SetExpiry(_) | Request::SetAllowance(_) => {
                         self.acknowledged.get(&mark).is_some_and(|known| known.unsure)
                     }
                     _ => false,
@@ -264,6 +283,10 @@ impl Client {
                 }
             }
             Ok(Answer::Image(_)) => {}
+            Ok(Answer::Resource(resource)) => match resource.status {
+                Some(v1::resource::Status::Secret(_)) => self.has_secret = true,
+                _ => self.has_policy = true,
+            },
             Ok(other) => return Err(format!("unexpected response: {other:?}")),
             Err(refusal) => match refusal.kind {
                 RefusalKind::NotLeader { .. } | RefusalKind::Unavailable => return Ok(false),
@@ -307,7 +330,10 @@ impl Client {
                     known.desired = Desired::Deleted;
                 }
             }
-            (Request::SetExpiry(_) | Request::ResizeSandbox(_), Some(known)) => {
+            (
+                Request::SetExpiry(_) | Request::ResizeSandbox(_) | Request::SetAllowance(_),
+                Some(known),
+            ) => {
                 let gone = refusal.kind == RefusalKind::NotFound;
                 if gone && !known.unsure {
                     return Err(format!("{} was acknowledged and is lost", operation.mark));

@@ -14,6 +14,7 @@ mod event;
 mod member;
 mod node;
 mod operator;
+mod policies;
 mod rng;
 mod watcher;
 mod world;

@@ -1,5 +1,6 @@
 //! The simulated cluster: its processes, the messages in flight, and the checks after each event.
 
+mod access;
 mod ending;
 mod faults;
 mod machines;
@@ -232,6 +233,8 @@ struct World {
     read_elsewhere: u64,
     /// The node of each sandbox, by epoch.
     placed: BTreeMap<(Vec<u8>, u64), usize>,
+    /// The latest access that each node has received, by sandbox and node.
+    access: BTreeMap<(Vec<u8>, usize), v1::SandboxAccess>,
 }
 
 /// Runs one setup to completion.
@@ -296,6 +299,7 @@ impl World {
             ailments: 0,
             read_elsewhere: 0,
             placed: BTreeMap::new(),
+            access: BTreeMap::new(),
         }
     }
 
@@ -510,7 +514,8 @@ impl World {
                     self.queue.at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
                 }
             }
-            Effect::Directives(SessionId(session), directives) => {
+            Effect::Directives(SessionId(session), mut directives) => {
+                self.fill_access(member, &mut directives);
                 self.check_leases(member, &directives)?;
                 let at = self.now + self.rng.range(1, 20);
                 if let Some(open) = self.sessions.get_mut(&session) {
@@ -761,8 +766,17 @@ impl World {
                     if *self.placed.entry(placement).or_insert(node) != node {
                         return Err("a sandbox was placed twice in one epoch".to_owned());
                     }
+                    if desired.desired() != v1::Desired::Deleted
+                        && !self.access.contains_key(&(desired.sandbox_id.clone(), node))
+                    {
+                        return Err("a sandbox reached its node before its access".to_owned());
+                    }
                     let assignment = Box::new(Assignment::try_from(desired).map_err(wrong)?);
                     NodeInput::Desired { session, assignment }
+                }
+                Some(Directive::Access(access)) => {
+                    self.access.insert((access.sandbox_id.clone(), node), access);
+                    continue;
                 }
                 Some(Directive::Bookmark(mark)) => {
                     NodeInput::Bookmark { session, revision: mark.revision }
@@ -776,8 +790,7 @@ impl World {
                     let until = answer.sent_boottime_ms + answer.lease_ms;
                     NodeInput::Lease { session, until: Duration::from_millis(until) }
                 }
-                Some(Directive::HeldImages(_) | Directive::Revoked(_) | Directive::Access(_))
-                | None => continue,
+                Some(Directive::HeldImages(_) | Directive::Revoked(_)) | None => continue,
             };
             self.node_input(node, input)?;
         }

@@ -71,6 +71,7 @@ impl ControlPlane {
         self.state = state;
         self.revocations_changed = true;
         self.ranking = Ranking::default();
+        self.memory_limits.clear();
         self.applied = record.index;
         self.saved = record.index;
         Ok(())
@@ -92,6 +93,9 @@ impl ControlPlane {
             self.may_drain = true;
         }
         self.revocations_changed |= changes.revoked;
+        for key in &changes.policies {
+            self.memory_limits.remove(key);
+        }
         self.applied = entry.index;
         match waiters {
             Ok(waiters) => {
@@ -114,6 +118,7 @@ impl ControlPlane {
             effects.extend(self.watches.end_all(&why));
             effects.extend(self.watch_cache.end_all(&why));
         }
+        effects.extend(self.sessions.notify_access(&self.state, &changes));
         effects.extend(self.sessions.notify(&self.state, &changes));
         effects.extend(self.watches.notify(&self.state, &changes));
         effects.extend(self.watch_cache.notify(&self.state, &changes));

@@ -13,6 +13,7 @@ use crate::raft::command::Halt;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::state::dedup::Key;
+use crate::state::policies::{Policies, key};
 use crate::state::table::Table;
 use crate::state::tokens::token_id;
 use crate::versions::{self, Feature};
@@ -36,6 +37,7 @@ pub struct Frozen {
     sandboxes: Table<SandboxId, SandboxRecord>,
     nodes: Table<NodeId, NodeRecord>,
     dedup: Table<Key, DedupRecord>,
+    policies: Policies,
 }
 
 /// A snapshot that is not encoded yet.
@@ -88,12 +90,15 @@ impl Frozen {
             false => state.dedup.by_key.clone(),
         };
         let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
-        Self { small, sandboxes, nodes, dedup }
+        Self { small, sandboxes, nodes, dedup, policies: state.policies.clone() }
     }
 
     /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
     pub fn encode(&self) -> Vec<u8> {
-        let whole = StateSnapshot { version: self.version(), ..self.small.clone() };
+        let mut whole = self.small.clone();
+        whole.policies = self.policies.documents.values().cloned().collect();
+        whole.secrets = self.policies.secrets.values().cloned().collect();
+        whole.version = self.version(&whole);
         let mut bytes = whole.encode_to_vec();
         self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
         self.nodes.values().for_each(|it| message::encode(NODES, it, &mut bytes));
@@ -102,9 +107,9 @@ impl Frozen {
     }
 
     /// Returns the oldest format that can represent the state.
-    fn version(&self) -> u32 {
-        let Self { small, sandboxes, nodes, dedup } = self;
-        let features = std::iter::once(versions::of_snapshot(small))
+    fn version(&self, whole: &StateSnapshot) -> u32 {
+        let Self { small: _, policies: _, sandboxes, nodes, dedup } = self;
+        let features = std::iter::once(versions::of_snapshot(whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
             .chain(nodes.values().map(versions::of_node_record))
             .chain(dedup.values().map(versions::of_dedup_record));
@@ -163,6 +168,12 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
             NODES => drop(state.nodes.insert(record(bytes)?)?),
             _ => state.dedup.insert(record(bytes)?),
         }
+    }
+    for policy in snapshot.policies {
+        state.policies.documents.insert(key(&policy.project, &policy.name), policy);
+    }
+    for secret in snapshot.secrets {
+        state.policies.secrets.insert(key(&secret.project, &secret.name), secret);
     }
     for token in snapshot.tokens {
         state.tokens.by_id.insert(token_id(&token.id)?, token);

@@ -8,21 +8,21 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Isolation, OnNodeLoss, Priority, SandboxSpec, image_ref::Source};
 
 use crate::refusal::Refusal;
-use crate::requests::names;
+use crate::requests::{names, policies};
 use crate::scheduler::gpus::{GPUS_MAX, WHOLE};
 use crate::scheduler::placement::Requirements;
 use crate::state::images::image_required;
 
 /// Limits of a shape. Sizes that no machine offers, or that no guest can run in, are refused early.
 const CPUS_MAX: u32 = 1024;
-const MEMORY_MIB: std::ops::RangeInclusive<u64> = 128..=(16 << 20);
+pub(super) const MEMORY_MIB: std::ops::RangeInclusive<u64> = 128..=(16 << 20);
 const DISK_MIB: std::ops::RangeInclusive<u64> = 256..=(64 << 20);
 const PROCESSES: std::ops::RangeInclusive<u32> = 32..=4_000_000;
 /// Maximum length of a path in a spec.
 const PATH_MAX: usize = 4096;
 /// Maximum length of the name or email of a git identity.
 const GIT_TEXT_MAX: usize = 256;
-/// Maximum length of an image name, user name or policy.
+/// Maximum length of an image name or a user name.
 const TEXT_MAX: usize = 512;
 /// Linux's limit on a user's groups.
 const GROUPS_MAX: usize = 65536;
@@ -39,8 +39,6 @@ const MODELS_MAX: usize = 16;
 const MODEL_MAX: usize = 64;
 /// Maximum timeout, chosen so that adding it to a timestamp cannot overflow.
 const TIMEOUT_S_MAX: u64 = 10 * 365 * 24 * 3600;
-/// Egress policies; the first is the default.
-const POLICIES: [&str; 2] = ["public", "none"];
 /// Valid lengths of an idempotency key.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 8..=64;
 
@@ -62,7 +60,7 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     if !spec.name.is_empty() {
         names::check(&spec.name)?;
     }
-    check_policy(&mut spec.policy)?;
+    policies::check_rights(spec)?;
     check_isolation(spec)?;
     let local_image = check_image(spec.image.as_ref())?;
     check_on_node_loss(spec.on_node_loss, local_image)?;
@@ -75,6 +73,12 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     check_pool(&spec.pool)?;
     labels::check_all(&spec.node_labels).map_err(Refusal::invalid)?;
     check_gpus(spec.gpus.as_mut())?;
+    check_timeout(spec.gpu_idle_s)?;
+    if spec.gpu_idle_s != 0 && spec.gpus.is_none() {
+        return Err(Refusal::invalid(
+            "an idle time for GPUs applies only to a sandbox with GPUs: request one, or omit it",
+        ));
+    }
     if Priority::try_from(spec.priority).is_err() {
         return Err(Refusal::invalid("unknown priority: upgrade the control plane"));
     }
@@ -94,20 +98,6 @@ pub(crate) fn check_timeout(seconds: u64) -> Result<(), Refusal> {
     }
     Err(Refusal::invalid("a timeout is at most ten years: shorten it, or disable it")
         .with_remedy(Remedy::DisableTimeout))
-}
-
-fn check_policy(policy: &mut String) -> Result<(), Refusal> {
-    if policy.is_empty() {
-        POLICIES[0].clone_into(policy);
-    }
-    if POLICIES.contains(&policy.as_str()) {
-        return Ok(());
-    }
-    Err(Refusal::invalid(format!(
-        "unknown policy `{}`: use `public` (the public internet; the default) or `none` (no \
-         network)",
-        excerpt(policy)
-    )))
 }
 
 fn check_isolation(spec: &mut SandboxSpec) -> Result<(), Refusal> {
@@ -147,6 +137,17 @@ fn check_pool(pool: &str) -> Result<(), Refusal> {
     )))
 }
 
+/// Validates the GPUs of a resize, where an empty request removes them.
+pub(super) fn check_new_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
+    match gpus {
+        Some(gpus) if gpus.count == 0 && gpus.share_milli == 0 && !gpus.all => {
+            gpus.models.clear();
+            Ok(())
+        }
+        gpus => check_gpus(gpus),
+    }
+}
+
 fn check_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
     let Some(gpus) = gpus else { return Ok(()) };
     let most = u32::try_from(GPUS_MAX).unwrap_or(u32::MAX);
@@ -162,6 +163,12 @@ fn check_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
         return Err(Refusal::invalid(format!(
             "a request names at most {MODELS_MAX} GPU models, of up to {MODEL_MAX} bytes each"
         )));
+    }
+    if gpus.all {
+        return match (gpus.count, gpus.share_milli) {
+            (0, 0) => Ok(()),
+            _ => Err(Refusal::invalid("request all GPUs of a node or an amount, not both")),
+        };
     }
     // A full share and an empty request both mean one whole GPU.
     if gpus.share_milli == WHOLE.into() || gpus.count == 0 && gpus.share_milli == 0 {
@@ -311,8 +318,12 @@ mod tests {
 
     #[test]
     fn refusals_name_the_fix() {
-        let policy = refused(|s| s.policy = "web".into());
-        assert!(policy.contains("`public`") && policy.contains("`none`"), "{policy}");
+        assert!(refused(|s| s.policy = "a b".into()).contains("not a policy name"));
+        assert!(refused(|s| s.secrets = vec!["1".into()]).contains("environment variable"));
+        assert!(refused(|s| s.secrets = vec!["A".into(); 33]).contains("at most 32 secrets"));
+        assert!(refused(|s| s.gpu_idle_s = 60).contains("request one"));
+        let both = v1::GpuRequest { count: 1, all: true, ..Default::default() };
+        assert!(refused(|s| s.gpus = Some(both)).contains("not both"));
         let mut spec = spec();
         spec.set_isolation(Isolation::Process);
         assert_eq!(check_spec(&mut spec).unwrap().isolation, Isolation::Process);
@@ -325,6 +336,18 @@ mod tests {
         assert!(refused(|s| s.shape = Some(tiny)).contains("128 MiB"));
         let folder = v1::Folder { path: b"a/b".to_vec(), ..Default::default() };
         assert!(refused(|s| s.folder = Some(folder)).contains("absolute"));
+    }
+
+    #[test]
+    fn empty_gpu_request_is_one_gpu_except_in_a_resize() {
+        let mut gpus = v1::GpuRequest::default();
+        check_new_gpus(Some(&mut gpus)).unwrap();
+        assert_eq!(gpus.count, 0);
+        check_gpus(Some(&mut gpus)).unwrap();
+        assert_eq!(gpus.count, 1);
+        let mut all = v1::GpuRequest { all: true, ..Default::default() };
+        check_gpus(Some(&mut all)).unwrap();
+        assert_eq!((all.count, all.all), (0, true));
     }
 
     #[test]

@@ -61,7 +61,12 @@ fn allowed(request: &Request) -> Allowed {
         Request::PutResource(v1::PutResourceRequest { id, .. })
         | Request::DeleteResource(v1::DeleteResourceRequest { id, .. }) => {
             match id.as_ref().map(v1::ResourceId::kind) {
-                Some(ResourceKind::Image | ResourceKind::Sandbox) => Allowed::People,
+                Some(
+                    ResourceKind::Image
+                    | ResourceKind::Sandbox
+                    | ResourceKind::Policy
+                    | ResourceKind::Secret,
+                ) => Allowed::People,
                 _ => Allowed::Operators,
             }
         }
@@ -82,6 +87,8 @@ fn allowed(request: &Request) -> Allowed {
         | Request::ExplainPlacement(_)
         | Request::ListOffers(_)
         | Request::ListProjects
+        | Request::GetOwnProject
+        | Request::SetAllowance(_)
         | Request::ClusterStatus
         | Request::ListMembers => Allowed::People,
         Request::CreateToken { .. }

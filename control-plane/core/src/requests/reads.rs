@@ -13,7 +13,7 @@ use crate::control_plane::ControlPlane;
 use crate::input::Request;
 use crate::input::{Answer, Caller, Role};
 use crate::refusal::Refusal;
-use crate::scheduler::placement::{explain, offers};
+use crate::scheduler::placement::{Requirements, explain, offers};
 use crate::state::State;
 use crate::state::nodes::is_silent;
 use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
@@ -55,7 +55,7 @@ impl ControlPlane {
             Request::ExplainPlacement(request) => {
                 let mut spec = request.spec.clone().unwrap_or_default();
                 self.state.pools.fill_default(&mut spec);
-                let mut want = check_spec(&mut spec)?;
+                let mut want = self.requirements(caller, &mut spec)?;
                 let project = self.state.projects.of_user(&caller.name);
                 let digest = self.state.images.resolve(project, spec.image.as_ref());
                 want.near = self.near(&digest.unwrap_or_default());
@@ -67,10 +67,14 @@ impl ControlPlane {
                 Ok(Answer::Placement(explained))
             }
             Request::ListOffers(request) => {
-                let want = check_spec(&mut request.spec.clone().unwrap_or_default())?;
+                let want =
+                    self.requirements(caller, &mut request.spec.clone().unwrap_or_default())?;
                 Ok(Answer::Offers(offers(self.view(), &want)))
             }
             Request::ListProjects => Ok(Answer::Projects(projects(&self.state, caller))),
+            Request::GetOwnProject => {
+                Ok(Answer::Project(self.state.project(self.state.projects.of_user(&caller.name))))
+            }
             Request::ListMembers => Ok(Answer::Members(self.members())),
             Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
             Request::ListAccess => Ok(Answer::Access(self.access())),
@@ -83,6 +87,7 @@ impl ControlPlane {
             | Request::SetDesired(_)
             | Request::ForkSandbox(_)
             | Request::SetExpiry(_)
+            | Request::SetAllowance(_)
             | Request::ResizeSandbox(_)
             | Request::PutImage(_)
             | Request::DeleteImage(_)
@@ -103,6 +108,18 @@ impl ControlPlane {
                 Err(Refusal::invalid("a write was routed as a read").with_reason(Reason::Internal))
             }
         }
+    }
+
+    /// Returns the requirements that a sandbox of the caller would have.
+    fn requirements(
+        &mut self,
+        caller: &Caller,
+        spec: &mut v1::SandboxSpec,
+    ) -> Result<Requirements, Refusal> {
+        self.limit_default_memory(&caller.name, spec);
+        let want = check_spec(spec)?;
+        self.check_new(&caller.name, spec)?;
+        Ok(self.under_ceiling(self.state.projects.of_user(&caller.name), want))
     }
 
     pub(crate) fn status(&self) -> v1::ClusterStatus {

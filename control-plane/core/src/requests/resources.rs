@@ -11,6 +11,7 @@ use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, comm
 use super::admission::{check_shape, check_timeout, excerpt};
 use super::enrollment::is_local;
 use super::images::check_digest;
+use super::policies::{check_document, check_own_policy, check_secret};
 use super::writes::{check_name, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
 use crate::input::{Answer, Caller, RequestId, Role};
@@ -28,7 +29,17 @@ const POOL_SIZE_MAX: u32 = 10_000;
 impl ControlPlane {
     pub(super) fn get_resource(&self, caller: &Caller, id: &ResourceId) -> Result<Answer, Refusal> {
         check_id(id)?;
-        Ok(Answer::Resource(Box::new(self.read_resource(caller, id)?)))
+        let id = self.with_project(caller, id.clone());
+        Ok(Answer::Resource(Box::new(self.read_resource(caller, &id)?)))
+    }
+
+    /// Fills in the caller's project for a policy or a secret.
+    fn with_project(&self, caller: &Caller, mut id: ResourceId) -> ResourceId {
+        if matches!(id.kind(), ResourceKind::Policy | ResourceKind::Secret) && id.project.is_empty()
+        {
+            self.state.projects.of_user(&caller.name).clone_into(&mut id.project);
+        }
+        id
     }
 
     pub(super) fn list_resources(
@@ -37,22 +48,29 @@ impl ControlPlane {
         kind: ResourceKind,
     ) -> Result<Answer, Refusal> {
         let state = &self.state;
-        let names: BTreeSet<&String> = match kind {
-            ResourceKind::Project | ResourceKind::Quota => state.projects.by_name.keys().collect(),
-            ResourceKind::User => state.projects.users.keys().collect(),
+        let names: BTreeSet<&str> = match kind {
+            ResourceKind::Project | ResourceKind::Quota => {
+                state.projects.by_name.keys().map(String::as_str).collect()
+            }
+            ResourceKind::User => state.projects.users.keys().map(String::as_str).collect(),
+            ResourceKind::Policy | ResourceKind::Ceiling | ResourceKind::Secret => {
+                self.policy_names(kind, state.projects.of_user(&caller.name))
+            }
             ResourceKind::Pool => {
                 let named = state.nodes.iter().filter_map(|(_, it)| Some(&it.node.as_ref()?.pool));
-                named.filter(|pool| !pool.is_empty()).chain(state.pools.by_name.keys()).collect()
+                let all = named.filter(|pool| !pool.is_empty()).chain(state.pools.by_name.keys());
+                all.map(String::as_str).collect()
             }
             _ => {
                 return Err(Refusal::invalid(
-                    "this call lists projects, quotas, users and pools: other kinds have their own",
+                    "this call lists projects, quotas, users, pools, policies, ceilings and secrets: \
+                     other kinds have their own",
                 ));
             }
         };
-        let read = |name: &String| {
-            let id = ResourceId { kind: kind.into(), name: name.clone(), project: String::new() };
-            self.read_resource(caller, &id).ok()
+        let read = |name: &str| {
+            let id = ResourceId { kind: kind.into(), name: name.into(), project: String::new() };
+            self.read_resource(caller, &self.with_project(caller, id)).ok()
         };
         Ok(Answer::Resources(names.into_iter().filter_map(read).collect()))
     }
@@ -84,19 +102,16 @@ impl ControlPlane {
         let mut spec = spec.ok_or_else(|| {
             Refusal::invalid("the spec is missing, or is of another kind than the id")
         })?;
-        check_spec(&mut spec)?;
+        check_spec(&id.name, &mut spec)?;
         match (&spec, self.state.resource(caller, &id).map(|it| it.status)) {
             // Existing names are not checked, because implicit ones follow laxer rules.
             (Kind::Project(_) | Kind::Pool(_) | Kind::User(_), Err(_)) => check_new_name(&id)?,
             (Kind::Sandbox(wanted), Ok(Some(Status::Sandbox(sandbox))))
-                if wanted.desired != sandbox.desired
-                    && self.state.dedup.stored_response(&key).is_none() =>
+                if self.state.dedup.stored_response(&key).is_none() =>
             {
-                let (desired, owner) = (wanted.desired, required_owner(caller));
-                let set =
-                    v1::SetDesiredCommand { id: sandbox.id, desired, expect_generation: 0, owner };
-                self.state.check_not_drained(&set)?;
+                self.check_settings(caller, &sandbox, *wanted)?;
             }
+            (Kind::Ceiling(_), Err(_)) => self.check_enforceable(&id)?,
             _ => {}
         }
         if id.kind() == ResourceKind::User && is_local(&id.name) {
@@ -107,6 +122,23 @@ impl ControlPlane {
         command.spec = Some(v1::ResourceSpec { kind: Some(spec) });
         self.queue_proposal(request, Some(key), What::ChangeResource(command));
         Ok(())
+    }
+
+    fn check_settings(
+        &mut self,
+        caller: &Caller,
+        sandbox: &v1::Sandbox,
+        wanted: v1::SandboxSettings,
+    ) -> Result<(), Refusal> {
+        let (id, desired, owner) = (sandbox.id.clone(), wanted.desired, required_owner(caller));
+        let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+        if wanted.memory_mib != shape.memory_mib {
+            self.check_memory_of(&id, &owner, wanted.memory_mib)?;
+        }
+        if desired == sandbox.desired {
+            return Ok(());
+        }
+        self.check_start(&v1::SetDesiredCommand { id, desired, expect_generation: 0, owner })
     }
 
     pub(super) fn delete_resource(
@@ -130,9 +162,17 @@ impl ControlPlane {
     ) -> Result<v1::ChangeResourceCommand, Refusal> {
         let (id, by_operator) = (id.unwrap_or_default(), caller.role == Role::Operator);
         check_id(&id)?;
-        let is_own = id.project == self.state.projects.of_user(&caller.name);
-        if id.kind() == ResourceKind::Image && !is_own && !by_operator {
-            return Err(operators_only());
+        let id = self.with_project(caller, id);
+        let may_change = by_operator || id.project == self.state.projects.of_user(&caller.name);
+        match id.kind() {
+            ResourceKind::Image if !may_change => return Err(operators_only()),
+            ResourceKind::Policy | ResourceKind::Secret if !may_change => {
+                return Err(Refusal::forbidden(
+                    "only an operator may change the policies and secrets of another project",
+                ));
+            }
+            ResourceKind::Policy => check_own_policy(&id.name)?,
+            _ => {}
         }
         let (id, caller) = (Some(id), caller.name.clone());
         Ok(v1::ChangeResourceCommand { id, spec: None, expect_version, caller, by_operator })
@@ -162,8 +202,12 @@ fn check_id(id: &ResourceId) -> Result<(), Refusal> {
             "the resource kind is missing or unknown: set it, or upgrade the control plane",
         )),
         _ if id.project.is_empty() => Ok(()),
-        ResourceKind::Image => check_name("a project", &id.project),
-        _ => Err(Refusal::invalid("only the id of an image has a project: leave it empty")),
+        ResourceKind::Image | ResourceKind::Policy | ResourceKind::Secret => {
+            check_name("a project", &id.project)
+        }
+        _ => Err(Refusal::invalid(
+            "only the id of an image, a policy or a secret has a project: leave it empty",
+        )),
     }
 }
 
@@ -181,7 +225,7 @@ fn check_new_name(id: &ResourceId) -> Result<(), Refusal> {
 }
 
 /// Validates a spec, and sorts its labels so that equal specs have equal versions.
-fn check_spec(spec: &mut Kind) -> Result<(), Refusal> {
+fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
     match spec {
         Kind::Project(v1::ProjectSpec { description }) => require(
             description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),
@@ -200,9 +244,8 @@ fn check_spec(spec: &mut Kind) -> Result<(), Refusal> {
             )
         }
         Kind::Pool(pool) => check_pool(pool),
-        Kind::Policy(_) | Kind::Ceiling(_) | Kind::Secret(_) => {
-            Err(Refusal::invalid("unsupported"))
-        }
+        Kind::Policy(policy) | Kind::Ceiling(policy) => check_document(policy),
+        Kind::Secret(secret) => check_secret(name, secret),
         Kind::Node(node) => check_labels(&mut node.labels),
         Kind::Token(_) => {
             Err(Refusal::invalid("a join token cannot be changed: create another one"))

@@ -4,7 +4,7 @@ use prost::Message;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, Command, Desired, Idempotency, TokenRole, command::What};
 
-use super::admission::{check_key, check_shape, check_timeout};
+use super::admission::{check_key, check_new_gpus, check_shape, check_timeout};
 use crate::control_plane::ControlPlane;
 use crate::input::{Caller, RequestId, Role};
 use crate::raft::proposals::Waiter;
@@ -52,7 +52,7 @@ impl ControlPlane {
         };
         // A retried request gets its stored response, even if a drain has started since.
         if self.state.dedup.stored_response(&key).is_none() {
-            self.state.check_not_drained(&command)?;
+            self.check_start(&command)?;
         }
         self.queue_proposal(id, Some(key), What::SetDesired(command));
         Ok(())
@@ -82,6 +82,9 @@ impl ControlPlane {
             name: fork.name,
             owner: required_owner(caller),
         };
+        if self.state.dedup.stored_response(&key).is_none() {
+            self.check_may_run(&command.id, &command.owner)?;
+        }
         self.queue_proposal(id, Some(key), What::ForkSandbox(command));
         Ok(())
     }
@@ -98,14 +101,13 @@ impl ControlPlane {
             return Err(Refusal::invalid("no size specified: set CPUs, memory or GPUs"));
         }
         check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
-        let owner = required_owner(caller);
-        let command = v1::ResizeSandboxCommand {
-            id: resize.id.clone(),
-            cpus,
-            memory_mib,
-            owner,
-            gpus: resize.gpus.clone(),
-        };
+        let (owner, mut gpus) = (required_owner(caller), resize.gpus.clone());
+        check_new_gpus(gpus.as_mut())?;
+        if self.state.dedup.stored_response(&key).is_none() {
+            self.check_memory_of(&resize.id, &owner, memory_mib)?;
+        }
+        let command =
+            v1::ResizeSandboxCommand { id: resize.id.clone(), cpus, memory_mib, owner, gpus };
         self.queue_proposal(id, Some(key), What::ResizeSandbox(command));
         Ok(())
     }

@@ -26,7 +26,8 @@ impl ControlPlane {
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
-        let specs = vec![request.spec.unwrap_or_default()];
+        let mut specs = vec![request.spec.unwrap_or_default()];
+        self.limit_default_memory(&caller.name, &mut specs[0]);
         let creation =
             Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
         if let Some(before) = self.rejoin_preemption(&creation) {
@@ -51,10 +52,11 @@ impl ControlPlane {
         request: v1::CreateGangRequest,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
-        let specs = request.specs;
+        let mut specs = request.specs;
         if specs.is_empty() || specs.len() > GANG_MAX {
             return Err(Refusal::invalid(format!("a gang has 1 to {GANG_MAX} sandboxes")));
         }
+        specs.iter_mut().for_each(|spec| self.limit_default_memory(&caller.name, spec));
         let creation =
             Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] };
         self.create_in_pools(creation, Self::create)
@@ -103,7 +105,9 @@ impl ControlPlane {
         let mut want = check_spec(&mut spec)?;
         let mut node_id = Vec::new();
         if !repeated {
+            self.check_new(&creation.key.caller, &spec)?;
             let project = self.state.projects.of_user(&creation.key.caller);
+            want = self.under_ceiling(project, want);
             want.near = self.near(&self.state.images.resolve(project, spec.image.as_ref())?);
             // Prefer a node on the client's own machine. Export the local system to a remote node
             // only if none has capacity.

@@ -57,7 +57,8 @@ impl ControlPlane {
             _ => return Err(why),
         };
         let full = self.waiting.len() >= WAITING_MAX || self.cluster_version() < SCHEDULING;
-        let want = Requirements::new(spec);
+        let project = self.state.projects.of_user(&creation.key.caller);
+        let want = self.under_ceiling(project, Requirements::new(spec));
         let Some((room, stopped)) = (!full)
             .then(|| self.select_victims(&want, &creation.key.caller, spec.priority()))
             .flatten()

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use towline_proto::ids::TokenId;
+use towline_proto::v1::resource::Status;
 use towline_proto::v1::{self, DedupRecord, Idempotency, Outcome, outcome};
 
 use super::ApplyResult;
@@ -89,6 +90,17 @@ impl Dedup {
     }
 }
 
+/// Restores the document that the stored response to a policy or a ceiling omits.
+pub(super) fn with_document(mut done: ApplyResult, command: &v1::Command) -> ApplyResult {
+    if let (ApplyResult::Resource(resource), Some(v1::command::What::ChangeResource(change))) =
+        (&mut done, &command.what)
+        && matches!(resource.status, Some(Status::Policy(_)))
+    {
+        resource.spec.clone_from(&change.spec);
+    }
+    done
+}
+
 fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
     let what = match done {
         ApplyResult::Sandbox(sandbox) => outcome::What::Sandbox((**sandbox).clone()),
@@ -100,7 +112,12 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
         ApplyResult::Member(member) => outcome::What::Member(member.clone()),
         ApplyResult::Project(project) => outcome::What::Project(project.clone()),
         ApplyResult::Judged(node) => outcome::What::Node((**node).clone()),
-        ApplyResult::Resource(resource) => outcome::What::Resource((**resource).clone()),
+        ApplyResult::Resource(resource) => {
+            let mut resource = (**resource).clone();
+            // A document is too large to keep for each request. A retry contains it.
+            resource.spec.take_if(|_| matches!(resource.status, Some(Status::Policy(_))));
+            outcome::What::Resource(resource)
+        }
         ApplyResult::Nothing => outcome::What::Done(true),
         ApplyResult::Admitted { .. } | ApplyResult::Node { .. } => return None,
     };

@@ -10,6 +10,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 
+use super::allowances::unexpired;
 use super::draining::move_target;
 use super::quotas::Usage;
 use super::sandboxes::{NewSandbox, no_free_name, node_id, phase_name, sandbox_id, shape_of};
@@ -65,7 +66,8 @@ impl State {
                 }),
                 gpus: Vec::new(),
             };
-            let sandbox = self.new_sandbox(new);
+            let mut sandbox = self.new_sandbox(new);
+            sandbox.allowances = unexpired(&origin, self.now_ms);
             let image_digest = record.image_digest.clone();
             let record = SandboxRecord {
                 sandbox: Some(sandbox.clone()),

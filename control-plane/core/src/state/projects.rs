@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, ProjectRecord, RoleRecord};
 
-use super::State;
+use super::policies::key;
 use super::resources::{check_room, count};
+use super::{Changes, State};
 use crate::refusal::Refusal;
 use crate::requests::admission::excerpt;
 
@@ -93,8 +94,12 @@ impl State {
         Ok(())
     }
 
-    /// Deletes an empty project with its quota.
-    pub(super) fn delete_project(&mut self, name: &str) -> Result<(), Refusal> {
+    /// Deletes an empty project with its quota and its ceiling.
+    pub(super) fn delete_project(
+        &mut self,
+        name: &str,
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
         if name == DEFAULT_PROJECT {
             return Err(Refusal::precondition(
                 "project `default` cannot be deleted: users who join without a project belong to it",
@@ -109,6 +114,8 @@ impl State {
             (users.count(), "user", "users"),
             (self.images.owned_by(name).count(), "image name", "image names"),
             (tokens.count(), "join token", "join tokens"),
+            (self.policies.of_project(name).count(), "policy", "policies"),
+            (self.policies.secrets_of(name).count(), "secret", "secrets"),
         ];
         let contents = contents.into_iter().filter(|(number, ..)| *number > 0);
         let contents: Vec<String> =
@@ -122,6 +129,8 @@ impl State {
         // A later project of this name inherits neither revoked users nor access to uploads.
         self.projects.users.retain(|_, project| project != name);
         self.images.remove_uploads(name);
+        self.policies.documents.remove(&key(name, ""));
+        changes.policies.insert(key(name, ""));
         self.projects.by_name.remove(name);
         Ok(())
     }

@@ -93,6 +93,8 @@ impl State {
         self.projects.ensure(&project, self.now_ms);
         let ended = is_end(observed.phase());
         let mut spec = desired.spec.clone().unwrap_or_default();
+        // Otherwise a node could obtain any secret by reporting a sandbox that names it.
+        spec.secrets.clear();
         // The name may have been reused since the recovery.
         let name = self.take_name(&project, &spec.name, id);
         spec.name = name.or_else(|_| self.take_name(&project, "", id))?;

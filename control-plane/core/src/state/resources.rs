@@ -14,6 +14,7 @@ use towline_proto::v1::{self, Desired, Resource, ResourceId, ResourceKind};
 
 use super::draining::drains_itself;
 use super::images::SHARED;
+use super::policies::CLUSTER;
 use super::{ApplyResult, Changes, State, tokens};
 use crate::input::{Caller, Role};
 use crate::random::fingerprint;
@@ -31,11 +32,15 @@ impl State {
     /// Returns a resource. One that the caller may not see is reported as missing.
     pub(crate) fn resource(&self, caller: &Caller, id: &ResourceId) -> Result<Resource, Refusal> {
         let found = self.spec_and_status(caller, id).filter(|_| self.is_visible(caller, id));
-        let (spec, status) = found.ok_or_else(|| not_found(id))?;
+        let (mut spec, status) = found.ok_or_else(|| not_found(id))?;
         let is_implicit = id.kind() == ResourceKind::Pool && self.pools.spec(&id.name).is_none();
+        let version = if is_implicit { 0 } else { version_of(&spec) };
+        if let Kind::Secret(secret) = &mut spec {
+            secret.sealed.clear();
+        }
         Ok(Resource {
             id: Some(id.clone()),
-            version: if is_implicit { 0 } else { version_of(&spec) },
+            version,
             spec: Some(v1::ResourceSpec { kind: Some(spec) }),
             status: Some(status),
         })
@@ -50,11 +55,9 @@ impl State {
                 ResourceKind::Image => id.project == own || id.project == SHARED,
                 // The lookup of a sandbox checks its owner.
                 ResourceKind::Pool | ResourceKind::Node | ResourceKind::Sandbox => true,
-                ResourceKind::Policy
-                | ResourceKind::Ceiling
-                | ResourceKind::Secret
-                | ResourceKind::Token
-                | ResourceKind::Unspecified => false,
+                ResourceKind::Policy | ResourceKind::Secret => id.project == own,
+                ResourceKind::Ceiling => id.name == own || id.name == CLUSTER,
+                ResourceKind::Token | ResourceKind::Unspecified => false,
             }
     }
 
@@ -114,10 +117,9 @@ impl State {
                 let sandbox = self.view(find(self, caller, &selector).ok()?.1);
                 (Kind::Sandbox(settings_of(&sandbox)), Status::Sandbox(sandbox))
             }
-            ResourceKind::Policy
-            | ResourceKind::Ceiling
-            | ResourceKind::Secret
-            | ResourceKind::Unspecified => return None,
+            ResourceKind::Policy | ResourceKind::Ceiling => self.policy(id)?,
+            ResourceKind::Secret => self.secret(id)?,
+            ResourceKind::Unspecified => return None,
         })
     }
 
@@ -147,15 +149,13 @@ impl State {
             (Kind::Sandbox(settings), Some(Status::Sandbox(sandbox))) => {
                 self.put_sandbox(&caller, &sandbox, *settings, changes)?;
             }
-            (
-                Kind::Node(_)
-                | Kind::Sandbox(_)
-                | Kind::Token(_)
-                | Kind::Policy(_)
-                | Kind::Ceiling(_)
-                | Kind::Secret(_),
-                _,
-            ) => return Err(not_found(&id)),
+            // The caller may have changed projects since the leader admitted the request.
+            (Kind::Policy(_) | Kind::Secret(_), _) if !self.is_visible(&caller, &id) => {
+                return Err(not_found(&id));
+            }
+            (Kind::Policy(spec) | Kind::Ceiling(spec), _) => self.put_policy(&id, spec, changes)?,
+            (Kind::Secret(spec), _) => self.put_secret(&id, spec, changes)?,
+            (Kind::Node(_) | Kind::Sandbox(_) | Kind::Token(_), _) => return Err(not_found(&id)),
         }
         self.revision += 1;
         Ok(ApplyResult::Resource(Box::new(self.resource(&caller, &id)?)))
@@ -171,10 +171,14 @@ impl State {
         let name = id.name.as_str();
         match status {
             Status::Project(_) if id.kind() == ResourceKind::Quota => self.put_quota(name, None),
-            Status::Project(_) => self.delete_project(name),
+            Status::Project(_) => self.delete_project(name, changes),
             Status::User(_) => self.delete_user(name, caller, changes),
             Status::Pool(_) => self.delete_pool(name),
-            Status::Policy(_) | Status::Secret(_) => Err(not_found(id)),
+            Status::Policy(_) => self.delete_policy(id, changes),
+            Status::Secret(_) => {
+                self.delete_secret(id, changes);
+                Ok(())
+            }
             Status::Node(_) => self.remove_node(name, changes).map(drop),
             Status::Token(token) => self.tokens.revoke(&token.id),
             Status::Image(_) => self.delete_image(&id.project, name).map(drop),

@@ -15,6 +15,7 @@ use super::draining::move_target;
 use super::expiry::expiry;
 use super::preemption::is_low;
 use super::quotas::Usage;
+use super::references::References;
 use super::table::Table;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
@@ -43,6 +44,7 @@ pub struct Sandboxes {
     used: BTreeMap<String, Usage>,
     /// Low-priority sandboxes, ordered by node.
     pub(super) low: BTreeSet<(NodeId, SandboxId)>,
+    pub(crate) references: References,
 }
 
 impl Sandboxes {
@@ -119,6 +121,7 @@ impl Sandboxes {
             self.by_name.insert(name_key(sandbox), id);
         }
         self.by_node.entry(node).or_default().insert(id);
+        self.references.insert(id, sandbox);
         if sandbox.expires_ms != 0 {
             self.by_expiry.insert((sandbox.expires_ms, id));
         }
@@ -140,6 +143,7 @@ impl Sandboxes {
         if let Some(sandbox) = &record.sandbox {
             self.count(&sandbox.project, Usage::of(&record), Usage::default());
             self.free_name(id, sandbox);
+            self.references.remove(id, sandbox);
             self.by_expiry.remove(&(sandbox.expires_ms, id));
             let Ok(node) = node_id(&sandbox.node_id) else { return Some(record) };
             self.low.remove(&(node, id));
@@ -155,7 +159,7 @@ impl Sandboxes {
 
     /// Looks up a sandbox of `owner`. Another owner's sandbox is reported as missing. An empty
     /// `owner` matches any.
-    pub(super) fn owned(
+    pub(crate) fn owned(
         &self,
         id: &[u8],
         owner: &str,
@@ -215,6 +219,7 @@ impl State {
         if self.sandboxes.by_id.contains_key(&id) {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
+        self.policies.check_exist(&create.project, &spec)?;
         spec.name = self.take_name(&create.project, &spec.name, id)?;
         let want = Resources::of_shape(&shape);
         let gpus = self.nodes.reserve_on_ready(node, want, spec.gpus.as_ref()).map_err(|_| {
@@ -496,6 +501,9 @@ impl State {
         let sandbox = record.sandbox.get_or_insert_default();
         sandbox.observed = Some(observed);
         let freed = shape_of(sandbox).compute();
+        if ended && sandbox.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()) {
+            changes.access.insert(id);
+        }
         if ended && (record.computing || is_planted(Planted::ReleasedTwice)) {
             self.sandboxes.set_computing(id, false, Vec::new());
             self.nodes.release(node, freed);

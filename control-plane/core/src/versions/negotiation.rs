@@ -40,7 +40,8 @@ impl ControlPlane {
             node.gpus.retain(|gpu| gpu.problem.is_empty());
             node.gpus.iter_mut().for_each(|gpu| gpu.memory_mib = 0);
         }
-        node.enforces_policies &= version >= POLICIES;
+        // A member that is still joining has no version yet. That must not withdraw secrets.
+        node.enforces_policies &= version >= POLICIES || !self.state.policies.secrets.is_empty();
         if node == reported {
             self.stripped.remove(&node.name);
         } else {

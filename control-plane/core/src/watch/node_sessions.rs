@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Desired, node_directive::Directive};
 
+use super::access::{Outdated, access, affected};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
@@ -28,6 +29,7 @@ pub(crate) struct Sessions {
     by_node: BTreeMap<NodeId, SessionId>,
     /// The image assignments last sent to each session.
     held: BTreeMap<SessionId, BTreeSet<String>>,
+    outdated: BTreeMap<SessionId, Outdated>,
 }
 
 impl Sessions {
@@ -64,8 +66,8 @@ impl Sessions {
         if state.revoked.iter().next().is_some() {
             directives.push(revoked());
         }
-        directives
-            .extend(state.sandboxes.on_node(session.node).filter_map(|id| desired(state, id)));
+        let placed = state.sandboxes.on_node(session.node);
+        directives.extend(placed.flat_map(|id| assignment(state, session.node, id)));
         directives.push(bookmark(state));
         effects.push(Effect::Directives(id, directives));
         effects
@@ -104,13 +106,42 @@ impl Sessions {
         sessions.map(|session| Effect::Directives(*session, vec![revoked()])).collect()
     }
 
+    /// Sends changed rules and secrets to the affected nodes, or queues them.
+    pub(crate) fn notify_access(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
+        if self.by_id.is_empty() {
+            return Vec::new();
+        }
+        let mut sessions = BTreeSet::new();
+        for id in affected(state, changes) {
+            let Some((_, session)) = self.session_of(state, id) else { continue };
+            self.outdated.entry(session).or_default().push(id);
+            sessions.insert(session);
+        }
+        sessions.into_iter().filter_map(|session| self.send_access(state, session)).collect()
+    }
+
+    /// Sends the next of the queued rules and secrets. Called once per tick.
+    pub(crate) fn tick(&mut self, state: &State) -> Vec<Effect> {
+        self.outdated
+            .retain(|session, outdated| self.by_id.contains_key(session) && outdated.tick());
+        let sessions: Vec<SessionId> = self.outdated.keys().copied().collect();
+        sessions.into_iter().filter_map(|session| self.send_access(state, session)).collect()
+    }
+
+    fn send_access(&mut self, state: &State, session: SessionId) -> Option<Effect> {
+        let node = self.get(session)?.node;
+        let taken = self.outdated.get_mut(&session)?.take(state, node);
+        let directives: Vec<_> = taken.into_iter().map(Directive::Access).map(directive).collect();
+        (!directives.is_empty()).then_some(Effect::Directives(session, directives))
+    }
+
     /// Sends changed desired state to the affected nodes.
     pub(crate) fn notify(&self, state: &State, changes: &Changes) -> Vec<Effect> {
         let mut by_session: BTreeMap<SessionId, Vec<v1::NodeDirective>> = BTreeMap::new();
         let sent = changes.desired.iter().filter(|_| !is_planted(Planted::ChangeUntold));
         for id in sent {
-            let Some(session) = self.session_of(state, *id) else { continue };
-            by_session.entry(session).or_default().extend(desired(state, *id));
+            let Some((node, session)) = self.session_of(state, *id) else { continue };
+            by_session.entry(session).or_default().extend(assignment(state, node, *id));
         }
         for sandbox in &changes.left {
             let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
@@ -126,10 +157,10 @@ impl Sessions {
             .collect()
     }
 
-    fn session_of(&self, state: &State, id: SandboxId) -> Option<SessionId> {
+    fn session_of(&self, state: &State, id: SandboxId) -> Option<(NodeId, SessionId)> {
         let sandbox = state.sandboxes.get(id)?.sandbox.as_ref()?;
         let node = NodeId::try_from(sandbox.node_id.as_slice()).ok()?;
-        self.by_node.get(&node).copied()
+        Some((node, *self.by_node.get(&node)?))
     }
 
     /// Ends a node's session, so that it registers again and receives its full desired state.
@@ -178,6 +209,16 @@ fn removal(sandbox: &v1::Sandbox) -> v1::NodeDirective {
         ran: true,
         ..Default::default()
     }))
+}
+
+/// Returns a sandbox's access, followed by its desired state.
+fn assignment(
+    state: &State,
+    node: NodeId,
+    id: SandboxId,
+) -> impl Iterator<Item = v1::NodeDirective> {
+    let access = access(state, node, id).map(Directive::Access).map(directive);
+    access.into_iter().chain(desired(state, id))
 }
 
 fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {

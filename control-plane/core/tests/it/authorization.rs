@@ -48,6 +48,8 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ExplainPlacement(empty()) => PEOPLE,
         ListOffers(empty()) => PEOPLE,
         ListProjects => PEOPLE,
+        GetOwnProject => PEOPLE,
+        SetAllowance(empty()) => PEOPLE,
         ClusterStatus => PEOPLE,
         ListMembers => PEOPLE,
         GetResource(empty()) => PEOPLE,
@@ -75,7 +77,8 @@ fn rows() -> Vec<(Request, &'static [Role])> {
     let id = |kind: v1::ResourceKind| v1::ResourceId { kind: kind.into(), ..empty() };
     rows.push((Request::GetResource(id(v1::ResourceKind::Token)), OPERATORS));
     for kind in (1..).map_while(|number| v1::ResourceKind::try_from(number).ok()) {
-        let is_tenants = matches!(kind, v1::ResourceKind::Image | v1::ResourceKind::Sandbox);
+        use v1::ResourceKind::{Image, Policy, Sandbox, Secret};
+        let is_tenants = matches!(kind, Image | Sandbox | Policy | Secret);
         let roles = if is_tenants { PEOPLE } else { OPERATORS };
         let put = v1::PutResourceRequest { id: Some(id(kind)), ..empty() };
         let delete = v1::DeleteResourceRequest { id: Some(id(kind)), ..empty() };

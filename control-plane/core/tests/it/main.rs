@@ -13,6 +13,7 @@ mod large_specs;
 mod lifecycle;
 mod members;
 mod newcomers;
+mod policies;
 mod pools;
 mod resources;
 mod sandboxes;

@@ -32,7 +32,12 @@ impl World {
         self.ask(caller, Request::GetResource(id.clone())).map(resource)
     }
 
-    fn put_request(&mut self, id: &ResourceId, spec: Kind, expect_version: Option<u64>) -> Request {
+    pub(crate) fn put_request(
+        &mut self,
+        id: &ResourceId,
+        spec: Kind,
+        expect_version: Option<u64>,
+    ) -> Request {
         let (id, spec) = (Some(id.clone()), Some(v1::ResourceSpec { kind: Some(spec) }));
         Request::PutResource(v1::PutResourceRequest {
             idempotency_key: self.key(),
@@ -68,7 +73,7 @@ impl World {
     }
 
     /// Enrolls a user as earlier releases do, creating the project with the token.
-    fn join_project(&mut self, project: &str, role: TokenRole, user: &str) {
+    pub(crate) fn join_project(&mut self, project: &str, role: TokenRole, user: &str) {
         let token = self.token_in(project, role, user);
         self.enroll(token, user).unwrap();
         self.erase("root", &id(ResourceKind::Token, &token.to_string()), None).unwrap();

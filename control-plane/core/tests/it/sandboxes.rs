@@ -552,7 +552,8 @@ fn recovered_control_plane_adopts_lost_sandboxes() {
             _ => None,
         })
     };
-    let sent = desired_of(&world, &new.id).unwrap();
+    let mut sent = desired_of(&world, &new.id).unwrap();
+    sent.spec.as_mut().unwrap().secrets = vec!["TOKEN".into()];
 
     let own = v1::MemberRecord { id: 1, name: "m1".to_owned(), ..Default::default() };
     let (state, member) = known.recovered(1_000_000 + world.now + 1000, own);
@@ -594,6 +595,7 @@ fn recovered_control_plane_adopts_lost_sandboxes() {
     let back = world.get(&new.id).unwrap();
     assert_eq!((phase(&back), &back.owner, back.epoch), (Phase::Running, &new.owner, new.epoch));
     assert_ne!(named(&back), named(&namesake));
+    assert!(back.spec.as_ref().unwrap().secrets.is_empty(), "a node cannot claim a secret");
     assert_eq!(world.reserved().memory_mib, 6500, "adoption can exceed capacity");
     let wanted = desired_of(&world, &new.id).unwrap();
     assert!(wanted.generation > new.generation && wanted.desired() == Desired::Running);

@@ -132,6 +132,6 @@ impl World {
         if has != wanted {
             return format!("nodes have {has:?}, but should have {wanted:?}");
         }
-        String::new()
+        self.outdated_access(state).unwrap_or_default()
     }
 }

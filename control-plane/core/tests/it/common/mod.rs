@@ -64,6 +64,10 @@ impl World {
     }
 
     pub(crate) fn register(&mut self, memory_mib: u64) {
+        self.register_as(memory_mib, true);
+    }
+
+    pub(crate) fn register_as(&mut self, memory_mib: u64, enforces_policies: bool) {
         let driver = v1::Driver {
             name: "vm".into(),
             isolation: v1::Isolation::Vm.into(),
@@ -78,6 +82,7 @@ impl World {
             machine_cpus: 2,
             pool: String::new(),
             keeps_leases: true,
+            enforces_policies,
             ..Default::default()
         };
         self.input(Input::OpenSession(SESSION, node));

@@ -1,0 +1,243 @@
+//! The leader's checks for policies, ceilings, secrets and allowances.
+//!
+//! Nodes enforce memory limits again, so a request that races with a change of policy is safe.
+
+use std::collections::BTreeSet;
+
+use towline_policy::{BUILT_IN, Document, Pattern, built_in};
+use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, command::What};
+
+use super::admission::{MEMORY_MIB, check_timeout};
+use super::writes::{idempotency_for, required_owner};
+use crate::control_plane::ControlPlane;
+use crate::input::{Caller, RequestId};
+use crate::raft::command::{POLICIES, needs_enforcement};
+use crate::refusal::Refusal;
+use crate::scheduler::placement::{DEFAULT_MEMORY_MIB, Requirements};
+use crate::scheduler::resources::amount;
+use crate::state::allowances::{ALLOWANCES_MAX, no_network};
+use crate::state::nodes::is_declared_lost;
+use crate::state::policies::{CLUSTER, Key, layers};
+use crate::state::sandboxes::{has_ended, node_id};
+
+/// Maximum number of secrets of a sandbox.
+const SECRETS_MAX: usize = 32;
+
+/// Validates a spec's policy, patterns and secrets, and puts them in canonical form.
+pub(super) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
+    if spec.policy.is_empty() {
+        BUILT_IN[0].clone_into(&mut spec.policy);
+    }
+    towline_policy::check_policy_name(&spec.policy).map_err(invalid)?;
+    if spec.allow.len() > ALLOWANCES_MAX || spec.secrets.len() > SECRETS_MAX {
+        return Err(Refusal::invalid(format!(
+            "a sandbox has at most {SECRETS_MAX} secrets, and {ALLOWANCES_MAX} destinations outside \
+             its policy"
+        )));
+    }
+    if spec.policy == "none" && !spec.allow.is_empty() {
+        return Err(no_network());
+    }
+    for pattern in &mut spec.allow {
+        *pattern = canonical(pattern)?;
+    }
+    for name in &spec.secrets {
+        towline_policy::check_secret_name(name).map_err(invalid)?;
+    }
+    for list in [&mut spec.allow, &mut spec.secrets] {
+        let mut seen = BTreeSet::new();
+        list.retain(|item| seen.insert(item.clone()));
+    }
+    Ok(())
+}
+
+pub(super) fn check_document(spec: &v1::PolicySpec) -> Result<(), Refusal> {
+    Document::parse(&spec.document).map(drop).map_err(invalid)
+}
+
+pub(super) fn check_secret(name: &str, spec: &v1::SecretSpec) -> Result<(), Refusal> {
+    if !spec.value.is_empty() || spec.sealed.is_empty() {
+        return Err(Refusal::invalid("a secret's value must be sealed before it is stored"));
+    }
+    towline_policy::check_secret(name, spec).map_err(invalid)
+}
+
+/// Refuses to write or delete a policy whose name is invalid or reserved.
+pub(super) fn check_own_policy(name: &str) -> Result<(), Refusal> {
+    if built_in(name).is_some() {
+        let message = format!("policy `{name}` is built in, and cannot change: use another name");
+        return Err(Refusal::invalid(message));
+    }
+    towline_policy::check_policy_name(name).map_err(invalid)
+}
+
+fn canonical(pattern: &str) -> Result<String, Refusal> {
+    Ok(Pattern::parse(pattern).map_err(invalid)?.to_string())
+}
+
+fn invalid(error: impl std::error::Error) -> Refusal {
+    Refusal::invalid(error.to_string())
+}
+
+impl ControlPlane {
+    pub(super) fn set_allowance(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        set: &v1::SetAllowanceRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &set.idempotency_key, set)?;
+        check_timeout(set.ttl_s)?;
+        let command = v1::SetAllowanceCommand {
+            id: set.id.clone(),
+            pattern: canonical(&set.pattern)?,
+            ttl_s: set.ttl_s,
+            remove: set.remove,
+            owner: required_owner(caller),
+        };
+        self.queue_proposal(id, Some(key), What::SetAllowance(command));
+        Ok(())
+    }
+
+    /// Returns the names of the policies, ceilings or secrets in a list.
+    pub(super) fn policy_names(&self, kind: ResourceKind, project: &str) -> BTreeSet<&str> {
+        let policies = &self.state.policies;
+        match kind {
+            ResourceKind::Ceiling => policies
+                .ceilings()
+                .map(|it| if it.project.is_empty() { CLUSTER } else { it.project.as_str() })
+                .collect(),
+            ResourceKind::Secret => {
+                policies.secrets_of(project).map(|it| it.name.as_str()).collect()
+            }
+            _ => policies.of_project(project).map(|it| it.name.as_str()).chain(BUILT_IN).collect(),
+        }
+    }
+
+    /// Lowers the default memory of a user's new sandbox to its limit.
+    pub(crate) fn limit_default_memory(&mut self, user: &str, spec: &mut v1::SandboxSpec) {
+        if spec.shape.unwrap_or_default().memory_mib != 0 {
+            return;
+        }
+        let project = self.state.projects.of_user(user).to_owned();
+        let limit = self.memory_limit(&project, &spec.policy);
+        if let Some((limit, _)) = limit.filter(|(limit, _)| *limit < DEFAULT_MEMORY_MIB) {
+            spec.shape.get_or_insert_default().memory_mib = limit.max(*MEMORY_MIB.start());
+        }
+    }
+
+    /// Checks a user's new sandbox against the project's policies, ceilings and secrets.
+    pub(crate) fn check_new(&mut self, user: &str, spec: &v1::SandboxSpec) -> Result<(), Refusal> {
+        let project = self.state.projects.of_user(user).to_owned();
+        self.state.policies.check_exist(&project, spec)?;
+        if needs_enforcement(spec) && self.cluster_version() < POLICIES {
+            return Err(self.version_skew());
+        }
+        self.check_memory(&project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
+    }
+
+    /// Adds the requirement that a project's ceilings impose on nodes.
+    pub(crate) fn under_ceiling(&self, project: &str, mut want: Requirements) -> Requirements {
+        want.enforces_policies |= self.state.policies.has_ceiling(project);
+        want
+    }
+
+    /// Refuses to start a sandbox on a drained node, or against its policy.
+    pub(super) fn check_start(&mut self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
+        self.state.check_not_drained(set)?;
+        let is_down = |it: &v1::Sandbox| it.desired() == Desired::Stopped || has_ended(it);
+        let starts = set.desired() == Desired::Running
+            && self.owned(&set.id, &set.owner).is_some_and(is_down);
+        if starts { self.check_may_run(&set.id, &set.owner) } else { Ok(()) }
+    }
+
+    /// Refuses to start or fork a sandbox that exceeds its memory limit, or whose node would ignore
+    /// its rules.
+    pub(super) fn check_may_run(&mut self, id: &[u8], owner: &str) -> Result<(), Refusal> {
+        let Some(sandbox) = self.owned(id, owner) else { return Ok(()) };
+        let Some(spec) = &sandbox.spec else { return Ok(()) };
+        if (needs_enforcement(spec) || self.state.policies.has_ceiling(&sandbox.project))
+            && let Some(node) = self.old_node(sandbox)
+        {
+            return Err(Refusal::precondition(format!(
+                "node `{node}`, which holds the disk of `{}`, is too old to enforce its policy, \
+                 ceiling or secrets: upgrade its node agent, or create a new sandbox",
+                spec.name
+            )));
+        }
+        let memory_mib = spec.shape.unwrap_or_default().memory_mib;
+        self.check_memory_of(id, owner, memory_mib)
+    }
+
+    /// Refuses an amount of memory above a sandbox's limit.
+    pub(super) fn check_memory_of(
+        &mut self,
+        id: &[u8],
+        owner: &str,
+        memory_mib: u64,
+    ) -> Result<(), Refusal> {
+        let Some(sandbox) = self.owned(id, owner) else { return Ok(()) };
+        let policy = sandbox.spec.as_ref().map(|spec| spec.policy.clone()).unwrap_or_default();
+        let project = sandbox.project.clone();
+        self.check_memory(&project, &policy, memory_mib)
+    }
+
+    /// Refuses a new ceiling that the node of a running sandbox would ignore.
+    pub(super) fn check_enforceable(&self, ceiling: &ResourceId) -> Result<(), Refusal> {
+        if self.cluster_version() < POLICIES {
+            return Err(self.version_skew());
+        }
+        let records = self.state.sandboxes.after(None).map(|(_, record)| record);
+        let running = records.filter(|it| it.computing).filter_map(|it| it.sandbox.as_ref());
+        let mut bound = running.filter(|it| ceiling.name == CLUSTER || ceiling.name == it.project);
+        match bound.find_map(|sandbox| self.old_node(sandbox)) {
+            Some(node) => Err(Refusal::precondition(format!(
+                "node `{node}` runs sandboxes under this ceiling, and is too old to enforce it: \
+                 upgrade its node agent, or stop those sandboxes"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Looks up a sandbox. The state machine refuses a request for a missing one.
+    fn owned(&self, id: &[u8], owner: &str) -> Option<&v1::Sandbox> {
+        self.state.sandboxes.owned(id, owner).ok()?.1.sandbox.as_ref()
+    }
+
+    /// Returns the name of a sandbox's node, if that does not enforce policies.
+    fn old_node(&self, sandbox: &v1::Sandbox) -> Option<&str> {
+        let record = self.state.nodes.get(node_id(&sandbox.node_id).ok()?)?;
+        let node = record.node.as_ref()?;
+        (!node.enforces_policies && !is_declared_lost(record)).then_some(node.name.as_str())
+    }
+
+    fn check_memory(&mut self, project: &str, policy: &str, wanted: u64) -> Result<(), Refusal> {
+        let exceeded = self.memory_limit(project, policy).filter(|(limit, _)| wanted > *limit);
+        let Some((limit, (project, name))) = exceeded else { return Ok(()) };
+        let origin = match (project.as_str(), name.as_str()) {
+            ("", _) => "the cluster's ceiling".to_owned(),
+            (project, "") => format!("the ceiling of project `{project}`"),
+            (_, name) => format!("policy `{name}`"),
+        };
+        Err(Refusal::precondition(format!(
+            "{origin} limits memory to {}, and the sandbox would have {}: give it less memory",
+            amount(limit),
+            amount(wanted)
+        )))
+    }
+
+    /// Returns the lowest memory limit of a policy and its ceilings, and the document that has it.
+    fn memory_limit(&mut self, project: &str, policy: &str) -> Option<(u64, Key)> {
+        let policies = &self.state.policies;
+        if policies.documents.is_empty() {
+            return None;
+        }
+        let stored = layers(project, policy).into_iter();
+        let limits = stored.filter(|key| policies.documents.contains_key(key)).filter_map(|key| {
+            let parse = || Document::parse(policies.document(&key)).ok()?.limits.memory_mib;
+            let limit = *self.memory_limits.entry(key.clone()).or_insert_with(parse);
+            Some((limit?, key))
+        });
+        limits.min()
+    }
+}

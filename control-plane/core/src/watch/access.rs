@@ -1,0 +1,93 @@
+//! `access` directives: the rules and secrets of a sandbox, as its node receives them.
+//!
+//! One change of a large document can affect every sandbox of a node. Updates therefore wait in a
+//! queue that holds each sandbox once and drains at a bounded rate, so that they cannot delay the
+//! node's leases.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use towline_policy::SECRET_VALUE_MAX;
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1;
+
+use crate::state::allowances::unexpired;
+use crate::state::policies::layers;
+use crate::state::{Changes, State};
+
+/// Approximate limit of the updates that one node receives per tick.
+const TICK_BYTES: usize = 1 << 20;
+
+/// The sandboxes of one node whose access has changed, oldest change first.
+#[derive(Debug, Default)]
+pub(super) struct Outdated {
+    order: VecDeque<SandboxId>,
+    queued: BTreeSet<SandboxId>,
+    sent_bytes: usize,
+}
+
+impl Outdated {
+    pub(super) fn push(&mut self, id: SandboxId) {
+        if self.queued.insert(id) {
+            self.order.push_back(id);
+        }
+    }
+
+    /// Renews the budget, and returns whether any sandbox is waiting.
+    pub(super) fn tick(&mut self) -> bool {
+        self.sent_bytes = 0;
+        !self.order.is_empty()
+    }
+
+    /// Returns the updates that fit in this tick's budget.
+    pub(super) fn take(&mut self, state: &State, node: NodeId) -> Vec<v1::SandboxAccess> {
+        let mut taken = Vec::new();
+        while self.sent_bytes < TICK_BYTES
+            && let Some(id) = self.order.pop_front()
+        {
+            self.queued.remove(&id);
+            let Some(access) = access(state, node, id) else { continue };
+            let documents = layers(&access.project, &access.policy);
+            let documents = documents.iter().map(|key| state.policies.document(key).len());
+            self.sent_bytes += documents.sum::<usize>()
+                + access.secrets.len() * SECRET_VALUE_MAX
+                + prost::Message::encoded_len(&access);
+            taken.push(access);
+        }
+        taken
+    }
+}
+
+/// Iterates over the sandboxes whose node needs an update. A stopped sandbox gets its rules with its
+/// next start.
+pub(super) fn affected(state: &State, changes: &Changes) -> impl Iterator<Item = SandboxId> {
+    let references = &state.sandboxes.references;
+    let by_policy = changes.policies.iter().flat_map(|key| references.under(key));
+    let by_secret = changes.secrets.iter().flat_map(|key| references.with_secret(key));
+    let may_run = |id: &SandboxId| state.sandboxes.get(*id).is_some_and(|it| it.computing);
+    let all = changes.access.iter().copied().chain(by_policy.chain(by_secret).filter(may_run));
+    all.filter(|id| !changes.desired.contains(id))
+}
+
+/// Returns a sandbox's access if it is on `node`, in the form that
+/// [`Policies::fill`](crate::state::policies::Policies::fill) completes.
+pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::SandboxAccess> {
+    let record = state.sandboxes.get(id)?;
+    let sandbox = record.sandbox.as_ref().filter(|it| it.node_id == node.as_bytes())?;
+    let spec = sandbox.spec.as_ref()?;
+    let permanent = |pattern: &String| v1::Allowance { pattern: pattern.clone(), expires_ms: 0 };
+    let allowances = spec.allow.iter().map(permanent).chain(unexpired(sandbox, state.now_ms));
+    let needs_values = record.computing && state.nodes.get(node)?.node.as_ref()?.enforces_policies;
+    let secret = |name: &String| v1::NamedSecret {
+        name: name.clone(),
+        spec: needs_values.then(v1::SecretSpec::default),
+    };
+    Some(v1::SandboxAccess {
+        sandbox_id: sandbox.id.clone(),
+        now_ms: state.now_ms,
+        policy: if spec.policy.is_empty() { "public".to_owned() } else { spec.policy.clone() },
+        project: sandbox.project.clone(),
+        allowances: allowances.collect(),
+        secrets: spec.secrets.iter().map(secret).collect(),
+        ..Default::default()
+    })
+}

@@ -1,0 +1,29 @@
+//! The policy and the secret that all clients share, and the requests that change them.
+
+use towline_control_core::Request;
+use towline_proto::v1::{self, ResourceKind, resource_spec::Kind};
+
+pub(crate) const POLICY: &str = "shared";
+pub(crate) const SECRET: &str = "SHARED";
+
+/// Returns a request that gives the policy a document that no other request has.
+pub(crate) fn put_policy(key: Vec<u8>, mark: &str) -> Request {
+    let document = format!("[egress]\nallow = [\"{mark}.example\"]\n");
+    put(key, ResourceKind::Policy, POLICY, Kind::Policy(v1::PolicySpec { document }))
+}
+
+/// Returns a request that rotates the secret.
+pub(crate) fn put_secret(key: Vec<u8>, mark: &str) -> Request {
+    let (hosts, sealed) = (vec!["api.example".to_owned()], mark.as_bytes().to_vec());
+    let spec = v1::SecretSpec { hosts, sealed, ..Default::default() };
+    put(key, ResourceKind::Secret, SECRET, Kind::Secret(spec))
+}
+
+fn put(idempotency_key: Vec<u8>, kind: ResourceKind, name: &str, spec: Kind) -> Request {
+    Request::PutResource(v1::PutResourceRequest {
+        idempotency_key,
+        id: Some(v1::ResourceId { kind: kind.into(), name: name.into(), project: String::new() }),
+        spec: Some(v1::ResourceSpec { kind: Some(spec) }),
+        expect_version: None,
+    })
+}
