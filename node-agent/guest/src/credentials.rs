@@ -28,6 +28,10 @@ impl RootFiles {
         Self(Some(Arc::new(root)))
     }
 
+    pub(crate) fn root(&self) -> Option<&OwnedFd> {
+        self.0.as_deref()
+    }
+
     /// Returns whether a path exists.
     pub(crate) fn exists(&self, path: &str) -> bool {
         let flags = OFlags::PATH | OFlags::CLOEXEC;

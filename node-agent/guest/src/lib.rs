@@ -40,6 +40,7 @@ pub mod shutdown;
 mod sock_diag;
 mod stats;
 pub mod tcp;
+pub mod trust;
 pub mod udp;
 mod volumes;
 pub mod vsock;

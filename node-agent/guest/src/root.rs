@@ -311,13 +311,23 @@ pub fn write_own_names(hostname: &str, machine_id: &[u8]) -> io::Result<()> {
 pub fn announce_fork(root: &Path, text: &str) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
-    make_folders(&root, RUN_TOWLINE, None)?;
-    let folder = open_beneath(&root, RUN_TOWLINE, OFlags::PATH | OFlags::DIRECTORY)?;
+    replace_file(&root, RUN_TOWLINE, "fork", text.as_bytes())
+}
+
+/// Atomically replaces a read-only file in a folder that the workload can also write.
+pub(crate) fn replace_file(
+    root: &OwnedFd,
+    folder: &[u8],
+    name: &str,
+    content: &[u8],
+) -> io::Result<()> {
+    let folder = make_folders(root, folder, None)?;
+    let temporary = format!(".{name}");
     let make = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-    let _ = rustix::fs::unlinkat(&folder, ".fork", AtFlags::empty());
-    let file = rustix::fs::openat(&folder, ".fork", make, Mode::from_raw_mode(0o444))?;
-    fs::File::from(file).write_all(text.as_bytes())?;
-    rustix::fs::renameat(&folder, ".fork", &folder, "fork").map_err(io::Error::from)
+    let _ = rustix::fs::unlinkat(&folder, &temporary, AtFlags::empty());
+    let file = rustix::fs::openat(&folder, &temporary, make, Mode::from_raw_mode(0o444))?;
+    fs::File::from(file).write_all(content)?;
+    rustix::fs::renameat(&folder, &temporary, &folder, name).map_err(io::Error::from)
 }
 
 /// Returns a regular file to mount over, replacing anything else (usually a symlink).

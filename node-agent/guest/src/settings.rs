@@ -33,6 +33,8 @@ pub struct Settings {
     pub has_gpus: bool,
     /// Access to /etc/passwd and /etc/group. Empty in tests outside a sandbox.
     pub files: RootFiles,
+    /// The sandbox's CA, if it has one.
+    pub trust: Option<std::sync::Arc<crate::trust::Trust>>,
 }
 
 impl Settings {
@@ -55,6 +57,7 @@ impl Settings {
             image_user: configure.image_user.clone(),
             stop_signal: Some(configure.stop_signal).filter(|&signal| signal > 0),
             files,
+            trust: crate::trust::Trust::new(&configure.ca_certificate),
         }
     }
 

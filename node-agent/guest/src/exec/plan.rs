@@ -116,6 +116,9 @@ fn environment(
     if let Some(wanted) = &start.preferences {
         preferences::apply(wanted, start.terminal.is_some(), &settings.files, &mut env);
     }
+    if let Some(trust) = &settings.trust {
+        trust.apply(&settings.files, &mut env);
+    }
     Ok(env.into_iter().map(|(name, value)| [name, value].join(&b'=')).collect())
 }
 
