@@ -55,6 +55,7 @@ pub async fn create(
 ) -> anyhow::Result<v1::Sandbox> {
     // Placement can take a while if it preempts other sandboxes.
     let _progress = printer.progress("scheduling");
+    crate::sync::file_rules::check_image(cluster, &spec).await?;
     let created = cluster.create_sandbox(spec.clone()).await?;
     allow(cluster, &spec, from_ref(&created))?;
     Ok(created)

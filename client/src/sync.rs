@@ -4,6 +4,7 @@
 //! all local edits are in the sandbox. After it, all of its changes that are not ignored are in the
 //! local folder. Forks are exempt: see [`fork`]. Each request also covers the sandbox's volumes.
 
+pub(crate) mod file_rules;
 pub mod fork;
 pub mod settings;
 mod trees;

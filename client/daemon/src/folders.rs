@@ -24,11 +24,12 @@ use towline_proto::v1::{
 };
 use towline_sdk::transport::TransportError;
 use towline_sync::{
-    Direction, OpenError, Opener, State, Stream, SyncError, SyncHandle, SyncRequest, SyncSession,
-    Target,
+    Direction, OpenError, Opener, RestrictionSource, State, Stream, SyncError, SyncHandle,
+    SyncRequest, SyncSession, Target,
 };
 
 use super::clusters::Clusters;
+use super::file_rules::{FileRules, SandboxRules};
 use super::ports::Scope;
 use super::server::answer;
 
@@ -52,6 +53,7 @@ const MISSING_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct Folders {
     clusters: Arc<Clusters>,
+    rules: FileRules,
     sessions: Mutex<Vec<FolderSession>>,
     /// Set at shutdown, after which background sessions are left to the next daemon.
     is_shut_down: AtomicBool,
@@ -66,7 +68,8 @@ struct FolderSession {
 
 impl Folders {
     pub(super) fn new(clusters: Arc<Clusters>) -> Self {
-        Self { clusters, sessions: Mutex::default(), is_shut_down: AtomicBool::new(false) }
+        let (rules, sessions, is_shut_down) = Default::default();
+        Self { clusters, rules, sessions, is_shut_down }
     }
 
     /// Returns whether any session is active.
@@ -258,6 +261,8 @@ impl Folders {
             clusters: Arc::clone(&self.clusters),
             scope: scope.clone(),
             volume: volume.cloned(),
+            rules: self.rules.of(&self.clusters, scope),
+            folder: target.folder.clone(),
         };
         let live = SyncSession::start(target.clone(), opener, background);
         let asker = live.handle();
@@ -315,6 +320,8 @@ struct SandboxOpener {
     clusters: Arc<Clusters>,
     scope: Scope,
     volume: Option<Volume>,
+    rules: Arc<SandboxRules>,
+    folder: PathBuf,
 }
 
 impl Opener for SandboxOpener {
@@ -336,7 +343,13 @@ impl Opener for SandboxOpener {
         let cluster = cluster.map_err(none)?;
         let dialled = cluster.open_raw(self.scope.sandbox, &open, refresh).await;
         let (stream, lease) = dialled.map_err(none)?;
+        // A session retries an error here, but not one in a round.
+        Arc::clone(&self.rules).current().await.map_err(none)?;
         Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(Box::new(lease)) })
+    }
+
+    fn restrictions(&self) -> Option<RestrictionSource> {
+        Some(self.rules.source(&self.folder, self.volume.is_some()))
     }
 
     fn volume(&self) -> Option<&Volume> {

@@ -16,6 +16,7 @@
 pub mod client;
 mod clusters;
 mod descriptors;
+pub mod file_rules;
 mod folders;
 mod host_image;
 mod ports;

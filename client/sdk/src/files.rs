@@ -11,7 +11,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
 pub use towline_filesync::copy::Totals;
-use towline_filesync::copy::{Base, pack, source_name, unpack};
+use towline_filesync::copy::{Base, pack_restricted, source_name, unpack_restricted};
+pub use towline_filesync::restrictions::Restrictions;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{CopyDirection, CopyDone, CopyOpen, stream_open::Kind};
 pub use towline_streams::{ArchiveReader, ArchiveWriter};
@@ -21,11 +22,24 @@ use crate::transport::{
     OpenedStream, Transport, disconnected, receive, receive_within, stalled, unexpected,
 };
 use crate::user::UserSpec;
-use crate::{BoxError, Error, ErrorKind, Progress, Result};
+use crate::{BoxError, Client, Error, ErrorKind, Progress, Result};
 
 /// Longest wait for a frame. The guest may be walking a large directory.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 const OPERATION: &str = "copy";
+
+impl Client {
+    /// Returns the file rules of a policy and its ceilings. An empty `project` selects the caller's.
+    pub async fn file_rules(&self, project: &str, policy: &str) -> Result<Restrictions> {
+        let unusable = |error: &dyn std::error::Error| {
+            Error::protocol(format!("the policy's file rules are unusable: {error}"))
+        };
+        let access = self.policy_access(project, policy).await?;
+        let rules = towline_policy::Rules::new(&access).map_err(|error| unusable(&error))?;
+        let files = rules.files();
+        Restrictions::new(&files.hide, &files.read_only).map_err(|error| unusable(&error))
+    }
+}
 
 /// Copies a local file or directory into a sandbox, as `user` or else as the sandbox's user.
 pub async fn upload(
@@ -35,11 +49,29 @@ pub async fn upload(
     user: Option<UserSpec>,
     progress: &impl Progress,
 ) -> Result<Totals> {
+    upload_restricted(sandbox, from, to, user, Restrictions::default(), progress).await
+}
+
+/// Like [`upload`], but skips the paths that `rules` hide.
+pub async fn upload_restricted(
+    sandbox: &impl Transport,
+    from: &Path,
+    to: &Path,
+    user: Option<UserSpec>,
+    rules: Restrictions,
+    progress: &impl Progress,
+) -> Result<Totals> {
     let source = working_directory()?.source(from.as_os_str().as_bytes());
     let source = source.map_err(|e| Error::io(format!("cannot read `{}`", from.display()), e))?;
     let name = source.name.clone().unwrap_or_default();
     let open = CopyOpen { name, ..request(CopyDirection::ToSandbox, to, user) };
-    send_archive(sandbox, open, move |archive| Ok(pack(&source, archive)?), progress).await
+    send_archive(
+        sandbox,
+        open,
+        move |archive| Ok(pack_restricted(&source, archive, &rules)?),
+        progress,
+    )
+    .await
 }
 
 /// Copies a file or directory out of a sandbox, as `user` or else as the sandbox's user.
@@ -50,13 +82,30 @@ pub async fn download(
     user: Option<UserSpec>,
     progress: &impl Progress,
 ) -> Result<Totals> {
+    download_restricted(sandbox, from, to, user, Restrictions::default(), progress).await
+}
+
+/// Like [`download`], but skips the local paths that `rules` protect.
+pub async fn download_restricted(
+    sandbox: &impl Transport,
+    from: &Path,
+    to: &Path,
+    user: Option<UserSpec>,
+    rules: Restrictions,
+    progress: &impl Progress,
+) -> Result<Totals> {
     let open = request(CopyDirection::FromSandbox, from, user);
     // Check the destination before anything is transferred.
     let place =
         working_directory()?.place(to.as_os_str().as_bytes(), source_name(&open.path), true);
     let place = place.map_err(|e| Error::io(format!("cannot write to `{}`", to.display()), e))?;
-    receive_archive(sandbox, open, move |archive| Ok(unpack(archive, &place, None)?), progress)
-        .await
+    receive_archive(
+        sandbox,
+        open,
+        move |archive| Ok(unpack_restricted(archive, &place, None, &rules)?),
+        progress,
+    )
+    .await
 }
 
 /// Returns the request for a copy to or from `path` in the sandbox.

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::Args;
 use towline_proto::v1::{CopyDirection, CopyOpen};
-use towline_sdk::files::{self, Totals};
+use towline_sdk::files::{self, Restrictions, Totals};
 use towline_sdk::human;
 use towline_sdk::user::UserSpec;
 
@@ -17,6 +17,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::Progress;
 use crate::sandbox;
+use crate::sync::file_rules;
 use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow cp`.
@@ -96,18 +97,25 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &name).await?;
     sandbox::must_run(&found, "copied from and to")?;
+    let rules = file_rules::for_copy(&cluster, &found).await?;
+    let skipped = match rules.is_empty() {
+        true => "devices, sockets or pipes",
+        false => "special files or paths that the sandbox's policy restricts",
+    };
     let guest = Guest::of(env, cluster, &found)?;
     let progress = env.printer.progress("copying");
     let totals = match (from, to) {
-        (Side::Remote { path, .. }, to) => download(&guest, path, to, args.user, &progress).await?,
+        (Side::Remote { path, .. }, to) => {
+            download(&guest, path, to, args.user, rules, &progress).await?
+        }
         (from, Side::Remote { path, .. }) => {
-            upload(&guest, from, path, args.user, &progress).await?
+            upload(&guest, from, path, args.user, rules, &progress).await?
         }
         _ => unreachable!("one side is in the sandbox"),
     };
     drop(progress);
     if totals.skipped > 0 {
-        let text = format!("{} devices, sockets or pipes were skipped", totals.skipped);
+        let text = format!("{} {skipped} were skipped", totals.skipped);
         env.printer.warning(text);
     }
     env.printer.hint(format!("copied {} files, {}", totals.files, human::bytes(totals.bytes)));
@@ -120,11 +128,14 @@ async fn download(
     path: Vec<u8>,
     to: Side,
     user: Option<UserSpec>,
+    rules: Restrictions,
     progress: &Progress,
 ) -> anyhow::Result<Totals> {
     let from = as_path(&path);
     if let Side::Local(to) = to {
-        return Ok(files::download(guest, from, as_path(&to), user, progress).await?);
+        return Ok(
+            files::download_restricted(guest, from, as_path(&to), user, rules, progress).await?
+        );
     }
     let open = files::request(CopyDirection::FromSandbox, from, user);
     Ok(files::receive_archive(guest, open, |archive| Ok(to_stdout(archive)?), progress).await?)
@@ -136,11 +147,14 @@ async fn upload(
     from: Side,
     path: Vec<u8>,
     user: Option<UserSpec>,
+    rules: Restrictions,
     progress: &Progress,
 ) -> anyhow::Result<Totals> {
     let to = as_path(&path);
     if let Side::Local(from) = from {
-        return Ok(files::upload(guest, as_path(&from), to, user, progress).await?);
+        return Ok(
+            files::upload_restricted(guest, as_path(&from), to, user, rules, progress).await?
+        );
     }
     let open = CopyOpen { must_exist: true, ..files::request(CopyDirection::ToSandbox, to, user) };
     let from_stdin = |archive: &mut files::ArchiveWriter| {

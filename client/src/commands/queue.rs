@@ -84,6 +84,7 @@ impl WaitArgs {
         let left = || self.timeout().saturating_sub(began.elapsed());
         let mut status = Status::new(env.printer);
         let mut may_pull = pull::may_need(spec);
+        crate::sync::file_rules::check_image(cluster, spec).await?;
         loop {
             let created = match count {
                 1 => cluster

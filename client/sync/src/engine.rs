@@ -35,7 +35,7 @@ use super::report::Report;
 use super::state::{Base, State, Store};
 use super::trees::{self, Listings, Trees};
 use super::withheld::Withheld;
-use super::{Progress, Target};
+use super::{Progress, RestrictionSource, Target};
 
 /// Maximum number of rounds in a barrier, to retry paths that raced.
 const ROUNDS: usize = 4;
@@ -77,6 +77,7 @@ pub(super) struct Engine {
     /// Bases that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
     pub(super) withheld: Withheld,
+    pub(super) restriction_source: Option<RestrictionSource>,
     pub(super) git: Layout,
     pub(super) local: Listing,
     /// The local side was already scanned for the pending request.
@@ -154,6 +155,7 @@ impl Engine {
             state,
             unverified: Unverified::new(),
             withheld,
+            restriction_source: None,
             git: Layout::new(target),
             local: Listing::default(),
             is_scanned: false,
@@ -191,6 +193,9 @@ impl Engine {
 
     /// Scans the local folder before a stream exists. An error recurs later and is reported then.
     pub(super) fn prescan(&mut self, progress: &Progress) {
+        if self.refresh_restrictions().is_err() {
+            return;
+        }
         self.progress = progress.clone();
         let mut local = std::mem::take(&mut self.local);
         self.is_scanned = self.scan_local(&mut local).is_ok();
@@ -330,8 +335,13 @@ impl Engine {
                 && !guest.contains_key(*path)
         };
         let gone: Vec<TreePath> = self.one_way.paths().filter(is_gone).cloned().collect();
-        self.store.write_intent(&mut self.state, &gone)?;
-        gone.iter().for_each(|path| self.state.bases.remove(path));
+        self.drop_bases(&gone)
+    }
+
+    /// Drops bases in a way that survives a crash.
+    pub(super) fn drop_bases(&mut self, paths: &[TreePath]) -> Result<(), SyncError> {
+        self.store.write_intent(&mut self.state, paths)?;
+        paths.iter().for_each(|path| self.state.bases.remove(path));
         Ok(())
     }
 
@@ -353,9 +363,7 @@ impl Engine {
         };
         let gone: Vec<TreePath> =
             bases.iter().filter(is_gone).map(|(path, _)| path.clone()).collect();
-        self.store.write_intent(&mut self.state, &gone)?;
-        gone.iter().for_each(|path| self.state.bases.remove(path));
-        Ok(())
+        self.drop_bases(&gone)
     }
 
     /// Runs a barrier and handles the rest of the request.
@@ -483,6 +491,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         self.verify_bases(out, incoming)?;
         self.apply_notifications(incoming)?;
+        self.refresh_restrictions()?;
         self.raced.clear();
         self.deferred.clear();
         self.own_modes.clear();
@@ -538,6 +547,7 @@ impl Engine {
         let databases = self.databases(&unsettled, listing.scan());
         let grouped = databases.iter().flat_map(members).collect();
         unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
+        self.drop_hidden(&mut unsettled, listing.scan())?;
         self.dirty_paths = Some(unsettled.clone());
         self.list_left_behind(&unsettled, listing, out, incoming)?;
         let mut excluded = self.excluded(&unsettled, listing.scan(), round_mode, out, incoming)?;
@@ -674,7 +684,12 @@ impl Engine {
         excluded: &BTreeSet<TreePath>,
         round_mode: RoundMode,
     ) -> BTreeMap<TreePath, Step> {
-        let trees = Trees::new(self.listings(local), unsettled, excluded);
+        let mut trees = Trees::new(self.listings(local), unsettled, excluded);
+        if !local.ways.restrictions().is_empty() {
+            for tree in [&mut trees.bases, &mut trees.laptop, &mut trees.guest] {
+                tree.retain(|path, _| !local.ways.hides(path));
+            }
+        }
         let context = PlanContext {
             git_locked: local.git_locked() || self.remote_git_locked,
             accepted: &|path| self.accepts(path),
@@ -693,7 +708,9 @@ impl Engine {
                 })
             },
         };
-        reconcile(&trees.bases, &trees.laptop, &trees.guest, context)
+        let mut steps = reconcile(&trees.bases, &trees.laptop, &trees.guest, context);
+        self.protect(&mut steps, local);
+        steps
     }
 
     pub(super) fn listings<'a>(&'a self, local: &'a Scan) -> Listings<'a> {

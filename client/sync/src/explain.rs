@@ -40,6 +40,9 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<String, SyncError> {
+        if let Some(why) = self.why_restricted(path) {
+            return Ok(why.to_owned());
+        }
         if let Some(reason) = self.reason(path, report) {
             return Ok(format!("{}: {}", reason.label(), reason.text(path)));
         }

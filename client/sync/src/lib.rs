@@ -29,6 +29,7 @@ mod reasons;
 mod recovery;
 mod remote_tree;
 mod report;
+mod restrictions;
 mod state;
 mod trees;
 mod unlisted;
@@ -55,6 +56,7 @@ pub use link::SyncError;
 pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSession};
 pub use reasons::{Wait, conflict_reason};
 pub use report::Report;
+pub use restrictions::RestrictionSource;
 
 /// A callback that receives short progress messages.
 pub type Progress = Arc<dyn Fn(String) + Send + Sync>;

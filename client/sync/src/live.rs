@@ -26,7 +26,7 @@ use towline_streams::{FrameReader, FrameWriter};
 use super::engine::{Direction, Engine, RoundMode};
 use super::link::{self, Next, Receiver, Sender, SyncError};
 use super::state::Store;
-use super::{Progress, Report, Target};
+use super::{Progress, Report, RestrictionSource, Target};
 use crate::memory;
 
 /// Maximum number of retries of a barrier whose stream breaks.
@@ -98,6 +98,11 @@ pub trait Opener: Send + Sync + 'static {
         open: FilesOpen,
         was_refused: bool,
     ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, OpenError>> + Send;
+
+    /// Returns the source of the sandbox's file rules; `None` if it has none.
+    fn restrictions(&self) -> Option<RestrictionSource> {
+        None
+    }
 
     /// Returns the volume to sync; `None` for the project folder.
     fn volume(&self) -> Option<&Volume> {
@@ -222,6 +227,7 @@ async fn run_session(
         },
     };
     engine.git.upload_only = opener.volume().is_some_and(|volume| volume.upload_only);
+    engine.restriction_source = opener.restrictions();
     let looking = prescan(engine, progress);
     let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false));
     let mut requests = VecDeque::from_iter(first);

@@ -17,6 +17,7 @@ mod one_way;
 mod random_work;
 mod reasons;
 mod restarts;
+mod restrictions;
 mod resume;
 mod round_trips;
 mod siege;

@@ -13,6 +13,7 @@ use crate::layout::{GitIgnoreFile, GitLayout, GitWorktree};
 use crate::path::TreePath;
 pub use crate::patterns::RULES_BYTES_MAX;
 use crate::patterns::{Grammar, IgnoreFileError, Pattern, Patterns};
+use crate::restrictions::Restrictions;
 
 #[doc(hidden)]
 pub use crate::compat::aliases::is_nobodys;
@@ -27,7 +28,7 @@ pub enum Class {
     Sync,
     /// Excluded by an ignore rule.
     Ignored,
-    /// Never synced: editor locks, git's locks and Towline's own files.
+    /// Never synced: editor locks, git's locks, Towline's own files and paths that a policy hides.
     Never,
     /// Named like a secret, and not uploaded.
     Secret,
@@ -182,6 +183,11 @@ impl Rules {
         self.ways.set_layout(layout);
     }
 
+    /// Adopts the file rules of the sandbox's policy.
+    pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions) {
+        self.ways.set_restrictions(restrictions);
+    }
+
     pub(crate) fn is_laptop(&self) -> bool {
         self.secrets_stay
     }
@@ -292,6 +298,7 @@ impl Rules {
     pub fn class(&self, path: &TreePath, is_directory: bool) -> Class {
         if self.tracks(path, is_directory, |tracked| tracked.contains(path))
             && !is_never_synced(path)
+            && !self.ways.hides(path)
         {
             return Class::Sync;
         }
@@ -300,7 +307,10 @@ impl Rules {
 
     /// Classifies a path as if git did not track it.
     pub fn class_untracked(&self, path: &TreePath, is_directory: bool) -> Class {
-        if is_never_synced(path) || self.ways.dependencies().is_private(path) {
+        if is_never_synced(path)
+            || self.ways.dependencies().is_private(path)
+            || self.ways.hides(path)
+        {
             return Class::Never;
         }
         if path.components().any(|name| name == b".git") {

@@ -11,9 +11,12 @@ mod unpack;
 
 use std::io;
 
-pub use pack::pack;
+pub use pack::{pack, pack_restricted};
 pub use resolve::{Base, Destination, Source, source_name};
-pub use unpack::unpack;
+pub use unpack::{unpack, unpack_restricted};
+
+use crate::restrictions::Restrictions;
+use crate::tree::Root;
 
 #[doc(hidden)]
 pub use crate::compat::aliases::Place;
@@ -28,7 +31,7 @@ pub struct Totals {
     pub files: u64,
     /// Bytes of files.
     pub bytes: u64,
-    /// Devices, sockets and pipes that were skipped.
+    /// Devices, sockets, pipes and restricted paths that were skipped.
     pub skipped: u64,
 }
 
@@ -57,6 +60,19 @@ pub enum CopyError {
     /// The archive could not be written.
     #[error("the archive cannot be written: {0}")]
     Output(io::Error),
+}
+
+/// Returns the rules for the paths beneath a root.
+fn rules_at(root: &Root, rules: &Restrictions) -> Result<Restrictions, CopyError> {
+    if rules.is_empty() {
+        return Ok(Restrictions::default());
+    }
+    Ok(rules.clone().for_tree(root.canonical_path().map_err(at(b"."))?))
+}
+
+/// Returns the error for a copy whose very subject is restricted.
+fn restricted(path: &[u8], why: &str) -> CopyError {
+    at(path)(io::Error::new(io::ErrorKind::PermissionDenied, why))
 }
 
 /// Returns a name without control characters, for display.

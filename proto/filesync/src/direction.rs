@@ -7,6 +7,7 @@ use crate::dependencies::Dependencies;
 use crate::layout::GitLayout;
 use crate::path::TreePath;
 use crate::patterns::{Grammar, Pattern, Patterns, lines};
+use crate::restrictions::Restrictions;
 
 /// The only direction in which a path syncs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,6 +27,7 @@ pub struct DirectionRules {
     dependencies: Dependencies,
     /// The whole tree is upload-only.
     upload_only: bool,
+    restrictions: Restrictions,
 }
 
 impl DirectionRules {
@@ -54,6 +56,23 @@ impl DirectionRules {
         self.upload_only = layout.upload_only;
     }
 
+    pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions) {
+        self.restrictions = restrictions;
+    }
+
+    /// Returns the file rules of the sandbox's policy.
+    pub fn restrictions(&self) -> &Restrictions {
+        &self.restrictions
+    }
+
+    /// Returns whether the policy leaves a path no direction: it is hidden, or both read-only and
+    /// download-only.
+    pub fn hides(&self, path: &TreePath) -> bool {
+        let is_down = |is_directory| self.of_lines(path, is_directory) == Some(SyncDirection::Down);
+        self.restrictions.hides(path)
+            || self.restrictions.is_read_only(path) && (is_down(true) || is_down(false))
+    }
+
     /// Returns the dependency directories that are uploaded.
     pub fn dependencies(&self) -> &Dependencies {
         &self.dependencies
@@ -61,13 +80,19 @@ impl DirectionRules {
 
     /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
-        self.patterns.is_empty() && self.dependencies.is_empty() && !self.upload_only
+        self.patterns.is_empty()
+            && self.dependencies.is_empty()
+            && !self.upload_only
+            && self.restrictions.is_empty()
     }
 
     /// Returns the only direction in which a path syncs; `None` for both. A `.git` inherits its
     /// parent's direction.
     pub fn of(&self, path: &TreePath, is_directory: bool) -> Option<SyncDirection> {
-        if self.upload_only || self.dependencies.contains(path) {
+        if self.upload_only
+            || self.dependencies.contains(path)
+            || self.restrictions.is_read_only(path)
+        {
             return Some(SyncDirection::Up);
         }
         self.of_lines(path, is_directory)

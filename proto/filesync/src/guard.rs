@@ -143,7 +143,9 @@ pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Optio
             return Some(Held::Tool);
         }
     }
-    if names.last().is_some_and(|name| FILES.contains(&name.as_str())) {
+    // The user applies a policy file, and with it any edit of the sandbox's.
+    let is_policy = |name: &str| name.ends_with(".policy.toml");
+    if names.last().is_some_and(|name| FILES.contains(&name.as_str()) || is_policy(name)) {
         return Some(Held::Tool);
     }
     in_bare_repository(path, &names, is_git_dir)
@@ -426,6 +428,7 @@ mod tests {
             ".config/fish/config.fish",
             ".towignore",
             "towline.toml",
+            "ci/agent.policy.toml",
             ".git/unheard-of",
             ".git/modules/a/config.worktree",
             // A repository nested in another repository's data.

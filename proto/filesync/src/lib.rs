@@ -6,6 +6,7 @@
 //! - [`guard`] and [`classes`], with [`patterns`], [`layout`] and [`git_index`]: paths that are
 //!   held or ignored.
 //! - [`direction`]: upload-only and download-only paths, which include [`dependencies`].
+//! - [`restrictions`]: the hidden and read-only paths of a sandbox's policy.
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
 //! - [`tree`]: file system access.
 //! - [`copy`]: the tar archives of `tow cp`.
@@ -33,6 +34,7 @@ mod lint;
 pub mod path;
 pub mod patterns;
 pub mod reconcile;
+pub mod restrictions;
 pub mod tree;
 pub mod wire;
 

@@ -69,6 +69,11 @@ impl Root {
         Ok(Self { fd, device })
     }
 
+    /// Returns the directory's current path, without symlinks.
+    pub(crate) fn canonical_path(&self) -> io::Result<std::path::PathBuf> {
+        std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&self.fd)))
+    }
+
     /// Duplicates the handle.
     pub fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { fd: self.fd.try_clone()?, device: self.device })

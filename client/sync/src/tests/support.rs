@@ -16,8 +16,8 @@ use towline_proto::v1::FilesOpen;
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::{
-    Direction, OpenError, Opener, Progress, Report, State, Stream, SyncHandle, SyncRequest,
-    SyncSession, Target,
+    Direction, OpenError, Opener, Progress, Report, RestrictionSource, State, Stream, SyncHandle,
+    SyncRequest, SyncSession, Target,
 };
 
 /// A seeded random number generator.
@@ -147,12 +147,17 @@ impl Pair {
         &self,
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
     ) -> SyncSession {
-        SyncSession::start(self.target.clone(), Opening(open), false)
+        SyncSession::start(self.target.clone(), Opening(open, None), false)
+    }
+
+    /// Starts a session under a policy's file rules.
+    pub(super) fn start_restricted(&self, rules: RestrictionSource) -> SyncSession {
+        SyncSession::start(self.target.clone(), Opening(self.opener(), Some(rules)), false)
     }
 
     /// Starts a session that immediately takes over from a dead daemon.
     pub(super) fn resume_session(&self) -> SyncSession {
-        SyncSession::start(self.target.clone(), Opening(self.opener()), true)
+        SyncSession::start(self.target.clone(), Opening(self.opener(), None), true)
     }
 
     /// Returns an opener of streams to a real guest end.
@@ -177,7 +182,7 @@ pub(super) fn serve(root: PathBuf, open: FilesOpen, far: DuplexStream) {
     });
 }
 
-struct Opening<F>(F);
+struct Opening<F>(F, Option<RestrictionSource>);
 
 impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener for Opening<F> {
     type Reader = ReadHalf<DuplexStream>;
@@ -190,6 +195,10 @@ impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener fo
     ) -> Result<Stream<Self::Reader, Self::Writer>, OpenError> {
         let (reader, writer) = (self.0)(open).map_err(|error| OpenError { error, retry: false })?;
         Ok(Stream { reader, writer, held: None })
+    }
+
+    fn restrictions(&self) -> Option<RestrictionSource> {
+        self.1.clone()
     }
 }
 

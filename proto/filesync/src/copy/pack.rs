@@ -10,30 +10,45 @@ use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, Stat};
 use tar::{Builder, EntryType, Header};
 
 use super::resolve::Source;
-use super::{CopyError, ENTRIES_MAX, Totals, at};
+use super::{CopyError, ENTRIES_MAX, Totals, at, restricted, rules_at};
 use crate::path::TreePath;
+use crate::restrictions::Restrictions;
 use crate::tree::Root;
 
 /// Writes the archive.
 pub fn pack(source: &Source, to: impl Write) -> Result<Totals, CopyError> {
-    let mut packer = Packer { archive: Builder::new(to), totals: Totals::default() };
+    pack_restricted(source, to, &Restrictions::default())
+}
+
+/// Like [`pack`], but skips hidden paths, and fails if the source itself is hidden.
+pub fn pack_restricted(
+    source: &Source,
+    to: impl Write,
+    rules: &Restrictions,
+) -> Result<Totals, CopyError> {
+    let rules = rules_at(&source.root, rules)?;
+    let mut packer = Packer { archive: Builder::new(to), totals: Totals::default(), rules };
     match &source.name {
         Some(name) => {
             let path = TreePath::from_components(&[name]).map_err(|error| CopyError::Refused {
                 name: super::printable(name),
                 why: format!(": {error}"),
             })?;
+            if packer.rules.hides(&path) {
+                return Err(restricted(name, "the sandbox's policy hides it"));
+            }
             packer.item(&source.root, &path)?;
         }
         None => packer.content(&source.root, None)?,
     }
-    let Packer { archive, totals } = packer;
+    let Packer { archive, totals, .. } = packer;
     archive.into_inner().and_then(|mut to| to.flush()).map_err(CopyError::Output)?;
     Ok(totals)
 }
 
 struct Packer<W: Write> {
     archive: Builder<W>,
+    rules: Restrictions,
     totals: Totals,
 }
 
@@ -85,6 +100,10 @@ impl<W: Write> Packer<W> {
                 name: super::printable(&name),
                 why: format!("cannot be copied: {error}"),
             })?;
+            if self.rules.hides(&path) {
+                self.totals.skipped += 1;
+                continue;
+            }
             self.item(root, &path)?;
         }
         Ok(())

@@ -32,6 +32,31 @@ fn source_and_destination() -> (tempfile::TempDir, tempfile::TempDir) {
 }
 
 #[test]
+fn restricted_paths_are_skipped_and_cannot_be_named() {
+    let (from, to) = source_and_destination();
+    let (from, to) = (from.path().canonicalize().unwrap(), to.path().canonicalize().unwrap());
+    symlink("d/e", from.join("alias")).unwrap();
+    let rules = Restrictions::new(&["/d/e/".into()], &["/d/link".into()]).unwrap();
+    let rules = rules.relative_to(vec![from.clone(), to.clone()]);
+    let source = |path: &str| base(&from).source(path.as_bytes()).unwrap();
+    let packed = |path| pack_restricted(&source(path), Vec::new(), &rules);
+    assert_eq!(packed("d").map(|it| (it.files, it.skipped)).unwrap(), (2, 1));
+    assert_eq!(packed("alias/").map(|it| (it.files, it.skipped)).unwrap(), (0, 1));
+    assert!(packed("alias/f").unwrap_err().to_string().contains("policy hides it"));
+
+    let mut archive = Vec::new();
+    pack(&source("d"), &mut archive).unwrap();
+    let unpacked = |path: &str| {
+        let place = base(&to).place(path.as_bytes(), Some(b"d"), true).unwrap();
+        unpack_restricted(&archive[..], &place, None, &rules).map(|it| (it.files, it.skipped))
+    };
+    assert_eq!(unpacked(".").unwrap(), (1, 3));
+    assert!(unpacked("d/e").unwrap_err().to_string().contains("policy protects it"));
+    assert_eq!(fs::read_dir(to.join("d")).unwrap().count(), 0);
+    assert_eq!(unpacked("review").unwrap(), (4, 0));
+}
+
+#[test]
 fn the_four_cases_of_docker_cp() {
     let (from, to) = source_and_destination();
     let (from, to) = (from.path(), to.path());

@@ -6,9 +6,10 @@ use std::io::{self, Read};
 use tar::{Archive, Entry, EntryType};
 
 use super::resolve::Destination;
-use super::{CopyError, ENTRIES_MAX, Totals, at, printable};
+use super::{CopyError, ENTRIES_MAX, Totals, at, printable, restricted, rules_at};
 use crate::content::BLOCK;
 use crate::path::{PATH_BYTES_MAX, TreePath};
+use crate::restrictions::Restrictions;
 use crate::tree::{Owner, Stage};
 
 /// Size limit of an extension record.
@@ -16,10 +17,27 @@ const EXTENSION_MAX: u64 = 64 << 10;
 
 /// Unpacks an archive. `owner` overrides the owner of the new files.
 pub fn unpack(from: impl Read, place: &Destination, owner: Owner) -> Result<Totals, CopyError> {
+    unpack_restricted(from, place, owner, &Restrictions::default())
+}
+
+/// Like [`unpack`], but skips protected paths, and fails if the destination itself is protected.
+pub fn unpack_restricted(
+    from: impl Read,
+    place: &Destination,
+    owner: Owner,
+    rules: &Restrictions,
+) -> Result<Totals, CopyError> {
+    let rules = rules_at(&place.root, rules)?;
+    if let Some((_, name)) = &place.only
+        && TreePath::from_components(&[name]).is_ok_and(|path| rules.protects(&path, false))
+    {
+        return Err(restricted(name, "the sandbox's policy protects it; copy to another place"));
+    }
     let stage = Stage::open(&place.root, owner, false);
     let stage = stage.map_err(|error| at(b".")(error))?;
     let mut unpacker = Unpacker {
         place,
+        rules,
         stage,
         totals: Totals::default(),
         directories: Vec::new(),
@@ -43,6 +61,7 @@ pub fn unpack(from: impl Read, place: &Destination, owner: Owner) -> Result<Tota
 
 struct Unpacker<'a> {
     place: &'a Destination,
+    rules: Restrictions,
     stage: Stage,
     totals: Totals,
     /// Modes and times of new directories, applied after their content.
@@ -94,10 +113,14 @@ impl Unpacker<'_> {
         let link = self.link.take();
         let mtime = self.mtime.take();
         let refused = |why: &str| CopyError::Refused { name: printable(&name), why: why.into() };
-        if self.totals.files >= ENTRIES_MAX {
+        if self.totals.files + self.totals.skipped >= ENTRIES_MAX {
             return Err(refused(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
         }
         let Some(path) = self.path(&name)? else { return Ok(()) };
+        if self.rules.protects(&path, kind == EntryType::Symlink) {
+            self.totals.skipped += 1;
+            return Ok(());
+        }
         let header = entry.header();
         let mode = header.mode().map_err(CopyError::Archive)? & 0o777;
         let seconds = header.mtime().map_err(CopyError::Archive)?;

@@ -22,6 +22,7 @@ use crate::guard::goes_up_only;
 use crate::layout::GitLayout;
 use crate::path::TreePath;
 use crate::reconcile::{below, zip_trees};
+use crate::restrictions::Restrictions;
 
 /// The latest known state of a tree.
 #[derive(Debug, Default)]
@@ -29,6 +30,7 @@ pub struct Listing {
     scan: Scan,
     state: Option<ScanState>,
     layout: Option<Arc<GitLayout>>,
+    restrictions: Restrictions,
     /// Changed paths that `refresh` has not returned yet.
     changed: BTreeSet<TreePath>,
     recheck_hard_links: bool,
@@ -58,6 +60,16 @@ impl Listing {
     /// Sets the git working trees for the next refresh; `None`: one repository, at the root.
     pub fn set_layout(&mut self, layout: Option<Arc<GitLayout>>) {
         self.layout = layout;
+    }
+
+    /// Returns the file rules of the sandbox's policy.
+    pub fn restrictions(&self) -> &Restrictions {
+        &self.restrictions
+    }
+
+    /// Sets the file rules for the next refresh.
+    pub fn set_restrictions(&mut self, restrictions: Restrictions) {
+        self.restrictions = restrictions;
     }
 
     /// Returns a descriptor that becomes readable on a change; `None` if inotify is unavailable.
@@ -175,6 +187,7 @@ impl Listing {
         let mut before = self.state.take();
         if let Some(state) = &mut before
             && state.layout == self.layout
+            && *state.rules.directions().restrictions() == self.restrictions
             && state.is_of(root, options)?
             && let Some(mut dirty) = state.take_dirty()
             && self.incremental_scan(
@@ -215,6 +228,7 @@ impl Listing {
     ) -> io::Result<()> {
         let (mut scan, mut rules) =
             (Scan::default(), rules(root, options, self.layout.as_deref())?);
+        rules.set_restrictions(self.restrictions.clone());
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
@@ -279,7 +293,7 @@ impl Listing {
         *racy = changed.iter().filter(is_racy).cloned().collect();
         // An index change can include or exclude a path that the rules ignore.
         let matters = |(path, is_tracked): &(TreePath, bool)| {
-            *is_tracked != self.scan.entries.contains_key(path)
+            *is_tracked != self.scan.entries.contains_key(path) && !self.scan.ways.hides(path)
         };
         Ok(!newly.iter().any(matters))
     }

@@ -105,6 +105,7 @@ impl Scan {
     pub fn leaves(&self, path: &TreePath) -> bool {
         let way = std::iter::successors(Some(path.clone()), TreePath::parent);
         is_never_synced(path)
+            || self.ways.hides(path)
             || self.left.len() >= ENTRIES_MAX
             || way.into_iter().any(|path| self.left.contains_key(&path))
     }

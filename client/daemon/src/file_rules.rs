@@ -1,0 +1,258 @@
+//! Keeps the file rules of each synced sandbox current.
+//!
+//! Rules are read when a session needs them, so an idle folder makes no calls. Nothing syncs until
+//! they have been read once. While the control plane is unreachable, the last rules hold.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+use towline_filesync::restrictions::Restrictions;
+use towline_images::local::rules::{HOME, SYSTEM};
+use towline_proto::v1::{self, image_ref::Source};
+use towline_sdk::Client;
+use towline_sdk::transport::TransportError;
+use towline_sync::RestrictionSource;
+
+use super::clusters::Clusters;
+use super::ports::Scope;
+
+/// Rules of this age are read again.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// A sandbox with a built-in policy and no file rules waits for a read only after this long. Only an
+/// operator can give it rules, and waiting would add round trips to every command and edit.
+const UNRESTRICTED_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which a round waits for newer rules.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of sandboxes whose rules outlive their sessions.
+const SANDBOXES_MAX: usize = 256;
+
+/// The file rules of recently synced sandboxes.
+#[derive(Debug, Default)]
+pub(super) struct FileRules(Mutex<Vec<Arc<SandboxRules>>>);
+
+impl FileRules {
+    /// Returns the rules of a sandbox.
+    pub(super) fn of(&self, clusters: &Arc<Clusters>, scope: &Scope) -> Arc<SandboxRules> {
+        let mut all = lock(&self.0);
+        if let Some(known) = all.iter().find(|known| known.scope == *scope) {
+            return Arc::clone(known);
+        }
+        if all.len() >= SANDBOXES_MAX {
+            all.remove(0);
+        }
+        let (clusters, scope) = (Arc::clone(clusters), scope.clone());
+        let new =
+            SandboxRules { clusters, scope, reading: Default::default(), last: Mutex::default() };
+        let new = Arc::new(new);
+        all.push(Arc::clone(&new));
+        new
+    }
+}
+
+/// The file rules of one sandbox.
+#[derive(Debug)]
+pub(super) struct SandboxRules {
+    clusters: Arc<Clusters>,
+    scope: Scope,
+    /// Held during a read.
+    reading: tokio::sync::Mutex<()>,
+    /// `None` before the first read, and after the control plane refused one.
+    last: Mutex<Option<Known>>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Known {
+    sandbox: Arc<v1::Sandbox>,
+    rules: Restrictions,
+    read_at: Instant,
+    /// A read has failed or timed out since, so rounds do not wait for the next one.
+    is_cut_off: bool,
+}
+
+impl Known {
+    /// Returns whether a round must wait for newer rules.
+    fn is_too_old(&self) -> bool {
+        let policy = self.sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
+        let is_unrestricted = self.rules.is_empty() && towline_policy::BUILT_IN.contains(&policy);
+        let max = if is_unrestricted { UNRESTRICTED_REFRESH_INTERVAL } else { REFRESH_INTERVAL };
+        !self.is_cut_off && self.read_at.elapsed() >= max
+    }
+
+    /// Returns the rules for the folder or a volume. A volume's patterns are relative to the volume,
+    /// and also to the project folder that contains it or else to its parent.
+    fn for_tree(&self, tree: &Path, is_volume: bool) -> anyhow::Result<Restrictions> {
+        let Some(spec) = &self.sandbox.spec else { anyhow::bail!("the sandbox has no spec") };
+        if self.rules.hides_any() && is_in_local_image(spec, tree) {
+            return Err(ServedByImage(tree.to_owned()).into());
+        }
+        if !is_volume {
+            return Ok(self.rules.clone());
+        }
+        let folder = spec.folder.as_ref().map(|it| Path::new(OsStr::from_bytes(&it.path)));
+        let outer = folder.filter(|folder| tree.starts_with(folder)).or(tree.parent());
+        let roots = outer.into_iter().chain([tree]).map(Path::to_owned).collect();
+        Ok(self.rules.clone().relative_to(roots).for_tree(tree.to_owned()))
+    }
+}
+
+impl SandboxRules {
+    /// Returns the source of rules for a session of the folder or a volume.
+    pub(super) fn source(self: &Arc<Self>, tree: &Path, is_volume: bool) -> RestrictionSource {
+        let (rules, tree) = (Arc::clone(self), tree.to_owned());
+        Arc::new(move || {
+            let (rules, tree) = (Arc::clone(&rules), tree.clone());
+            Box::pin(async move { rules.current().await?.for_tree(&tree, is_volume) })
+        })
+    }
+
+    /// Returns rules that are recent, or the last ones if the control plane is unreachable.
+    pub(super) async fn current(self: Arc<Self>) -> Result<Known, TransportError> {
+        let Some(known) = self.last() else { return self.refresh().await };
+        let must_wait = known.is_too_old();
+        let is_due = known.read_at.elapsed() >= REFRESH_INTERVAL && self.reading.try_lock().is_ok();
+        if must_wait || is_due {
+            let rules = Arc::clone(&self);
+            let refresh = tokio::spawn(async move { rules.refresh().await });
+            if must_wait {
+                match timeout(REFRESH_TIMEOUT, refresh).await {
+                    Ok(Ok(refreshed)) => return refreshed,
+                    _ => lock(&self.last).iter_mut().for_each(|last| last.is_cut_off = true),
+                }
+            }
+        }
+        Ok(known)
+    }
+
+    fn last(&self) -> Option<Known> {
+        lock(&self.last).clone()
+    }
+
+    async fn refresh(&self) -> Result<Known, TransportError> {
+        let _reading = self.reading.lock().await;
+        let last = self.last();
+        if let Some(last) = last.as_ref().filter(|it| it.read_at.elapsed() < REFRESH_INTERVAL) {
+            return Ok(last.clone());
+        }
+        let sandbox = last.as_ref().map(|last| Arc::clone(&last.sandbox));
+        let read = timeout(READ_TIMEOUT, Box::pin(self.read(sandbox))).await.unwrap_or_else(|_| {
+            Err(TransportError::transient("could not read the sandbox's policy in time"))
+        });
+        let now = match (read, last) {
+            (Err(error), Some(last)) if error.retry => {
+                Ok(Known { read_at: Instant::now(), is_cut_off: true, ..last })
+            }
+            (read, _) => read,
+        };
+        *lock(&self.last) = now.as_ref().ok().cloned();
+        now
+    }
+
+    /// Reads the rules. A sandbox's project and the name of its policy never change.
+    async fn read(&self, sandbox: Option<Arc<v1::Sandbox>>) -> Result<Known, TransportError> {
+        let failed = |error: towline_sdk::Error| TransportError {
+            retry: error.is_retryable(),
+            ..TransportError::invalid(format!("could not read the sandbox's policy: {error}"))
+        };
+        let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await?;
+        let client = Client::from_session(Arc::clone(cluster.session()));
+        let sandbox = match sandbox {
+            Some(sandbox) => sandbox,
+            None => {
+                let found = client.sandbox_by_id(&self.scope.sandbox.to_vec()).await;
+                let removed = || TransportError::invalid("the sandbox has been removed");
+                Arc::new(found.map_err(failed)?.ok_or_else(removed)?)
+            }
+        };
+        let policy = sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
+        let rules = client.file_rules(&sandbox.project, policy).await.map_err(failed)?;
+        Ok(Known { sandbox, rules, read_at: Instant::now(), is_cut_off: false })
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The error for a folder whose files cannot be hidden.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the policy hides files, but the local image serves all of `{}`; move the folder, or create \
+     the sandbox with another `--image`", .0.display()
+)]
+pub struct ServedByImage(pub PathBuf);
+
+/// Returns whether a sandbox's image is a local one that may include files of a directory.
+pub fn is_in_local_image(spec: &v1::SandboxSpec, directory: &Path) -> bool {
+    let Some(Source::Local(image)) = spec.image.as_ref().and_then(|it| it.source.as_ref()) else {
+        return false;
+    };
+    let home = Path::new(OsStr::from_bytes(&image.home));
+    let system = SYSTEM.iter().map(|it| Path::new("/").join(it.path));
+    let served = system.chain(HOME.iter().map(|it| home.join(it.path)));
+    let mut served = served.map(|path| path.canonicalize().unwrap_or(path));
+    served.any(|path| directory.starts_with(&path) || path.starts_with(directory))
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_filesync::TreePath;
+    use towline_proto::ids::SandboxId;
+
+    use super::*;
+
+    fn known(policy: &str, hide: &[String], age: Duration) -> Known {
+        let local = v1::LocalImage { home: b"/home/u".to_vec(), ..Default::default() };
+        let spec = v1::SandboxSpec {
+            policy: policy.into(),
+            image: Some(v1::ImageRef { source: Some(Source::Local(local)) }),
+            folder: Some(v1::Folder { path: b"/home/u/app".to_vec(), ..Default::default() }),
+            ..Default::default()
+        };
+        Known {
+            sandbox: Arc::new(v1::Sandbox { spec: Some(spec), ..Default::default() }),
+            rules: Restrictions::new(hide, &[]).unwrap(),
+            read_at: Instant::now() - age,
+            is_cut_off: false,
+        }
+    }
+
+    #[test]
+    fn neither_a_volume_nor_the_local_image_exposes_a_hidden_directory() {
+        let known = known("web", &["/a/b/".into(), "data/".into()], Duration::ZERO);
+        let file = TreePath::from_bytes(b"file").unwrap();
+        let volumes = ["/home/u/app/a/b", "/home/u/data", "/home/u/app/a", "/data/other"];
+        let hidden = volumes.map(|it| known.for_tree(Path::new(it), true).unwrap().hides(&file));
+        assert_eq!(hidden, [true, true, false, false]);
+        for served in ["/home/u/go/src/app", "/usr/src/app"] {
+            assert!(known.for_tree(Path::new(served), false).unwrap_err().is::<ServedByImage>());
+        }
+    }
+
+    #[test]
+    fn only_sandboxes_that_users_can_restrict_wait_for_new_rules() {
+        let age = REFRESH_INTERVAL;
+        assert!(known("web", &[], age).is_too_old());
+        assert!(known("public", &["a".into()], age).is_too_old());
+        assert!(!known("public", &[], age).is_too_old());
+        assert!(known("public", &[], UNRESTRICTED_REFRESH_INTERVAL).is_too_old());
+        assert!(!Known { is_cut_off: true, ..known("web", &[], age) }.is_too_old());
+    }
+
+    #[tokio::test]
+    async fn unreadable_rules_are_an_error() {
+        let scratch = tempfile::tempdir().unwrap();
+        let scope = Scope {
+            config: scratch.path().join("config.toml"),
+            context: "none".into(),
+            sandbox: SandboxId::from_bytes([5; 16]),
+        };
+        let rules = FileRules::default().of(&Arc::default(), &scope);
+        assert!(rules.source(scratch.path(), false)().await.is_err());
+    }
+}
