@@ -1,6 +1,8 @@
 //! Fuzz targets for every parser of untrusted input. `tests/fuzz` drives them with libFuzzer, and
 //! `make test` replays the checked-in corpus. A target fails by panicking.
 
+mod policies;
+
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +17,8 @@ use towline_proto::mux::preamble::{HostScan, Marker};
 use towline_proto::mux::terms::Terms;
 use towline_proto::mux::{End, Mux, Read, WINDOW};
 use towline_proto::v1;
+
+pub use policies::{connection_openings, policy_decisions, policy_documents};
 
 /// Fuzzes the frame decoder and every message type that a frame can hold.
 pub fn frames(bytes: &[u8]) {
