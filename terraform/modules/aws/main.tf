@@ -36,6 +36,7 @@ module "core" {
     address_command = ["cloud-init", "query", var.public ? "ds.meta_data.public_hostname" : "ds.meta_data.local_ipv4"]
     spot_notice     = pool.spot ? "aws" : null
     extra_config    = pool.extra_config
+    gpu_devices     = pool.gpu_devices
   } }
 
   prerequisites = ["awscli"]

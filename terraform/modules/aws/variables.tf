@@ -65,7 +65,7 @@ variable "members" {
 }
 
 variable "pools" {
-  description = "The node pools by name. Turn `nested_virtualization` off for bare-metal instance types. `extra_config` is TOML that is appended to node-agent.toml."
+  description = "The node pools by name. Turn `nested_virtualization` off for bare-metal instance types. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses of the GPUs that VMs may get."
   type = map(object({
     instance_type         = string
     min_size              = optional(number, 0)
@@ -75,6 +75,7 @@ variable "pools" {
     nested_virtualization = optional(bool, true)
     zones                 = optional(set(string))
     extra_config          = optional(string, "")
+    gpu_devices           = optional(list(string))
   }))
 
   validation {

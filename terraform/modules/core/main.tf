@@ -59,6 +59,7 @@ locals {
   node_calls = { for key, group in var.node_groups : key => concat(
     [concat(["install_prerequisites"], var.prerequisites)],
     var.packages == null ? [] : [concat(["install_package", var.packages.node.sha256], var.packages.node.command)],
+    group.gpu_devices == null ? [] : [["set_helper_devices", jsonencode(group.gpu_devices)]],
     [
       concat(["write_secret", "/etc/towline/node.secret", "towline"], var.secret_commands.node),
       concat(["find_name"], group.name_command),

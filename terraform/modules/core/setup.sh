@@ -84,6 +84,21 @@ word_from() {
 find_name() { name=$(word_from "$@"); }
 find_address() { address=$(word_from "$@"); }
 
+# set_helper_devices TOML_ARRAY. The package has written the rest of the file.
+set_helper_devices() {
+  helper=/etc/towline/node-helper.toml
+  ! grep -qxF "devices = $1" "$helper" || return 0
+  rest=$(sed '/^devices *=/{:more
+/]/!{N;bmore
+}
+d
+}' "$helper")
+  write_file "$helper" 644 "devices = $1
+$rest
+"
+  systemctl try-restart towline-node-helper
+}
+
 # start_member CONFIGURATION
 start_member() {
   write_file /etc/towline/control-plane.toml 644 "$1"

@@ -24,7 +24,7 @@ variable "members" {
 }
 
 variable "node_groups" {
-  description = "Groups of nodes that share a configuration. Each machine runs the two commands to learn its name and the address that clients dial. `extra_config` is TOML that is appended to node-agent.toml."
+  description = "Groups of nodes that share a configuration. Each machine runs the two commands to learn its name and the address that clients dial. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses for `devices` in node-helper.toml; null leaves that file alone."
   type = map(object({
     name_command      = list(string)
     address_command   = list(string)
@@ -33,6 +33,7 @@ variable "node_groups" {
     spot_notice       = optional(string)
     drain_on_shutdown = optional(bool, true)
     extra_config      = optional(string, "")
+    gpu_devices       = optional(list(string))
   }))
   default = {}
 
@@ -49,6 +50,12 @@ variable "node_groups" {
   validation {
     condition     = alltrue([for group in var.node_groups : contains(["aws", "google"], coalesce(group.spot_notice, "aws"))])
     error_message = "spot_notice must be \"aws\" or \"google\"."
+  }
+  validation {
+    condition = alltrue(flatten([for group in var.node_groups : [
+      for address in coalesce(group.gpu_devices, []) : can(regex("^[0-9a-f]{4}:[0-9a-f]{2}:[01][0-9a-f]\\.[0-7]$", address))
+    ]]))
+    error_message = "gpu_devices must be PCI addresses as `lspci -D` prints them, such as 0000:41:00.0."
   }
 }
 

@@ -7,7 +7,7 @@ variable "members" {
 }
 
 variable "nodes" {
-  description = "The nodes by name. A machine may be both a member and a node. `extra_config` is TOML that is appended to node-agent.toml."
+  description = "The nodes by name. A machine may be both a member and a node. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses of the GPUs that VMs may get."
   type = map(object({
     address           = string
     ssh_host          = optional(string)
@@ -15,6 +15,7 @@ variable "nodes" {
     labels            = optional(map(string), {})
     drain_on_shutdown = optional(bool, true)
     extra_config      = optional(string, "")
+    gpu_devices       = optional(list(string))
   }))
 
   validation {

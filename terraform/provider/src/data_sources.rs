@@ -7,6 +7,7 @@ use towline_sdk::views::{MemberView, NodeView};
 
 use crate::diagnostic::Result;
 use crate::operation::Operation;
+use crate::resources::node::{gpu_attribute, gpu_devices};
 use crate::resources::sandbox;
 use crate::schema::{Attribute, Change, Format, Origin, Schema, Type};
 use crate::value::{Value, object};
@@ -143,6 +144,7 @@ fn nodes_schema() -> Schema {
         count("memory_mib", "Memory available to sandboxes, in MiB."),
         count("disk_mib", "Disk space available to sandboxes, in MiB."),
         Attribute::computed("gpus", models, "The model of each GPU."),
+        gpu_attribute(),
     ];
     let attributes = [
         Attribute::optional("pool", Type::NAME, "Selects the nodes of this pool."),
@@ -159,14 +161,19 @@ fn nodes_schema() -> Schema {
 
 async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
     let (labels, wanted) = (config.pairs("labels"), config.number("min_ready").unwrap_or(0usize));
-    let is_selected = |node: &NodeView| {
+    let is_selected = |(node, _): &(NodeView, Vec<Value>)| {
         (!config.has("pool") || node.pool == config.text("pool"))
             && labels.iter().all(|label| node.labels.contains(label))
     };
     let mut nodes = loop {
         let all = op.call(async |cluster| cluster.client.list_nodes().await).await?;
-        let nodes: Vec<_> = all.iter().map(NodeView::from).filter(is_selected).collect();
-        let ready = nodes.iter().filter(|node| node.state == "ready" && !node.cordoned).count();
+        let nodes: Vec<_> = all
+            .iter()
+            .map(|it| (NodeView::from(it), gpu_devices(it)))
+            .filter(is_selected)
+            .collect();
+        let ready =
+            nodes.iter().filter(|(node, _)| node.state == "ready" && !node.cordoned).count();
         if ready >= wanted {
             break nodes;
         }
@@ -175,8 +182,8 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
             format!("{ready} of {wanted} nodes are ready; {selected} of {all} are selected");
         op.pause(&status).await?;
     };
-    nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    let node = |node: NodeView| {
+    nodes.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
+    let node = |(node, devices): (NodeView, Vec<Value>)| {
         object! {
             id: node.id,
             name: node.name,
@@ -190,12 +197,14 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
             memory_mib: node.capacity.memory_mib,
             disk_mib: node.capacity.disk_mib,
             gpus: node.gpus.into_iter().map(|gpu| gpu.model).collect::<Vec<_>>(),
+            gpu_devices: devices,
         }
     };
     Ok(object! { nodes: nodes.into_iter().map(node).collect::<Vec<_>>() })
 }
 
 fn offers_schema() -> Schema {
+    let free = vec![text("model", "The model."), count("milli", "Free thousandths of GPUs.")];
     let offer = vec![
         text("pool", "The pool, or null for the nodes outside any pool."),
         count("sandboxes", "The number of sandboxes that fit."),
@@ -203,6 +212,7 @@ fn offers_schema() -> Schema {
         count("largest_cpus", "The free CPUs of the node with the most free memory."),
         count("largest_memory_mib", "That node's free memory, in MiB."),
         count("largest_disk_mib", "That node's free disk space, in MiB."),
+        Attribute::computed("free_gpus", Type::Objects(free), "The pool's free GPUs, by model."),
     ];
     let as_filter = |it| Attribute { origin: Origin::Optional, change: Change::Update, ..it };
     let offers = Attribute::computed("offers", Type::Objects(offer), "One offer per pool.");
@@ -219,6 +229,7 @@ async fn offers(op: &Operation<'_>, config: &Value) -> Result<Value> {
     let offers = op.call(async |cluster| cluster.client.list_offers(spec.clone()).await).await?;
     let offer = |offer: v1::Offer| {
         let largest = offer.largest.unwrap_or_default();
+        let free = offer.gpus.into_iter().map(|it| object! { model: it.model, milli: it.milli });
         object! {
             pool: Value::non_empty(&offer.pool),
             sandboxes: offer.sandboxes,
@@ -226,6 +237,7 @@ async fn offers(op: &Operation<'_>, config: &Value) -> Result<Value> {
             largest_cpus: largest.cpus,
             largest_memory_mib: largest.memory_mib,
             largest_disk_mib: largest.disk_mib,
+            free_gpus: free.collect::<Vec<_>>(),
         }
     };
     Ok(object! { offers: offers.into_iter().map(offer).collect::<Vec<_>>() })

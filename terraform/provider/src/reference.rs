@@ -51,7 +51,7 @@ fn rows(prefix: &str, attribute: &Attribute) -> String {
         Type::Bool => ("bool", None),
         Type::Integer(..) => ("number", None),
         Type::Duration(..) | Type::Text(_) | Type::Choice(_) => ("string", None),
-        Type::Strings(..) => ("list(string)", None),
+        Type::Strings(..) | Type::Set(..) => ("list(string)", None),
         Type::Map | Type::Labels | Type::Environment => ("map(string)", None),
         Type::Objects(nested) => ("list(object)", Some((format!("{name}[*]."), nested))),
         Type::Block(nested) => ("block", Some((format!("{name}."), nested))),

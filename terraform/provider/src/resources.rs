@@ -4,11 +4,13 @@
 //! not reviewed.
 
 mod image;
-mod node;
+pub(crate) mod node;
 mod node_pool;
+mod policy;
 mod project;
 mod quota;
 pub(crate) mod sandbox;
+mod secret;
 pub(crate) mod token;
 mod user;
 
@@ -22,12 +24,15 @@ use crate::schema::{Attribute, Schema, Type};
 use crate::value::Value;
 
 pub(crate) const ALL: &[&dyn Resource] = &[
+    &policy::Ceiling,
     &image::Image,
     &node::Node,
     &node_pool::NodePool,
+    &policy::Policy,
     &project::Project,
     &quota::Quota,
     &sandbox::Sandbox,
+    &secret::Secret,
     &token::Token,
     &user::User,
 ];
@@ -157,6 +162,26 @@ fn import_by(schema: &Schema, key: &str, id: &str) -> Result<Value> {
         Some(mistake) => Err(invalid_import(id, &format!("its `{key}`")).hint(&mistake.detail)),
         None => Ok(state),
     }
+}
+
+/// Returns the attribute `project` of a policy or a secret.
+fn project_attribute() -> Attribute {
+    let text = "Its project. Only an operator can name another than their own.";
+    Attribute::optional("project", Type::NAME, text).or_computed().replaces()
+}
+
+/// Returns the name of a policy or a secret.
+fn in_project(object: &Value) -> ResourceName {
+    ResourceName::in_project(object.text("project"), object.text("name"))
+}
+
+/// Like [`import_by`], for an id of the form `NAME` or `PROJECT/NAME`.
+fn import_in_project(schema: &Schema, id: &str) -> Result<Value> {
+    let Some((project, name)) = id.split_once('/') else { return import_by(schema, "name", id) };
+    import_by(schema, "project", project)?;
+    let mut state = import_by(schema, "name", name)?;
+    state.set("project", project);
+    Ok(state)
 }
 
 fn invalid_import(id: &str, expected: &str) -> Diagnostic {

@@ -32,6 +32,24 @@ run "nodes_fetch_only_the_node_secret" {
   }
 }
 
+run "gpu_devices_go_to_the_helper" {
+  variables {
+    node_groups = { gpu = { name_command = ["hostname"], address_command = ["hostname"], gpu_devices = ["0000:41:00.0"] } }
+  }
+  assert {
+    condition     = strcontains(output.node_groups.gpu.script, "'set_helper_devices' '[\"0000:41:00.0\"]'")
+    error_message = "The script does not configure the helper."
+  }
+}
+
+run "a_gpu_that_is_no_pci_address_is_refused" {
+  command = plan
+  variables {
+    node_groups = { gpu = { name_command = ["hostname"], address_command = ["hostname"], gpu_devices = ["auto"] } }
+  }
+  expect_failures = [var.node_groups]
+}
+
 run "a_name_with_a_quote_is_refused" {
   command = plan
   variables {

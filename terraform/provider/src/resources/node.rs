@@ -66,6 +66,7 @@ impl Resource for Node {
             status("node_id", "The id that the cluster gave the node."),
             status("pool", "Its pool, or null."),
             status("state", "`ready`, or `suspect` if its heartbeats are overdue."),
+            gpu_attribute().volatile(),
         ];
         super::with_common_attributes(Schema::new("towline_node", DESCRIPTION, attributes))
     }
@@ -115,6 +116,34 @@ impl Resource for Node {
     }
 }
 
+/// Returns the attribute whose value is [`gpu_devices`].
+pub(crate) fn gpu_attribute() -> Attribute {
+    let gpu = vec![
+        Attribute::computed("id", Type::STRING, "Its id on the node."),
+        Attribute::computed("model", Type::STRING, "The model."),
+        Attribute::computed("memory_mib", Type::COUNT, "Its memory in MiB, or null if unknown."),
+        Attribute::computed("shared", Type::Bool, "Whether sandboxes can share it."),
+        Attribute::computed("free_milli", Type::COUNT, "Free thousandths. 0 if it is unhealthy."),
+        Attribute::computed("problem", Type::STRING, "Why it is unhealthy, or null."),
+    ];
+    Attribute::computed("gpu_devices", Type::Objects(gpu), "Its GPUs.")
+}
+
+pub(crate) fn gpu_devices(node: &v1::Node) -> Vec<Value> {
+    let device = |gpu: &v1::Gpu| {
+        let offered: u32 = if gpu.problem.is_empty() { 1000 } else { 0 };
+        object! {
+            id: gpu.id.as_str(),
+            model: gpu.model.as_str(),
+            memory_mib: Some(gpu.memory_mib).filter(|mib| *mib != 0),
+            shared: gpu.shared,
+            free_milli: offered.saturating_sub(gpu.reserved_milli),
+            problem: Value::non_empty(&gpu.problem),
+        }
+    };
+    node.gpus.iter().filter(|gpu| !gpu.gone).map(device).collect()
+}
+
 fn spec(planned: &Value) -> v1::NodeSpec {
     v1::NodeSpec { labels: planned.pairs("labels"), cordoned: planned.flag("cordoned") }
 }
@@ -126,6 +155,7 @@ fn observe(Object { name, version, spec, status, .. }: &Object<v1::NodeSpec>) ->
         node_id: ids::id_text::<NodeId>(&status.id),
         pool: Value::non_empty(&status.pool),
         state: node_state(status),
+        gpu_devices: gpu_devices(status),
     };
     identified(observed, name, *version)
 }

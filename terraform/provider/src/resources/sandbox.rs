@@ -2,6 +2,8 @@
 
 mod attributes;
 
+use std::collections::BTreeSet;
+
 use tonic::async_trait;
 use towline_proto::ids::SandboxId;
 use towline_sdk::admin::{Expect, Object, ResourceName};
@@ -13,8 +15,8 @@ use crate::diagnostic::{Diagnostic, Result};
 use crate::operation::Operation;
 use crate::schema::Schema;
 use crate::value::{Value, object};
+use attributes::{allowed, canonical, desired, observe, state};
 pub(crate) use attributes::{check_gpus, requirements, spec};
-use attributes::{desired, observe, state};
 
 type Record = Object<SandboxSettings>;
 
@@ -66,7 +68,9 @@ impl Resource for Sandbox {
             // An unanswered attempt took the name.
             Err(error) if error.is(Reason::AlreadyExists) && op.is_uncertain() => name,
             Err(error) if error.is(Reason::NotFound) => {
-                return Err(error.hint("A `towline_image` resource adds an image to the cluster."));
+                return Err(error.hint(
+                    "A `towline_image`, `towline_policy` or `towline_secret` resource adds it.",
+                ));
             }
             Err(error) => return Err(error),
         };
@@ -158,7 +162,7 @@ fn steps(current: SandboxSettings, is_down: bool, wanted: SandboxSettings) -> Ve
     steps.split_off(1)
 }
 
-/// Brings a sandbox to its planned state, size and lifetime.
+/// Brings a sandbox to its planned state, size, lifetime and destinations.
 async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Result<Value> {
     let wanted = SandboxSettings {
         desired: desired(planned).into(),
@@ -171,7 +175,31 @@ async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Re
         record =
             settle(op, put(op, &id(&record), step, Expect::Version(record.version)).await?).await?;
     }
+    if set_allowances(op, &record.status, planned).await? {
+        record = fetch(op, &id(&record)).await?;
+    }
     Ok(observe(&record))
+}
+
+/// Makes a sandbox's permanent allowances those of `allow`. Returns whether any changed.
+async fn set_allowances(
+    op: &Operation<'_>,
+    sandbox: &v1::Sandbox,
+    planned: &Value,
+) -> Result<bool> {
+    let current = BTreeSet::from_iter(allowed(sandbox));
+    let wanted: BTreeSet<String> =
+        planned.strings("allow").iter().map(|it| canonical(it)).collect();
+    for pattern in current.difference(&wanted) {
+        match op.write(async |it| it.client.remove_allowance(sandbox, pattern).await).await {
+            Err(error) if !error.is(Reason::NotFound) => return Err(error),
+            _ => {}
+        }
+    }
+    for pattern in wanted.difference(&current) {
+        op.write(async |it| it.client.set_allowance(sandbox, pattern, None).await).await?;
+    }
+    Ok(current != wanted)
 }
 
 /// Waits until the node has carried out the latest request.

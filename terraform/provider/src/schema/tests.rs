@@ -31,6 +31,15 @@ fn mistakes(attribute: &str, value: impl Into<Value>) -> Vec<String> {
 }
 
 #[test]
+fn sets_ignore_order_repetitions_and_spelling() {
+    let set = Type::Set(4, Format { accepts: |_| true, expected: "" }, str::to_uppercase);
+    let list = |items: &[&str]| Value::from(items.to_vec());
+    assert!(set.is_equivalent(&list(&["a", "B", "b"]), &list(&["B", "A"])));
+    assert!(!set.is_equivalent(&list(&["a", "b"]), &list(&["a"])));
+    assert!(!set.is_equivalent(&list(&[""]), &Value::List(vec![Value::Unknown])));
+}
+
+#[test]
 fn mistakes_have_paths() {
     for name in [Value::Null, "".into(), "a\"\n${b}".into()] {
         assert_eq!(mistakes("name", name), ["name"]);

@@ -1,5 +1,6 @@
 //! The types of attributes, and the values that each accepts.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use towline_proto::ids::SandboxId;
@@ -27,6 +28,9 @@ pub(crate) enum Type {
     Choice(&'static [&'static str]),
     /// A list of up to this many strings.
     Strings(usize, Format),
+    /// Like `Strings`, but order and repetitions do not matter. The function returns an element's
+    /// canonical form.
+    Set(usize, Format, fn(&str) -> String),
     /// A map of any strings.
     Map,
     Labels,
@@ -81,7 +85,9 @@ impl Type {
             ),
             Self::Text(format) => format.expected.into(),
             Self::Choice(choices) => format!("one of `{}`", choices.join("`, `")),
-            Self::Strings(max, format) => format!("up to {max} strings of {}", format.expected),
+            Self::Strings(max, format) | Self::Set(max, format, _) => {
+                format!("up to {max} strings of {}", format.expected)
+            }
             Self::Labels => format!(
                 "up to {LABELS_MAX} labels, whose keys and values consist of letters, digits, `-`, \
                  `_`, `.` and `/` and have at most 127 bytes together"
@@ -96,6 +102,16 @@ impl Type {
 
     /// Returns whether two values mean the same, as `60m` and `1h` do.
     pub(super) fn is_equivalent(&self, one: &Value, other: &Value) -> bool {
+        if let (Self::Set(.., canonical), Value::List(left), Value::List(right)) =
+            (self, one, other)
+            && one.is_known()
+            && other.is_known()
+        {
+            let set = |items: &[Value]| -> BTreeSet<String> {
+                items.iter().map(|item| canonical(item.as_text())).collect()
+            };
+            return set(left) == set(right);
+        }
         match (self, one.as_duration()) {
             (Self::Duration(..), Some(duration)) => other.as_duration() == Some(duration),
             _ => one == other,
@@ -112,7 +128,7 @@ impl Type {
             }),
             (Self::Text(format), Value::String(text)) => (format.accepts)(text),
             (Self::Choice(choices), Value::String(text)) => choices.contains(&text.as_str()),
-            (Self::Strings(max, format), Value::List(items)) => {
+            (Self::Strings(max, format) | Self::Set(max, format, _), Value::List(items)) => {
                 items.len() <= *max
                     && items.iter().all(|item| !item.is_known() || (format.accepts)(item.as_text()))
             }

@@ -50,7 +50,7 @@ fn type_json(kind: &Type) -> serde_json::Value {
         Type::Bool => json!("bool"),
         Type::Integer(..) => json!("number"),
         Type::Duration(..) | Type::Text(_) | Type::Choice(_) => json!("string"),
-        Type::Strings(..) => json!(["list", "string"]),
+        Type::Strings(..) | Type::Set(..) => json!(["list", "string"]),
         Type::Map | Type::Labels | Type::Environment => json!(["map", "string"]),
         Type::Objects(attributes) => json!(["list", object(attributes)]),
         Type::Block(attributes) => object(attributes),

@@ -34,12 +34,24 @@ resource "towline_image" "base" {
   name = "base:1"
   path = var.layout
 }
+resource "towline_policy" "corp" {
+  name     = "corp"
+  document = "[egress]\nallow = [\"*.corp.example\"]\n"
+}
+resource "towline_secret" "forge" {
+  name     = "FORGE"
+  hosts    = ["forge.corp.example"]
+  value_wo = "planted-value"
+}
 resource "towline_sandbox" "dev" {
   name       = "dev"
   image      = towline_image.base.name
   isolation  = "process"
   cpus       = 1
   memory_mib = 128
+  policy     = towline_policy.corp.name
+  allow      = ["Docs.example"]
+  secrets    = [towline_secret.forge.name]
   env        = { GREETING = "a \"b\" $${c}" }
 }
 data "towline_nodes" "all" { min_ready = 1 }
@@ -79,6 +91,7 @@ fn opentofu_manages_the_current_context() {
     tofu.set("TF_VAR_layout", busybox_layout(&cluster, "1").to_str().unwrap());
     tofu.apply().ok();
     tofu.assert_converged();
+    assert!(!tofu.read("terraform.tfstate").contains("planted-value"));
     let greeting =
         cluster.tow(["exec", "--no-sync", "dev", "--", "sh", "-c", "echo \"$GREETING\""]);
     assert_eq!(greeting.finish(SHORT).ok().out(), "a \"b\" ${c}");

@@ -5,10 +5,10 @@ use towline_end_to_end::cluster::SHORT;
 use towline_end_to_end::registry::{Registry, USER};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::terraform::Workspace;
-use towline_sdk::admin::ResourceName;
+use towline_sdk::admin::{CLUSTER_CEILING, CeilingSpec, ResourceName};
 use towline_sdk::v1::{
-    Amounts, Desired, ImageSpec, NodeSpec, PoolSpec, ProjectSpec, SandboxSettings, TokenRole,
-    TokenSpec, UserSpec,
+    Amounts, Desired, ImageSpec, NodeSpec, PolicySpec, PoolSpec, ProjectSpec, SandboxSettings,
+    SecretSpec, TokenRole, TokenSpec, UserSpec,
 };
 
 use crate::support::{Site, assert_fails, busybox_layout, with_both_programs};
@@ -18,14 +18,17 @@ const SANDBOX_SECRET: &str = "planted-in-the-sandbox";
 const CONFIG: &str = include_str!("lifecycle.tf");
 
 /// The resources, each with its import id after the update.
-const RESOURCES: [(&str, &str); 9] = [
+const RESOURCES: [(&str, &str); 12] = [
+    ("towline_ceiling.cluster", "*"),
     ("towline_image.local", "base:1"),
     ("towline_image.pulled", "ml,team/web:1"),
     ("towline_node.n1", "n1"),
     ("towline_node_pool.cpu", "cpu"),
+    ("towline_policy.corp", "corp"),
     ("towline_project.ml", "ml"),
     ("towline_quota.ml", "ml"),
     ("towline_sandbox.dev", "dev"),
+    ("towline_secret.forge", "ml/FORGE"),
     ("towline_token.ada", ""),
     ("towline_user.ada", "ada"),
 ];
@@ -115,6 +118,8 @@ fn every_resource(program: &'static str) {
     assert!(site.get::<PoolSpec>("cpu").is_none_or(|pool| pool.version == 0));
     assert!(site.admin(async |admin| admin.list_sandboxes().await).is_empty());
     assert!(site.admin(async |admin| admin.list_images().await).is_empty());
+    assert!(site.get::<PolicySpec>("corp").is_none());
+    assert!(site.get::<CeilingSpec>(CLUSTER_CEILING).is_none());
     let node = site.get::<NodeSpec>("n1").unwrap();
     assert!(node.spec.cordoned && node.spec.labels.is_empty() && node.status.drain.is_some());
 }
@@ -127,7 +132,7 @@ fn check_creation(site: &Site, workspace: &Workspace<'_>) {
     assert!(cluster["leader"].as_str().unwrap().starts_with('m'));
     let nodes = &workspace.instances("towline_nodes")[0]["nodes"];
     assert_eq!((&nodes[0]["name"], &nodes[0]["labels"]["tier"]), (&json!("n2"), &json!("cheap")));
-    assert!(nodes[1].is_null());
+    assert!(nodes[1].is_null() && nodes[0]["gpu_devices"] == json!([]));
     let offers = &workspace.instances("towline_offers")[0]["offers"];
     assert!(offers[1]["pool"] == "cpu" && offers[1]["sandboxes"].as_u64().unwrap() > 0, "{offers}");
     let images = &workspace.instances("towline_images")[0]["images"];
@@ -155,7 +160,16 @@ fn check_update(site: &Site) {
     assert_eq!(site.get::<UserSpec>("ada").unwrap().spec.role(), TokenRole::Operator);
     assert_eq!(site.get::<PoolSpec>("cpu").unwrap().spec.max_size, Some(5));
     assert_eq!(site.get::<NodeSpec>("n1").unwrap().spec.labels, ["rack=b"]);
-    let sandbox = site.get::<SandboxSettings>("default/dev").unwrap().spec;
+    assert!(site.get::<PolicySpec>("corp").unwrap().spec.document.contains("b.corp.example"));
+    assert!(site.get::<CeilingSpec>(CLUSTER_CEILING).unwrap().spec.document.contains("2GiB"));
+    let secret = site.get::<SecretSpec>(forge()).unwrap().spec;
+    assert!(secret.hosts == ["api.forge.example"] && secret.header.is_empty());
+    let sandbox = site.get::<SandboxSettings>("default/dev").unwrap();
+    let mut allowed = sandbox.status.spec.unwrap().allow;
+    allowed.extend(sandbox.status.allowances.into_iter().map(|it| it.pattern));
+    allowed.sort();
+    assert_eq!(allowed, ["b.example", "c.example"]);
+    let sandbox = sandbox.spec;
     let settings = (sandbox.desired(), sandbox.memory_mib, sandbox.timeout_s);
     assert_eq!(settings, (Desired::Running, 256, 7200));
 }
@@ -165,6 +179,9 @@ fn change_everything(site: &Site, workspace: &Workspace<'_>) {
     site.change("ml", |quota: &mut Amounts| quota.cpus = Some(1));
     site.change("ada", |user: &mut UserSpec| user.set_role(TokenRole::User));
     site.change("cpu", |pool: &mut PoolSpec| pool.max_size = Some(9));
+    site.change("corp", |policy: &mut PolicySpec| policy.document = "# drift".into());
+    site.change(CLUSTER_CEILING, |ceiling: &mut CeilingSpec| ceiling.document = "# drift".into());
+    site.change(forge(), |secret: &mut SecretSpec| secret.value = b"drift".to_vec());
     site.change("n1", |node: &mut NodeSpec| node.labels.push("extra=1".into()));
     site.change("default/dev", |it: &mut SandboxSettings| it.set_desired(Desired::Paused));
     site.delete::<TokenSpec>(&token_id(workspace));
@@ -180,6 +197,10 @@ fn change_everything(site: &Site, workspace: &Workspace<'_>) {
     site.delete::<ImageSpec>(spare);
 }
 
+fn forge() -> ResourceName {
+    ResourceName::in_project("ml", "FORGE")
+}
+
 fn pulled_image() -> ResourceName {
     ResourceName::in_project("ml", "team/web:1")
 }
@@ -192,6 +213,9 @@ fn delete_everything(site: &Site, workspace: &Workspace<'_>) {
     site.delete::<ImageSpec>(ResourceName::in_project("", "base:1"));
     site.delete::<ImageSpec>(pulled_image());
     site.delete::<PoolSpec>("cpu");
+    site.delete::<PolicySpec>("corp");
+    site.delete::<CeilingSpec>(CLUSTER_CEILING);
+    site.delete::<SecretSpec>(forge());
     site.delete::<UserSpec>("ada");
     site.delete::<Amounts>("ml");
     site.delete::<ProjectSpec>("ml");
@@ -205,8 +229,13 @@ fn import_everything(workspace: &Workspace<'_>, secrets: &[&str]) {
     };
     workspace.run(&[&["state", "rm"][..], &RESOURCES.map(|(address, _)| address)].concat()).ok();
     workspace.write("import.tf", &RESOURCES.map(block).concat());
-    // The cluster knows neither the origin of an image nor which variables are secret.
-    let updated = ["towline_image.local", "towline_image.pulled", "towline_sandbox.dev"];
+    // The cluster reports neither the origin of an image, nor which variables are secret, nor values.
+    let updated = [
+        "towline_image.local",
+        "towline_image.pulled",
+        "towline_sandbox.dev",
+        "towline_secret.forge",
+    ];
     apply(workspace, &all("no-op", &updated.map(|address| (address, "update"))), secrets);
     workspace.write("import.tf", "");
     assert_eq!(token_id(workspace), token);

@@ -58,12 +58,32 @@ resource "towline_image" "pulled" {
   triggers             = { updated = var.updated }
 }
 
+resource "towline_policy" "corp" {
+  name     = "corp"
+  document = "[egress]\nallow = [\"${var.updated ? "b" : "a"}.corp.example\"]\n"
+}
+
+resource "towline_ceiling" "cluster" {
+  document = "[limits]\nmemory = \"${var.updated ? 2 : 1}GiB\"\n"
+}
+
+resource "towline_secret" "forge" {
+  name             = "FORGE"
+  project          = towline_project.ml.name
+  hosts            = ["api.forge.example"]
+  header           = var.updated ? null : "Authorization: Bearer {}"
+  value_wo         = "${var.secret}-${var.updated}"
+  value_wo_version = var.updated ? 2 : 1
+}
+
 resource "towline_sandbox" "dev" {
   name          = "dev"
   image         = towline_image.local.name
   pool          = towline_node_pool.cpu.name
   node_labels   = { tier = "cheap" }
   isolation     = "process"
+  policy        = towline_policy.corp.name
+  allow         = var.updated ? ["C.example", "b.example"] : ["a.example", "b.example"]
   cpus          = 1
   memory_mib    = var.updated ? 256 : 128
   ttl           = var.updated ? "2h" : null

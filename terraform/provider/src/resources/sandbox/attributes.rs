@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
+use towline_policy::Pattern;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_sdk::admin::Object;
 use towline_sdk::v1::{self, Desired, Isolation, OnNodeLoss, Phase, Priority};
 use towline_sdk::{ids, sandboxes, views};
 
 use crate::diagnostic::Diagnostic;
-use crate::resources::{identified, with_common_attributes};
+use crate::resources::{identified, policy, secret, with_common_attributes};
 use crate::schema::{Attribute, Format, Schema, Type};
 use crate::value::{Value, object};
 
 const DESCRIPTION: &str = r#"A long-lived sandbox in the project of the provider's user, such as a shared development machine. Creating it waits for capacity, which makes an autoscaled pool grow, and then until it runs.
 
-**Replacing or destroying a sandbox deletes its disk.** `cpus` and `memory_mib` change in place, with a restart. A sandbox that has failed or was stopped is started again by the next apply, and a lost one is replaced.
+**Replacing or destroying a sandbox deletes its disk.** `cpus` and `memory_mib` change in place, with a restart, and `allow` without one. A sandbox that has failed or was stopped is started again by the next apply, and a lost one is replaced.
 
-**The state contains `env`.** Put secrets in `secret_env_wo`.
+**The state contains `env`.** Put credentials for HTTPS services in a `towline_secret`, which the sandbox never sees, and others in `secret_env_wo`.
 
 ```hcl
 resource "towline_sandbox" "dev" {
@@ -29,6 +30,8 @@ resource "towline_sandbox" "dev" {
 ```
 
 Import it by id or name: `tofu import towline_sandbox.dev dev`. Its variables may be secret, so they are not imported. If it has any, the next apply checks in place that they match the configuration."#;
+
+const ALLOW_MAX: usize = 256;
 
 /// Returns the attributes that decide where a sandbox fits.
 pub(crate) fn requirements() -> Vec<Attribute> {
@@ -57,9 +60,20 @@ pub(crate) fn requirements() -> Vec<Attribute> {
         )
         .or(0u32)
         .replaces(),
-        Attribute::optional("gpu_models", Type::Strings(16, model), "The acceptable GPU models.")
-            .or(Value::List(Vec::new()))
-            .replaces(),
+        Attribute::optional(
+            "all_gpus",
+            Type::Bool,
+            "All matching GPUs of a node, instead of `gpus`.",
+        )
+        .or(false)
+        .replaces(),
+        Attribute::optional(
+            "gpu_models",
+            Type::Set(16, model, str::to_ascii_uppercase),
+            "The acceptable GPU models, such as `H100`.",
+        )
+        .or(Value::List(Vec::new()))
+        .replaces(),
     ]
 }
 
@@ -67,6 +81,10 @@ pub(super) fn schema() -> Schema {
     let status = |name, text| Attribute::computed(name, Type::STRING, text).volatile();
     let image =
         Format { accepts: |text| (1..=512).contains(&text.len()), expected: "1 to 512 bytes" };
+    let pattern = Format {
+        accepts: |text| Pattern::parse(text).is_ok(),
+        expected: "the form of a policy's `allow`, such as `*.corp.example:443`",
+    };
     // Null marks an imported sandbox whose variables are not confirmed yet.
     let is_confirmed = |prior: &Value| !prior.is_null();
     let mut attributes = vec![
@@ -90,9 +108,33 @@ pub(super) fn schema() -> Schema {
             "How long after each start it is stopped. `0s` never stops it.",
         )
         .or("0s"),
-        Attribute::optional("policy", Type::Choice(&["public", "none"]), "The egress policy.")
-            .or("public")
-            .replaces(),
+        Attribute::optional(
+            "gpu_idle",
+            Type::Duration(0, 10 * 365 * 24 * 3600),
+            "How long its GPUs may be unused before it is stopped. `0s` never stops it.",
+        )
+        .or("0s")
+        .replaces(),
+        Attribute::optional(
+            "policy",
+            policy::NAME,
+            "`public`, `dev`, `none`, or the name of a `towline_policy`.",
+        )
+        .or("public")
+        .replaces(),
+        Attribute::optional(
+            "allow",
+            Type::Set(ALLOW_MAX, pattern, canonical),
+            "All destinations that it may permanently reach in addition to its policy's.",
+        )
+        .or(Value::List(Vec::new())),
+        Attribute::optional(
+            "secrets",
+            Type::Set(32, secret::NAME, str::to_owned),
+            "The names of the secrets that it may use.",
+        )
+        .or(Value::List(Vec::new()))
+        .replaces(),
         Attribute::optional(
             "priority",
             Type::Choice(&["normal", "low"]),
@@ -129,27 +171,52 @@ pub(super) fn schema() -> Schema {
         status("image_digest", "The manifest digest of the image in use."),
     ]);
     let schema = Schema::new("towline_sandbox", DESCRIPTION, attributes);
-    with_common_attributes(
-        schema.with_rules(|config| check_gpus(config).or_else(|| check_env(config))),
-    )
+    with_common_attributes(schema.with_rules(|config| {
+        check_gpus(config).or_else(|| check_allow(config)).or_else(|| check_env(config))
+    }))
 }
 
 pub(crate) fn check_gpus(config: &Value) -> Option<Diagnostic> {
     let amounts = ["gpus", "gpu_share_milli"];
-    if amounts.iter().any(|name| !config.get(name).is_known()) {
+    if amounts.iter().chain(&["all_gpus"]).any(|name| !config.get(name).is_known()) {
         return None;
     }
-    match amounts.map(|name| config.number::<u64>(name).is_some_and(|amount| amount > 0)) {
-        [true, true] => Some(Diagnostic::invalid(
+    let needs_gpus = |name: &str| {
+        let detail = format!("`{name}` needs `gpus`, `gpu_share_milli` or `all_gpus`.");
+        Some(Diagnostic::invalid(name, detail))
+    };
+    let is_set = amounts.map(|name| config.number::<u64>(name).is_some_and(|amount| amount > 0));
+    match (is_set, config.flag("all_gpus")) {
+        ([true, true], _) => Some(Diagnostic::invalid(
             "gpu_share_milli",
             "Set `gpus` or `gpu_share_milli`, not both.",
         )),
-        [false, false] if !config.strings("gpu_models").is_empty() => Some(Diagnostic::invalid(
-            "gpu_models",
-            "`gpu_models` needs `gpus` or `gpu_share_milli`.",
-        )),
+        ([true, _] | [_, true], true) => {
+            Some(Diagnostic::invalid("all_gpus", "Set `all_gpus` or an amount of GPUs, not both."))
+        }
+        ([false, false], false) if !config.strings("gpu_models").is_empty() => {
+            needs_gpus("gpu_models")
+        }
+        ([false, false], false) if config.seconds("gpu_idle") != 0 => needs_gpus("gpu_idle"),
         _ => None,
     }
+}
+
+fn check_allow(config: &Value) -> Option<Diagnostic> {
+    let detail = "The policy `none` allows nothing. Use another policy, or omit `allow`.";
+    (config.text("policy") == "none" && !config.strings("allow").is_empty())
+        .then(|| Diagnostic::invalid("allow", detail))
+}
+
+/// Returns a pattern in the form in which the cluster stores it.
+pub(super) fn canonical(pattern: &str) -> String {
+    Pattern::parse(pattern).map_or_else(|_| pattern.to_owned(), |pattern| pattern.to_string())
+}
+
+/// Returns a sandbox's destinations outside its policy, without the temporary ones.
+pub(super) fn allowed(sandbox: &v1::Sandbox) -> Vec<String> {
+    let added = sandbox.allowances.iter().filter(|it| it.expires_ms == 0).map(|it| &it.pattern);
+    sandbox.spec.iter().flat_map(|spec| &spec.allow).chain(added).cloned().collect()
 }
 
 fn check_env(config: &Value) -> Option<Diagnostic> {
@@ -165,8 +232,8 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
     let gpus = v1::GpuRequest {
         count: config.number("gpus").unwrap_or_default(),
         share_milli: config.number("gpu_share_milli").unwrap_or_default(),
-        models: config.strings("gpu_models"),
-        all: false,
+        models: config.strings("gpu_models").iter().map(|it| it.to_ascii_uppercase()).collect(),
+        all: config.flag("all_gpus"),
     };
     let shape = v1::Shape {
         cpus: config.number("cpus").unwrap_or_default(),
@@ -182,7 +249,10 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
         env: env.into_iter().map(String::into_bytes).collect(),
         timeout_s: config.seconds("ttl"),
         pool: config.text("pool").into(),
-        gpus: (gpus.count > 0 || gpus.share_milli > 0).then_some(gpus),
+        gpus: (gpus.count > 0 || gpus.share_milli > 0 || gpus.all).then_some(gpus),
+        gpu_idle_s: config.seconds("gpu_idle"),
+        allow: config.strings("allow"),
+        secrets: config.strings("secrets"),
         node_labels: config.pairs("node_labels"),
         ..sandboxes::spec(config.text("image"))
     };
@@ -235,10 +305,14 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
         node_labels: Value::from_pairs(&spec.node_labels),
         gpus: gpus.count,
         gpu_share_milli: gpus.share_milli,
+        all_gpus: gpus.all,
         gpu_models: gpus.models,
+        gpu_idle: Duration::from_secs(spec.gpu_idle_s),
         pool: Value::non_empty(&spec.pool),
         ttl: Duration::from_secs(spec.timeout_s),
         policy: spec.policy.as_str(),
+        allow: allowed(status),
+        secrets: spec.secrets.clone(),
         priority: views::priority(spec.priority()),
         on_node_loss: views::on_node_loss(spec.on_node_loss()),
         project: status.project.as_str(),
