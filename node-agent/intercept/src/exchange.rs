@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use http::header::{CONNECTION, EXPECT, HeaderValue, UPGRADE};
+use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
 use http_body_util::BodyExt;
@@ -142,7 +142,7 @@ impl<H: Hooks> Proxy<H> {
         }
 
         let body = Tracked::new(body.take().ok_or(Failure::Closed)?, flight.clone());
-        let mut response = connection.send(Request::from_parts(head, body)).await?;
+        let mut response = connection.send(&self.hooks, Request::from_parts(head, body)).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return response::convert(response, mask, flight);
         }
@@ -182,9 +182,11 @@ impl<H: Hooks> Proxy<H> {
     }
 }
 
-/// Returns whether the client may send its whole body before it reads the response.
+/// Returns whether the client may send its whole body before it reads the response. A gRPC client
+/// may instead keep its body open.
 pub(crate) fn needs_draining(head: &Parts) -> bool {
-    head.version < Version::HTTP_2 && !head.headers.contains_key(EXPECT)
+    let kind = head.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    !head.headers.contains_key(EXPECT) && !kind.starts_with(b"application/grpc")
 }
 
 /// Discards a body, so that the client sees the response instead of a failed write.

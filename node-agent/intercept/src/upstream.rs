@@ -3,10 +3,12 @@
 use std::io;
 use std::time::Duration;
 
-use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderValue, TE, TRANSFER_ENCODING};
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+};
 use http::{Request, Response, Uri, Version};
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::client::conn::{http1, http2};
 use hyper_util::rt::TokioIo;
 use rustls::AlertDescription;
 use tokio::io::BufReader;
@@ -161,30 +163,43 @@ pub(crate) struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Sends a normalised request.
+    /// Sends a normalised request. If the server has retired this connection before any of the
+    /// request was sent, the request goes on another.
     pub(crate) async fn send(
-        self,
-        mut request: Request<Tracked>,
+        mut self,
+        hooks: &impl Hooks,
+        request: Request<Tracked>,
     ) -> Result<Response<Incoming>, Failure> {
-        let result = match self.sender {
-            Sender::Http1(mut sender) => {
-                to_http1(&mut request);
-                let result = sender.try_send_request(request).await;
-                let mut senders = lock(&self.upstream.http1);
-                if senders.len() < MAX_STREAMS as usize {
-                    senders.push(sender);
+        let (head, mut body) = request.into_parts();
+        let upstream = self.upstream;
+        loop {
+            let mut request = Request::from_parts(head.clone(), body);
+            let result = match self.sender {
+                Sender::Http1(mut sender) => {
+                    to_http1(&mut request);
+                    let result = sender.try_send_request(request).await;
+                    let mut senders = lock(&upstream.http1);
+                    if senders.len() < MAX_STREAMS as usize {
+                        senders.push(sender);
+                    }
+                    result
                 }
-                result
-            }
-            Sender::Http2(mut sender) => {
-                to_http2(&mut request, self.upstream.roots.is_some())?;
-                sender.try_send_request(request).await
-            }
-        };
-        result.map_err(TrySendError::into_error).map_err(|error| match error {
-            error if self.reused && !error.is_parse() => Failure::Closed,
-            error => Failure::Upstream(error),
-        })
+                Sender::Http2(mut sender) => {
+                    to_http2(&mut request, upstream.roots.is_some())?;
+                    sender.try_send_request(request).await
+                }
+            };
+            let mut error = match result {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            body = match (error.take_message(), error.into_error()) {
+                (Some(unsent), _) if self.reused => unsent.into_body(),
+                (_, error) if self.reused && !error.is_parse() => return Err(Failure::Closed),
+                (_, error) => return Err(Failure::Upstream(error)),
+            };
+            self = upstream.connection(hooks, head.headers.contains_key(UPGRADE)).await?;
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! Forwarding, refusals and changes of the rules.
 
+use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::body::Frame;
 use serde_json::{Value, json};
 use tokio::io::duplex;
 use towline_intercept::{ServeError, Target, refuse};
@@ -182,4 +184,38 @@ async fn a_server_that_closes_is_dialled_again() {
     let pending = client.get("/", &[]).await;
     drop(world.call().await);
     assert_eq!(answer(pending).await.status, 502);
+}
+
+#[tokio::test]
+async fn a_request_after_goaway_takes_a_new_connection() {
+    let world = World::new(H2);
+    let (mut client, _) = world.client(H2).await;
+    let pending = client.get("/events", &[]).await;
+    let events = world.call().await.respond(200, &[]);
+    let mut body = pending.await.unwrap().unwrap().into_body();
+    world.retire.notify_one();
+    // The proxy has read GOAWAY once later data has passed.
+    for _ in 0..3 {
+        events.send(data("one\n")).unwrap();
+        assert_eq!(read(&mut body, 4).await, "one\n");
+    }
+    let serve = async { drop(world.call().await.respond(200, &[])) };
+    let (answer, ()) = tokio::join!(answer(client.get("/", &[]).await), serve);
+    assert_eq!((answer.status, world.dials()), (200, 2));
+}
+
+#[tokio::test]
+async fn a_denied_upload_is_read_to_its_end() {
+    for protocol in [H1, H2] {
+        let world = World::new(protocol);
+        let (mut client, _) = world.client(protocol).await;
+        let (upload, body) = feed();
+        let pending = client.send("PUT", "/admin", &[], body).await;
+        let (bulk, done) = (Bytes::from(vec![0; 4 << 20]), Bytes::from(vec![0; 1]));
+        upload.send(Frame::data(bulk)).unwrap();
+        upload.send(Frame::data(done.clone())).unwrap();
+        drop(upload);
+        assert_eq!(answer(pending).await.status, 403);
+        assert!(done.is_unique(), "{protocol} has sent the last frame");
+    }
 }

@@ -87,6 +87,8 @@ pub(crate) struct World {
     /// The prefix of the paths that are denied, or `METHOD`.
     pub(crate) denied: watch::Sender<&'static str>,
     pub(crate) roots: Mutex<Roots>,
+    /// Makes an HTTP/2 server send GOAWAY.
+    pub(crate) retire: tokio::sync::Notify,
     secrets: Mutex<Arc<Secrets>>,
     server: Option<TlsAcceptor>,
     protocol: &'static str,
@@ -138,6 +140,7 @@ impl World {
             denied: watch::Sender::new("/admin"),
             roots: Mutex::new(Roots::new([identity.cert.der().clone()])),
             secrets: Mutex::new(Arc::new(Secrets::new(vec![secret(Some(VALUE))]))),
+            retire: tokio::sync::Notify::new(),
             server: name.map(|_| Arc::new(config).into()),
             protocol,
             calls: (calls, received.into()),
@@ -216,7 +219,12 @@ impl World {
         let stream = TokioIo::new(stream);
         if self.protocol == H2 {
             let builder = server::conn::http2::Builder::new(TokioExecutor::new());
-            return builder.serve_connection(stream, service).await.map_err(io::Error::other);
+            let mut connection = Box::pin(builder.serve_connection(stream, service));
+            tokio::select! {
+                result = &mut connection => return result.map_err(io::Error::other),
+                () = self.retire.notified() => connection.as_mut().graceful_shutdown(),
+            }
+            return connection.await.map_err(io::Error::other);
         }
         let connection = server::conn::http1::Builder::new().serve_connection(stream, service);
         connection.with_upgrades().await.map_err(io::Error::other)
