@@ -129,6 +129,15 @@ pub enum Verb {
     /// Manage images
     #[command(subcommand, after_help = examples::IMAGE)]
     Image(commands::image::ImageVerb),
+    /// Manage the rules for what sandboxes may reach, read and spend
+    #[command(after_help = examples::POLICY)]
+    Policy(commands::policy::PolicyArgs),
+    /// Approve a connection that a policy's `ask` rule holds
+    #[command(after_help = examples::APPROVE)]
+    Approve(commands::approve::ApproveArgs),
+    /// Manage credentials that sandboxes use without seeing them
+    #[command(after_help = examples::SECRET)]
+    Secret(commands::secret::SecretArgs),
     /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::NodeVerb),
@@ -203,6 +212,9 @@ impl Verb {
             Self::Ttl(args) => args.json,
             Self::Doctor(args) => args.json,
             Self::Version(args) => args.json,
+            Self::Policy(args) => args.json,
+            Self::Approve(args) => args.json,
+            Self::Secret(args) => args.json,
             Self::Image(verb) => verb.json(),
             Self::Node(verb) => verb.json(),
             Self::Pool(verb) => verb.json(),

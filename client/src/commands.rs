@@ -2,6 +2,7 @@
 //! prints.
 
 pub mod access;
+pub mod approve;
 pub mod attach;
 mod auto_remove;
 pub mod completions;
@@ -27,6 +28,7 @@ pub mod member;
 pub mod node;
 pub mod offer;
 pub mod pause;
+pub mod policy;
 pub mod pool;
 pub mod ports;
 pub mod project;
@@ -38,6 +40,7 @@ pub mod resize;
 pub mod rm;
 pub mod run;
 pub mod save;
+pub mod secret;
 pub mod shell;
 pub mod start;
 pub mod stats;
@@ -100,6 +103,9 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Completions(args) => completions::run(&args),
         Verb::Version(args) => version::run(&args, &env),
         Verb::Image(verb) => image::run(verb, &env).await,
+        Verb::Policy(args) => Box::pin(policy::run(args, &env)).await,
+        Verb::Approve(args) => Box::pin(approve::run(args, &env)).await,
+        Verb::Secret(args) => Box::pin(secret::run(args, &env)).await,
         Verb::Node(verb) => node::run(verb, &env).await,
         Verb::Pool(verb) => pool::run(verb, &env).await,
         Verb::Project(verb) => project::run(verb, &env).await,

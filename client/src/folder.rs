@@ -42,7 +42,7 @@ pub struct ProjectFolder {
 pub struct FolderConfig {
     /// An imported image, or `local`.
     pub image: Option<String>,
-    /// Network policy of new sandboxes: `public` or `none`.
+    /// Name of the policy of new sandboxes.
     pub policy: Option<String>,
     /// Size of new sandboxes.
     #[serde(default)]

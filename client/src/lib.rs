@@ -6,6 +6,7 @@
 //! cluster on this machine). API access is in `towline-sdk`, file sync in `towline-sync`, and the
 //! background process in `towline-daemon`.
 
+mod access;
 mod advice;
 mod applied_config;
 pub mod cli;
@@ -13,12 +14,14 @@ pub mod cluster;
 pub mod commands;
 #[doc(hidden)]
 mod compat;
+mod consent;
 pub mod embedded;
 pub mod env;
 pub mod error;
 pub mod folder;
 pub mod forward;
 mod hints;
+mod input;
 pub mod local_image;
 pub mod operator;
 pub mod output;

@@ -7,11 +7,13 @@
 pub(crate) mod edits;
 pub(crate) mod host;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use towline_policy::Pattern;
 use towline_proto::{labels, v1};
 use towline_sdk::{env_vars, gpus, human, small_file};
 
@@ -56,10 +58,17 @@ pub struct SpecArgs {
     /// Stop (but do not remove) the sandbox this long after each start, for example 30m or 2h
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
-    /// Network policy: `public` (internet access, the default) or `none`
+    /// Policy: `public` (internet access, the default), `dev` (package registries and git hosts),
+    /// `none`, or one from `tow policy ls`
     #[arg(long, visible_alias = "network", alias = "net", value_name = "NAME")]
     #[arg(value_parser = policy)]
     pub policy: Option<String>,
+    /// Allow a destination in addition to the policy's, such as db.example.com:5432 (repeatable)
+    #[arg(long, value_name = "HOST", value_parser = Pattern::parse)]
+    pub allow: Vec<Pattern>,
+    /// Put the placeholder of a secret from `tow secret ls` in $NAME (repeatable)
+    #[arg(long, value_name = "NAME")]
+    pub secret: Vec<String>,
     /// Action if the node is lost: `wait` for the node and its disk (the default), or `replace` the
     /// sandbox with a new one from its image on another node
     #[arg(long, value_name = "ACTION", value_parser = on_node_loss)]
@@ -78,9 +87,9 @@ pub struct SpecArgs {
     pub isolation: Option<v1::Isolation>,
 }
 
-fn policy(text: &str) -> Result<String, String> {
+/// Parses the name of a policy.
+pub(crate) fn policy(text: &str) -> Result<String, String> {
     match text {
-        "public" | "none" => Ok(text.to_owned()),
         // Docker's names for its default network.
         "bridge" | "default" => Ok("public".to_owned()),
         "host" => {
@@ -88,7 +97,13 @@ fn policy(text: &str) -> Result<String, String> {
                        and `--reverse` to let it reach yours"
                 .into())
         }
-        _ => Err("expected `public` (the public internet) or `none` (no network)".into()),
+        _ if Path::new(text).extension().is_some_and(|it| it == "toml") => {
+            Err("expected a name; `tow policy apply NAME FILE` gives a file one".into())
+        }
+        _ => match towline_policy::check_policy_name(text) {
+            Ok(()) => Ok(text.to_owned()),
+            Err(error) => Err(error.to_string()),
+        },
     }
 }
 
@@ -148,8 +163,8 @@ impl SpecArgs {
             pool: self.pool.clone().or_else(|| config.pool.clone()).unwrap_or_default(),
             gpus: self.gpus(config)?,
             gpu_idle_s: self.gpu_idle_s(config)?,
-            allow: Vec::new(),
-            secrets: Vec::new(),
+            allow: distinct(self.allow.iter().map(Pattern::to_string)),
+            secrets: self.secrets()?,
             priority: self.priority(config)?.into(),
             node_labels: match self.node_label.is_empty() {
                 true => config.node_labels.clone(),
@@ -188,7 +203,7 @@ impl SpecArgs {
 
     /// Returns the policy from the flag or the folder. An empty string selects the control plane's
     /// default.
-    fn policy(&self, config: &FolderConfig) -> anyhow::Result<String> {
+    pub(crate) fn policy(&self, config: &FolderConfig) -> anyhow::Result<String> {
         match (&self.policy, &config.policy) {
             (Some(name), _) => Ok(name.clone()),
             (None, Some(name)) => policy(name).map_err(|error| {
@@ -196,6 +211,17 @@ impl SpecArgs {
             }),
             (None, None) => Ok(String::new()),
         }
+    }
+
+    /// Validates the names here, because clap would repeat a value that was given by mistake.
+    fn secrets(&self) -> Result<Vec<String>, Failure> {
+        self.secret.iter().try_for_each(|it| towline_policy::check_secret_name(it)).map_err(
+            |error| {
+                Failure::usage(format!("--secret: {error}"))
+                    .hint("`tow secret set NAME --host HOST` stores a value under a name")
+            },
+        )?;
+        Ok(distinct(self.secret.iter().cloned()))
     }
 
     fn on_node_loss(&self, config: &FolderConfig) -> anyhow::Result<v1::OnNodeLoss> {
@@ -301,6 +327,10 @@ impl SpecArgs {
                 let has = crate::output::json::priority(spec.priority());
                 differs("priority", wanted.into(), has.into())
             })
+            .or_else(|| {
+                let missing = self.secret.iter().find(|it| !spec.secrets.contains(it))?;
+                Some(format!("no secret {missing}"))
+            })
             .or_else(|| differs("pool", self.pool.clone()?, spec.pool.clone()))
             .or_else(|| {
                 let missing = self.node_label.iter().find(|it| !spec.node_labels.contains(it))?;
@@ -324,6 +354,10 @@ impl SpecArgs {
                 differs("timeout", human::timeout(self.timeout?), human::timeout(spec.timeout_s))
             })
     }
+}
+
+fn distinct(items: impl Iterator<Item = String>) -> Vec<String> {
+    items.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Formats a size without rounding, so that different sizes never look equal.
@@ -420,9 +454,12 @@ mod tests {
         let open = SpecArgs { policy: Some("public".into()), ..Default::default() };
         assert_eq!(open.to_spec(None, &closed).unwrap().policy, "public");
         assert_eq!(open.contradicts(&spec).unwrap(), "policy none; public requested");
-        let unknown: FolderConfig = toml::from_str("policy = 'web'").unwrap();
+        let unknown: FolderConfig = toml::from_str("policy = 'web.toml'").unwrap();
         let error = SpecArgs::default().to_spec(None, &unknown).unwrap_err().to_string();
-        assert!(error.contains("`towline.toml`: policy: expected `public`"), "{error}");
+        assert!(error.contains("`towline.toml`: policy: expected a name"), "{error}");
+        let secret = SpecArgs { secret: vec!["TOKEN".into()], ..Default::default() };
+        assert_eq!(secret.contradicts(&spec).unwrap(), "no secret TOKEN");
+        assert_eq!(secret.contradicts(&secret.to_spec(None, &closed).unwrap()), None);
     }
 
     #[test]

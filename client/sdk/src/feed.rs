@@ -31,9 +31,18 @@ pub async fn read(transport: &impl Transport, after: u64) -> Result<Vec<FeedEntr
 /// Passes every stored and future entry to `on_entry` until it fails, reconnecting when needed.
 pub async fn follow<E: From<crate::Error>>(
     transport: &impl Transport,
+    on_entry: impl FnMut(&FeedEntry) -> Result<(), E>,
+) -> Result<(), E> {
+    follow_after(transport, 0, on_entry).await
+}
+
+/// Like [`follow`], for the entries whose sequence number is above `after`.
+pub async fn follow_after<E: From<crate::Error>>(
+    transport: &impl Transport,
+    mut after: u64,
     mut on_entry: impl FnMut(&FeedEntry) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (mut after, mut reconnects) = (0, 0);
+    let mut reconnects = 0;
     loop {
         let reading = read_stream(transport, after, true, |entry| {
             (after, reconnects) = (entry.sequence, 0);

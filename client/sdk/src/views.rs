@@ -8,6 +8,7 @@ mod event;
 mod gpus;
 mod keys;
 mod node;
+mod policy;
 mod sandbox;
 
 pub use cluster::{
@@ -21,6 +22,7 @@ pub use node::{
     AutoscalingView, CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained,
     node_state,
 };
+pub use policy::{AllowanceView, CeilingView, PolicyView, SecretView};
 pub use sandbox::{
     ExitStatusView, ImageView, NodeFitView, OfferView, PlacementView, SandboxView, ShapeView,
     UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,

@@ -6,6 +6,10 @@ Examples:
   tow run cargo test
   # Use a temporary sandbox with a specific image and size
   tow run --rm --image python:3.12 --cpus 4 --memory 8g -- python main.py
+  # Train on two H100 GPUs, and stop the sandbox once they are idle
+  tow run --gpus H100:2 --gpu-idle 15m python train.py
+  # Reach only package registries and one API, with a key that stays outside
+  tow run --policy dev --allow api.example.com --secret API_KEY ./agent
   # Start a server in the background and publish its port
   tow run -d -p 8080 -- python3 -m http.server 8080";
 
@@ -109,6 +113,35 @@ Examples:
 
   # Keep two nodes ready, and label all nodes of the pool
   tow pool set gpu --min 2 --label disk=nvme";
+
+pub(super) const POLICY: &str = "\
+Examples:
+  # Create a policy, test it and use it
+  tow policy apply corp corp.policy.toml
+  tow policy check corp GET https://api.example.com/repos/acme/app
+  tow run --policy corp -- make test
+  # Let the sandbox named web reach one more host for an hour
+  tow policy allow web db.example.com:5432 --for 1h
+  # Draft a policy from the destinations that it reached
+  tow policy suggest web
+  # As an operator, bound all policies of a project
+  tow policy ceiling set ceiling.policy.toml --project ml";
+
+pub(super) const APPROVE: &str = "\
+Examples:
+  # Approve the connection that the sandbox named web waits for
+  tow approve web
+  # Approve one destination for ten minutes
+  tow approve web storage.example.com:443 --for 10m";
+
+pub(super) const SECRET: &str = "\
+Examples:
+  # Store a key, typing it at the prompt
+  tow secret set API_KEY --host api.example.com
+  # Give a sandbox a placeholder for it in $API_KEY
+  tow run --secret API_KEY -- ./agent
+  # Rotate it; running sandboxes use the new value
+  tow secret set API_KEY --from-file new-key.txt";
 
 pub(super) const LOGIN: &str = "\
 Examples:

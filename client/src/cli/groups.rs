@@ -17,6 +17,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("File and port commands", &["sync", "cp", "diff", "ports"]),
     ("Image commands", &["image", "images", "pull", "push", "save"]),
+    ("Policy commands", &["policy", "approve", "secret"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
     (
         "Administration commands",

@@ -9,6 +9,7 @@ use towline_sync::git;
 
 use super::queue::WaitArgs;
 use crate::cluster::{Cluster, Start};
+use crate::consent::Consent;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -17,7 +18,7 @@ use crate::ports::{self, PortArgs};
 use crate::spec::SpecArgs;
 use crate::sync::settings::SyncFlags;
 use crate::tunnel::guest::Guest;
-use crate::{applied_config, local_image, sandbox, user};
+use crate::{access, applied_config, local_image, sandbox, user};
 
 /// Arguments of `tow create`.
 #[derive(Debug, Args)]
@@ -62,6 +63,8 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
     spec.git = git::identity(folder.as_ref().map_or(Path::new("."), |f| &f.path)).await;
     let wanted = args.ports.wanted(&config)?;
+    let check = |folder| Consent::check((folder, &config), &args.spec, &env.printer);
+    let consent = folder.as_ref().map(check).transpose()?;
     let cluster = Cluster::open(env, Start::Always).await?;
     args.wait.pull(&cluster, &spec, env).await?;
     if args.count > 1 {
@@ -70,9 +73,14 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
             return Err(Failure::usage(text).hint("publish them later: `tow ports NAME`").into());
         }
         let made = args.wait.create_gang(&cluster, spec, args.count, env).await?;
+        if let Some(first) = made.first() {
+            access::review(&cluster, first, &env.printer).await;
+        }
         return print_when_running(&cluster, &made, args.no_wait, env).await;
     }
-    let mut created = args.wait.create(&cluster, spec, env).await?;
+    let mut created = args.wait.create(&cluster, spec.clone(), env).await?;
+    consent.map(|consent| consent.store(&spec)).transpose()?;
+    access::review(&cluster, &created, &env.printer).await;
     if let Some(synced) = synced {
         applied_config::store(&created, &config)?;
         synced.apply(&created)?;

@@ -1,8 +1,6 @@
 //! `tow events`: prints a sandbox's event feed from its node, and its phase changes from the
 //! control plane.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::feed;
@@ -48,7 +46,7 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
             return Ok(());
         }
         last = Some(state);
-        print_phase(&env.printer, now, unix_ms())
+        print_phase(&env.printer, now, time::now_ms())
     });
     // The feed can end early. Only the control plane knows when the sandbox is gone.
     tokio::select! {
@@ -58,7 +56,7 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-fn print_entry(printer: &Printer, entry: &v1::FeedEntry) -> anyhow::Result<()> {
+pub(super) fn print_entry(printer: &Printer, entry: &v1::FeedEntry) -> anyhow::Result<()> {
     if printer.json() {
         return Ok(printer.object(&events::entry(entry))?);
     }
@@ -80,9 +78,4 @@ fn print_phase(printer: &Printer, now: &v1::Sandbox, at_ms: u64) -> anyhow::Resu
         desired => format!(" (desired: {desired})"),
     };
     Ok(printer.answer(format!("{} phase {phase}{wanted}{reason}", time::local(at_ms)))?)
-}
-
-fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

@@ -187,7 +187,7 @@ async fn attach(guest: &Guest<'_>, follow: bool, env: &Env) -> anyhow::Result<()
 
 fn blocked(entry: &v1::FeedEntry) -> Option<serde_json::Value> {
     match &entry.what {
-        Some(v1::feed_entry::What::Egress(decision)) if !decision.allowed => {
+        Some(v1::feed_entry::What::Egress(decision)) if !decision.allowed && !decision.held => {
             Some(events::entry(entry))
         }
         _ => None,

@@ -25,6 +25,7 @@ use super::exec::{check, finish, missing, report_failure_cause};
 use super::queue::WaitArgs;
 use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
+use crate::consent::Consent;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -36,7 +37,7 @@ use crate::sync::settings::{Settings, SyncFlags, volume_advice};
 use crate::tunnel::exec::{self, CommandState, Ended};
 use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::{self, TtyArgs};
-use crate::{applied_config, preferences, sandbox, sync, user};
+use crate::{access, applied_config, preferences, sandbox, sync, user};
 
 /// Arguments of `tow run`.
 #[derive(Debug, Default, Args)]
@@ -101,6 +102,8 @@ struct RunPlan {
     spec: v1::SandboxSpec,
     folder: Option<ProjectFolder>,
     config: FolderConfig,
+    /// The folder that `config` came from, even if the sandbox is not bound to it.
+    config_folder: Option<ProjectFolder>,
     start: v1::ExecStart,
     tty: TtyArgs,
     ports: Vec<v1::PortMapping>,
@@ -124,6 +127,7 @@ impl RunPlan {
         };
         let config =
             folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
+        let config_folder = folder.clone();
         let always_new = args.new || args.rm;
         // Without sync, the folder only serves to find the sandbox again. A new sandbox needs none,
         // and starts in its image's working directory.
@@ -172,6 +176,7 @@ impl RunPlan {
             synced,
             folder,
             config,
+            config_folder,
         })
     }
 }
@@ -389,11 +394,15 @@ async fn find_or_create(
             Box::pin(applied_config::check(guest.daemon(), &found, file, Some(&plan.args), env))
                 .await?;
         }
+        access::extend(cluster, &found, &plan.args.allow, &env.printer).await?;
         return Ok(found);
     }
     let folder = plan.folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
     let spec = v1::SandboxSpec { git: git::identity(folder).await, ..plan.spec.clone() };
+    let check = |folder| Consent::check((folder, &plan.config), &plan.args, &env.printer);
+    let consent = plan.config_folder.as_ref().map(check).transpose()?;
     let created = plan.wait.create(cluster, spec, env).await?;
+    consent.map(|consent| consent.store(&plan.spec)).transpose()?;
     if plan.folder.is_some() {
         applied_config::store(&created, &plan.config)?;
         if !plan.sync {
@@ -401,6 +410,7 @@ async fn find_or_create(
         }
     }
     env.printer.hint(format!("created sandbox {}", sandbox::name(&created)));
+    access::review(cluster, &created, &env.printer).await;
     if let Some(folder) = &plan.folder
         && let Some(repository) = folder.repository_elsewhere()
     {

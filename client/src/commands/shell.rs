@@ -94,7 +94,8 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
     let given = args.forward.ports_here();
     let appear = !args.appear.no_auto_publish;
-    let ended = Box::pin(ports::with_auto_publish(appear, &guest, env, given, follow)).await?;
+    let follow = Box::pin(ports::with_auto_publish(appear, &guest, env, given, follow));
+    let ended = crate::tunnel::blocked::showing_held(&guest, &env.printer, follow).await?;
     let ended = sync_hooks::sync_after(&guest, synced, ended, env).await?;
     super::exec::stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))

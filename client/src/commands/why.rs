@@ -15,15 +15,15 @@ use serde::Serialize;
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, EgressDecision, Phase, stream_open::Kind};
-use towline_sdk::views::{EgressView, SandboxView};
+use towline_sdk::views::{AllowanceView, EgressView, SandboxView};
 use towline_sdk::{feed, human};
 
 use super::run::named_or_current;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{events, json};
-use crate::sandbox;
+use crate::output::{events, json, time};
+use crate::{access, sandbox};
 use crate::spec::SpecArgs;
 use crate::tunnel::guest::{Guest, open_failed};
 
@@ -59,6 +59,8 @@ struct Why {
     execs: Option<Vec<v1::ExecInfo>>,
     /// Blocked connections, newest last; `None` if the node did not respond.
     blocked: Option<Vec<(u64, EgressDecision)>>,
+    /// Connections that wait for approval.
+    held: Vec<(u64, EgressDecision)>,
 }
 
 pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
@@ -83,8 +85,9 @@ pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
     };
     let entries = async { feed::read(&guest, 0).await.map_err(|error| logged(error.into())).ok() };
     let (execs, entries) = tokio::join!(execs, entries);
+    let held = events::held(entries.as_deref().unwrap_or_default(), time::now_ms());
     let blocked = entries.map(|entries| events::blocked(&entries));
-    let why = Why { sandbox: found, node, execs, blocked };
+    let why = Why { sandbox: found, node, execs, blocked, held };
     match env.printer.json() {
         true => env.printer.view(&view(&why))?,
         false => lines(&why).iter().try_for_each(|line| env.printer.answer(line))?,
@@ -133,6 +136,9 @@ struct WhyView {
     policy: String,
     kept_by: LifetimeView,
     blocked: Option<Vec<BlockedView>>,
+    held: Vec<BlockedView>,
+    allowances: Vec<AllowanceView>,
+    secrets: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -191,6 +197,9 @@ fn view(why: &Why) -> WhyView {
         policy: sandbox.policy,
         kept_by,
         blocked: why.blocked.as_ref().map(|all| all.iter().map(blocked).collect()),
+        held: why.held.iter().map(blocked).collect(),
+        allowances: access::allowances(&why.sandbox).map(|it| (&it).into()).collect(),
+        secrets: sandbox.secrets,
     }
 }
 
@@ -207,6 +216,14 @@ fn lines(why: &Why) -> Vec<String> {
         "none" => "network policy `none`: all outbound traffic is blocked".into(),
         other => format!("network policy `{}`", human::printable(other)),
     });
+    all.extend(access::allowances(&why.sandbox).map(|it| match it.expires_ms {
+        0 => format!("also allowed: {}", human::printable(&it.pattern)),
+        end => format!("also allowed: {}, ends {}", human::printable(&it.pattern), human::until(end)),
+    }));
+    if !spec.secrets.is_empty() {
+        all.push(format!("secrets: {}", human::printable(&spec.secrets.join(", "))));
+    }
+    all.extend(why.held.iter().map(|(_, decision)| events::held_line(decision)));
     match &why.blocked {
         None => all.push("blocked connections: unknown, the node did not respond".into()),
         Some(blocked) if blocked.is_empty() => all.push("blocked connections: none".into()),
@@ -340,6 +357,7 @@ mod tests {
             node: Some(node),
             execs: Some(vec![exec]),
             blocked: Some(vec![(0, decision)]),
+            held: Vec::new(),
         }
     }
 

@@ -10,6 +10,10 @@ use towline_sdk::views::{EgressView, EventView};
 
 use super::json;
 
+/// Age after which a held connection without an outcome no longer waits. A node holds one for a
+/// minute, and its clock may differ from this machine's.
+const HELD_MAX_MS: u64 = 180_000;
+
 /// Returns an entry as `tow events --json` and `tow logs --json` print it.
 pub fn entry(entry: &FeedEntry) -> Value {
     json::value(EventView::from(entry))
@@ -25,12 +29,27 @@ pub fn decision(decision: &EgressDecision) -> Value {
     json::value(EgressView::from(decision))
 }
 
-/// Describes the attempted operation, such as `connect to mirror.example:443 (10.0.0.1)`.
+/// Returns the entry's decision, if it is one.
+pub(crate) fn egress(entry: &FeedEntry) -> Option<&EgressDecision> {
+    match &entry.what {
+        Some(What::Egress(decision)) => Some(decision),
+        _ => None,
+    }
+}
+
+/// Describes the attempted operation, such as `connect to mirror.example:443 (10.0.0.1)` or
+/// `GET api.example:443/user`.
 pub fn what(decision: &EgressDecision) -> String {
     let target = match decision.target.contains(':') {
         true => format!("[{}]", printable(&decision.target)),
         false => printable(&decision.target),
     };
+    let (port, path) = (decision.port, human::excerpt(&decision.path));
+    match (printable(&decision.method).as_str(), printable(&decision.secret).as_str()) {
+        ("", "") => {}
+        (method, "") => return format!("{method} {target}:{port}{path}"),
+        (_, secret) => return format!("use the secret {secret} at {target}:{port}{path}"),
+    }
     let verb = match decision.protocol() {
         EgressProtocol::Tcp => "connect to",
         EgressProtocol::Udp => "send to",
@@ -46,6 +65,7 @@ pub fn what(decision: &EgressDecision) -> String {
 /// Formats an entry as one line, without its timestamp.
 pub fn line(entry: &FeedEntry) -> String {
     match &entry.what {
+        Some(What::Egress(decision)) if decision.held => held_line(decision),
         Some(What::Egress(decision)) => {
             let word = if decision.allowed { "allowed" } else { "blocked" };
             let rule = printable(&decision.rule);
@@ -54,6 +74,25 @@ pub fn line(entry: &FeedEntry) -> String {
         Some(What::Note(text)) => printable(text),
         None => "unknown event from a newer version".into(),
     }
+}
+
+/// Formats a held connection as a line, with the command that approves it.
+pub(crate) fn held_line(decision: &EgressDecision) -> String {
+    let (rule, hint) = (printable(&decision.rule), printable(&decision.hint));
+    format!("held: {} by rule `{rule}`; {hint}", what(decision))
+}
+
+/// Returns the connections that still wait for approval, oldest first.
+pub(crate) fn held(entries: &[FeedEntry], now_ms: u64) -> Vec<(u64, EgressDecision)> {
+    let mut all: Vec<(u64, EgressDecision)> = Vec::new();
+    for entry in entries {
+        let Some(decision) = egress(entry) else { continue };
+        all.retain(|(_, other)| (&other.target, other.port) != (&decision.target, decision.port));
+        if decision.held && now_ms.saturating_sub(entry.unix_ms) < HELD_MAX_MS {
+            all.push((entry.unix_ms, decision.clone()));
+        }
+    }
+    all
 }
 
 fn times(count: u32) -> String {
@@ -65,12 +104,14 @@ pub fn blocked(entries: &[FeedEntry]) -> Vec<(u64, EgressDecision)> {
     let mut all: Vec<(u64, EgressDecision)> = Vec::new();
     for entry in entries {
         let Some(What::Egress(decision)) = &entry.what else { continue };
-        if decision.allowed {
+        if decision.allowed || decision.held {
             continue;
         }
         let same = |other: &EgressDecision| {
             (other.protocol, &other.target, other.port, &other.rule)
                 == (decision.protocol, &decision.target, decision.port, &decision.rule)
+                && (&other.method, &other.path, &other.secret)
+                    == (&decision.method, &decision.path, &decision.secret)
         };
         let mut decision = decision.clone();
         if let Some(at) = all.iter().position(|(_, other)| same(other)) {
@@ -145,6 +186,29 @@ mod tests {
                 format!("blocked: connect to a\u{fffd}[2J:80 {rest}; an operator allows it"),
             ]
         );
+    }
+
+    #[test]
+    fn requests_secrets_and_held_connections_are_told_apart() {
+        let with = |change: fn(&mut EgressDecision)| {
+            let mut decision = egress(&blocked_entry(1, "a.example", 1)).unwrap().clone();
+            change(&mut decision);
+            FeedEntry { sequence: 1, unix_ms: 1, what: Some(What::Egress(decision)) }
+        };
+        let entries = [
+            with(|it| (it.method, it.path) = ("PUT".into(), "/x".into())),
+            with(|it| it.secret = "TOKEN".into()),
+            with(|it| it.held = true),
+        ];
+        let starts = [
+            "blocked: PUT a.example:80/x by",
+            "blocked: use the secret TOKEN at a.example:80 by",
+            "held: connect to a.example:80",
+        ];
+        for (entry, start) in entries.iter().zip(starts) {
+            assert!(line(entry).starts_with(start), "{}", line(entry));
+        }
+        assert_eq!((blocked(&entries).len(), held(&entries, 2).len()), (2, 1));
     }
 
     /// The JSON format is a public interface: a changed snapshot is a breaking change.

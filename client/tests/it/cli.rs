@@ -35,6 +35,32 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn mistakes_in_policies_and_secrets_are_refused_before_a_cluster_starts() {
+    let home = Home::new();
+    let folder = home.folder("project");
+    std::fs::write(folder.join("typo.toml"), "\u{feff}[egress]\r\nalow = []\r\n").unwrap();
+    for (line, words) in [
+        ("policy apply web typo.toml", "line 2, column 1: unknown key `alow`: did you mean `allow`"),
+        ("policy apply web /dev/zero", "larger than the limit of 256 KiB"),
+        ("policy apply default typo.toml", "reserved"),
+        ("policy ceiling set -", "standard input is empty"),
+        ("policy check web", "a destination"),
+        ("policy allow web https://a.example/", "without a scheme"),
+        ("run --policy typo.toml true", "tow policy apply"),
+        ("run --secret KEY=hunter2 true", "tow secret set"),
+        ("secret set KEY hunter2 --host a.example", "cannot be an argument"),
+        ("secret set KEY=hunter2 --host a.example", "cannot be an argument"),
+        ("secret set KEY --host a.example --header Key:hunter2", "one `{}`"),
+        ("secret set KEY --host *.example", "without a wildcard"),
+    ] {
+        let output = home.tow(&folder, &line.split(' ').collect::<Vec<_>>());
+        let error = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{line}: {error}");
+        assert!(error.contains(words) && !error.contains("hunter2"), "{line}: {error}");
+    }
+}
+
+#[test]
 fn exit_codes_without_a_cluster() {
     let home = Home::new();
     let folder = home.folder("project");

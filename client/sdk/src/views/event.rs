@@ -91,6 +91,15 @@ pub struct EgressView {
     pub hint: String,
     /// Number of identical decisions that this one represents.
     pub count: u32,
+    /// Whether the connection waits for approval. A later event has the outcome.
+    pub held: bool,
+    /// The method of an HTTP request; may be empty.
+    pub method: String,
+    /// The path of an HTTP request, without its query; may be empty.
+    pub path: String,
+    /// A secret that was substituted or, unless `allowed`, whose placeholder was sent to a host that
+    /// may not receive it; may be empty.
+    pub secret: String,
 }
 
 impl From<&v1::EgressDecision> for EgressView {
@@ -108,6 +117,10 @@ impl From<&v1::EgressDecision> for EgressView {
             rule: decision.rule.clone(),
             hint: decision.hint.clone(),
             count: decision.count,
+            held: decision.held,
+            method: decision.method.clone(),
+            path: decision.path.clone(),
+            secret: decision.secret.clone(),
         }
     }
 }

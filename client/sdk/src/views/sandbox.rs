@@ -5,7 +5,7 @@ use serde::Serialize;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, exit_status::How};
 
-use super::{CapacityView, FreeGpusView, GpuPartView, GpuRequestView, enum_name, lossy, non_empty};
+use super::{AllowanceView, CapacityView, FreeGpusView, GpuPartView, GpuRequestView, enum_name, lossy, non_empty};
 use crate::ids::id_text;
 
 /// A sandbox: its spec, desired state and observed state.
@@ -60,6 +60,12 @@ pub struct SandboxView {
     pub image_digest: String,
     /// The network policy.
     pub policy: String,
+    /// The destinations that were added to the policy at the sandbox's creation.
+    pub allow: Vec<String>,
+    /// The destinations that were added later.
+    pub allowances: Vec<AllowanceView>,
+    /// The names of the secrets that the sandbox may use.
+    pub secrets: Vec<String>,
     /// The resource limits.
     pub shape: ShapeView,
     /// The requested GPUs.
@@ -113,6 +119,9 @@ impl From<&v1::Sandbox> for SandboxView {
             image: image_name(&spec),
             image_digest: observed.image_digest.clone(),
             policy: spec.policy.clone(),
+            allow: spec.allow.clone(),
+            allowances: sandbox.allowances.iter().map(Into::into).collect(),
+            secrets: spec.secrets.clone(),
             shape: spec.shape.unwrap_or_default().into(),
             gpus: spec.gpus.as_ref().map(Into::into),
             gpu_devices: sandbox.gpus.iter().map(Into::into).collect(),

@@ -1,0 +1,90 @@
+//! `tow approve`: lets a connection through that an `ask` rule holds.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use towline_policy::{Host, Pattern};
+use towline_proto::v1::FeedEntry;
+use towline_sdk::feed;
+
+use super::policy::allowances::grant;
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::output::{events, time};
+use crate::tunnel::guest::Guest;
+use crate::{parse, sandbox};
+
+/// Arguments of `tow approve`.
+#[derive(Debug, Args)]
+pub struct ApproveArgs {
+    /// Name or ID of the sandbox
+    #[arg(value_name = "SANDBOX")]
+    sandbox: String,
+    /// Destination to approve [default: the only one that is held]
+    #[arg(value_name = "HOST", value_parser = Pattern::parse)]
+    host: Option<Pattern>,
+    /// End the approval, and close its connections, after this long; or `never`
+    #[arg(long = "for", value_name = "DURATION", default_value = "1h")]
+    #[arg(value_parser = parse::timeout_s)]
+    ttl: u64,
+    /// Print the sandbox as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+pub(super) async fn run(args: ApproveArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let found = sandbox::find(&cluster, &args.sandbox).await?;
+    let pattern = match args.host {
+        Some(pattern) => pattern,
+        None => {
+            let entries = feed::read(&Guest::of(env, cluster.clone(), &found)?, 0).await?;
+            only_held(&entries, time::now_ms(), &sandbox::name(&found))?
+        }
+    };
+    grant(&cluster, &found, &pattern, args.ttl, env).await?;
+    Ok(Exit::OK)
+}
+
+/// Returns the one destination that is held. The sandbox chose its name, so it never becomes a
+/// wildcard.
+fn only_held(entries: &[FeedEntry], now_ms: u64, name: &str) -> Result<Pattern, Failure> {
+    let held = events::held(entries, now_ms).into_iter().filter_map(|(_, decision)| {
+        let port = u16::try_from(decision.port).ok().filter(|port| *port != 0)?;
+        Some(Pattern::of(&Host::parse(&decision.target).ok()?, Some(port)))
+    });
+    let held: Vec<Pattern> = held.collect::<BTreeSet<_>>().into_iter().collect();
+    let text = match held.as_slice() {
+        [only] => return Ok(only.clone()),
+        [] => format!("no connection of sandbox {name} waits for approval"),
+        several => {
+            let list: Vec<String> = several.iter().map(Pattern::to_string).collect();
+            format!("sandbox {name} waits for several destinations:\n  {}", list.join("\n  "))
+        }
+    };
+    Err(Failure::new(text).hint(format!("`tow approve {name} HOST` approves a destination")))
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_proto::v1::{EgressDecision, feed_entry::What};
+
+    use super::*;
+
+    #[test]
+    fn only_a_single_waiting_host_is_approved() {
+        let entry = |target: &str, held| {
+            let target = target.into();
+            let decision = EgressDecision { target, port: 443, held, ..Default::default() };
+            FeedEntry { sequence: 1, unix_ms: 1000, what: Some(What::Egress(decision)) }
+        };
+        let mut entries = vec![entry("a.example", true), entry("*", true), entry("b.example", true)];
+        let error = only_held(&entries, 2000, "s").unwrap_err().to_string();
+        assert!(error.ends_with("\n  a.example:443\n  b.example:443"), "{error}");
+        entries.push(entry("a.example", false));
+        assert_eq!(only_held(&entries, 2000, "s").unwrap().to_string(), "b.example:443");
+        let error = only_held(&entries, 3_600_000, "s").unwrap_err().to_string();
+        assert!(error.starts_with("no connection"), "{error}");
+    }
+}

@@ -1,0 +1,81 @@
+//! `tow policy allow` and `revoke`: change the destinations of one sandbox.
+
+use clap::Args;
+use towline_policy::Pattern;
+use towline_proto::v1;
+use towline_sdk::human;
+
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::Failure;
+use crate::output::json;
+use crate::{access, parse, sandbox};
+
+#[derive(Debug, Args)]
+pub(super) struct AllowArgs {
+    /// Name or ID of the sandbox
+    #[arg(value_name = "SANDBOX")]
+    sandbox: String,
+    /// Host, `*.domain`, address or range, with an optional port
+    #[arg(value_name = "HOST", value_parser = Pattern::parse)]
+    host: Pattern,
+    /// End the allowance after this long, for example 1h
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse::timeout_s)]
+    ttl: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RevokeArgs {
+    /// Name or ID of the sandbox
+    #[arg(value_name = "SANDBOX")]
+    sandbox: String,
+    /// The destination as `tow why` lists it
+    #[arg(value_name = "HOST", value_parser = Pattern::parse)]
+    host: Pattern,
+}
+
+pub(super) async fn allow(args: AllowArgs, env: &Env) -> anyhow::Result<()> {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let found = sandbox::find(&cluster, &args.sandbox).await?;
+    grant(&cluster, &found, &args.host, args.ttl.unwrap_or(0), env).await
+}
+
+/// Adds an allowance and prints it. A `ttl_s` of 0 means permanent.
+pub(in crate::commands) async fn grant(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    pattern: &Pattern,
+    ttl_s: u64,
+    env: &Env,
+) -> anyhow::Result<()> {
+    let changed = access::allow(cluster, found, pattern, ttl_s, &env.printer).await?;
+    let until = match ttl_s {
+        0 => "until it is revoked".into(),
+        seconds => format!("for {}", human::timeout(seconds)),
+    };
+    print(&changed, &format!("allowed {pattern} {until}"), env)
+}
+
+pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> anyhow::Result<()> {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let found = sandbox::find(&cluster, &args.sandbox).await?;
+    let pattern = args.host.to_string();
+    let current: Vec<String> = access::allowances(&found).map(|it| it.pattern).collect();
+    if !current.contains(&pattern) {
+        let hint = match current.is_empty() {
+            true => "it has none; `tow policy apply` changes its policy".into(),
+            false => format!("it has {}", human::excerpt(&current.join(", "))),
+        };
+        let text = format!("sandbox {} has no allowance for {pattern}", sandbox::name(&found));
+        return Err(Failure::new(text).hint(hint).into());
+    }
+    print(&cluster.remove_allowance(&found, &pattern).await?, &format!("revoked {pattern}"), env)
+}
+
+fn print(changed: &v1::Sandbox, change: &str, env: &Env) -> anyhow::Result<()> {
+    match env.printer.json() {
+        true => env.printer.object(&json::sandbox(changed))?,
+        false => env.printer.answer(format!("{}: {change}", sandbox::name(changed)))?,
+    }
+    Ok(())
+}
