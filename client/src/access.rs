@@ -105,7 +105,8 @@ pub(crate) async fn extend(
         if !allowances(found).any(|it| it.pattern == text && it.expires_ms == 0) {
             allow(cluster, found, pattern, 0, printer).await?;
             let name = sandbox::name(found);
-            printer.hint(format!("{name} may reach {text} until `tow policy revoke {name} '{text}'`"));
+            printer
+                .hint(format!("{name} may reach {text} until `tow policy revoke {name} '{text}'`"));
         }
     }
     Ok(())

@@ -147,6 +147,9 @@ impl SpecArgs {
         let mut env =
             if local { host::for_sandbox(folder.map(|it| it.path.as_path())) } else { Vec::new() };
         env.extend(config.variables());
+        let (gpus, idle_s) = (self.gpus(config)?, self.gpu_idle_s(config)?);
+        // The control plane refuses an idle time without GPUs, so the key is then ignored.
+        let gpu_idle_s = if gpus.is_some() || self.gpu_idle.is_some() { idle_s } else { 0 };
         Ok(v1::SandboxSpec {
             name: self.name.clone().unwrap_or_default(),
             image: Some(image),
@@ -161,8 +164,8 @@ impl SpecArgs {
             git: None,
             on_node_loss: self.on_node_loss(config)?.into(),
             pool: self.pool.clone().or_else(|| config.pool.clone()).unwrap_or_default(),
-            gpus: self.gpus(config)?,
-            gpu_idle_s: self.gpu_idle_s(config)?,
+            gpus,
+            gpu_idle_s,
             allow: distinct(self.allow.iter().map(Pattern::to_string)),
             secrets: self.secrets()?,
             priority: self.priority(config)?.into(),
@@ -469,7 +472,7 @@ mod tests {
         assert_eq!((gpus::format(spec.gpus.as_ref()), spec.gpu_idle_s), ("H100:2".into(), 900));
         let none = SpecArgs { gpus: Some(gpus::parse("0").unwrap()), ..Default::default() };
         let without = none.to_spec(None, &config).unwrap();
-        assert_eq!((none.contradicts(&without), without.gpus), (None, None));
+        assert_eq!((none.contradicts(&without), without.gpus, without.gpu_idle_s), (None, None, 0));
         assert_eq!(none.contradicts(&spec).unwrap(), "gpus H100:2; none requested");
     }
 

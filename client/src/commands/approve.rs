@@ -79,7 +79,8 @@ mod tests {
             let decision = EgressDecision { target, port: 443, held, ..Default::default() };
             FeedEntry { sequence: 1, unix_ms: 1000, what: Some(What::Egress(decision)) }
         };
-        let mut entries = vec![entry("a.example", true), entry("*", true), entry("b.example", true)];
+        let mut entries =
+            vec![entry("a.example", true), entry("*", true), entry("b.example", true)];
         let error = only_held(&entries, 2000, "s").unwrap_err().to_string();
         assert!(error.ends_with("\n  a.example:443\n  b.example:443"), "{error}");
         entries.push(entry("a.example", false));

@@ -81,7 +81,8 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     let follow = exec::run(&guest, ExecClient::new(exec_id, ExecMode::Attach(resume)), io);
     let appear = !args.appear.no_auto_publish;
     let follow = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), follow);
-    let ended = crate::tunnel::blocked::showing_held(&guest, &env.printer, Box::pin(follow)).await?;
+    let ended =
+        crate::tunnel::blocked::showing_held(&guest, &env.printer, Box::pin(follow)).await?;
     let ended =
         sync_hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;
     super::exec::stop_reason::report(&guest, &ended, env).await;

@@ -23,9 +23,9 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::{events, json, time};
-use crate::{access, sandbox};
 use crate::spec::SpecArgs;
 use crate::tunnel::guest::{Guest, open_failed};
+use crate::{access, sandbox};
 
 /// Timeout for listing the guest's commands.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -218,7 +218,9 @@ fn lines(why: &Why) -> Vec<String> {
     });
     all.extend(access::allowances(&why.sandbox).map(|it| match it.expires_ms {
         0 => format!("also allowed: {}", human::printable(&it.pattern)),
-        end => format!("also allowed: {}, ends {}", human::printable(&it.pattern), human::until(end)),
+        end => {
+            format!("also allowed: {}, ends {}", human::printable(&it.pattern), human::until(end))
+        }
     }));
     if !spec.secrets.is_empty() {
         all.push(format!("secrets: {}", human::printable(&spec.secrets.join(", "))));

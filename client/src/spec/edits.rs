@@ -117,9 +117,12 @@ fn keys(
             format!("{}m", shape(it).disk_mib)
         }),
         key("gpus", gpus.is_some(), flags.gpus.is_some(), |it| gpus::format(it.gpus.as_ref())),
-        key("gpu_idle", gpu_idle.is_some(), flags.gpu_idle.is_some(), |it| {
-            human::timeout(it.gpu_idle_s)
-        }),
+        key(
+            "gpu_idle",
+            gpu_idle.is_some() && spec.gpus.is_some(),
+            flags.gpu_idle.is_some(),
+            |it| human::timeout(it.gpu_idle_s),
+        ),
         key("timeout", timeout.is_some(), flags.timeout.is_some(), |it| {
             human::timeout(it.timeout_s)
         }),
@@ -193,9 +196,8 @@ mod tests {
     use super::*;
 
     /// Each key with a non-default value and a second, different value.
-    const LINES: [(&str, &str, &str); 12] = [
+    const LINES: [(&str, &str, &str); 11] = [
         ("gpus", "'1'", "'L4:1'"),
-        ("gpu_idle", "'15m'", "'1h'"),
         ("policy", "'none'", "'public'"),
         ("image", "'a:1'", "'a:2'"),
         ("shape.cpus", "1", "2"),
@@ -243,6 +245,13 @@ mod tests {
             assert!(refused(&flags, "shape.cpus = 1", after).is_empty(), "{after}");
         }
         assert_eq!(refused(&flags, "shape.cpus = 1", "shape.cpus = 2"), ["shape.cpus"]);
+    }
+
+    #[test]
+    fn the_gpu_idle_time_counts_only_with_gpus() {
+        let flags = SpecArgs::default();
+        assert!(refused(&flags, "", "gpu_idle = '1h'").is_empty());
+        assert_eq!(refused(&flags, "gpus = '1'", "gpus = '1'\ngpu_idle = '1h'"), ["gpu_idle"]);
     }
 
     #[test]

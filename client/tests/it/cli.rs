@@ -40,7 +40,10 @@ fn mistakes_in_policies_and_secrets_are_refused_before_a_cluster_starts() {
     let folder = home.folder("project");
     std::fs::write(folder.join("typo.toml"), "\u{feff}[egress]\r\nalow = []\r\n").unwrap();
     for (line, words) in [
-        ("policy apply web typo.toml", "line 2, column 1: unknown key `alow`: did you mean `allow`"),
+        (
+            "policy apply web typo.toml",
+            "line 2, column 1: unknown key `alow`: did you mean `allow`",
+        ),
         ("policy apply web /dev/zero", "larger than the limit of 256 KiB"),
         ("policy apply default typo.toml", "reserved"),
         ("policy ceiling set -", "standard input is empty"),

@@ -5,7 +5,10 @@ use serde::Serialize;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, exit_status::How};
 
-use super::{AllowanceView, CapacityView, FreeGpusView, GpuPartView, GpuRequestView, enum_name, lossy, non_empty};
+use super::{
+    AllowanceView, CapacityView, FreeGpusView, GpuPartView, GpuRequestView, enum_name, lossy,
+    non_empty,
+};
 use crate::ids::id_text;
 
 /// A sandbox: its spec, desired state and observed state.

@@ -39,7 +39,9 @@ mod tests {
     #[test]
     fn a_moved_host_is_a_change_and_formatting_is_not() {
         let before = "[egress]\nallow = [\n'a.example',\n]\ndeny = [\n'b.example',\n]";
-        assert!(between(before, "egress = { deny = ['b.example'], allow = ['a.example'] }").is_empty());
+        assert!(
+            between(before, "egress = { deny = ['b.example'], allow = ['a.example'] }").is_empty()
+        );
         assert_eq!(
             between(before, "[egress]\nallow = [\n'a.example',\n'b.example',\n]\ndeny = [\n]"),
             ["- egress.deny: \"b.example\"", "+ egress.allow: \"b.example\""]

@@ -79,7 +79,8 @@ pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
     match env.printer.json() {
         true => env.printer.view(&view)?,
         false => {
-            let hint = if view.hint.is_empty() { String::new() } else { format!("; {}", view.hint) };
+            let hint =
+                if view.hint.is_empty() { String::new() } else { format!("; {}", view.hint) };
             let line = format!("{} by rule `{}`{hint}", view.decision, view.rule);
             env.printer.answer(human::printable(&line))?;
         }

@@ -67,7 +67,12 @@ impl FileArgs {
 
     /// Shows the changed rules, and on a terminal asks for confirmation. The file may be in a
     /// folder that a sandbox can write.
-    pub(super) fn review(&self, before: &str, after: &str, printer: &Printer) -> anyhow::Result<()> {
+    pub(super) fn review(
+        &self,
+        before: &str,
+        after: &str,
+        printer: &Printer,
+    ) -> anyhow::Result<()> {
         let changes = changes::between(before, after);
         let is_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
         let asks = is_terminal && !self.yes && !self.is_stdin() && !changes.is_empty();

@@ -20,6 +20,8 @@ const INTERRUPT: u8 = 0x03;
 const END_OF_FILE: u8 = 0x04;
 const KILL_LINE: u8 = 0x15;
 const ERASE: [u8; 2] = [0x08, 0x7f];
+/// The bytes of a UTF-8 character after its first.
+const CONTINUATION: std::ops::Range<u8> = 0x80..0xc0;
 
 /// Returns the value of the secret `name`, without trailing newlines.
 pub(super) async fn read(
@@ -88,8 +90,10 @@ fn read_line(mut terminal: impl Read) -> io::Result<Option<Vec<u8>>> {
                 INTERRUPT => return Ok(None),
                 END_OF_FILE => is_done = true,
                 KILL_LINE => line.clear(),
-                // A character ends with its UTF-8 continuation bytes.
-                _ if ERASE.contains(&byte) => while line.pop().is_some_and(|it| it >> 6 == 0b10) {},
+                _ if ERASE.contains(&byte) => {
+                    let start = line.iter().rposition(|it| !CONTINUATION.contains(it));
+                    line.truncate(start.unwrap_or(0));
+                }
                 b'\r' | b'\n' => {
                     line.push(b'\n');
                     is_done = true;
