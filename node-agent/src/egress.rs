@@ -3,10 +3,12 @@
 //! address.
 //!
 //! The guest is untrusted: only a name or address and a port are taken from it, and its open
-//! connections are limited. [`policy`] and [`proxy`] make the decisions and are pure; the other
-//! modules do the I/O.
+//! connections are limited. `screen` applies the sandbox's rules, and [`policy`] and [`proxy`] the
+//! node's. These are pure; the other modules do the I/O.
 
+mod connection;
 pub mod dial;
+mod http;
 pub mod local_addresses;
 pub mod lookup;
 pub mod name;
@@ -14,34 +16,39 @@ pub mod policy;
 pub mod proxy;
 pub mod resolver;
 pub mod rules;
+mod screen;
 pub mod special;
 mod tcp;
 mod udp;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use towline_policy::Host;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{
-    EgressDecision, EgressOpen, EgressOpened, EgressProtocol, StreamError, StreamErrorCode,
-    egress_open,
+    EgressOpen, EgressOpened, EgressProtocol, StreamError, StreamErrorCode, egress_open,
 };
 use towline_streams::{FrameReader, FrameWriter};
 
+use crate::access::{self, Access, Current};
 #[doc(hidden)]
 pub use crate::compat::renamed::{own, understand};
 use crate::feed::Feed;
-use crate::gates::{Gates, Pass, Refused};
+use crate::gates::{Gates, Refused};
 use crate::streams;
+use connection::Connection;
 use dial::{Dialer, Target};
 use local_addresses::LocalAddresses;
 use name::TargetName;
-use policy::{Decision, Policy};
-use proxy::{EgressProxy, Route};
+use policy::Policy;
+use proxy::EgressProxy;
 use resolver::Resolve;
 use rules::OperatorRules;
+use screen::{Attempt, Screen};
 
 /// Maximum TCP connections per sandbox, open or opening. A package manager uses a few dozen.
 pub const TCP_MAX: usize = 512;
@@ -50,6 +57,10 @@ pub const UDP_MAX: usize = 256;
 /// Maximum concurrent lookups per sandbox; further ones wait. It is far below the node's limit, so
 /// one sandbox's slow lookups cannot block the others.
 pub const LOOKUPS_MAX: usize = 16;
+/// Maximum connections per sandbox that wait for an approval.
+pub const HELD_MAX: usize = 32;
+/// Time for which a connection waits for an approval.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Egress state shared by all sandboxes of a node.
 #[derive(Debug)]
@@ -88,7 +99,7 @@ impl Egress {
         self.dialer.own.add_cluster(members);
     }
 
-    /// Returns the egress handle of one sandbox.
+    /// Returns the egress handle of a sandbox whose policy never changes.
     pub fn for_sandbox(
         self: &Arc<Self>,
         sandbox: SandboxId,
@@ -96,15 +107,34 @@ impl Egress {
         feed: Arc<Feed>,
         gates: Arc<Gates>,
     ) -> Arc<SandboxEgress> {
+        let policy = match policy {
+            Policy::Public => "public",
+            Policy::None => "none",
+        };
+        self.with_access(sandbox, "", Access::built_in(sandbox, policy), feed, gates)
+    }
+
+    /// Returns the egress handle of a sandbox with this name and access.
+    pub(crate) fn with_access(
+        self: &Arc<Self>,
+        sandbox: SandboxId,
+        name: &str,
+        access: Arc<Access>,
+        feed: Arc<Feed>,
+        gates: Arc<Gates>,
+    ) -> Arc<SandboxEgress> {
         Arc::new(SandboxEgress {
             node: Arc::clone(self),
             sandbox,
-            policy,
+            name: if name.is_empty() { sandbox.to_string() } else { name.into() },
+            access,
             feed,
             gates,
             tcp: Arc::new(Semaphore::new(TCP_MAX)),
             udp: Arc::new(Semaphore::new(UDP_MAX)),
             lookups: Semaphore::new(LOOKUPS_MAX),
+            held: Semaphore::new(HELD_MAX),
+            hold_timeout: HOLD_TIMEOUT,
         })
     }
 }
@@ -114,12 +144,16 @@ impl Egress {
 pub struct SandboxEgress {
     node: Arc<Egress>,
     sandbox: SandboxId,
-    policy: Policy,
+    /// The name by which hints refer to the sandbox.
+    name: String,
+    access: Arc<Access>,
     feed: Arc<Feed>,
     gates: Arc<Gates>,
     tcp: Arc<Semaphore>,
     udp: Arc<Semaphore>,
     lookups: Semaphore,
+    held: Semaphore,
+    hold_timeout: Duration,
 }
 
 /// Held while a connection is open.
@@ -132,124 +166,66 @@ struct Permit {
 impl SandboxEgress {
     /// Serves a stream that began with `open`, until the stream or the sandbox ends.
     pub(crate) async fn serve<R, W>(
-        &self,
+        self: &Arc<Self>,
         open: EgressOpen,
         reader: FrameReader<R>,
         mut writer: FrameWriter<W>,
     ) where
-        R: AsyncRead + Unpin,
-        W: AsyncWrite + Unpin,
+        R: AsyncRead + Unpin + Send + 'static,
+        W: AsyncWrite + Unpin + Send + 'static,
     {
-        let pass = match self.gates.enter_running(self.sandbox) {
-            Ok(pass) => pass,
+        let (connection, _permit) = match self.connection(&open) {
+            Ok(accepted) => accepted,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
+        let serve = Box::pin(async {
+            if connection.attempt.protocol == EgressProtocol::Udp {
+                return connection.serve_udp(reader, writer).await;
+            }
+            let ended = connection.serve_tcp(reader, writer).await;
+            tracing::debug!(sandbox = %self.sandbox, ?ended, "connection ended");
+        });
         tokio::select! {
-            () = self.connect(&open, &pass, reader, writer) => {}
+            () = serve => {}
             // Dropping the connection future resets both ends.
-            () = pass.clone().revoked() => {}
+            () = connection.pass.clone().revoked() => {}
         }
     }
 
-    async fn connect<R, W>(
-        &self,
+    pub(crate) fn access(&self) -> &Arc<Access> {
+        &self.access
+    }
+
+    /// Returns whether the sandbox is running and may communicate.
+    pub(crate) fn is_running(&self) -> bool {
+        self.gates.enter_running(self.sandbox).is_ok()
+    }
+
+    fn connection(
+        self: &Arc<Self>,
         open: &EgressOpen,
-        pass: &Pass,
-        reader: FrameReader<R>,
-        mut writer: FrameWriter<W>,
-    ) where
-        R: AsyncRead + Unpin,
-        W: AsyncWrite + Unpin,
-    {
-        let (protocol, target, port) = match parse_open(open) {
-            Ok(understood) => understood,
-            Err(refused) => return streams::refuse(&mut writer, &refused).await,
-        };
-        let permit = match self.permit(protocol) {
-            Ok(permit) => permit,
-            Err(refused) => return streams::refuse(&mut writer, &refused).await,
-        };
-        let wanted = (protocol, &target, port);
-        match protocol {
-            EgressProtocol::Udp => match self.flow(wanted).await {
-                Ok(socket) => udp::relay(&socket, pass, reader, writer).await,
-                Err(refused) => streams::refuse(&mut writer, &refused).await,
-            },
-            EgressProtocol::Tcp | EgressProtocol::Unspecified => {
-                match self.connection(wanted).await {
-                    Ok(upstream) => {
-                        let ended = tcp::relay(upstream, pass, reader, writer).await;
-                        tracing::debug!(sandbox = %self.sandbox, ?ended, "connection ended");
-                    }
-                    Err(refused) => streams::refuse(&mut writer, &refused).await,
-                }
-            }
+    ) -> Result<(Arc<Connection>, Permit), Refused> {
+        let pass = self.gates.enter_running(self.sandbox)?;
+        let (protocol, mut target, port) = parse_open(open)?;
+        let host = host_of(&target)?;
+        // The rules apply to the address that a name such as `0x7f.1` spells, so that is dialled.
+        if let (Target::Name(_), Some(address)) = (&target, host.address())
+            && !self.access.current().rules.is_unrestricted()
+        {
+            target = Target::Address(address);
         }
-        drop(permit);
+        if self.access.egress.is_exhausted() {
+            let message = "the sandbox has reached its `egress_bytes` limit";
+            return Err(Refused::new(StreamErrorCode::Limit, message));
+        }
+        let (egress, attempt) = (Arc::clone(self), Attempt { host, port, protocol });
+        let connection = Connection { egress, pass, attempt, target, history: Mutex::default() };
+        Ok((Arc::new(connection), self.permit(protocol)?))
     }
 
-    async fn connection(
-        &self,
-        wanted: (EgressProtocol, &Target, u16),
-    ) -> Result<tcp::Upstream, Refused> {
-        let (protocol, target, port) = wanted;
-        let route = self.decide(wanted).await?;
-        let error = match self.node.dialer.tunnel(&route.tunnels, port).await {
-            None => return dial::connect(&route.direct, port).await.map(tcp::Upstream::new),
-            Some(Ok(stream)) => return Ok(tcp::Upstream::new(stream)),
-            Some(Err(error)) => error,
-        };
-        let direct = dial::connect(&route.direct, port);
-        if let Ok(Ok(stream)) = tokio::time::timeout(dial::FALLBACK_TIMEOUT, direct).await {
-            tracing::debug!(sandbox = %self.sandbox, %error, "connected without the proxy");
-            return Ok(tcp::Upstream::new(stream));
-        }
-        let decision = Decision { allowed: false, rule: "proxy".into(), hint: error.to_string() };
-        self.feed.egress(feed_decision(protocol, target, port, String::new(), &decision));
-        let code = match error.is_transient() {
-            true => StreamErrorCode::Unreachable,
-            false => StreamErrorCode::Blocked,
-        };
-        Err(Refused::new(code, "the node's proxy did not open the connection"))
-    }
-
-    async fn flow(
-        &self,
-        wanted: (EgressProtocol, &Target, u16),
-    ) -> Result<tokio::net::UdpSocket, Refused> {
-        let route = self.decide(wanted).await?;
-        dial::flow(&route.direct, wanted.2).await
-    }
-
-    /// Returns the route to an allowed destination, and records the decision in the feed.
-    async fn decide(
-        &self,
-        (protocol, target, port): (EgressProtocol, &Target, u16),
-    ) -> Result<Route, Refused> {
-        let lookup = match target {
-            Target::Name(_) => Some(self.lookups.acquire().await),
-            Target::Address(_) => None,
-        };
-        let chosen = self.node.dialer.choose(self.policy, target, port, protocol).await?;
-        drop(lookup);
-        let record = |decision: &Decision, address: String| {
-            self.feed.egress(feed_decision(protocol, target, port, address, decision));
-        };
-        let shown = |address: std::net::IpAddr| match target {
-            Target::Name(_) => address.to_string(),
-            Target::Address(_) => String::new(),
-        };
-        match chosen {
-            dial::Verdict::Allowed(address, decision, route) => {
-                record(&decision, address.map(shown).unwrap_or_default());
-                Ok(route)
-            }
-            dial::Verdict::Blocked(address, decision) => {
-                record(&decision, address.map(shown).unwrap_or_default());
-                let message = format!("blocked by rule `{}`", decision.rule);
-                Err(Refused::new(StreamErrorCode::Blocked, message))
-            }
-        }
+    fn screen<'a>(&'a self, current: &'a Current) -> Screen<'a> {
+        let has_ca = self.access.tls().is_some();
+        Screen { current, now_ms: access::now_ms(), sandbox: &self.name, has_ca }
     }
 
     fn permit(&self, protocol: EgressProtocol) -> Result<Permit, Refused> {
@@ -270,23 +246,11 @@ impl SandboxEgress {
     }
 }
 
-fn feed_decision(
-    protocol: EgressProtocol,
-    target: &Target,
-    port: u16,
-    address: String,
-    decision: &Decision,
-) -> EgressDecision {
-    EgressDecision {
-        protocol: protocol.into(),
-        target: target.to_string(),
-        port: port.into(),
-        address,
-        allowed: decision.allowed,
-        rule: decision.rule.clone(),
-        hint: decision.hint.clone(),
-        count: 1,
-        ..Default::default()
+fn host_of(target: &Target) -> Result<Host, Refused> {
+    match target {
+        Target::Address(address) => Ok(Host::from(*address)),
+        Target::Name(name) => Host::parse(name.as_str())
+            .map_err(|error| Refused::new(StreamErrorCode::Invalid, error.to_string())),
     }
 }
 

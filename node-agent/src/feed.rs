@@ -45,6 +45,8 @@ struct State {
     entries: VecDeque<FeedEntry>,
     file: FeedFile,
     coalescer: Coalescer,
+    /// Allowed HTTP requests have a rate limit of their own, so that they crowd out no denial.
+    requests: Coalescer,
     flush_due: bool,
     last_note: String,
 }
@@ -61,8 +63,8 @@ impl Feed {
             _ => None,
         };
         let last_note = entries.iter().rev().find_map(is_note).unwrap_or_default();
-        let coalescer = Coalescer::default();
-        let state = State { entries, file, coalescer, flush_due: false, last_note };
+        let (coalescer, requests) = Default::default();
+        let state = State { entries, file, coalescer, requests, flush_due: false, last_note };
         Arc::new(Self {
             state: Mutex::new(state),
             newest: watch::Sender::new(newest),
@@ -74,10 +76,19 @@ impl Feed {
     pub fn egress(self: &Arc<Self>, decision: EgressDecision) {
         let now = self.start.elapsed();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        for decision in state.coalescer.take(now, decision) {
+        let decisions = match decision {
+            // `tow approve` needs each of these at once. The limit on held connections bounds them.
+            EgressDecision { held: true, .. } => vec![decision],
+            _ if decision.allowed && !decision.method.is_empty() => {
+                state.requests.take(now, decision)
+            }
+            _ => state.coalescer.take(now, decision),
+        };
+        for decision in decisions {
             self.append(&mut state, What::Egress(decision));
         }
-        if state.coalescer.has_pending() && !std::mem::replace(&mut state.flush_due, true) {
+        let has_pending = state.coalescer.has_pending() || state.requests.has_pending();
+        if has_pending && !std::mem::replace(&mut state.flush_due, true) {
             tokio::spawn(flush_later(Arc::downgrade(self)));
         }
     }
@@ -105,8 +116,13 @@ impl Feed {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.flush_due = false;
         let (decisions, suppressed) = state.coalescer.flush(now);
-        for decision in decisions {
+        let (requests, suppressed_requests) = state.requests.flush(now);
+        for decision in decisions.into_iter().chain(requests) {
             self.append(&mut state, What::Egress(decision));
+        }
+        if suppressed_requests > 0 {
+            let text = format!("{suppressed_requests} more requests were allowed than are listed");
+            self.append(&mut state, What::Note(text));
         }
         if suppressed > 0 {
             let text = format!("{suppressed} more connections were decided than are listed");

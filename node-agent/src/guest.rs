@@ -4,6 +4,7 @@
 //! The guest is untrusted: its texts are truncated, its events rate-limited and its streams
 //! counted. Nothing it sends affects another sandbox.
 
+mod limits;
 pub mod local_image;
 pub(crate) mod log;
 pub(crate) mod remote_image;
@@ -29,6 +30,7 @@ use towline_proto::v1::{
 };
 use towline_streams::{FrameReader, Incoming, MuxHandle, MuxRecv, MuxSend};
 
+use crate::access::meter::Meter;
 use crate::crashes;
 use crate::egress::SandboxEgress;
 use crate::error::chain;
@@ -75,6 +77,8 @@ pub struct Guest {
     link: watch::Sender<Option<MuxHandle>>,
     commands: mpsc::Sender<GuestCommand>,
     frozen: watch::Sender<Option<Frozen>>,
+    /// Counts the bytes of clients' streams that show that the sandbox is in use.
+    pub(crate) activity: Arc<Meter>,
 }
 
 impl Guest {
@@ -223,6 +227,7 @@ pub fn supervise(
         link: watch::Sender::new(Some(link.handle.clone())),
         commands,
         frozen: supervisor.frozen.clone(),
+        activity: Arc::clone(&supervisor.served.egress.access().clients),
     });
     guests.put(Arc::clone(&guest));
     let table = Arc::downgrade(guests);
@@ -233,6 +238,7 @@ pub fn supervise(
             exit = supervisor.until_exit(&guest, link, opened, waiting) => exit,
             never = supervisor.forward_notices() => match never {},
             never = supervisor.copy_log(&guest) => match never {},
+            never = supervisor.enforce_limits() => match never {},
         };
         if let Some(guests) = table.upgrade() {
             guests.remove(&guest);

@@ -20,6 +20,7 @@ use towline_node_core::{Input, NodeAgent};
 use towline_node_helper::client::Helper;
 use towline_proto::v1::Isolation;
 
+use crate::access::Accesses;
 use crate::cluster::uplink;
 use crate::config::Config;
 use crate::egress::Egress;
@@ -207,6 +208,7 @@ fn executor(
             host::sockets_max(),
             EgressProxy::new(config.egress_proxy.clone(), towline_proxy::Proxies::from_env()),
         ),
+        access: Accesses::new(Arc::clone(&store)),
         feeds: Feeds::new(Arc::clone(&store)),
         forks: Arc::new(Forks::new(&config.data_dir)),
         gates: Arc::default(),

@@ -12,6 +12,9 @@
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `crashes`: the number of node agent crashes that it has caused.
 //! - `saving`: a marker that exists while it is saved for a fork.
+//! - `access`: its rules, unless they are plain `public` or `none` (see `access.rs`).
+//! - `ca.pem`: the certificate and key of the CA that its guest trusts, if it has one.
+//! - `egress_bytes`: its egress since its latest start, if that is limited.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -29,6 +32,9 @@ use towline_proto::v1::{DesiredSandbox, ExitStatus, NodeRegistered};
 pub const UPPER: &str = "upper.img";
 /// Name of a VM's directory.
 pub const VM: &str = "vm";
+/// File name of a sandbox's CA.
+pub(crate) const AUTHORITY: &str = "ca.pem";
+const ACCESS: &str = "access";
 const READY: &str = "ready";
 const SPEC: &str = "spec";
 const STATE: &str = "state";
@@ -283,6 +289,32 @@ impl SandboxDir {
     /// Writes the state durably.
     pub fn set_state(&self, state: &State) -> Result<(), StoreError> {
         write(&self.root, STATE, &state.encode_to_vec())
+    }
+
+    /// Returns the path of the sandbox's stored rules.
+    pub(crate) fn access(&self) -> PathBuf {
+        self.root.join(ACCESS)
+    }
+
+    /// Writes the rules durably, or removes them.
+    pub(crate) fn set_access(&self, bytes: Option<&[u8]>) -> Result<(), StoreError> {
+        if let Some(bytes) = bytes {
+            return write(&self.root, ACCESS, bytes);
+        }
+        match fs::remove_file(self.access()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.map_err(failed("remove", &self.access())),
+        }
+    }
+
+    /// Returns the path of the sandbox's CA.
+    pub(crate) fn authority(&self) -> PathBuf {
+        self.root.join(AUTHORITY)
+    }
+
+    /// Returns the path of the count of egress bytes.
+    pub(crate) fn egress_bytes(&self) -> PathBuf {
+        self.root.join("egress_bytes")
     }
 
     /// Counts one more crash of the node agent against this sandbox, and returns the total.

@@ -431,10 +431,18 @@ impl Tunnel {
             return Err((refused, stream));
         };
         let priority = Priority::of(open.kind.as_ref()).on_guest_link();
-        let (mut send, recv) = match guest.open(priority).await {
+        let (send, recv) = match guest.open(priority).await {
             Ok((send, recv)) => (stalled.bound(send), recv),
             Err(refused) => return Err((refused, stream)),
         };
+        // Clients poll with the other kinds, also when nobody uses the sandbox.
+        let activity = match open.kind {
+            Some(
+                Kind::Exec(_) | Kind::Tcp(_) | Kind::Udp(_) | Kind::Forward(_) | Kind::Copy(_),
+            ) => Arc::clone(&guest.activity),
+            _ => Arc::default(),
+        };
+        let (mut send, recv) = (activity.count(send), activity.count(recv));
         drop(guest);
         // The guest exports no spans, so the node records the exec's duration.
         let _step = match open.kind {

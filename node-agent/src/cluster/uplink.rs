@@ -29,6 +29,7 @@ use towline_rpc::revoked::Revoked;
 use towline_rpc::status::RpcError;
 use towline_rpc::tls::{self, ALPN_H2, Trust};
 
+use crate::access::Accesses;
 use crate::cluster::membership::Membership;
 use crate::error::chain;
 use crate::host::boottime;
@@ -79,6 +80,8 @@ pub struct Uplink {
     pub revoked: watch::Sender<Revoked>,
     /// Receives a sandbox's trace context, before the core receives its input.
     pub traces: Arc<Traces>,
+    /// Receives a sandbox's rules and secrets, before the core receives its input.
+    pub access: Arc<Accesses>,
 }
 
 /// Creates the report queue from the driver to the uplink.
@@ -260,6 +263,7 @@ impl Uplink {
                     if assignment.desired == Desired::Running {
                         self.traces.set_parent(assignment.sandbox, directive.traceparent);
                     }
+                    self.access.desired(&assignment);
                     let assignment = Box::new(assignment);
                     self.input(Input::Desired { session, assignment }).await
                 }
@@ -268,6 +272,10 @@ impl Uplink {
                     Ok(())
                 }
             },
+            Some(Directive::Access(access)) => {
+                self.access.receive(access).await;
+                Ok(())
+            }
             Some(Directive::Bookmark(bookmark)) => {
                 self.input(Input::Bookmark { session, revision: bookmark.revision }).await
             }
@@ -293,7 +301,7 @@ impl Uplink {
                 Ok(())
             }
             // A newer control plane may send directives that this node agent does not know.
-            Some(Directive::Access(_)) | None => Ok(()),
+            None => Ok(()),
         }
     }
 

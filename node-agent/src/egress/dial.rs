@@ -80,17 +80,14 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Applies the policy to every address of a target.
+    /// Applies the node's rules to every address of a target for which `denied` has no decision.
     pub(crate) async fn choose(
         &self,
-        policy: Policy,
         target: &Target,
         port: u16,
         protocol: EgressProtocol,
+        denied: impl Fn(IpAddr) -> Option<Decision>,
     ) -> Result<Verdict, Refused> {
-        if policy == Policy::None {
-            return Ok(Verdict::Blocked(None, policy::closed()));
-        }
         let (name, addresses) = match target {
             Target::Address(address) => (None, vec![*address]),
             Target::Name(name) => match self.resolve(name).await {
@@ -114,7 +111,9 @@ impl Dialer {
                 Refused::new(StreamErrorCode::Internal, message)
             })?;
             let wanted = Destination { name, address, port, protocol };
-            let decision = policy::decide_with_proxy(policy, &self.rules, &own, &of_proxy, wanted);
+            let decision = denied(address).unwrap_or_else(|| {
+                policy::decide_with_proxy(Policy::Public, &self.rules, &own, &of_proxy, wanted)
+            });
             if decision.allowed {
                 let is_public = policy::is_public(address, &own, &of_proxy);
                 allowed.push(Allowed { address, is_public });

@@ -1,26 +1,32 @@
 //! Name lookups for the guest agent's DNS server: whether a name exists, its address families, or
 //! its records of another type. Addresses are not revealed to the guest.
 //!
-//! Under policy `none` no lookup is made, so not even a name leaks.
+//! A name that is not allowed is never looked up, so not even its labels leak. Except under policy
+//! `none`, it still has an IPv4 address: the connection to it is then held, or denied with a reason.
 
 use std::net::IpAddr;
 
 use tokio::io::AsyncWrite;
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{EgressProtocol, LookupAnswer, LookupOpen, StreamErrorCode};
+use towline_proto::v1::{
+    EgressDecision, EgressProtocol, LookupAnswer, LookupOpen, StreamErrorCode,
+};
 use towline_streams::FrameWriter;
 
+use super::connection::entry;
 use super::dial::Target;
 use super::name::TargetName;
-use super::policy::{Policy, closed};
 use super::resolver::ResolveError;
-use super::{SandboxEgress, feed_decision};
+use super::screen::{Admission, Attempt};
+use super::{SandboxEgress, host_of};
 use crate::gates::Refused;
 use crate::streams;
 
 /// DNS record types of addresses.
 const A: u16 = 1;
 const AAAA: u16 = 28;
+/// SVCB and HTTPS records, which make clients use ECH and QUIC. Both hide the server's name.
+const SERVICE_TYPES: [u16; 2] = [64, 65];
 /// DNS response codes.
 const SERVER_FAILURE: u32 = 2;
 const NO_SUCH_NAME: u32 = 3;
@@ -60,12 +66,8 @@ impl SandboxEgress {
         let name = TargetName::parse(&open.name).map_err(|error| invalid(error.to_string()))?;
         let wanted = u16::try_from(open.record_type)
             .map_err(|_| invalid(format!("{} is not a record type", open.record_type)))?;
-        if self.policy == Policy::None {
-            let target = Target::Name(name);
-            let protocol = EgressProtocol::Unspecified;
-            let decision = feed_decision(protocol, &target, 0, String::new(), &closed());
-            self.feed.egress(decision);
-            return Ok(LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() });
+        if let Some(answer) = self.answer_locally(&name, wanted)? {
+            return Ok(answer);
         }
         if wanted == 0 || META_TYPES.contains(&wanted) {
             return Ok(LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() });
@@ -94,14 +96,44 @@ impl SandboxEgress {
         }))
     }
 
+    /// Returns the answer to a query that the sandbox's rules keep from the resolver.
+    fn answer_locally(
+        &self,
+        name: &TargetName,
+        wanted: u16,
+    ) -> Result<Option<LookupAnswer>, Refused> {
+        let (current, target) = (self.access.current(), Target::Name(name.clone()));
+        if current.rules.is_unrestricted() {
+            return Ok(None);
+        }
+        let protocol = EgressProtocol::Unspecified;
+        match self.screen(&current).admit(&Attempt { host: host_of(&target)?, port: 0, protocol }) {
+            Admission::Allow(_) => {
+                return Ok(SERVICE_TYPES.contains(&wanted).then(LookupAnswer::default));
+            }
+            Admission::Ask(_) => {}
+            Admission::Deny(denial) => self.record_lookup(&target, &denial.rule, denial.command),
+        }
+        Ok(Some(match wanted {
+            A | AAAA if !current.rules.is_closed() => {
+                LookupAnswer { has_ipv4: true, ..LookupAnswer::default() }
+            }
+            _ => LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() },
+        }))
+    }
+
+    fn record_lookup(&self, target: &Target, rule: &str, hint: String) {
+        let denied = entry(EgressProtocol::Unspecified, target, 0, false, rule);
+        self.feed.egress(EgressDecision { hint, ..denied });
+    }
+
     /// Returns an answer for an unresolved name if the proxy may resolve it. If only the operator's
     /// consent is missing, records that in the feed.
     fn answer_for_proxy(&self, name: TargetName) -> Option<LookupAnswer> {
         let protocol = EgressProtocol::Unspecified;
         let decision = self.node.dialer.unresolved(&name, 0, protocol)?;
         if !decision.allowed {
-            let target = Target::Name(name);
-            self.feed.egress(feed_decision(protocol, &target, 0, String::new(), &decision));
+            self.record_lookup(&Target::Name(name), &decision.rule, decision.hint);
         }
         decision.allowed.then(|| LookupAnswer { has_ipv4: true, ..LookupAnswer::default() })
     }

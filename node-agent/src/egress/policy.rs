@@ -1,4 +1,4 @@
-//! The egress policy: decides whether a sandbox may reach an address. Pure: all inputs are
+//! The node's egress policy: decides whether a sandbox may reach an address. Pure: all inputs are
 //! arguments.
 //!
 //! `none` allows nothing. `public` allows addresses that IANA lists as globally reachable, except
@@ -18,6 +18,8 @@ pub use crate::compat::renamed::Wanted;
 
 /// The SMTP port: useful for spam, and not for builds.
 pub const MAIL_PORT: u16 = 25;
+/// The rule of a destination that needs none of the operator's.
+pub(super) const PUBLIC_RULE: &str = "policy public";
 
 /// A sandbox's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +113,7 @@ pub(crate) fn decide_with_proxy(
         let rule = format!("mail port {MAIL_PORT}");
         return Decision { allowed: false, rule, hint: hint(&wanted, &blocks) };
     }
-    Decision { allowed: true, rule: "policy public".into(), hint: String::new() }
+    Decision { allowed: true, rule: PUBLIC_RULE.into(), hint: String::new() }
 }
 
 /// Returns whether an address lies outside all blocked ranges.

@@ -7,6 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+pub use towline_policy::carried_addresses as carried;
 
 /// A block of addresses that is not on the public internet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,34 +117,6 @@ pub fn special(address: IpAddr) -> Option<Special> {
         }
     };
     (reach != Global).then_some(Special { name, range, guarded: reach == Guarded })
-}
-
-/// Returns the IPv4 addresses embedded in an IPv6 address: mapped and compatible forms, NAT64,
-/// 6to4, Teredo (server and client) and ISATAP.
-pub fn carried(address: IpAddr) -> Vec<Ipv4Addr> {
-    let IpAddr::V6(address) = address else { return Vec::new() };
-    let word = |at: usize| {
-        let o = address.octets();
-        Ipv4Addr::new(o[at], o[at + 1], o[at + 2], o[at + 3])
-    };
-    let s = address.segments();
-    let mut all = Vec::new();
-    let zero_high = s[..5] == [0; 5] && (s[5] == 0 || s[5] == 0xffff);
-    let translated = s[..4] == [0, 0, 0, 0] && s[4] == 0xffff && s[5] == 0;
-    if zero_high || translated || (s[0], s[1]) == (0x64, 0xff9b) {
-        all.push(word(12));
-    }
-    if s[0] == 0x2002 {
-        all.push(word(2));
-    }
-    if (s[0], s[1]) == (0x2001, 0) {
-        all.push(word(4));
-        all.push(Ipv4Addr::from_bits(!word(12).to_bits()));
-    }
-    if s[4] & !0x0200 == 0 && s[5] == 0x5efe {
-        all.push(word(12));
-    }
-    all
 }
 
 #[cfg(test)]

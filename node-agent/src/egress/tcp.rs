@@ -1,85 +1,268 @@
 //! Relays a TCP connection between a guest and its upstream. Each direction runs to its own end.
 //!
+//! The server's bytes pass at once, so protocols in which it speaks first do not wait. The client's
+//! first bytes decide whether the connection is spliced, proxied as HTTP or denied.
+//!
 //! A clean end is forwarded as a half-close. An error in either direction resets both sides, so a
 //! truncated upload is never mistaken for a complete one. This, and the growing buffer, set it
 //! apart from [`towline_streams::splice`].
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
+use towline_intercept::{Denial, Opening, Prefixed, classify};
+use towline_policy::Inspect;
 use towline_streams::{FrameReader, FrameWriter};
 
-use crate::gates::Pass;
+use super::connection::{Connection, Failure};
+use super::screen::{Grant, Handling};
+use crate::streams;
 
 /// Initial and maximum size of the copy buffer. It starts small so that idle connections use little
 /// memory.
 const BUFFER_MIN: usize = 4 << 10;
 const BUFFER_MAX: usize = 64 << 10;
+/// Time for which the client's first bytes are kept back while they may be the start of TLS or HTTP.
+/// They pass afterwards, because no server acts on an incomplete ClientHello or request line.
+const FRAGMENT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Time that a connection without a server waits for the client's first bytes.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An upstream connection that is reset if it is dropped before a clean end.
+/// An upstream connection that is reset if it is dropped while it holds the stream.
 #[derive(Debug)]
-pub(super) struct Upstream {
-    stream: TcpStream,
-    clean: bool,
-}
-
-impl Upstream {
-    pub(super) fn new(stream: TcpStream) -> Self {
-        Self { stream, clean: false }
-    }
-}
+struct Upstream(Option<TcpStream>);
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        if !self.clean {
+        if let Some(stream) = &self.0 {
             // With a linger time of zero, closing sends RST.
-            let _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
+            let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
         }
     }
 }
 
-/// Confirms the connection to the guest, then copies until both directions have ended or one fails.
-pub(super) async fn relay<R, W>(
-    mut upstream: Upstream,
-    pass: &Pass,
-    guest_reader: FrameReader<R>,
-    mut guest_writer: FrameWriter<W>,
-) -> io::Result<(u64, u64)>
-where
-    R: AsyncRead + Unpin,
-    W: AsyncWrite + Unpin,
-{
-    super::send_opened(&mut guest_writer).await?;
-    let (from_guest, first) = guest_reader.into_parts();
-    let (from, to) = upstream.stream.split();
-    let mut to = pass.guard(to);
-    let up = async {
-        to.write_all(&first).await?;
-        copy(from_guest, to).await
-    };
-    let done = tokio::try_join!(up, copy(from, guest_writer.into_inner()));
-    upstream.clean = done.is_ok();
-    done
+/// The guest's side of a connection that was confirmed to it.
+struct Client<R, W> {
+    from: R,
+    to: W,
+    /// The bytes read so far.
+    first: BytesMut,
 }
 
-async fn copy(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-) -> io::Result<u64> {
+/// The reason why a splice did not run to its end.
+#[derive(Debug)]
+enum Interruption {
+    /// The client's first bytes call for something else.
+    Opened(Opening),
+    Broken(io::Error),
+}
+
+impl From<io::Error> for Interruption {
+    fn from(error: io::Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+impl Connection {
+    /// Serves a TCP connection to its end.
+    pub(super) async fn serve_tcp<R, W>(
+        self: &Arc<Self>,
+        reader: FrameReader<R>,
+        mut writer: FrameWriter<W>,
+    ) -> io::Result<()>
+    where
+        R: AsyncRead + Unpin + Send + 'static,
+        W: AsyncWrite + Unpin + Send + 'static,
+    {
+        let dialled = match self.admit().await {
+            Err(denial) => Err(Failure::Denied(denial)),
+            // The server of a host with `http` rules is dialled only for an allowed request.
+            Ok(grant) if grant.inspect == Inspect::Required => Ok((grant, None)),
+            Ok(grant) => self.dial(&grant).await.map(|stream| (grant, Some(stream))),
+        };
+        let explains = {
+            let rules = &self.egress.access.current().rules;
+            !rules.is_unrestricted() && !rules.is_closed()
+        };
+        match dialled {
+            Ok((grant, stream)) => {
+                let upstream = Upstream(stream);
+                let carry = async {
+                    self.carry(grant, upstream, Client::accept(reader, writer).await?).await
+                };
+                self.while_allowed(carry).await.unwrap_or(Ok(()))
+            }
+            Err(Failure::Denied(denial)) if explains => {
+                let mut client = Client::accept(reader, writer).await?;
+                let opening = client.opening().await?;
+                self.explain(client, &opening, denial).await;
+                Ok(())
+            }
+            Err(failure) => {
+                streams::refuse(&mut writer, &failure.into()).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn carry<R, W>(
+        self: &Arc<Self>,
+        grant: Grant,
+        mut upstream: Upstream,
+        mut client: Client<R, W>,
+    ) -> io::Result<()>
+    where
+        R: AsyncRead + Unpin + Send + 'static,
+        W: AsyncWrite + Unpin + Send + 'static,
+    {
+        let mut passed = 0;
+        let opening = match &mut upstream.0 {
+            None => client.opening().await?,
+            Some(stream) => match self.splice(stream, &mut client, &mut passed).await {
+                Ok(()) => {
+                    upstream.0 = None;
+                    return Ok(());
+                }
+                Err(Interruption::Opened(opening)) => opening,
+                Err(Interruption::Broken(error)) => return Err(error),
+            },
+        };
+        match self.handle(&opening) {
+            // The rules have changed since the connection was accepted, and the client must retry.
+            Ok(Handling::Splice) => {}
+            Ok(handling) => {
+                let unused = upstream.0.take_if(|_| passed == 0);
+                drop(upstream);
+                Box::pin(self.proxy(client.into_stream(), handling, grant, unused)).await;
+            }
+            Err(denial) => {
+                drop(upstream);
+                self.record_denial(&denial);
+                self.explain(client, &opening, denial).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies until both directions have ended. Counts in `passed` the client's first bytes that the
+    /// server has received.
+    async fn splice<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+        &self,
+        stream: &mut TcpStream,
+        client: &mut Client<R, W>,
+        passed: &mut usize,
+    ) -> Result<(), Interruption> {
+        let access = &self.egress.access;
+        let Client { from: from_guest, to: to_guest, first } = client;
+        let (from, to) = stream.split();
+        let mut to = self.pass.guard(access.egress.count(to));
+        let up = async {
+            let opening = loop {
+                let opening = classify(first);
+                if opening != Opening::NeedMore {
+                    break opening;
+                }
+                let mut read = None;
+                if *passed == 0 && !first.is_empty() && !access.current().rules.is_unrestricted() {
+                    read = timeout(FRAGMENT_TIMEOUT, read_more(from_guest, first)).await.ok();
+                }
+                let read = match read {
+                    Some(read) => read,
+                    None => {
+                        to.write_all(&first[*passed..]).await?;
+                        *passed = first.len();
+                        read_more(from_guest, first).await
+                    }
+                };
+                if read? == 0 {
+                    break opening;
+                }
+            };
+            if !first.is_empty() && self.handle(&opening) != Ok(Handling::Splice) {
+                return Err(Interruption::Opened(opening));
+            }
+            for name in access.current().secrets.mentioned_in(first) {
+                self.record_misplaced(name);
+            }
+            to.write_all(&std::mem::take(first)[*passed..]).await?;
+            Ok::<_, Interruption>(copy(from_guest, to).await?)
+        };
+        let down =
+            async { Ok::<_, Interruption>(copy(access.egress.count(from), to_guest).await?) };
+        tokio::try_join!(up, down).map(drop)
+    }
+
+    /// Decides how to carry the connection, and keeps the result for later rules.
+    fn handle(&self, opening: &Opening) -> Result<Handling, Denial> {
+        let current = self.egress.access.current();
+        let handling = self.egress.screen(&current).handle(&self.attempt, opening)?;
+        self.history().handled = Some((opening.clone(), handling));
+        Ok(handling)
+    }
+
+    /// Answers an HTTP client with a 403. Any other client's connection is reset.
+    async fn explain<R, W>(&self, client: Client<R, W>, opening: &Opening, denial: Denial)
+    where
+        R: AsyncRead + Unpin + Send + 'static,
+        W: AsyncWrite + Unpin + Send + 'static,
+    {
+        let handling = match opening {
+            Opening::Http1 | Opening::Http2 => Handling::Http,
+            Opening::Tls { .. } => Handling::Https,
+            Opening::NeedMore | Opening::Other | Opening::Malformed => return,
+        };
+        Box::pin(self.refuse(client.into_stream(), handling, denial)).await;
+    }
+}
+
+impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Client<R, W> {
+    /// Confirms the connection to the guest.
+    async fn accept(reader: FrameReader<R>, mut writer: FrameWriter<W>) -> io::Result<Self> {
+        super::send_opened(&mut writer).await?;
+        let (from, first) = reader.into_parts();
+        Ok(Self { from, to: writer.into_inner(), first })
+    }
+
+    /// Reads until the protocol is known. Returns `NeedMore` if the client ends or pauses before.
+    async fn opening(&mut self) -> io::Result<Opening> {
+        let read = async {
+            loop {
+                let opening = classify(&self.first);
+                if opening != Opening::NeedMore
+                    || read_more(&mut self.from, &mut self.first).await? == 0
+                {
+                    return Ok(opening);
+                }
+            }
+        };
+        timeout(OPENING_TIMEOUT, read).await.unwrap_or(Ok(Opening::NeedMore))
+    }
+
+    fn into_stream(self) -> Prefixed<tokio::io::Join<R, W>> {
+        Prefixed::new(self.first, tokio::io::join(self.from, self.to))
+    }
+}
+
+async fn read_more(from: &mut (impl AsyncRead + Unpin), into: &mut BytesMut) -> io::Result<usize> {
+    into.reserve(BUFFER_MIN);
+    from.read_buf(into).await
+}
+
+async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_MIN];
-    let mut total = 0;
     loop {
         let len = from.read(&mut buffer).await?;
         if len == 0 {
-            to.shutdown().await?;
-            return Ok(total);
+            return to.shutdown().await;
         }
         to.write_all(&buffer[..len]).await?;
         to.flush().await?;
-        total += len as u64;
         if len == buffer.len() && len < BUFFER_MAX {
             buffer.resize(len * 2, 0);
         }

@@ -1,6 +1,9 @@
 //! Egress tests with a fake resolver, real loopback sockets (allowed by a test rule) and an
 //! in-memory pipe as the guest.
 
+mod inspection;
+mod policies;
+
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};

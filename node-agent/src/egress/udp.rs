@@ -11,6 +11,7 @@ use towline_proto::limits::DATAGRAM_MAX;
 use towline_streams::{FrameReader, FrameWriter};
 
 use super::{error_frame, socket_refusal};
+use crate::access::meter::Meter;
 use crate::gates::Pass;
 
 /// Idle time after which a flow is closed, as in a NAT.
@@ -20,6 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn relay<R, W>(
     socket: &UdpSocket,
     pass: &Pass,
+    meter: &Meter,
     mut reader: FrameReader<R>,
     mut writer: FrameWriter<W>,
 ) where
@@ -31,11 +33,11 @@ pub(super) async fn relay<R, W>(
     }
     let mut buffer = vec![0; DATAGRAM_MAX];
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
-    loop {
+    while !meter.is_exhausted() {
         let passed = tokio::select! {
             frame = reader.next() => match frame {
                 Ok(Some(frame)) if is_datagram(&frame) && pass.holds() => {
-                    socket.send(&frame.body).await.map(drop)
+                    socket.send(&frame.body).await
                 }
                 // The guest closed the flow, violated the protocol or lost its pass.
                 Ok(_) | Err(_) => break,
@@ -46,14 +48,17 @@ pub(super) async fn relay<R, W>(
                     if writer.send(&frame).await.is_err() {
                         return;
                     }
-                    Ok(())
+                    Ok(len)
                 }
                 Err(error) => Err(error),
             },
             () = sleep_until(deadline) => break,
         };
         match passed {
-            Ok(()) => deadline = Instant::now() + IDLE_TIMEOUT,
+            Ok(len) => {
+                meter.add(len);
+                deadline = Instant::now() + IDLE_TIMEOUT;
+            }
             // A datagram that exceeds the path MTU is dropped, as on any network.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
             Err(error) => {

@@ -14,7 +14,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 const BURST: u32 = 64;
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
-type Key = (i32, String, u32, String);
+/// A decision's protocol, port, target, rule, method and path.
+type Key = (i32, u32, [String; 4]);
 
 /// Deduplicates and rate-limits decisions.
 #[derive(Debug)]
@@ -43,7 +44,7 @@ impl Coalescer {
     /// Accepts a decision and returns the entries to emit now.
     pub(super) fn take(&mut self, now: Duration, decision: EgressDecision) -> Vec<EgressDecision> {
         let d = &decision;
-        let key = (d.protocol, d.target.clone(), d.port, d.rule.clone());
+        let key = (d.protocol, d.port, [&d.target, &d.rule, &d.method, &d.path].map(String::clone));
         if let Some(emitted) = self.emitted.get_mut(&key) {
             let count = emitted.since.count.saturating_add(1);
             emitted.since = EgressDecision { count, ..decision };

@@ -72,6 +72,7 @@ impl Join<'_> {
             registered,
             revoked: tunnel.revoked(),
             traces: Arc::clone(&executor.traces),
+            access: Arc::clone(&executor.access),
         };
         tokio::select! {
             () = Box::pin(uplink.run(outgoing)) => {}
@@ -105,7 +106,7 @@ fn registration(
         pool: config.pool.clone(),
         labels: config.labels.clone(),
         keeps_leases: true,
-        enforces_policies: false,
+        enforces_policies: true,
         gpus: executor.gpus.inventory().borrow().gpus.clone(),
     })
 }

@@ -178,6 +178,7 @@ impl Driver {
         }
         if let Input::Destroyed { sandbox, .. } = input {
             self.executor.feeds.forget(sandbox);
+            self.executor.access.forget(sandbox);
             self.gates.forget(sandbox);
             self.executor.traces.forget(sandbox);
             self.work.remove(&sandbox);

@@ -30,6 +30,7 @@ use towline_proto::v1::{
 use towline_streams::Priority;
 use towline_telemetry::metrics::Outcomes;
 
+use crate::access::Accesses;
 use crate::egress::Egress;
 use crate::error::{chain, permanent};
 use crate::feed::Feeds;
@@ -102,6 +103,8 @@ pub struct EffectExecutor {
     pub guests: Arc<Guests>,
     /// Network access for guests.
     pub egress: Arc<Egress>,
+    /// The sandboxes' rules and secrets.
+    pub access: Arc<Accesses>,
     /// The sandboxes' event logs.
     pub feeds: Arc<Feeds>,
     /// Fork snapshots.

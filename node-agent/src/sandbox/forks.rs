@@ -1,5 +1,5 @@
 //! Fork snapshots, from which clones of a running sandbox start:
-//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.manifest,boot.json}`.
+//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.manifest,boot.json,ca.pem}`.
 //!
 //! The guest agent first freezes the source's workload, so that none of it runs in a clone before
 //! the clone has its own identity. The VM is then paused, its memory and disk are saved, and it is
@@ -26,7 +26,7 @@ use towline_proto::v1::{GuestCommand, SetClock, Thaw, guest_command::Command};
 use crate::error::{chain, permanent};
 use crate::guest::Guest;
 use crate::sandbox::guest_config::unix_ns;
-use crate::store::{SandboxDir, Store, UPPER};
+use crate::store::{AUTHORITY, SandboxDir, Store, UPPER};
 use crate::vm::Hypervisor;
 use crate::vm::disks::{self, DiskError};
 use crate::vm::seal::{Key, Seal};
@@ -90,13 +90,15 @@ impl ForkSnapshot {
         self.dir.join(BOOT_FILES)
     }
 
-    /// Replaces a sandbox's disk with a copy of the snapshot's. Blocks.
+    /// Replaces a sandbox's disk with a copy of the snapshot's, and gives it the source's CA. Blocks.
     pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
         space::check(&self.dir, 0, &self.dir.join(UPPER))?;
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
-        let (manifest, own) = (self.dir.join(MANIFEST), to.local_manifest());
-        if manifest.exists() && !own.exists() {
-            link_or_copy(&manifest, &own).map_err(|error| save_failure(&error))?;
+        for (name, own) in [(MANIFEST, to.local_manifest()), (AUTHORITY, to.authority())] {
+            let saved = self.dir.join(name);
+            if saved.exists() && !own.exists() {
+                link_or_copy(&saved, &own).map_err(|error| save_failure(&error))?;
+            }
         }
         Ok(())
     }
@@ -346,10 +348,10 @@ impl Source {
                 fs::copy(from.boot_files(), to.join(BOOT_FILES))
                     .map_err(|error| save_failure(&error))?;
             }
-            let manifest = from.local_manifest();
-            if manifest.exists() {
-                link_or_copy(&manifest, &to.join(MANIFEST))
-                    .map_err(|error| save_failure(&error))?;
+            for (name, own) in [(MANIFEST, from.local_manifest()), (AUTHORITY, from.authority())] {
+                if own.exists() {
+                    link_or_copy(&own, &to.join(name)).map_err(|error| save_failure(&error))?;
+                }
             }
             Ok(())
         });

@@ -50,7 +50,7 @@ pub fn guest_configure(
         local_image: image.local.is_some(),
         folder: spec.folder.as_ref().map(|folder| folder.path.clone()).unwrap_or_default(),
         user: spec.user.clone(),
-        env: environment(env, spec),
+        env: merged(&environment(env, spec), &placeholders(assignment)),
         cwd: workdir.clone(),
         entrypoint: entrypoint.clone(),
         cmd: cmd.clone(),
@@ -114,6 +114,13 @@ fn environment(image: &[Vec<u8>], spec: &SandboxSpec) -> Vec<Vec<u8>> {
     let git = spec.git.iter().map(|_| b"GIT_CONFIG_SYSTEM=/etc/gitconfig".to_vec());
     let defaults: Vec<_> = git.chain(image.iter().cloned()).collect();
     merged(&defaults, &spec.env)
+}
+
+/// Returns `NAME=placeholder` for each of the sandbox's secrets.
+fn placeholders(assignment: &Assignment) -> Vec<Vec<u8>> {
+    let placeholder = |name: &str| towline_policy::placeholder(&assignment.project, name);
+    let names = assignment.spec.secrets.iter();
+    names.map(|name| format!("{name}={}", placeholder(name)).into_bytes()).collect()
 }
 
 /// Merges the sandbox's environment over the image's. Each name appears once.

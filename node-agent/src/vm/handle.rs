@@ -187,6 +187,11 @@ enum Kind {
 const SANDBOX: &str = "the sandbox's first process";
 
 impl Vm {
+    /// Returns whether this is a process sandbox, whose workload runs in processes of the host.
+    pub(crate) fn is_process_sandbox(&self) -> bool {
+        matches!(self.kind, Kind::Sandbox { .. })
+    }
+
     /// Returns the identity of the VM's process.
     pub fn identity(&self) -> &VmIdentity {
         &self.identity

@@ -45,6 +45,7 @@ const NODE_AGENT_LAYERS: &[&str] = &[
     "gpu",
     "guest",
     "egress",
+    "access",
     "feed",
     "gpu_driver",
     "vm",

@@ -19,7 +19,6 @@ use super::gpus::GPU_START_TIMEOUT;
 use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
-use crate::egress::policy::Policy;
 use crate::error::{chain, permanent, transient};
 use crate::guest::{GuestServices, GuestSupervisor, supervise};
 use crate::host::boot_id;
@@ -123,6 +122,7 @@ impl EffectExecutor {
         // A sandbox that has started before may have data on its disk, so it cannot take a ready
         // guest.
         let first = !assignment.ran && self.store.sandbox(assignment.sandbox).state().is_none();
+        self.access.of(assignment.sandbox).start(assignment).await?;
         let (image, spec) = self.spec(assignment, Some(secret)).await?;
         let driver = self.driver(assignment)?;
         let memory = self.ready.wait_for_memory().await;
@@ -282,6 +282,7 @@ impl EffectExecutor {
             kill_and_wait(&vm).await;
             return Err(permanent("the VM's secret was lost, so its guest is unreachable".into()));
         };
+        self.access.of(assignment.sandbox).adopt(assignment).await;
         // A running guest already has its layer disks. Only a local image still needs serving.
         let image = match self.spec(assignment, None).await {
             Ok((image, _)) => Some(image),
@@ -304,9 +305,10 @@ impl EffectExecutor {
         image: Option<&Image>,
     ) -> GuestSupervisor {
         let sandbox = assignment.sandbox;
-        let egress = self.egress.for_sandbox(
+        let egress = self.egress.with_access(
             sandbox,
-            Policy::from_spec(&assignment.spec.policy),
+            &assignment.spec.name,
+            self.access.of(sandbox),
             self.feeds.of(sandbox),
             Arc::clone(&self.gates),
         );
@@ -409,6 +411,7 @@ impl EffectExecutor {
                 let image = image.ok_or_else(|| permanent("it has no image".into()))?;
                 let mut configure = guest_configure(assignment, image, supervisor.secret)
                     .map_err(|error| transient(&error))?;
+                configure.ca_certificate = supervisor.served.egress.access().ca_certificate();
                 configure.gpus = self.guest_gpus(assignment)?;
                 let bound =
                     if configure.gpus.is_some() { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };

@@ -1,0 +1,336 @@
+//! The access of one sandbox: its current rules, its CA and its counters.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use towline_intercept::{Authority, AuthorityError, Roots, Secret, Secrets, Transport};
+use towline_node_core::{Assignment, Failure};
+use towline_policy::Rules;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{NamedSecret, SandboxAccess, SandboxSpec};
+
+use super::meter::Meter;
+use super::record::{Record, millis};
+use crate::crashes;
+use crate::error::{chain, permanent, transient};
+use crate::host::{boot_id, boottime};
+use crate::store::{SandboxDir, StoreError};
+
+/// Time that a start waits for the sandbox's rules.
+const RULES_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval for checking whether an allowance has ended. Timers stand still while the host sleeps.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the time at which [`Current::rules`] are evaluated: that of the boot clock.
+pub(crate) fn now_ms() -> u64 {
+    millis(boottime())
+}
+
+/// A sandbox's rules and secrets at one time.
+#[derive(Debug)]
+pub(crate) struct Current {
+    record: Option<Record>,
+    pub(crate) rules: Rules,
+    pub(crate) secrets: Arc<Secrets>,
+    /// The rules are missing or unreadable, so `rules` allows nothing.
+    pub(crate) is_unknown: bool,
+}
+
+impl Current {
+    fn unknown(record: Option<Record>) -> Self {
+        Self { record, rules: Rules::closed(), secrets: Arc::default(), is_unknown: true }
+    }
+
+    fn of(sandbox: SandboxId, record: Record) -> Self {
+        let access = record.on_boot_clock();
+        let rules = match Rules::new(&access) {
+            Ok(rules) => rules,
+            Err(error) => {
+                tracing::error!(%sandbox, %error, "rules not understood, denying all egress");
+                return Self::unknown(Some(record));
+            }
+        };
+        let secrets = access.secrets.into_iter().map(|it| secret(&access.project, it));
+        let secrets = Arc::new(Secrets::new(secrets.collect()));
+        Self { record: Some(record), rules, secrets, is_unknown: false }
+    }
+}
+
+/// Converts a secret. One that was deleted has no hosts, so its placeholder is inert everywhere.
+fn secret(project: &str, named: NamedSecret) -> Secret {
+    let spec = named.spec.unwrap_or_default();
+    // `Rules::new` has validated the hosts.
+    let host = |text: &String| {
+        let text = towline_policy::secret_host(text).ok()?.to_string();
+        let with_port =
+            text.rsplit_once(':').filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
+        let (host, port) = match with_port {
+            Some((host, port)) => (host, Some(port.parse().ok()?)),
+            None => (text.as_str(), None),
+        };
+        Some((host.trim_matches(['[', ']']).to_owned(), port))
+    };
+    Secret {
+        placeholder: towline_policy::placeholder(project, &named.name),
+        name: named.name,
+        hosts: spec.hosts.iter().filter_map(host).collect(),
+        header: spec.header,
+        value: Some(spec.value).filter(|value| !value.is_empty()),
+    }
+}
+
+/// The access of one sandbox.
+#[derive(Debug)]
+pub(crate) struct Access {
+    sandbox: SandboxId,
+    /// `None`: nothing is stored.
+    dir: Option<SandboxDir>,
+    /// Also signalled when an allowance ends.
+    current: watch::Sender<Arc<Current>>,
+    /// The time of the latest directive.
+    received_ms: AtomicU64,
+    /// Held while the rules are written, so that the newest are written last.
+    writing: Mutex<()>,
+    /// The means to terminate TLS, if the running guest trusts a CA of the node.
+    tls: Mutex<Option<Transport>>,
+    /// Bytes of outbound connections since the sandbox's start.
+    pub(crate) egress: Arc<Meter>,
+    /// Bytes of clients' streams that show that the sandbox is in use.
+    pub(crate) clients: Arc<Meter>,
+}
+
+impl Access {
+    fn new(sandbox: SandboxId, dir: Option<SandboxDir>) -> Arc<Self> {
+        Arc::new(Self {
+            sandbox,
+            dir,
+            current: watch::Sender::new(Arc::new(Current::unknown(None))),
+            received_ms: AtomicU64::new(now_ms()),
+            writing: Mutex::default(),
+            tls: Mutex::default(),
+            egress: Arc::default(),
+            clients: Arc::default(),
+        })
+    }
+
+    /// Returns an access with a built-in policy, which is not stored.
+    pub(crate) fn built_in(sandbox: SandboxId, policy: &str) -> Arc<Self> {
+        let access = Self::new(sandbox, None);
+        access.apply(SandboxAccess { policy: policy.into(), ..SandboxAccess::default() });
+        access
+    }
+
+    /// Reads a sandbox's stored rules and its count of bytes.
+    pub(super) fn load(sandbox: SandboxId, dir: SandboxDir) -> Arc<Self> {
+        let (stored, bytes) = (fs::read(dir.access()), fs::read_to_string(dir.egress_bytes()));
+        let access = Self::new(sandbox, Some(dir));
+        access.egress.set_bytes(bytes.ok().and_then(|text| text.parse().ok()).unwrap_or(0));
+        match stored.map(|bytes| Record::from_stored(&bytes, boot_id())) {
+            Ok(Ok(record)) => access.set(Current::of(sandbox, record)),
+            Ok(Err(error)) => tracing::error!(%sandbox, %error, "stored rules not used"),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::error!(%sandbox, %error, "stored rules not read"),
+        }
+        access
+    }
+
+    pub(crate) fn current(&self) -> Arc<Current> {
+        Arc::clone(&self.current.borrow())
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<Arc<Current>> {
+        self.current.subscribe()
+    }
+
+    /// Waits until `check` returns a value. Calls it now and after each change.
+    pub(crate) async fn until<T>(&self, mut check: impl FnMut(&Current) -> Option<T>) -> T {
+        let mut changes = self.changes();
+        loop {
+            let current = Arc::clone(&changes.borrow_and_update());
+            if let Some(value) = check(&current) {
+                return value;
+            }
+            // Old secret values must not outlive a change.
+            drop(current);
+            // `self` holds the sender, so this cannot fail.
+            let _ = changes.changed().await;
+        }
+    }
+
+    pub(crate) fn tls(&self) -> Option<Transport> {
+        self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_tls(&self, tls: Option<Transport>) {
+        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = tls;
+    }
+
+    /// Returns the certificate that the guest must trust; empty if there is none.
+    pub(crate) fn ca_certificate(&self) -> Vec<u8> {
+        match self.tls() {
+            Some(Transport::Tls { authority, .. }) => authority.certificate().to_vec(),
+            Some(Transport::Plain) | None => Vec::new(),
+        }
+    }
+
+    /// Returns the time since the latest directive.
+    pub(super) fn age(&self) -> Duration {
+        Duration::from_millis(now_ms().saturating_sub(self.received_ms.load(Ordering::Relaxed)))
+    }
+
+    /// Puts a directive in force, and returns whether it changed anything.
+    pub(crate) fn apply(self: &Arc<Self>, directive: SandboxAccess) -> bool {
+        self.received_ms.store(now_ms(), Ordering::Relaxed);
+        let old = self.current();
+        let record = Record::new(directive, old.record.as_ref(), boot_id(), boottime());
+        let is_new = old.record.as_ref() != Some(&record);
+        if is_new {
+            self.set(Current::of(self.sandbox, record));
+        }
+        is_new
+    }
+
+    /// Takes plain `public` or `none` from the spec, if no rules were ever received or stored.
+    pub(super) fn assume(&self, spec: &SandboxSpec) {
+        let is_stored = |dir: &SandboxDir| dir.access().try_exists().unwrap_or(true);
+        if self.current().record.is_some() || self.dir.as_ref().is_some_and(is_stored) {
+            return;
+        }
+        let access = SandboxAccess { policy: spec.policy.clone(), ..SandboxAccess::default() };
+        let record = Record::new(access, None, boot_id(), boottime());
+        if record.is_plain() && spec.allow.is_empty() && spec.secrets.is_empty() {
+            let assumed = Arc::new(Current::of(self.sandbox, record));
+            // A directive may have arrived in the meantime.
+            self.current.send_if_modified(|current| {
+                current.record.is_none().then(|| *current = assumed).is_some()
+            });
+        }
+    }
+
+    fn set(self: &Arc<Self>, current: Current) {
+        let current = Arc::new(current);
+        let first_end = current.rules.next_expiry(now_ms());
+        self.egress.set_limit(current.rules.limits().egress_bytes);
+        self.current.send_replace(Arc::clone(&current));
+        if let Some(end) = first_end {
+            tokio::spawn(signal_expiries(Arc::downgrade(self), Arc::downgrade(&current), end));
+        }
+    }
+
+    /// Stores the rules after a change, if the sandbox has a directory yet. Blocks.
+    pub(super) fn store_change(&self) {
+        if self.dir.as_ref().is_some_and(SandboxDir::exists)
+            && let Err(error) = self.store()
+        {
+            let (sandbox, reason) = (self.sandbox, chain(&error));
+            tracing::error!(%sandbox, reason, "could not store the rules");
+        }
+    }
+
+    fn store(&self) -> Result<(), StoreError> {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current();
+        let (Some(dir), Some(record)) = (&self.dir, &current.record) else { return Ok(()) };
+        let stored = dir.set_access((!record.is_plain()).then(|| record.to_stored()).as_deref());
+        if stored.is_err() {
+            // An empty file needs no space, and keeps outdated rules from coming back.
+            let _ = File::create(dir.access());
+        }
+        stored
+    }
+
+    /// Stores the count of egress bytes for the next node agent. It need not outlive the host, so it
+    /// is not synced. Blocks.
+    pub(crate) fn store_egress_bytes(&self) -> io::Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let mut options = OpenOptions::new();
+        let mut file = options.create(true).truncate(false).write(true).open(dir.egress_bytes())?;
+        file.write_all(format!("{:020}", self.egress.bytes()).as_bytes())
+    }
+
+    /// Prepares a start: checks the memory limit, stores the rules, resets the count of bytes and
+    /// provides the CA.
+    pub(crate) async fn start(self: &Arc<Self>, assignment: &Assignment) -> Result<(), Failure> {
+        let known = self.until(|current| current.record.is_some().then(|| current.rules.limits()));
+        let limits = timeout(RULES_TIMEOUT, known).await.map_err(|_| Failure {
+            reason: "the node has not received the sandbox's policy from the control plane".into(),
+            transient: true,
+        })?;
+        let memory_mib = assignment.spec.shape.unwrap_or_default().memory_mib;
+        if let Some(limit) = limits.memory_mib.filter(|limit| memory_mib > *limit) {
+            return Err(permanent(format!(
+                "it has {memory_mib} MiB of memory, and its policy or a ceiling allows {limit} MiB: \
+                 reduce it (`tow resize`)"
+            )));
+        }
+        let (access, is_fork) = (Arc::clone(self), assignment.pending_fork().is_some());
+        let work = crashes::spawn_blocking(move || access.start_blocking(is_fork)).await;
+        work.unwrap_or_else(|error| Err(transient(&error)))
+    }
+
+    fn start_blocking(&self, is_fork: bool) -> Result<(), Failure> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        self.store().map_err(|error| transient(&error))?;
+        self.egress.set_bytes(0);
+        remove(&dir.egress_bytes())?;
+        // A fork's processes already trust its source's CA, or none.
+        if !is_fork {
+            let (current, path) = (self.current(), dir.authority());
+            if current.rules.is_unrestricted() || current.rules.is_closed() {
+                remove(&path)?;
+            } else if Authority::load(&path).is_err() {
+                let created = Authority::create().and_then(|authority| authority.save(&path));
+                created.map_err(|error| transient(&error))?;
+            }
+        }
+        self.load_authority();
+        Ok(())
+    }
+
+    /// Prepares the adoption of a running guest.
+    pub(crate) async fn adopt(self: &Arc<Self>, assignment: &Assignment) {
+        self.assume(&assignment.spec);
+        let access = Arc::clone(self);
+        // The task fails only when the node agent stops.
+        let _ = crashes::spawn_blocking(move || access.load_authority()).await;
+    }
+
+    fn load_authority(&self) {
+        let path = self.dir.as_ref().map(SandboxDir::authority).filter(|path| path.exists());
+        let authority = path.and_then(|path| {
+            let failed = |error: &AuthorityError| {
+                tracing::error!(sandbox = %self.sandbox, reason = chain(error), "CA not loaded");
+            };
+            Authority::load(&path).inspect_err(failed).ok()
+        });
+        let tls = |it| Transport::Tls { authority: Arc::new(it), roots: Roots::system() };
+        self.set_tls(authority.map(tls));
+    }
+}
+
+fn remove(path: &Path) -> Result<(), Failure> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(transient(&error)),
+        _ => Ok(()),
+    }
+}
+
+/// Signals a change whenever an allowance of these rules ends, until they are replaced.
+async fn signal_expiries(access: Weak<Access>, rules: Weak<Current>, mut end: u64) {
+    loop {
+        sleep(Duration::from_millis(end.saturating_sub(now_ms())).min(EXPIRY_INTERVAL)).await;
+        let (Some(access), Some(current)) = (access.upgrade(), rules.upgrade()) else { return };
+        let now = now_ms();
+        if now >= end {
+            access.current.send_modify(|_| {});
+            let Some(next) = current.rules.next_expiry(now) else { return };
+            end = next;
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Proxies a connection's HTTP requests through `towline_intercept`, to which it lends the sandbox's
+//! rules, secrets and feed. Each upstream is dialled like any other connection.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::watch;
+use towline_intercept::{
+    Denial, DialError, Event, Hooks, RequestLine, Secrets, ServeError, Target, Transport,
+};
+use towline_policy::{Decision, Inspect};
+use towline_proto::v1::{EgressDecision, EgressProtocol};
+
+use super::Permit;
+use super::connection::{Connection, Failure};
+use super::screen::{Grant, Handling, by_node};
+use crate::access::Current;
+use crate::access::meter::Metered;
+use crate::gates::Guarded;
+
+/// Maximum length of a text from a guest or a server in a feed entry, in characters.
+const TEXT_MAX: usize = 200;
+
+impl Connection {
+    /// Proxies the guest's requests. `unused` is a connection to the server that has carried nothing.
+    pub(super) async fn proxy<S>(
+        self: &Arc<Self>,
+        guest: S,
+        handling: Handling,
+        grant: Grant,
+        unused: Option<TcpStream>,
+    ) where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let Some(transport) = self.transport(handling) else { return };
+        let hooks = Requests { connection: Arc::clone(self), grant, unused: Mutex::new(unused) };
+        match towline_intercept::serve(guest, self.http_target(), transport, hooks).await {
+            Ok(()) => {}
+            Err(error @ (ServeError::Handshake(_) | ServeError::ServerName { .. })) => {
+                self.record_denial(&by_node("TLS inspection", shortened(&error.to_string())));
+            }
+            Err(ServeError::Revoked) => {
+                self.record_denial(&by_node(&ServeError::Revoked.to_string(), String::new()));
+            }
+            Err(error) => tracing::debug!(sandbox = %self.egress.sandbox, %error, "HTTP ended"),
+        }
+    }
+
+    /// Answers the guest's request with a 403, unless that needs a CA that the guest lacks.
+    pub(super) async fn refuse<S>(&self, guest: S, handling: Handling, denial: Denial)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        if let Some(transport) = self.transport(handling) {
+            // The feed has the denial, whether or not the client reads it.
+            let _ = towline_intercept::refuse(guest, self.http_target(), transport, denial).await;
+        }
+    }
+
+    pub(super) fn record_misplaced(&self, name: &str) {
+        let rule = format!("secret {name}: its placeholder was sent without the value");
+        let hint = "the value goes only to the secret's hosts, and only over TLS".into();
+        let entry = EgressDecision { secret: name.into(), hint, ..self.entry(false, &rule) };
+        self.egress.feed.egress(entry);
+    }
+
+    fn transport(&self, handling: Handling) -> Option<Transport> {
+        match handling {
+            Handling::Https => self.egress.access.tls(),
+            Handling::Http | Handling::Splice => Some(Transport::Plain),
+        }
+    }
+
+    fn http_target(&self) -> Target {
+        Target { host: self.attempt.host.to_string(), port: self.attempt.port }
+    }
+}
+
+/// The node's side of one proxied connection.
+struct Requests {
+    connection: Arc<Connection>,
+    grant: Grant,
+    unused: Mutex<Option<TcpStream>>,
+}
+
+impl Requests {
+    fn check(&self, request: &RequestLine) -> Result<Decision, Denial> {
+        let Connection { egress, attempt, .. } = &*self.connection;
+        egress.screen(&egress.access.current()).request(attempt, request)
+    }
+
+    fn record(&self, request: &RequestLine, entry: EgressDecision) {
+        let (method, path) = (shortened(&request.method), shortened(&request.path));
+        self.connection.egress.feed.egress(EgressDecision { method, path, ..entry });
+    }
+
+    fn record_secret(&self, name: String, event: &str) {
+        let entry = self.connection.entry(true, &format!("secret {name}{event}"));
+        self.connection.egress.feed.egress(EgressDecision { secret: name, ..entry });
+    }
+}
+
+impl Hooks for Requests {
+    type Upstream = Join<Receiving, Guarded<Metered<OwnedWriteHalf>>>;
+    type Change = Arc<Current>;
+
+    async fn decide(&self, request: &RequestLine) -> Result<(), Denial> {
+        let decision = self.check(request);
+        let decision =
+            decision.inspect_err(|it| self.record(request, self.connection.denial_entry(it)))?;
+        if decision.inspect == Inspect::Required {
+            self.record(request, self.connection.entry(true, &decision.rule));
+        }
+        Ok(())
+    }
+
+    fn still_allowed(&self, request: &RequestLine) -> bool {
+        self.check(request).is_ok()
+    }
+
+    fn changes(&self) -> watch::Receiver<Arc<Current>> {
+        self.connection.egress.access.changes()
+    }
+
+    async fn dial(&self) -> Result<Self::Upstream, DialError> {
+        let Connection { egress, pass, .. } = &*self.connection;
+        let unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (stream, _permit) = match unused {
+            Some(stream) => (stream, None),
+            None => {
+                let permit = egress.permit(EgressProtocol::Tcp).map_err(io::Error::other)?;
+                match self.connection.dial(&self.grant).await {
+                    Ok(stream) => (stream, Some(permit)),
+                    Err(Failure::Denied(denial)) => return Err(DialError::Denied(denial)),
+                    Err(Failure::Failed(refused)) => return Err(io::Error::other(refused).into()),
+                }
+            }
+        };
+        let ((from, to), meter) = (stream.into_split(), &egress.access.egress);
+        let from = Receiving { from: meter.count(from), _permit };
+        Ok(tokio::io::join(from, pass.guard(meter.count(to))))
+    }
+
+    fn secrets(&self) -> Arc<Secrets> {
+        Arc::clone(&self.connection.egress.access.current().secrets)
+    }
+
+    fn report(&self, event: Event) {
+        match event {
+            Event::Answered { .. } => {}
+            Event::Failed { request, status, message } => {
+                let rule = format!("HTTP {status}: {}", shortened(&message));
+                self.record(&request, self.connection.entry(false, &rule));
+            }
+            Event::SecretUsed { name } => self.record_secret(name, ""),
+            Event::SecretMasked { name } => self.record_secret(name, ": masked in a response"),
+            Event::SecretMisplaced { name } => self.connection.record_misplaced(&name),
+        }
+    }
+}
+
+/// The reading half of an upstream, which holds its place among the sandbox's connections.
+struct Receiving {
+    from: Metered<OwnedReadHalf>,
+    _permit: Option<Permit>,
+}
+
+impl AsyncRead for Receiving {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.from).poll_read(cx, into)
+    }
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(TEXT_MAX).collect()
+}

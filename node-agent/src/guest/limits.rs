@@ -1,0 +1,77 @@
+//! Stops a sandbox that is idle or has used up its egress. Every figure is measured on the node.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use towline_node_core::Input;
+
+use super::GuestSupervisor;
+use crate::access::cpu::cpu_time;
+use crate::access::idle::{IdleTimer, Sample};
+use crate::crashes;
+use crate::host::boottime;
+
+/// Interval for checking a sandbox that has limits.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl GuestSupervisor {
+    /// Requests a stop whenever the sandbox is running beyond a limit.
+    pub(super) async fn enforce_limits(&self) -> Infallible {
+        let (egress, access) = (&self.served.egress, self.served.egress.access());
+        let (mut timer, mut stored) = (None, 0);
+        loop {
+            let mut changes = access.changes();
+            let limits = access.current().rules.limits();
+            if limits.idle.is_none() {
+                timer = None;
+                if limits.egress_bytes.is_none() {
+                    // `access` holds the sender, so this cannot fail.
+                    let _ = changes.changed().await;
+                    continue;
+                }
+            }
+            let bytes = access.egress.bytes();
+            if limits.egress_bytes.is_some() && std::mem::replace(&mut stored, bytes) != bytes {
+                let access = Arc::clone(access);
+                let store = crashes::spawn_blocking(move || access.store_egress_bytes());
+                if let Ok(Err(error)) = store.await {
+                    tracing::warn!(sandbox = %self.sandbox, %error, "egress count not stored");
+                }
+            }
+            let reason = match (limits.egress_bytes, limits.idle) {
+                _ if !egress.is_running() => {
+                    timer = None;
+                    None
+                }
+                (Some(limit), _) if bytes >= limit => {
+                    Some(format!("it reached its `egress_bytes` limit of {limit} bytes"))
+                }
+                (_, Some(limit)) if self.is_idle(&mut timer, limit).await => {
+                    Some(format!("it reached its `idle` limit of {} s", limit.as_secs()))
+                }
+                _ => None,
+            };
+            if let Some(reason) = reason {
+                let (sandbox, run) = (self.sandbox, self.run);
+                tracing::info!(%sandbox, run, reason, "stopping the sandbox");
+                let _ = self.inputs.send(Input::StopRequested { sandbox, run, reason }).await;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Takes a sample. A sandbox whose CPU time is unreadable counts as busy.
+    async fn is_idle(&self, timer: &mut Option<IdleTimer>, limit: Duration) -> bool {
+        let (pid, is_process) = (self.vm.identity().pid, self.vm.is_process_sandbox());
+        let Ok(Some(cpu)) = crashes::spawn_blocking(move || cpu_time(pid, is_process)).await else {
+            *timer = None;
+            return false;
+        };
+        let access = self.served.egress.access();
+        let bytes = access.egress.bytes().wrapping_add(access.clients.bytes());
+        let sample = Sample { at: boottime(), bytes, cpu };
+        timer.get_or_insert_with(|| IdleTimer::new(sample)).is_idle(sample, limit)
+    }
+}
