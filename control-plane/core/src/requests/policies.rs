@@ -22,6 +22,8 @@ use crate::state::sandboxes::{has_ended, node_id};
 
 /// Maximum number of secrets of a sandbox.
 const SECRETS_MAX: usize = 32;
+/// Names that clients translate or refuse, so that no sandbox could select such a policy.
+const NETWORK_MODES: [&str; 3] = ["bridge", "default", "host"];
 
 /// Validates a spec's policy, patterns and secrets, and puts them in canonical form.
 pub(super) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
@@ -66,6 +68,10 @@ pub(super) fn check_secret(name: &str, spec: &v1::SecretSpec) -> Result<(), Refu
 pub(super) fn check_own_policy(name: &str) -> Result<(), Refusal> {
     if built_in(name).is_some() {
         let message = format!("policy `{name}` is built in, and cannot change: use another name");
+        return Err(Refusal::invalid(message));
+    }
+    if NETWORK_MODES.contains(&name) {
+        let message = format!("`{name}` is reserved as a Docker network mode: use another name");
         return Err(Refusal::invalid(message));
     }
     towline_policy::check_policy_name(name).map_err(invalid)

@@ -182,6 +182,8 @@ fn bad_specs_and_full_tables_are_refused() {
     let dev = id(ResourceKind::Policy, "dev");
     assert_refused(world.write("ada", &dev, policy(OPEN), None), "built in");
     assert_refused(world.erase("ada", &dev, None), "built in");
+    let host = id(ResourceKind::Policy, "host");
+    assert_refused(world.write("ada", &host, policy(OPEN), None), "reserved");
     let Kind::Secret(plain) = secret(b"one") else { unreachable!() };
     let plain = Kind::Secret(v1::SecretSpec { value: b"v".to_vec(), ..plain });
     assert_refused(world.write("ada", &token(), plain, None), "must be sealed");
